@@ -286,7 +286,7 @@ async fn run_with(
     });
     let reclaim = give!(node::ReclaimDependencies {
         config, events, metrics, node, machine, pods, cri, runtime, images, cgroups, volume_roots, tasks;
-        started_at: host::clock::now(), images_in_use: Default::default()
+        started_at: host::clock::now(), images_in_use: Default::default(), compressing_logs: Default::default()
     });
     let api = give!(server::Dependencies {
         config, client, metrics, node, machine, pods, cri, runtime, cgroups, volumes, tasks;

@@ -14,6 +14,18 @@ pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
+/// Calls `step` for every item, also after a failure, and returns the first error.
+pub(crate) fn try_all<T>(
+    items: impl IntoIterator<Item = T>,
+    mut step: impl FnMut(T) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut outcome = Ok(());
+    for item in items {
+        outcome = outcome.and(step(item));
+    }
+    outcome
+}
+
 /// Creates a directory only if it is missing. `mkdir` waits for a stalled disk even if the directory exists, so each
 /// refresh of a pod's volumes would block a thread of the async runtime, until none is left for the node's heartbeats.
 pub(crate) fn ensure_directory(path: &Path) -> io::Result<()> {

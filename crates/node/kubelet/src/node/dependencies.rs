@@ -54,5 +54,7 @@ pub struct ReclaimDependencies {
     pub started_at: jiff::Timestamp,
     /// When each image was last seen in use, by its ID.
     pub images_in_use: parking_lot::Mutex<HashMap<String, jiff::Timestamp>>,
+    /// Held while a container's rotated logs are compressed.
+    pub compressing_logs: tokio::sync::Mutex<()>,
     pub tasks: Tasks,
 }

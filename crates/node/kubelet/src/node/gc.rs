@@ -1,5 +1,6 @@
 //! Image garbage collection and container log rotation.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use erased::Sort;
 use jiff::SignedDuration;
 use mounts::Space;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::{ReclaimDependencies, superseded_images};
@@ -20,36 +22,37 @@ use crate::runtime::{layer_sizes, pod_logs, stats};
 
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
+/// Images and logs have a loop each, because removing images may take minutes.
 pub async fn run(deps: Arc<ReclaimDependencies>) {
+    tokio::join!(collect_images(&deps), watch_logs(&deps));
+}
+
+async fn collect_images(deps: &ReclaimDependencies) {
     let started_at = Instant::now();
-    let mut last_image_gc = started_at;
-    while deps.tasks.pause(deps.config.container_log_monitor_interval).await {
-        rotate_logs(&deps).await;
-        deps.config.containerd.restore_pod_helper();
-        if last_image_gc.elapsed() >= IMAGE_PERIOD {
-            last_image_gc = Instant::now();
-            crate::runtime::log_links::sweep(&deps.config.pod_logs_dir);
-            if deps.config.container_runtime_endpoint.is_none() {
-                crate::runtime::exits::sweep(&deps.cri).await;
+    while deps.tasks.pause(IMAGE_PERIOD).await {
+        crate::runtime::log_links::sweep(&deps.config.pod_logs_dir);
+        if deps.config.container_runtime_endpoint.is_none() {
+            crate::runtime::exits::sweep(&deps.cri).await;
+        }
+
+        let used = Space::of(&deps.runtime.image_dir)
+            .map_or(0, |disk| 100 - disk.free_bytes * 100 / disk.bytes.max(1));
+        if is_too_full(used, deps.config.image_gc_high_percent, deps.config.image_maximum_gc_age) {
+            let (wanted, freed) = (shortage(deps), free_images(deps, false).await);
+            if freed < wanted {
+                let message = format!(
+                    "The image file system is {used}% full. Removing unused images freed {freed} of {wanted} bytes."
+                );
+                deps.events.warning(&deps.node.reference(), "FreeDiskSpaceFailed", message);
             }
-            let used = Space::of(&deps.runtime.image_dir)
-                .map_or(0, |disk| 100 - disk.free_bytes * 100 / disk.bytes.max(1));
-            if is_too_full(used, deps.config.image_gc_high_percent, deps.config.image_maximum_gc_age) {
-                let (wanted, freed) = (shortage(&deps), free_images(&deps, false).await);
-                if freed < wanted {
-                    let message = format!(
-                        "The image file system is {used}% full. Removing unused images freed {freed} of {wanted} bytes."
-                    );
-                    deps.events.warning(&deps.node.reference(), "FreeDiskSpaceFailed", message);
-                }
-            }
-            // Also without a maximum age, because this notes which images are in use.
-            let age = deps.config.image_maximum_gc_age.unwrap_or(Duration::MAX);
-            remove_images(&deps, unused_images(&deps, Age::Unused(age)).await, u64::MAX).await;
-            // A board without a battery may have started with its clock years behind.
-            if deps.config.removes_superseded_images && started_at.elapsed() > superseded_images::UNUSED_FOR {
-                remove_superseded_images(&deps).await;
-            }
+        }
+
+        // Also without a maximum age, because this notes which images are in use.
+        let age = deps.config.image_maximum_gc_age.unwrap_or(Duration::MAX);
+        remove_images(deps, unused_images(deps, Age::Unused(age)).await, u64::MAX).await;
+        // A board without a battery may have started with its clock years behind.
+        if deps.config.removes_superseded_images && started_at.elapsed() > superseded_images::UNUSED_FOR {
+            remove_superseded_images(deps).await;
         }
     }
 }
@@ -243,24 +246,36 @@ async fn remove_images(deps: &ReclaimDependencies, unused: Vec<Image>, target: u
     freed
 }
 
-async fn rotate_logs(deps: &ReclaimDependencies) {
-    for handle in deps.pods.list() {
-        for instance in handle.observed().running() {
-            let path = Path::new(&instance.log_path);
-            let rotated = match std::fs::metadata(path) {
-                Ok(file) if file.len() > deps.config.container_log_max_size => {
-                    rotate(deps, path, &instance.id).await
-                }
-                // After an interrupted rotation the runtime would fill the renamed file without limit.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                    deps.cri.reopen_log(&instance.id).await.map_err(Into::into)
-                }
-                _ => Ok(()),
-            };
-            if let Err(error) = rotated {
-                tracing::warn!(log = instance.log_path, %error, "failed to rotate a container log");
+/// Rotates the logs that are too large. Each rotation is a task, so that a container whose shim hangs holds up no other.
+async fn watch_logs(deps: &Arc<ReclaimDependencies>) {
+    let mut rotations: HashMap<String, JoinHandle<()>> = HashMap::new();
+    while deps.tasks.pause(deps.config.container_log_monitor_interval).await {
+        deps.config.containerd.restore_pod_helper();
+        rotations.retain(|_, task| !task.is_finished());
+
+        for handle in deps.pods.list() {
+            for instance in handle.observed().running() {
+                let (id, log) = (instance.id.clone(), PathBuf::from(&instance.log_path));
+                let is_missing = match std::fs::metadata(&log) {
+                    Ok(file) if file.len() > deps.config.container_log_max_size => false,
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
+                    _ => continue,
+                };
+                let renew = || deps.tasks.spawn(renew_log(deps.clone(), log, id, is_missing));
+                rotations.entry(instance.id.clone()).or_insert_with(renew);
             }
         }
+    }
+}
+
+async fn renew_log(deps: Arc<ReclaimDependencies>, log: PathBuf, id: String, is_missing: bool) {
+    let renewed = match is_missing {
+        // After an interrupted rotation the runtime would fill the renamed file without limit.
+        true => deps.cri.reopen_log(&id).await.map_err(Into::into),
+        false => rotate(&deps, &log, &id).await,
+    };
+    if let Err(error) = renewed {
+        tracing::warn!(log = %log.display(), %error, "failed to rotate a container log");
     }
 }
 
@@ -274,6 +289,8 @@ async fn rotate(deps: &ReclaimDependencies, path: &Path, id: &str) -> anyhow::Re
         return Err(error.into());
     }
     let (log, keep) = (path.to_owned(), (deps.config.container_log_max_files.max(2) - 1) as usize);
+    // Compression takes a processor, so the containers take turns.
+    let _turn = deps.compressing_logs.lock().await;
     Ok(blocking(move || super::rotated_logs::shrink(&log, keep)).await?)
 }
 

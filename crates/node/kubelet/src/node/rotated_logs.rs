@@ -8,7 +8,7 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::host::files::entries;
+use crate::host::files::{entries, try_all};
 
 /// Leaves the newest `keep` of the files `LOG.TIME`, and compresses all but the last, which collectors may still be reading.
 pub(super) fn shrink(log: &Path, keep: usize) -> io::Result<()> {
@@ -23,8 +23,9 @@ pub(super) fn shrink(log: &Path, keep: usize) -> io::Result<()> {
     };
     let (leftovers, rotated): (Vec<_>, Vec<_>) = all.iter().partition(is_leftover);
     let (excess, kept) = rotated.split_at(rotated.len().saturating_sub(keep));
-    leftovers.iter().chain(excess).try_for_each(fs::remove_file)?;
-    kept.iter().rev().skip(1).filter(|file| !file.ends_with(".gz")).try_for_each(|file| compress(file))
+    let removed = try_all(leftovers.iter().chain(excess), fs::remove_file);
+    let plain = kept.iter().rev().skip(1).filter(|file| !file.ends_with(".gz"));
+    removed.and(try_all(plain, |file| compress(file)))
 }
 
 fn compress(file: &str) -> io::Result<()> {
@@ -59,5 +60,18 @@ mod tests {
             let decoder = flate2::read::GzDecoder::new(File::open(path("0.log.2.gz")).unwrap());
             assert_eq!(io::read_to_string(decoder).unwrap(), "0.log.2");
         }
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_removed_does_not_keep_the_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        fs::create_dir(path("0.log.1")).unwrap();
+        for name in ["0.log.2", "0.log.3"] {
+            fs::write(path(name), name).unwrap();
+        }
+
+        assert!(shrink(&path("0.log"), 1).is_err());
+        assert!(!path("0.log.2").exists());
     }
 }

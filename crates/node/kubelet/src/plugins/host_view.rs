@@ -100,7 +100,9 @@ pub(crate) async fn follow_drivers(root: &Path) -> io::Result<()> {
 
     let watcher = Watcher::new()?;
     loop {
-        watch(&watcher, root, &["plugins"])?;
+        if let Err(error) = watch(&watcher, root, &["plugins"]) {
+            tracing::warn!(%error, "failed to watch the directory of a CSI driver; its mounts on the host may fail");
+        }
         update(root, Scope::Node);
         watcher.changed().await;
     }
@@ -116,7 +118,9 @@ fn watch(watcher: &Watcher, root: &Path, directory: &[&str]) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         added => added.map_err(at(&real))?,
     }
-    names(&real)?.iter().try_for_each(|name| watch(watcher, root, &[directory, &[name.as_str()]].concat()))
+    crate::host::files::try_all(names(&real)?, |name| {
+        watch(watcher, root, &[directory, &[name.as_str()]].concat())
+    })
 }
 
 /// Reads only directories above the volumes, so a dead mount cannot block it.

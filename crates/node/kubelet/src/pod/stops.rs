@@ -70,17 +70,15 @@ impl PodContext {
             observed.instances.iter().filter(|i| i.may_run()).map(|i| &**i).collect();
         self.thaw();
         self.stop(&running, None, grace).await;
+
+        let mut outcome = Ok(());
         for sandbox in &observed.sandboxes {
-            if let Err(error) =
-                self.deps.cri.stop_sandbox(&sandbox.id).await.or_else(CriError::unless_not_found)
-            {
-                let error = Error::Kill(error);
-                self.warn("FailedKillPod", error.to_string());
-                return Err(error);
+            match self.deps.cri.stop_sandbox(&sandbox.id).await.or_else(CriError::unless_not_found) {
+                Ok(()) => drop(self.stopped_sandboxes.lock().insert(sandbox.id.clone())),
+                Err(error) => outcome = outcome.and(Err(Error::Kill(error))),
             }
-            self.stopped_sandboxes.lock().insert(sandbox.id.clone());
         }
-        Ok(())
+        outcome.inspect_err(|error| self.warn("FailedKillPod", error.to_string()))
     }
 
     async fn stop(&self, instances: &[&Instance], message: Option<&str>, grace: i64) {

@@ -73,6 +73,7 @@ pub async fn own(deps: &Dependencies) -> String {
 }
 
 async fn claims(deps: &Dependencies, samples: &mut Samples) {
+    stats::prefetch_volumes(deps).await;
     let mut seen = HashSet::new();
     for handle in deps.pods.list() {
         for volume in stats::volumes(deps, &handle, true).await {

@@ -139,15 +139,17 @@ fn identity(path: &Path) -> io::Result<Identity> {
 }
 
 async fn find_volume(deps: &Dependencies, wanted: Identity) -> io::Result<Option<PathBuf>> {
+    let mut outcome = Ok(None);
     for trash in deps.volumes.volume_roots.all() {
         let roots = deps.volumes.volume_roots.clone();
         let search = move |root: &Path| -> io::Result<Option<PathBuf>> {
             let mut volumes = roots.volumes_in(root)?.into_iter().map(|name| root.join(name));
             Ok(volumes.find(|volume| identity(volume).ok() == Some(wanted)))
         };
-        if let Some(found) = bounded::call(trash.volumes_dir(), search).await? {
-            return Ok(Some(found));
+        match bounded::call(trash.volumes_dir(), search).await {
+            Ok(Some(found)) => return Ok(Some(found)),
+            other => outcome = outcome.and(other),
         }
     }
-    Ok(None)
+    outcome
 }

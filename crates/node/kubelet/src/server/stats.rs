@@ -107,6 +107,13 @@ pub fn claim_of(pod: &str, volume: &k8s_openapi::api::core::v1::Volume) -> Optio
     }
 }
 
+/// Precedes calls of [`volumes`] for many pods, which would wait for one hanging volume after another.
+pub async fn prefetch_volumes(deps: &Dependencies) {
+    let all: Vec<_> =
+        deps.pods.list().iter().flat_map(|pod| Vec::from_iter(pod.volumes().values().cloned())).collect();
+    deps.volumes.usages.prefetch(&deps.volumes.csi, &all).await;
+}
+
 /// The pod's volumes whose usage is known, optionally only those backed by claims.
 pub async fn volumes(deps: &Dependencies, handle: &PodHandle, claims_only: bool) -> Vec<Volume> {
     let (mounted, mut out) = (handle.volumes(), Vec::new());

@@ -41,6 +41,9 @@ pub async fn get(deps: &Arc<Dependencies>, only_cpu_and_memory: bool) -> Outcome
     for usage in all {
         by_pod.entry(usage.uid.clone()).or_default().push(usage);
     }
+    if !only_cpu_and_memory {
+        stats::prefetch_volumes(deps).await;
+    }
     let mut pods = Vec::new();
     for (uid, containers) in by_pod {
         let Some((pod, handle)) = deps.pods.get(&uid).and_then(|handle| Some((handle.decode()?, handle)))

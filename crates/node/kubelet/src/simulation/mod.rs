@@ -14,6 +14,7 @@
 //! - A deleted pod leaves no container, sandbox, mount, cgroup or file behind.
 
 mod api;
+mod bystanders;
 mod calls;
 mod cases;
 mod node;

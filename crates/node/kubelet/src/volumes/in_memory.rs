@@ -6,8 +6,8 @@ use std::path::Path;
 use nix::mount::MsFlags;
 
 use super::mounter::Mounter;
-use super::{TMPFS, pod_dir};
-use crate::host::files::{entries, remove_tree};
+use super::{TMPFS, volume_dir};
+use crate::host::files::{entries, remove_tree, try_all};
 
 /// The plugins whose volumes may hold secrets, as annotations may.
 pub const PLUGINS: [&str; 3] = ["secret", "projected", "downward-api"];
@@ -38,17 +38,14 @@ pub fn ensure(mounter: &Mounter, path: &Path, is_in_use: bool) -> io::Result<boo
 
 /// Deletes the secrets that earlier releases wrote to the disk, except those of pods that are running.
 pub fn remove_from_disk(root: &Path, is_running: impl Fn(&str) -> bool) -> io::Result<()> {
-    for pod in entries(&root.join("pods"))? {
+    try_all(entries(&root.join("pods"))?, |pod| {
         let uid = pod.file_name().unwrap_or_default().to_string_lossy();
-        for plugin in PLUGINS.iter().filter(|_| !is_running(&uid)) {
-            for volume in entries(&pod_dir(root, &uid).join(format!("volumes/kubernetes.io~{plugin}")))? {
-                if !Mounter::default().is_mount_point(&volume)? {
-                    remove_tree(&volume)?;
-                }
-            }
-        }
-    }
-    Ok(())
+        try_all(PLUGINS.iter().filter(|_| !is_running(&uid)), |plugin| {
+            try_all(entries(&volume_dir(root, &uid, plugin, ""))?, |volume| {
+                if Mounter::default().is_mount_point(&volume)? { Ok(()) } else { remove_tree(&volume) }
+            })
+        })
+    })
 }
 
 #[cfg(test)]
@@ -56,7 +53,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::volumes::volume_dir;
 
     fn on_disk(root: &Path, uid: &str, plugin: &str) -> std::path::PathBuf {
         let volume = volume_dir(root, uid, plugin, "v");
@@ -86,5 +82,16 @@ mod tests {
             .map(|(uid, plugin)| on_disk(root.path(), uid, plugin));
         remove_from_disk(root.path(), |uid| uid == "running").unwrap();
         assert_eq!(volumes.map(|volume| volume.exists()), [false, false, true, true]);
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_read_does_not_keep_other_secrets_on_the_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = on_disk(root.path(), "a", "projected");
+        let circle = root.path().join("pods/a/volumes/kubernetes.io~secret");
+        std::os::unix::fs::symlink(&circle, &circle).unwrap();
+
+        assert!(remove_from_disk(root.path(), |_| false).is_err());
+        assert!(!volume.exists());
     }
 }

@@ -9,7 +9,7 @@ use nix::mount::MntFlags;
 
 use super::mounter::Mounter;
 use super::{Dependencies, block, in_memory, iscsi, local, nfs, pod_dir, volume_dir};
-use crate::host::files::{blocking, entries, is_same_file, remove_tree};
+use crate::host::files::{blocking, entries, is_same_file, remove_tree, try_all};
 use crate::model::mounted::{Measure, Mounted};
 use crate::plugins::host_view::{self, Scope};
 
@@ -44,14 +44,12 @@ pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error
 
 /// Frees the node's disk and memory without waiting for a driver, which may itself be down for lack of them.
 fn remove_own_volumes(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
-    for plugin in in_memory::PLUGINS.into_iter().chain(["empty-dir", "configmap"]) {
-        let directory = volume_dir(root, uid, plugin, "");
-        if directory.exists() {
-            unmount_below(mounter, &directory)?;
-            remove_tree(&directory)?;
-        }
-    }
-    Ok(())
+    try_all(in_memory::PLUGINS.into_iter().chain(["empty-dir", "configmap"]), |plugin| {
+        try_all(entries(&volume_dir(root, uid, plugin, ""))?, |volume| {
+            unmount_below(mounter, &volume)?;
+            remove_tree(&volume)
+        })
+    })
 }
 
 /// Writes out what is cached for volumes that stay mounted: their drivers and the network may stop before they are
@@ -122,13 +120,12 @@ fn unmount_subpaths(mounter: &Mounter, subpaths: &Path) -> io::Result<()> {
 
 /// Fails while a file is open. A detached mount would live on unseen, and the logout would lose what it has not written.
 fn unmount_iscsi_disks(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
-    for volume in entries(&volume_dir(root, uid, "iscsi", ""))? {
+    try_all(entries(&volume_dir(root, uid, "iscsi", ""))?, |volume| match &mounter.points_below(&volume)?[..]
+    {
+        [point] => mounter.unmount(point, MntFlags::empty()).map_err(unmounting(point)),
         // One with submounts can only be detached.
-        if let [point] = &mounter.points_below(&volume)?[..] {
-            mounter.unmount(point, MntFlags::empty()).map_err(unmounting(point))?;
-        }
-    }
-    Ok(())
+        _ => Ok(()),
+    })
 }
 
 fn unmounting(point: &Path) -> impl Fn(nix::Error) -> io::Error {
@@ -160,11 +157,12 @@ fn unmount_below(mounter: &Mounter, dir: &Path) -> io::Result<()> {
             return Ok(());
         }
         let contains = |outer: &Path, inner: &Path| inner != outer && inner.starts_with(outer);
-        for target in mounts.iter().filter(|inner| !mounts.iter().any(|outer| contains(outer, inner))) {
+        let outermost = mounts.iter().filter(|inner| !mounts.iter().any(|outer| contains(outer, inner)));
+        try_all(outermost, |target| {
             let detach = if nfs::is_below(&table, target) { nfs::detach } else { Mounter::detach };
             detach(mounter, target, mounts.iter().any(|inner| contains(target, inner)))
-                .map_err(unmounting(target))?;
-        }
+                .map_err(unmounting(target))
+        })?;
     }
 }
 
@@ -304,5 +302,25 @@ mod tests {
 
         let error = remove_mount_points(root.path(), "u").unwrap_err();
         assert!(error.to_string().contains("not on its volume"), "{error}");
+    }
+
+    #[test]
+    fn a_busy_mount_does_not_keep_the_other_volumes_of_its_pod() {
+        type Step = fn(&Mounter, &Path, &str) -> io::Result<()>;
+        for (plugin, step) in
+            [("secret", remove_own_volumes as Step), ("iscsi", unmount_iscsi_disks), ("nfs", remove_pod_dir)]
+        {
+            let root = tempfile::tempdir().unwrap();
+            let mounts = std::sync::Arc::new(crate::volumes::sync_tests::FakeMounts::default());
+            for name in ["a", "busy", "c", "d", "e"] {
+                let volume = volume_dir(&root.path().canonicalize().unwrap(), "u", plugin, name);
+                fs::create_dir_all(&volume).unwrap();
+                mounts.mounted.lock().push((volume, "tmpfs".into()));
+            }
+            *mounts.busy_name.lock() = Some("busy");
+
+            assert!(step(&Mounter(mounts.clone()), root.path(), "u").is_err());
+            assert_eq!(mounts.mounted.lock().len(), 1, "{plugin}");
+        }
     }
 }

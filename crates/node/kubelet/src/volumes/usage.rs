@@ -89,6 +89,13 @@ impl Usages {
         }
     }
 
+    /// Measures these volumes at the same time, so that storage which hangs is waited for only once. Volumes whose files
+    /// are counted are left to [`Usages::of`]: counting all at once would overload their disk.
+    pub async fn prefetch(&self, drivers: &Arc<Csi>, volumes: &[Mounted]) {
+        let quick = volumes.iter().filter(|volume| volume.measure != Measure::Files);
+        futures::future::join_all(quick.map(|volume| self.of(drivers, volume))).await;
+    }
+
     fn keep(&self, path: PathBuf, usage: Option<Usage>, measuring: bool) {
         self.known.lock().insert(path, Known { at: Instant::now(), usage, measuring });
     }
@@ -185,5 +192,26 @@ mod tests {
         mounter.detach(&point, false).unwrap();
         written.unwrap();
         assert!(outer < 1 << 20 && inner >= 1 << 20, "{outer} {inner}");
+    }
+
+    #[tokio::test]
+    async fn volumes_that_hang_are_waited_for_only_once() {
+        let (node, directory) = (crate::volumes::sync_tests::Node::new(), tempfile::tempdir().unwrap());
+        // Opening a pipe blocks until it has a writer.
+        let volumes = ["a", "b", "c", "d"].map(|name| {
+            let path = directory.path().join(name);
+            nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+            Mounted { measure: Measure::Device, ..Mounted::new(path, false) }
+        });
+
+        let started_at = Instant::now();
+        node.deps.usages.prefetch(&node.deps.csi, &volumes).await;
+        for volume in &volumes {
+            node.deps.usages.of(&node.deps.csi, volume).await;
+        }
+        let took = started_at.elapsed();
+
+        volumes.iter().for_each(|volume| drop(std::fs::File::create(&volume.path)));
+        assert!((MEASURE_TIMEOUT..MEASURE_TIMEOUT * 4).contains(&took), "{took:?}");
     }
 }

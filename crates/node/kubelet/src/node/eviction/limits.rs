@@ -40,7 +40,7 @@ pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
         let (mut containers, mut layers) = (Used::new(), Used::new());
         if containers_limited {
             if usage.is_none() {
-                usage = limited_containers(deps).await;
+                usage = Some(limited_containers(deps).await);
             }
             let logs = crate::pod::sandbox::log_dir(&deps.config, &pod);
             for instance in handle.observed().running() {
@@ -70,11 +70,11 @@ fn may_limit_containers(handle: &PodHandle) -> bool {
 }
 
 /// The usage of the containers whose layers may count towards a limit.
-async fn limited_containers(deps: &ReclaimDependencies) -> Option<Vec<Usage>> {
-    let mut usage = stats::usage(&deps.cri, &deps.pods).await.ok()?;
+async fn limited_containers(deps: &ReclaimDependencies) -> Vec<Usage> {
+    let mut usage = super::in_time(stats::usage(&deps.cri, &deps.pods)).await.unwrap_or_default();
     usage.retain(|container| deps.pods.get(&container.uid).is_some_and(|pod| may_limit_containers(&pod)));
     deps.runtime.layer_sizes.update(&deps.cri, &mut usage, SHORT_WAIT).await;
-    Some(usage)
+    usage
 }
 
 /// Adds the writable layers to the usage. On a separate imagefs they count only towards the pod's total, as volumes do.

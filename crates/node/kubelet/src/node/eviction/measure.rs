@@ -37,10 +37,11 @@ pub struct Measure {
 impl Measure {
     /// The running pods that may be evicted, with their usage.
     pub async fn candidates(&self, deps: &Arc<ReclaimDependencies>) -> cri::Result<Vec<Candidate<Victim>>> {
-        let mut usage = match stats::usage_with_exited(&deps.cri).await {
+        let statistics = stats::usage_with_exited(&deps.cri);
+        let mut usage = match super::is_of_disk(self.signal) {
             // Only the runtime knows the layers, and without them the wrong pod would go.
-            Err(error) if super::is_of_disk(self.signal) => return Err(error),
-            usage => usage.unwrap_or_default(),
+            true => statistics.await?,
+            false => super::in_time(statistics).await.unwrap_or_default(),
         };
         if super::is_of_disk(self.signal)
             && !deps.runtime.layer_sizes.update(&deps.cri, &mut usage, LONG_WAIT).await

@@ -19,6 +19,7 @@ use crate::model::spec;
 use crate::model::thresholds::{Observation, Observations, Signal, Threshold, Watch, add_allocatable};
 use crate::model::verdict::Verdict;
 use crate::resources::cgroup_stats;
+use crate::runtime::cri;
 use crate::volumes::usage::files;
 
 mod limits;
@@ -40,6 +41,14 @@ const LAYERS_SETTLE: Duration = Duration::from_secs(10);
 
 /// How long background work gets to give up its memory.
 const YIELDS_WITHIN: Duration = Duration::from_secs(1);
+
+/// How long the loop waits for the runtime's statistics. One container whose shim hangs holds up all of them.
+const STATISTICS_TIMEOUT: Duration = Duration::from_secs(10);
+
+async fn in_time<T>(statistics: impl Future<Output = cri::Result<T>>) -> cri::Result<T> {
+    let answer = tokio::time::timeout(STATISTICS_TIMEOUT, statistics).await;
+    answer.unwrap_or_else(|_| Err(cri::CriError::Failed("the runtime's statistics are late".into())))
+}
 
 /// Measures the signals. Memory that background work holds counts as available: that work ends before memory does.
 async fn observe(deps: &ReclaimDependencies, watch: &Watch) -> Observations {
@@ -129,7 +138,8 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
         // Until the layers are measured anew, the pod that has just filled the disk looks harmless.
         let is_measured = disk_low_since.is_some_and(|since| since.elapsed() >= LAYERS_SETTLE);
         let may_evict_for_disk = is_measured && !is_erasing_trash;
-        let evicted = match due.iter().find(|threshold| may_evict_for_disk || !is_of_disk(threshold.signal)) {
+        let mut urgent = due.iter().filter(|threshold| may_evict_for_disk || !is_of_disk(threshold.signal));
+        let evicted = match urgent.clone().next() {
             // These pods may be the cause, and are no candidates any more.
             Some(threshold) if !over_limits.is_empty() => {
                 futures::future::join_all(over_limits.iter().map(|victim| wait_for_end(&deps, victim, 0)))
@@ -137,8 +147,13 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
                 resolves(&deps, &watch, is_of_disk(threshold.signal)).await;
                 true
             }
-            Some(threshold) => reclaim(&deps, &watch, threshold, &due, &seen).await,
-            None => false,
+            _ => loop {
+                let Some(threshold) = urgent.next() else { break false };
+                match reclaim(&deps, &watch, threshold, &due, &seen).await {
+                    Reclaimed::Nothing => {}
+                    outcome => break outcome == Reclaimed::Pod,
+                }
+            },
         };
         // After an eviction, check at once whether another is needed.
         if !evicted && !deps.tasks.pause(PERIOD).await || deps.tasks.shutdown.is_cancelled() {
@@ -147,14 +162,24 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
     }
 }
 
-/// Reclaims unused resources and, if that is not enough, evicts a pod. Returns whether it evicted one.
+/// What was given up for a threshold.
+#[derive(Debug, PartialEq)]
+enum Reclaimed {
+    /// The threshold cannot be met at present, which must not keep the others from their turn.
+    Nothing,
+    /// Unused images and containers were enough for all thresholds.
+    Unused,
+    Pod,
+}
+
+/// Reclaims unused resources and, if that is not enough, evicts a pod.
 async fn reclaim(
     deps: &Arc<ReclaimDependencies>,
     watch: &Watch,
     threshold: &Threshold,
     due: &[Threshold],
     seen: &Observations,
-) -> bool {
+) -> Reclaimed {
     tracing::debug!(?threshold, observed = ?seen.0, "an eviction threshold is met");
     let resource = threshold.signal.resource();
     let message = format!("Attempting to reclaim {resource}");
@@ -168,12 +193,12 @@ async fn reclaim(
     if holds_images {
         let freed = super::gc::free_dead_containers(deps).await + super::gc::free_images(deps, true).await;
         if resolves(deps, watch, freed > 0).await {
-            return false;
+            return Reclaimed::Unused;
         }
         if super::gc::free_finished_pods(deps).await {
             super::gc::free_images(deps, true).await;
             if resolves(deps, watch, true).await {
-                return false;
+                return Reclaimed::Unused;
             }
         }
     }
@@ -186,13 +211,13 @@ async fn reclaim(
                 %error,
                 "the node is low on a resource, but reading the pods' usage failed; no pod is evicted yet"
             );
-            return false;
+            return Reclaimed::Nothing;
         }
     };
     ranking::sort(&mut candidates);
     let Some(victim) = candidates.into_iter().next() else {
         tracing::warn!(resource, "the node is low on a resource, and there is no pod to evict");
-        return false;
+        return Reclaimed::Nothing;
     };
     tracing::debug!(
         pod = victim.pod.handle.name,
@@ -211,7 +236,7 @@ async fn reclaim(
     evict(deps, &victim.pod.handle, Cause::Pressure, message, grace);
     wait_for_end(deps, &victim.pod.handle, grace).await;
     resolves(deps, watch, is_of_disk(threshold.signal)).await;
-    true
+    Reclaimed::Pod
 }
 
 fn is_of_disk(signal: Signal) -> bool {

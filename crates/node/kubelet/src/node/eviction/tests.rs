@@ -30,6 +30,7 @@ fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
         runtime: Arc::default(),
         started_at: jiff::Timestamp::UNIX_EPOCH,
         images_in_use: Default::default(),
+        compressing_logs: Default::default(),
         tasks: Default::default(),
         events,
         cri,
@@ -152,6 +153,7 @@ async fn reclaim_in_vain(deps: &Arc<ReclaimDependencies>, signal: Signal) -> boo
     let all = crate::model::thresholds::Amount::Exact(u64::MAX);
     let due = [Threshold { signal, value: all, grace: PERIOD, reclaim: all }];
     reclaim(deps, &Watch::new(due.to_vec(), PERIOD), &due[0], &due, &measure_signals(deps)).await
+        == Reclaimed::Pod
 }
 
 #[tokio::test(start_paused = true)]
@@ -236,4 +238,40 @@ async fn an_imported_image_is_kept_although_it_was_also_pulled() {
     let repo_tags = vec!["example.org/app:1".into(), "docker.io/library/app:1".into()];
     let image = Image { id: "id".into(), repo_tags, ..Image::default() };
     assert!(removable(&deps, vec![image], &[], Age::Requested(Duration::from_secs(1))).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn memory_pressure_without_a_pod_to_evict_does_not_keep_other_thresholds_from_their_turn() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut deps = node(root.path(), &api);
+    let calls = record_calls(&mut deps);
+    let config = Arc::get_mut(&mut Arc::get_mut(&mut deps).unwrap().config).unwrap();
+    config.eviction_hard = ["memory.available", "pid.available"].map(|key| (key.into(), "1P".into())).into();
+
+    // One round, in which each threshold looks for a pod.
+    deps.tasks.shutdown.cancel();
+    run(deps).await;
+    assert_eq!(*calls.lock(), ["ListContainerStats"; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn statistics_that_hang_hold_up_an_eviction_only_briefly() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut deps = node(root.path(), &api);
+    let silent = tower::service_fn(|_: http::Request<tonic::body::Body>| {
+        std::future::pending::<Result<http::Response<tonic::body::Body>, tonic::transport::Error>>()
+    });
+    Arc::get_mut(&mut deps).unwrap().cri = Cri::over(Channel::new(silent), "silent".into());
+    for uid in ["a", "b", "c"] {
+        let pod = add_pod(&deps, uid, 0, false);
+        let limited = json!({"metadata": {"name": uid, "namespace": "n", "uid": uid},
+            "spec": {"containers": [{"name": "c", "resources": {"limits": {"ephemeral-storage": "1Gi"}}}]}});
+        pod.update(Arc::new(Encoded::new(limited.to_string().into(), 2, |_| vec![]).unwrap()));
+    }
+
+    let started_at = tokio::time::Instant::now();
+    limits::enforce(&deps).await;
+    let candidates = Measure { signal: Signal::Memory, one_disk: true }.candidates(&deps).await;
+    assert_eq!(candidates.unwrap().len(), 3);
+    assert!(started_at.elapsed() < STATISTICS_TIMEOUT * 3, "{:?}", started_at.elapsed());
 }

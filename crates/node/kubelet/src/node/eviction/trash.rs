@@ -144,7 +144,7 @@ fn erase_while(trash: &Trash, is_low: impl Fn() -> bool, report: impl Fn(&str)) 
         }
         if is_low() {
             // At worst a failure costs the next volume in the trash.
-            let _ = nix::unistd::syncfs(std::fs::File::open(trash.volumes_dir())?);
+            let _ = std::fs::File::open(trash.volumes_dir()).map(nix::unistd::syncfs);
             std::thread::sleep(SETTLE_TIME);
         }
     }

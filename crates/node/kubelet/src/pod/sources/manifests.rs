@@ -9,12 +9,14 @@ use std::time::Duration;
 use apimachinery::object::Encoded;
 use client::Informer;
 use component::inotify::Watcher;
+use futures::future::join_all;
 use http_body_util::{BodyExt as _, Limited};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, PostParams, Preconditions};
 use nix::sys::inotify::AddWatchFlags;
 use outbound::{Proxy, Reuse, Trust};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::static_pod::{self, Manifest, Origin};
@@ -55,7 +57,7 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
     // Manifests are reread periodically; each error is logged only once.
     let mut reported: BTreeSet<String> = BTreeSet::new();
     let (mut local, mut remote) = (Source::default(), Source::default());
-    let mut refusals = Refusals::default();
+    let refusals = Refusals::default();
     loop {
         let node = &deps.config.node_name;
         let mut errors = path.as_deref().map(|path| local.read(node, path)).unwrap_or_default();
@@ -108,15 +110,14 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
         }
         let waiting = wanted > known.len();
         let mirrors = async {
-            let mut is_complete = pods.raw().has_synced();
-            if is_complete {
-                refusals.0.retain(|uid, _| known.contains_key(uid));
-                for (uid, handle) in &known {
-                    is_complete &= mirror(&deps, handle, &found[uid], &pods, &mut refusals).await;
-                }
-                sweep(&deps, &found, &pods).await;
+            if !pods.raw().has_synced() {
+                return false;
             }
-            is_complete
+            refusals.0.lock().retain(|uid, _| known.contains_key(uid));
+            // At the same time, because admission may hang for one of them.
+            let each = known.iter().map(|(uid, handle)| mirror(&deps, handle, &found[uid], &pods, &refusals));
+            let (outcomes, ()) = tokio::join!(join_all(each), sweep(&deps, &found, &pods));
+            outcomes.into_iter().all(|is_current| is_current)
         };
         let round = async {
             // The API server may hang for want of the very pod that waits, such as its store.
@@ -284,12 +285,12 @@ async fn fetch(url: &str, headers: &[(String, String)]) -> Result<Vec<u8>, Strin
 
 /// The status code with which the API server last refused each static pod's mirror, by the pod's UID.
 #[derive(Default)]
-struct Refusals(BTreeMap<String, u16>);
+struct Refusals(Mutex<BTreeMap<String, u16>>);
 
 impl Refusals {
     /// Whether a refusal is worth a warning. A conflict only shows that the cache is behind.
-    fn is_news(&mut self, uid: &str, code: u16) -> bool {
-        code != 409 && self.0.insert(uid.to_owned(), code) != Some(code)
+    fn is_news(&self, uid: &str, code: u16) -> bool {
+        code != 409 && self.0.lock().insert(uid.to_owned(), code) != Some(code)
     }
 }
 
@@ -299,7 +300,7 @@ async fn mirror(
     handle: &Arc<PodHandle>,
     pod: &Pod,
     pods: &Informer<Pod>,
-    refusals: &mut Refusals,
+    refusals: &Refusals,
 ) -> bool {
     let api = deps.client.namespaced::<Pod>(&handle.namespace);
     if let Some(existing) = pods.raw().get(&handle.namespace, &handle.name) {
@@ -332,7 +333,7 @@ async fn mirror(
     }
     match api.create(&PostParams::default(), &mirror).await {
         Ok(_) => {
-            refusals.0.remove(&handle.uid);
+            refusals.0.lock().remove(&handle.uid);
             true
         }
         Err(kube::Error::Api(status)) if refusals.is_news(&handle.uid, status.code) => {
@@ -360,13 +361,9 @@ fn is_replaceable(existing: &Encoded) -> bool {
 
 /// Deletes mirror pods whose static pods no longer exist.
 async fn sweep(deps: &Dependencies, found: &BTreeMap<String, Pod>, pods: &Informer<Pod>) {
-    for pod in pods.raw().list(None) {
-        if let Some(uid) = super::mirrored(&pod)
-            && !found.contains_key(&uid)
-        {
-            remove_mirror(deps, &pod).await;
-        }
-    }
+    let all = pods.raw().list(None);
+    let stale = all.iter().filter(|pod| super::mirrored(pod).is_some_and(|uid| !found.contains_key(&uid)));
+    join_all(stale.map(|pod| remove_mirror(deps, pod))).await;
 }
 
 async fn remove_mirror(deps: &Dependencies, mirror: &Encoded) {
@@ -446,7 +443,7 @@ mod tests {
 
     #[test]
     fn a_refused_mirror_is_reported_once() {
-        let mut refusals = Refusals::default();
+        let refusals = Refusals::default();
         let answers = [("a", 409), ("a", 403), ("a", 403), ("b", 403), ("a", 404)];
         assert_eq!(answers.map(|(uid, code)| refusals.is_news(uid, code)), [false, true, false, true, true]);
     }

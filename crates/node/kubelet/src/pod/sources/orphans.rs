@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backoff::Backoff;
+use futures::FutureExt as _;
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -28,24 +30,36 @@ pub async fn run(
     found: Arc<Notify>,
 ) {
     let work = async {
-        pods.synced().await;
-        statics_read.cancelled().await;
-        tokio::time::sleep(START_DELAY).await;
-        deps.resources.release_orphans();
+        let all_known = async {
+            pods.synced().await;
+            statics_read.cancelled().await;
+            tokio::time::sleep(START_DELAY).await;
+        };
+        let mut all_known = std::pin::pin!(all_known.fuse());
+        let mut knows_all_pods = false;
+        let mut delays = RETRY.delays();
+        let mut is_done = true;
         loop {
-            // CSI and DRA drivers may register long after the kubelet has started.
-            retry(|| clean_up(&deps)).await;
-            found.notified().await;
+            // CSI and DRA drivers may register long after the kubelet has started. New leftovers do not wait for the retry.
+            tokio::select! {
+                biased;
+                () = &mut all_known => {
+                    knows_all_pods = true;
+                    deps.resources.release_orphans();
+                }
+                () = found.notified() => {}
+                () = tokio::time::sleep(delays.next_delay()), if !is_done => {}
+            }
+
+            // Disks are released in any case, as a manifest's URL may never answer.
+            is_done = !knows_all_pods || clean_up(&deps).await;
+            is_done &= teardown::unused_disks(&deps.volumes).await;
+            if is_done {
+                delays.reset();
+            }
         }
     };
     deps.tasks.shutdown.run_until_cancelled(work).await;
-}
-
-async fn retry<F: Future<Output = bool>>(mut attempt: impl FnMut() -> F) {
-    let mut delays = RETRY.delays();
-    while !attempt().await {
-        tokio::time::sleep(delays.next_delay()).await;
-    }
 }
 
 /// Returns whether the claims of all selected pods are unprepared.
@@ -80,15 +94,19 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
     let Ok(sandboxes) = cri.list_sandboxes(None).await else { return false };
     let Ok(containers) = cri.list_containers(None).await else { return false };
     let is_orphan = |uid: &&String| !uid.is_empty() && deps.pods.get(uid).is_none();
-    let (mut done, mut running, uids) = (true, Vec::new(), subdirectories(&root.join("pods")));
-    for container in &containers {
-        let Some(uid) = container.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
-        if !succeeded(uid, cri.stop_container(&container.id, GRACE_SECONDS).await) {
-            // It may still use its volumes and devices.
-            running.push(uid);
-            done = false;
-        }
-    }
+    let uids = subdirectories(&root.join("pods"));
+
+    // At the same time, because each may take its grace period, or hang.
+    let stops = containers.iter().filter_map(|container| {
+        let uid = container.labels.get(POD_UID_LABEL).filter(is_orphan)?;
+        Some(async move {
+            (!succeeded(uid, cri.stop_container(&container.id, GRACE_SECONDS).await)).then_some(uid)
+        })
+    });
+    // These may still use their volumes and devices.
+    let mut running: Vec<&String> = join_all(stops).await.into_iter().flatten().collect();
+    let mut done = running.is_empty();
+
     let mut checked = std::collections::HashSet::new();
     let mut unsaved = Vec::new();
     for container in &containers {
@@ -134,36 +152,31 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
     }
     let is_cleaned = |uid: &String| deps.pods.get(uid).is_some_and(|pod| pod.cleaned.is_cancelled());
     done &= unprepare_claims(&deps.resources.dra, |uid| is_stopped(uid) || is_cleaned(uid)).await;
-    for uid in &uids {
-        if !is_stopped(uid) {
-            continue;
-        }
-        let images = subdirectories(&volumes::pod_dir(root, uid).join("volumes/kubernetes.io~image"));
-        if let Err(error) = teardown::pod(&deps.volumes, uid).await {
-            tracing::warn!(pod_uid = uid, %error, "failed to unmount an orphaned pod's volumes");
-            done = false;
-            continue;
-        }
-        for name in images {
-            volumes::image::release(&deps.volumes, uid, &name).await;
-        }
-        // Volumes are detached once the node no longer reports them as in use.
-        deps.node.changed.notify_one();
+    let teardowns = uids.iter().filter(|uid| is_stopped(uid)).map(|uid| tear_down(deps, uid));
+    join_all(teardowns).await.into_iter().all(|is_gone| is_gone) && done
+}
+
+/// Returns whether the volumes of an orphan are gone.
+async fn tear_down(deps: &Dependencies, uid: &str) -> bool {
+    let directory = volumes::pod_dir(&deps.config.root_dir, uid);
+    let images = subdirectories(&directory.join("volumes/kubernetes.io~image"));
+    if let Err(error) = teardown::pod(&deps.volumes, uid).await {
+        tracing::warn!(pod_uid = uid, %error, "failed to unmount an orphaned pod's volumes");
+        return false;
     }
-    teardown::unused_disks(&deps.volumes).await && done
+
+    for name in images {
+        volumes::image::release(&deps.volumes, uid, &name).await;
+    }
+    // Volumes are detached once the node no longer reports them as in use.
+    deps.node.changed.notify_one();
+    true
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::resources::dra::checkpoint::{self, Claim};
-
-    #[tokio::test]
-    async fn cleanup_is_retried_until_it_succeeds() {
-        let mut results = [false, true, false].into_iter();
-        retry(|| std::future::ready(results.next().unwrap())).await;
-        assert_eq!(results.len(), 1);
-    }
 
     #[tokio::test]
     async fn cleanup_is_incomplete_while_a_dra_driver_is_missing() {

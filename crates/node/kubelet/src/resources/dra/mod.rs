@@ -259,21 +259,28 @@ impl Dra {
                 batches.entry(driver.clone()).or_default().push(wanted.clone());
             }
         }
-        for (driver, claims) in batches {
-            let (plugin, service) = self.plugins.lock().find(&driver)?;
-            let request = Request { claims: claims.clone() };
-            let answer: UnprepareResponse =
-                plugin.call(service.unprepare, request).await.map_err(|e| Error::Call(UNPREPARE, e))?;
-            for claim in claims {
-                let result = answer.claims.get(&claim.uid).ok_or(Error::Skipped(UNPREPARE))?;
-                if !result.error.is_empty() {
-                    let (claim, message) = (claim.name, result.error.clone());
-                    return Err(Error::Refused { method: UNPREPARE, claim, message });
-                }
-            }
-        }
+
+        // A driver that is gone or hangs must not keep the devices of another.
+        let calls = batches.into_iter().map(|(driver, claims)| self.unprepare_with(driver, claims));
+        futures::future::join_all(calls).await.into_iter().collect::<Result<(), _>>()?;
         self.claims.lock().retain(|key, _| !done.contains(key));
         self.save()
+    }
+
+    async fn unprepare_with(&self, driver: String, claims: Vec<api::Claim>) -> Result<(), Error> {
+        let (plugin, service) = self.plugins.lock().find(&driver)?;
+        let request = Request { claims: claims.clone() };
+        let answer: UnprepareResponse =
+            plugin.call(service.unprepare, request).await.map_err(|e| Error::Call(UNPREPARE, e))?;
+
+        for claim in claims {
+            let result = answer.claims.get(&claim.uid).ok_or(Error::Skipped(UNPREPARE))?;
+            if !result.error.is_empty() {
+                let (claim, message) = (claim.name, result.error.clone());
+                return Err(Error::Refused { method: UNPREPARE, claim, message });
+            }
+        }
+        Ok(())
     }
 
     /// Uids of the pods that have claims here.

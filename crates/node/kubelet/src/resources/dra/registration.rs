@@ -416,4 +416,30 @@ mod tests {
             .await;
         assert_eq!(*asked.lock(), [WATCH_HEALTH, WATCH_HEALTH_ALPHA]);
     }
+
+    #[tokio::test]
+    async fn a_missing_driver_does_not_keep_another_from_unpreparing_its_devices() {
+        use crate::resources::dra::checkpoint::{Claim, Nothing};
+        let root = tempfile::tempdir().unwrap();
+        let (dra, endpoint) = (Dra::new(root.path()).unwrap(), root.path().join("dra.sock"));
+        let (called, mut calls) = tokio::sync::mpsc::unbounded_channel();
+        tokio::spawn(grpc::serve(
+            grpc::listen(&endpoint).unwrap(),
+            CancellationToken::new(),
+            move |request| {
+                called.send(request.uri().path().to_owned()).unwrap();
+                async { grpc::unimplemented("any") }
+            },
+        ));
+
+        let (plugin, stop) = (Plugin::new(&endpoint), CancellationToken::new());
+        let instance = Instance { endpoint, plugin, service: SERVICES[0], stop, is_connected: true };
+        dra.plugins.lock().0.insert("present".into(), vec![instance]);
+        let drivers = ["absent", "present"].map(|name| (name.to_owned(), Default::default())).into();
+        let claim = Claim { pods: [("pod".to_owned(), Nothing {})].into(), drivers, ..Claim::default() };
+        dra.claims.lock().insert(Default::default(), claim);
+
+        assert!(dra.unprepare("pod").await.is_err());
+        assert_eq!(calls.try_recv().unwrap(), SERVICES[0].unprepare);
+    }
 }

@@ -71,15 +71,18 @@ impl Roots {
         root == self.default_dir() || name.starts_with(PROVISIONED_PREFIX)
     }
 
-    /// The trash beside the volume `name`, if the node has that volume.
+    /// The trash beside the volume `name`, if the node has that volume. A directory that cannot be read matters only if
+    /// no other has the volume.
     pub fn holding(&self, name: &str) -> io::Result<Option<Arc<Trash>>> {
-        for trash in self.all() {
-            let root = trash.volumes_dir();
-            if self.may_hold(root, name) && directories::exists(&directories::directory(root, name)?)? {
-                return Ok(Some(trash));
+        let mut outcome = Ok(None);
+        for trash in self.all().into_iter().filter(|trash| self.may_hold(trash.volumes_dir(), name)) {
+            match directories::exists(&directories::directory(trash.volumes_dir(), name)?) {
+                Ok(true) => return Ok(Some(trash)),
+                Ok(false) => {}
+                Err(error) => outcome = Err(error),
             }
         }
-        Ok(None)
+        outcome
     }
 
     /// Brings a volume back from whichever trash has it, unless it is in place somewhere.
@@ -202,5 +205,17 @@ mod tests {
             fs::write(dir.path().join("volume-roots.json"), record).unwrap();
             assert_eq!(open(dir.path()).all().len(), count);
         }
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_read_hides_no_volume_of_another() {
+        let dir = tempfile::tempdir().unwrap();
+        let (roots, large) = (open(dir.path()), dir.path().join("large"));
+        fs::create_dir_all(large.join("pvc-1")).unwrap();
+        roots.remember(&large).unwrap();
+        std::os::unix::fs::symlink(roots.default_dir(), roots.default_dir()).unwrap();
+
+        assert_eq!(roots.holding("pvc-1").unwrap().unwrap().volumes_dir(), large);
+        assert!(roots.holding("pvc-2").is_err());
     }
 }
