@@ -293,7 +293,8 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
     }
     check_joins(config.has_controller_manager, plan.as_ref().map(|plan| plan.nodes), config.nodes)?;
     if plan.is_none() {
-        node::requirements::kubelet_config(node).context("kubelet")?;
+        let any_node = node::Config { node_name: Some("NODE".into()), ..node.clone() };
+        node::requirements::kubelet_config(&any_node).context("kubelet")?;
     }
     let ports = published_ports::wanted(&config.publish)?;
     for program in ["ip", "nft"] {
