@@ -16,7 +16,10 @@ pub struct About {
     /// While that version is on trial: the installed one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub installed: Option<String>,
+    /// The cluster-wide flags that it runs with.
     pub settings: Settings,
+    /// Whether it restarts by itself when they change. False for 0.6.0.
+    pub follows_flags: bool,
     pub last_snapshot: Option<Timestamp>,
     /// Why its latest snapshot was not saved or uploaded.
     pub snapshot_failure: Option<String>,
@@ -36,6 +39,7 @@ impl About {
             version: Some(config.version.clone()),
             installed: config.installed_version.clone(),
             settings: config.shared_flags.clone(),
+            follows_flags: true,
             last_snapshot: (config.last_snapshot)(),
             snapshot_failure: Marker::read(&config.data_dir)
                 .ok()

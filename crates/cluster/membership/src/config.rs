@@ -46,7 +46,7 @@ pub struct Config {
 
     /// The flags that are immutable once the cluster exists.
     pub fixed_flags: Settings,
-    /// The flags that can change, but must be the same on all servers.
+    /// The cluster-wide flags that this server runs with.
     pub shared_flags: Settings,
     /// Those of them that the user has not set here, and that a join takes from the cluster.
     pub inherits: BTreeSet<String>,
@@ -65,8 +65,6 @@ pub struct Config {
 pub struct Progress {
     /// A step is done.
     pub step: fn(String),
-    /// The server goes no further, for this reason, until the next step.
-    pub refuse: fn(String),
 }
 
 impl Config {
@@ -109,7 +107,7 @@ impl Config {
             last_snapshot: Arc::new(|| None),
             tasks: Tasks::new("a".into()),
             expiries: Expiries::default(),
-            progress: Progress { step: drop, refuse: drop },
+            progress: Progress { step: drop },
         }
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Config;
 use crate::about::About;
-use crate::agreement;
+use crate::flags;
 use crate::version;
 
 const NO_SPACE: &str = "NOSPACE";
@@ -90,7 +90,7 @@ pub async fn of_members(member: &Member) -> Vec<Server> {
     let reports = engine.reports().await;
     let newest = reports.iter().filter_map(|report| report.applied).max().unwrap_or_default();
     let alarms = engine.alarms();
-    let cluster = agreement::stored(member);
+    let cluster = flags::read_copy(member);
     let leader = if engine.is_replicated() { engine.lead().leader } else { member.header.member_id };
     let server = |record: Record| {
         let report = reports.iter().find(|report| report.member == record.id);
@@ -103,8 +103,10 @@ pub async fn of_members(member: &Member) -> Vec<Server> {
             server.alarms.push(name.into());
             server.problems.push(format!("alarm {name}: {remedy}"));
         }
-        let differences = agreement::differences(&cluster, &server.about.settings);
-        server.problems.extend(differences.map(|differences| format!("{differences}: restart it")));
+        let differences = flags::differences(&cluster, &server.about.settings);
+        server.problems.extend(
+            differences.map(|differences| format!("{differences}: if this lasts, run isopod status there")),
+        );
         server.problems.extend(server.about.version.as_deref().and_then(version::skew_of_server));
         Server {
             url: record.peer_urls.first().cloned().unwrap_or_default(),

@@ -11,8 +11,8 @@ use data_dir::{Marker, Stage};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agreement;
 use crate::discovery::{self, server_url};
+use crate::flags;
 use crate::life;
 use crate::members::{Joined, Joining, PATH};
 use crate::peer_port;
@@ -228,7 +228,7 @@ fn keep(config: &Config, server: &str, token: &ServerToken, joined: &Joined) -> 
     let authority = |text: Option<&String>| text.cloned().unwrap_or_default();
     let mut settings = joined.settings.clone();
     let mut fixed = settings.clone();
-    fixed.retain(|flag, _| flag != agreement::INHERITED && !config.inherits.contains(flag));
+    fixed.retain(|flag, _| flag != flags::INHERITED && !config.inherits.contains(flag));
     data_dir::claim(&config.data_dir, &fixed)?;
 
     settings.insert(life::JOINED.into(), server.to_owned());

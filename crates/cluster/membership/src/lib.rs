@@ -6,19 +6,19 @@
 //! by [`discovery`].
 //!
 //! Each stage can be resumed. A join is a request to another server's API server, at a path that Isopod adds to it.
-//! `agreement` keeps the flags that all servers must share in the store, and `claims` the names and manifests of
-//! each. Through the store's peer connections, servers report their version and `health` to each other.
+//! `flags` compares the servers' cluster-wide flags, and `claims` keeps the names and manifests of each in the
+//! store. Through the store's peer connections, servers report their version and `health` to each other.
 //!
 //! # Invariants
 //!
 //! - A store is moved aside, never deleted.
 
 pub mod about;
-pub mod agreement;
 pub mod claims;
 mod config;
 pub mod discovery;
 pub mod expiries;
+pub mod flags;
 pub mod health;
 pub mod join;
 pub mod join_token;

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 pub use crate::health::Server;
 use crate::protocol::read;
 use crate::store::{label, remember_peers};
-use crate::{Config, Settings, agreement, health};
+use crate::{Config, Settings, flags, health};
 
 pub const PATH: &str = "/isopod/servers";
 
@@ -112,10 +112,10 @@ impl Servers {
         let mut theirs = joining.settings.clone();
         theirs.insert("disable".into(), joining.disable.join(","));
         theirs.retain(|flag, _| !joining.inherits(flag));
-        match agreement::differences(&self.config.shared_flags, &theirs) {
-            Some(differences) => {
-                Err(Status::bad_request(format!("{differences}. All servers need the same")))
-            }
+        match flags::differences(&self.config.shared_flags, &theirs) {
+            Some(differences) => Err(Status::bad_request(format!(
+                "{differences}. To join with the cluster's value, omit the flag"
+            ))),
             None => Ok(()),
         }
     }
@@ -214,7 +214,7 @@ impl Servers {
 
 impl Joining {
     fn inherits(&self, flag: &str) -> bool {
-        flag == agreement::INHERITED || self.inherits.iter().any(|inherited| inherited == flag)
+        flag == flags::INHERITED || self.inherits.iter().any(|inherited| inherited == flag)
     }
 
     /// Whether the member has this server's name or address.

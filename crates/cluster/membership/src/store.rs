@@ -12,7 +12,7 @@ use etcd::server::{Peering, Prepared, Tls};
 use pki::{Pki, keyring};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Config, PEER_PORT, about, agreement, life};
+use crate::{Config, PEER_PORT, about, life};
 
 /// A failed leader is replaced after one to two election timeouts, so writes resume within a second.
 const HEARTBEAT: Duration = Duration::from_millis(50);
@@ -157,7 +157,6 @@ pub async fn take_seat(
         );
     }
 
-    agreement::reach(config, member).await?;
     while own().is_none_or(|record| record.learner) {
         if let Err(status) = member.member_promote(id).await {
             tracing::debug!(why = status.message(), "this server is not a voting member yet");

@@ -42,17 +42,7 @@ pub fn begin(run_dir: &Path) {
 pub fn step(what: String) {
     notify(&format!("STATUS={what}"));
     if let Some(start) = START.lock().as_mut() {
-        start.progress.refusal = None;
         start.progress.steps.push(Step { seconds: start.began.elapsed().as_secs_f64(), what });
-        start.write();
-    }
-}
-
-/// Reports that the server goes no further, until the next step.
-pub fn refuse(why: String) {
-    notify(&format!("STATUS={why}"));
-    if let Some(start) = START.lock().as_mut() {
-        start.progress.refusal = Some(why);
         start.write();
     }
 }
@@ -69,6 +59,11 @@ pub fn ready() {
         start.progress.warning = None;
         start.write();
     }
+}
+
+/// Whether the start that [`begin`] has announced is complete.
+pub fn is_ready() -> bool {
+    START.lock().is_none()
 }
 
 pub fn is_alive() {

@@ -72,7 +72,7 @@ pub struct Progress {
     pub steps: Vec<Step>,
     /// The latest warning or error in the log of this start.
     pub warning: Option<String>,
-    /// Why the server does not start, although its process keeps running.
+    /// Why a server of 0.6.0 does not start, although its process keeps running.
     pub refusal: Option<String>,
     pub ready: bool,
 }

@@ -220,6 +220,7 @@ impl backup::Server for ThisServer {
     fn settings(&self) -> Result<Settings> {
         let sources = self.installation.settings();
         let mut settings = sources.of_cluster()?.map_or_else(|| sources.of_server(), |cluster| cluster.flags);
+        sources.apply_cluster_flags(&mut settings);
 
         // The server may have inherited it, and a restore needs it before it has unpacked the snapshot.
         if let Some(path) = self.parts.node().cluster.default_local_storage_path {

@@ -7,7 +7,8 @@ const HEAD: &str = "# Commands and flags
 
 This page lists all commands, and the settings of [servers](#isopod-up), [agents](#isopod-agent) and standalone components. For the
 flags of another command, and for longer explanations, run `isopod COMMAND --help`. [Configuration](../guides/configuration.md) shows
-how to set flags in variables and files. The page is generated from the command line's definition.
+how to set flags in variables and files. [Cluster-wide flags](clusters.md#cluster-wide-flags) are set on one server for all.
+The page is generated from the command line's definition.
 
 | command | purpose |
 | --- | --- |

@@ -348,7 +348,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
     };
     let Some(reader) = matches.subcommand_name().and_then(arguments::reader) else { return Ok(invocation) };
 
-    let settings = Settings::load(Input::new(arguments::written(&matches)?)?, reader);
+    let mut settings = Settings::load(Input::new(arguments::written(&matches)?)?, reader);
     for warning in &settings.warnings {
         terminal::note!("isopod: {warning}");
     }
@@ -357,7 +357,11 @@ pub fn parse() -> anyhow::Result<Invocation> {
         invocation.cli.log.log_level = level;
     }
 
+    if matches!(invocation.cli.command, Command::Up { restart: true }) {
+        settings = settings.insisting();
+    }
     if matches!(invocation.cli.command, Command::Up { .. } | Command::Server { command: None, .. }) {
+        settings = server::startable(settings);
         let (flags, flag_values) = settings.complete()?;
         invocation.server = Some(Box::new(flags));
         invocation.flag_values = flag_values;
@@ -511,7 +515,13 @@ fn check_configuration(installation: &Installation) -> anyhow::Result<()> {
         terminal::note!("isopod: warning: {warning}");
     }
 
-    let (flags, _) = settings.complete::<ServerFlags>()?;
+    if let (Some(local), Ok(own)) = (settings.local_cluster_flags(), settings.own_cluster_flags()) {
+        for warning in local.report(&own).warnings {
+            terminal::note!("isopod: warning: {warning}");
+        }
+    }
+
+    let (flags, _) = server::startable(settings).complete::<ServerFlags>()?;
     server::preflight::check_configuration(&flags)?;
     if !flags.disable_agent {
         for warning in node::requirements::registration_warnings(&flags.node_config()) {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use cluster_settings::flags::Local;
 use host::{process, run_dir, unit};
 use terminal::print_line;
 
@@ -16,7 +17,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     preflight::check_privileges(flags)?;
 
     let local = Installation::to_start(settings)?;
-    let Some(pid) = local.first().process() else { return up::run(flags, settings).await };
+    let Some(pid) = local.first().process() else { return start(flags, settings).await };
     ensure!(
         local.plan.is_none() && flags.nodes.is_none(),
         "--restart does not work with --nodes. Run isopod down, and then isopod up"
@@ -38,9 +39,27 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&flags.run_dir) == Some(pid)).await?;
     }
 
-    let outcome = up::run(flags, settings).await;
+    let outcome = start(flags, settings).await;
     if run_dir::server(&flags.run_dir).is_none() {
         return outcome.context("the server is stopped. To start it, run isopod up without the new settings");
+    }
+    outcome
+}
+
+/// Runs `up`. The server publishes the cluster-wide flags of the command line even if it has had them before.
+async fn start(flags: &ServerFlags, settings: &Settings) -> Result<()> {
+    let data_dir = &flags.data_dir;
+    let (Some(before), Some(insisting)) = (Local::read(data_dir), settings.local_cluster_flags()) else {
+        return up::run(flags, settings).await;
+    };
+
+    insisting.write(data_dir)?;
+    let outcome = up::run(flags, settings).await;
+    if run_dir::server(&flags.run_dir).is_none()
+        && let Some(local) = Local::read(data_dir)
+        && local.seen == insisting.seen
+    {
+        Local { seen: before.seen, ..local }.write(data_dir)?;
     }
     outcome
 }

@@ -137,12 +137,12 @@ pub fn check_given(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) -
     Ok(())
 }
 
-/// The flags with those that a join has brought.
+/// The flags with those that the server has taken from the cluster.
 fn as_joined(flags: &ServerFlags, settings: &Settings) -> Result<ServerFlags> {
-    if flags.server.is_none() {
+    if !flags.may_have_others() {
         return Ok(flags.clone());
     }
-    Ok(settings.reload().typed()?.0)
+    Ok(settings.reload().with_last_cluster_flags().typed()?.0)
 }
 
 /// Shows the cluster's settings once this server's edits have reached the others, or else that they have not.
@@ -153,6 +153,17 @@ async fn print_shared_settings(data_dir: &Path) {
         }
     };
     let _ = tokio::time::timeout(SHARED_WITHIN, published).await;
+
+    // The user may restart another server next, which must not coincide with these restarts.
+    for name in cluster_settings::Report::read(data_dir).restarting {
+        print_line!("waiting for server {name} to restart with the new flags");
+        let restarted = async {
+            while cluster_settings::Report::read(data_dir).restarting.contains(&name) {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let _ = tokio::time::timeout(READY_WITHIN, restarted).await;
+    }
 
     for line in cluster_settings::Report::read(data_dir).lines() {
         print_line!("settings    {line}");

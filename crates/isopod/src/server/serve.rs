@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::api_config::{apiserver_config, write_kubeconfig};
+use super::cluster_flags::ClusterFlags;
 use super::cluster_tasks::ForCluster;
 use super::earlier_secrets::Keeper;
 use super::history::Recording;
@@ -35,7 +36,8 @@ use super::{
 
 const INFORMER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves until `stop` completes. `initial` are the members of the store that this server joins.
+/// Serves until `stop` completes, or returns early if the cluster has other flags. `initial` are
+/// the members of the store that this server joins.
 pub async fn serve(
     config: Config,
     initial: Vec<(String, String)>,
@@ -69,6 +71,20 @@ pub async fn serve(
         }
         keyring = open_keyring(membership, &opened) => Arc::new(keyring?),
     };
+
+    let has_outdated_flags = async {
+        let Some(flags) = config.cluster_flags.clone() else { return false };
+        ClusterFlags::new(flags, &opened).must_restart_first().await
+    };
+    let ends = tokio::select! {
+        () = &mut stop => true,
+        is_outdated = has_outdated_flags => is_outdated,
+    };
+    if ends {
+        drop(keyring);
+        opened.close().await;
+        return Ok(());
+    }
 
     // The keys may have changed while this server was stopped.
     let pki = Pki::open(&config.api.pki_dir())?;
@@ -281,6 +297,9 @@ impl Server<'_> {
         self.start_acme(&mut components, &admin);
         self.start_manifests(&mut components, &admin);
         self.settings.start(&mut components, self.keyring.clone(), &config.membership.tasks);
+        if let Some(flags) = config.cluster_flags.clone() {
+            ClusterFlags::new(flags, self.opened).start(&mut components, &config.membership.tasks);
+        }
         self.start_notifications(&mut components, &api.handle, &admin);
         super::problems::start(&mut components, config.membership.tasks.clone(), &api.handle, &admin);
         super::backups::start(&mut components, &self.settings, &config.commands, &api.handle, &admin);

@@ -1,16 +1,16 @@
-//! The flags on which all servers of a cluster must agree, each in one spelling.
+//! The cluster-wide flags, each in one spelling.
 
 use clap::ValueEnum;
 use membership::Settings;
-use membership::agreement::INHERITED;
+use membership::flags::INHERITED;
 
 use super::{Part, ServerFlags, join};
 
 /// A flag's value in its one spelling; empty if it is not set.
 type Spelling = fn(&ServerFlags) -> String;
 
-/// The flags that can change, but must be the same on all servers. A joining server inherits them.
-pub const AGREED: &[(&str, Spelling)] = &[
+/// The flags that all servers of a cluster share, and that they restart for.
+pub const CLUSTER_WIDE: &[(&str, Spelling)] = &[
     ("disable", |flags| flags.disabled().join(",")),
     (INHERITED, |flags| flags.flannel_backend.trim_end_matches("-native").to_owned()),
     ("service-node-port-range", |flags| flags.service_node_port_range.clone().unwrap_or_default()),
@@ -28,9 +28,9 @@ pub const AGREED: &[(&str, Spelling)] = &[
 ];
 
 impl ServerFlags {
-    /// The values of [`AGREED`], by name.
+    /// The values of [`CLUSTER_WIDE`], by name.
     pub fn shared(&self) -> Settings {
-        AGREED.iter().map(|(name, spelling)| (name.to_string(), spelling(self))).collect()
+        CLUSTER_WIDE.iter().map(|(name, spelling)| (name.to_string(), spelling(self))).collect()
     }
 
     /// A server's disabled components, sorted.
@@ -47,7 +47,7 @@ impl ServerFlags {
 
 #[cfg(test)]
 mod tests {
-    use membership::agreement::differences;
+    use membership::flags::differences;
 
     use super::*;
     use crate::settings::flags_of;
@@ -60,6 +60,11 @@ mod tests {
         let meant: std::collections::BTreeSet<_> =
             all.iter().filter_map(|flag| flag.get_long()).filter(is_meant).collect();
         assert_eq!(meant, cluster_settings::GROUPS.iter().flat_map(|group| group.flags()).collect());
+    }
+
+    #[test]
+    fn the_defaults_of_the_cluster_are_those_of_the_command_line() {
+        assert_eq!(cluster_settings::flags::complete(&Settings::new()), flags_of("").shared());
     }
 
     #[test]

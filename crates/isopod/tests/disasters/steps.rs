@@ -1,7 +1,7 @@
 //! The sequence that a seed stands for.
 //!
-//! - Six disasters or operations, such as a power cut, join, restore, key rotation, partition, full disk or damaged
-//!   file. In a third of these steps, each command is killed halfway, or its machine loses power.
+//! - Six or seven disasters or operations, such as a power cut, join, restore, key rotation, change of flags,
+//!   partition, full disk or damaged file. In a third of these steps, each command is killed halfway, or its machine loses power.
 //! - One backup, backup restore, undo or volume move.
 //! - One change of a node's address.
 //!
@@ -47,6 +47,8 @@ kinds! {
     /// Those of the store and of the front proxy.
     RotateOtherCas,
     RotateSecretsKey,
+    /// Of the cluster-wide ones.
+    ChangeFlags,
     Down,
     /// Of all servers at once.
     DownAndUp,

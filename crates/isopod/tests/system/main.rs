@@ -14,6 +14,7 @@ mod certificates;
 mod claims;
 mod clients;
 mod cluster;
+mod cluster_flags;
 mod commands;
 mod components;
 mod compose;
@@ -149,6 +150,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
     (
         "shared_settings_reach_a_new_server_but_no_restored_copy",
         shared_settings::reach_a_new_server_but_no_restored_copy,
+    ),
+    (
+        "shared_settings_flags_reach_all_servers_while_the_api_answers",
+        cluster_flags::reach_all_servers_while_the_api_answers,
     ),
     ("recovery_joins_resume_and_flags_must_agree", recovery::joins_resume_and_flags_must_agree),
     ("acme_three_servers_share_and_renew_certificates", acme::three_servers_share_and_renew_certificates),

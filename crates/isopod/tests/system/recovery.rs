@@ -7,6 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::cluster::{Cluster, until};
+use crate::cluster_flags::await_flag;
 use crate::machine::{Machine, output, try_output};
 use crate::sandbox::path_with;
 
@@ -231,24 +232,25 @@ pub fn joins_resume_and_flags_must_agree(cluster: &Cluster) {
     m.crash(&["b"]);
     m.run("b", "nft delete table ip wall && isopod up");
 
-    // The quorum depends on b, which neither gets its way nor leaves.
-    let differs = "--disable is ingress on this server and not set in the cluster";
+    // The quorum depends on b. Its failed start leaves no trace, and its next one changes both servers.
     m.run("b", "isopod down");
-    m.assert_refused("b", "ISOPOD_DISABLE=ingress isopod up", differs);
-    assert!(!m.run("b", "cat data/up.yaml").contains("ingress"), "the next start would be refused too");
+    m.assert_refused(
+        "b",
+        "ISOPOD_DISABLE=ingress isopod up --flannel-backend ipsec",
+        "--flannel-backend ipsec",
+    );
+    assert!(!m.run("b", "cat data/up.yaml").contains("ingress"), "the next start would have the flag");
+    m.run("b", "isopod up");
+    await_flag(&m, &["a", "b"], "disable", "");
     m.run("a", "kubectl create configmap second");
     m.assert_refused("a", "isopod server rejoin", "nothing was changed");
-    // Now a majority has the flag.
-    m.run("a", "isopod down && isopod up --disable ingress");
-    until("b's API server", || try_output(&mut m.shell("b", "kubectl get --raw /readyz")).ok());
+    m.run("b", "isopod up --restart --disable ingress");
+    await_flag(&m, &["a", "b"], "disable", "ingress");
+
+    let join = "isopod up --server $A --token-file ../a/data/server-token --disable servicelb";
+    m.assert_refused("c", join, "--disable is servicelb on this server and ingress in the cluster");
     m.join("c", "--disable ingress");
     m.run("c", "isopod down");
-    m.assert_refused(
-        "c",
-        "isopod up --disable servicelb",
-        "--disable is servicelb on this server and ingress in the cluster",
-    );
-    m.await_end("c");
 
     m.run("d", &format!("export ISOPOD_DISABLE=ingress; {start}"));
     logs("d", "isopod server remove c");

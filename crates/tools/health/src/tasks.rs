@@ -28,7 +28,7 @@ fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
         "notifications" => {
             ("notifications", "deliver a notification", "Check --notify-url, then run isopod notify test.")
         }
-        "settings" => {
+        "settings" | "flags" => {
             ("settings", "use the settings that the servers share", "See sudo isopod status there.")
         }
         "snapshot" => (

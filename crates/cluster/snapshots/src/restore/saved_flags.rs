@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use membership::{ENCRYPTION_FLAG, Settings, agreement, life};
+use membership::{ENCRYPTION_FLAG, Settings, life};
 use terminal::command;
 
 use crate::archive::{ENCRYPTION, NODE_NAME_FLAG, TLS_SAN_FLAG};
@@ -17,7 +17,7 @@ pub fn merge(mut machine: Settings, saved: &Settings, config: &Config, has_encry
 
     machine.retain(|name, value| {
         // An equal value stays, because the configuration may have it only from here.
-        let differs = saved.get(name).map_or(name != agreement::INHERITED, |saved| saved != value);
+        let differs = saved.get(name).map_or(name != membership::flags::INHERITED, |saved| saved != value);
         let is_replaced = shared.contains_key(name) && differs;
         !is_replaced && !fixed.contains_key(name) && name != life::JOINED && name != ENCRYPTION_FLAG
     });

@@ -17,6 +17,8 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
         "is not an address at which other machines can reach this one"
     } else if flags.node_ips()?.contains(&address) || flags.advertise_address == Some(address) {
         "is this server's own address: choose a free one"
+    } else if is_of_other_server(flags, address) {
+        "is the address of another server: choose a free one"
     } else if flags.cluster_cidr.iter().chain(&flags.service_cidr).any(|range| range.contains(&address)) {
         "is in --cluster-cidr or --service-cidr"
     } else if flags.load_balancer_pool.iter().any(|pool| pool.contains(address)) {
@@ -27,6 +29,11 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
         return Ok(());
     };
     bail!("--api-vip {address} {why}")
+}
+
+fn is_of_other_server(flags: &ServerFlags, address: IpAddr) -> bool {
+    let marker = data_dir::Marker::read(&flags.data_dir).ok().flatten().unwrap_or_default();
+    marker.peers.contains(&crate::settings::url(address, flags.https_listen_port))
 }
 
 /// Refuses an address that another machine answers for. Only a new cluster can know that this is none of its servers.

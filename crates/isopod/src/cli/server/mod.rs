@@ -1,6 +1,7 @@
 //! `isopod server`: checks the flags, takes the directories, joins a cluster if asked to, and starts the server.
 
 mod api_vip;
+mod cluster_flags;
 mod config;
 mod membership_config;
 mod parts;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::server::serve;
 use crate::settings::{FlagValues, ServerFlags, Settings};
+pub use cluster_flags::startable;
 pub use config::backup_config;
 use membership_config::membership_config;
 pub use parts::ServerParts;
@@ -64,6 +66,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
 
     // The immutable settings of the cluster to join are not known yet.
     data_dir::claim(&flags.data_dir, &if joins { BTreeMap::new() } else { flags.fixed()? })?;
+    cluster_flags::prepare(flags, settings)?;
     let shutdown = process::shutdown_on_signal()?;
     run_dir::write_pid(&flags.run_dir)?;
     let _log_level = run_dir::serve_log_level(&flags.run_dir);
@@ -99,7 +102,7 @@ async fn join(
         joined = membership::join::run(config) => joined?,
     };
 
-    let (flags, flag_values) = settings.reload().complete::<ServerFlags>()?;
+    let (flags, flag_values) = startable(settings.reload()).complete::<ServerFlags>()?;
     preflight::check(&flags)?;
     data_dir::claim(&flags.data_dir, &flags.fixed()?)?;
     if let Some(record) = Record::read(&flags.run_dir)? {
@@ -108,7 +111,8 @@ async fn join(
     serve_on_machine(&flags, flag_values, settings, initial, started, shutdown).await
 }
 
-/// Serves until `shutdown`. If the machine changes, the server stops in the same way, and this process starts again.
+/// Serves until `shutdown`. If the machine or the cluster-wide flags change, the server stops in the same way, and
+/// this process starts again.
 async fn serve_on_machine(
     flags: &ServerFlags,
     flag_values: FlagValues,
@@ -125,12 +129,15 @@ async fn serve_on_machine(
     let assumed = machine::assume(&config())?;
     machine::prepare(&config(), &assumed)?;
 
+    let flags_changed = CancellationToken::new();
     let stop = async {
-        if shutdown.run_until_cancelled(machine::changed(config, &assumed)).await.is_none() {
+        let changed = flags_changed.run_until_cancelled(machine::changed(config, &assumed));
+        if shutdown.run_until_cancelled(changed).await.is_none() {
             progress::stopping();
         }
     };
-    let running = config::build(flags, flag_values, settings.of_server(), &assumed)?;
+    let mut running = config::build(flags, flag_values, settings.of_server(), &assumed)?;
+    running.cluster_flags = cluster_flags::config(flags, settings, flags_changed.clone())?;
     Box::pin(serve(running, initial, started, stop)).await?;
 
     if shutdown.is_cancelled() {

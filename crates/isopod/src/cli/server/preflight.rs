@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use data_dir::Marker;
 use host::privileges;
 use host::run_dir::Record;
@@ -13,6 +13,8 @@ use node::requirements::{self, kubelet_settings, report};
 
 use crate::settings::component_flags;
 use crate::settings::{ServerFlags, join};
+
+const VIP_NEEDS_ROOT: &str = "--api-vip needs root, with CAP_NET_ADMIN";
 
 /// What is wrong with the flags and the files that they name, whether or not a server is running.
 fn mistakes(flags: &ServerFlags) -> Vec<String> {
@@ -56,6 +58,20 @@ pub fn check_configuration(flags: &ServerFlags) -> Result<()> {
     Ok(())
 }
 
+/// Fails if this server could not start with these cluster-wide flags. It may be running meanwhile.
+pub fn check_cluster_flags(flags: &ServerFlags) -> Result<()> {
+    let mut problems = mistakes(flags);
+    if flags.api_vip().is_some() && !privileges::may_configure_network() {
+        problems.push(VIP_NEEDS_ROOT.into());
+    }
+    if !flags.disable_agent && flags.flannel_backend.starts_with("wireguard") {
+        problems.extend(flannel::modules::load_wireguard().err().map(|missing| missing.to_string()));
+    }
+
+    ensure!(problems.is_empty(), "{}", problems.join("; "));
+    Ok(())
+}
+
 /// Comes before the other checks, because without privileges most of those would fail too.
 pub fn check_privileges(flags: &ServerFlags) -> Result<()> {
     if flags.disable_agent { Ok(()) } else { privileges::check_for_node(&flags.cgroup_root) }
@@ -83,7 +99,7 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
         }
     }
     if flags.api_vip().is_some() && !privileges::may_configure_network() {
-        problems.push("--api-vip needs root, with CAP_NET_ADMIN".into());
+        problems.push(VIP_NEEDS_ROOT.into());
     } else if let Err(error) = super::api_vip::check_free(flags) {
         problems.push(format!("{error:#}"));
     }

@@ -1,12 +1,9 @@
 //! The settings that come from the cluster, or from the running server.
 
-use std::collections::BTreeSet;
-
 use anyhow::Result;
 use cluster_settings::{Config, GROUPS};
 
 use super::{Flags, Origin, Reader, Settings, catalogue};
-use crate::settings::shared::AGREED;
 
 /// Flags that only find a cluster or join it, which a running server has done.
 const FOR_THE_START: [&str; 4] = ["name", "config", "token", "token-file"];
@@ -17,12 +14,12 @@ const AMAZONS_VARIABLES: [(&str, &str); 3] = [
 ];
 
 impl Settings {
-    fn select(&self, is_wanted: impl Fn(&str) -> bool) -> Flags {
+    pub(super) fn select(&self, is_wanted: impl Fn(&str) -> bool) -> Flags {
         let wanted = self.entries.iter().filter(|(flag, _)| is_wanted(flag));
         wanted.map(|(flag, (values, _))| (flag.clone(), values.clone())).collect()
     }
 
-    fn is_configured(&self, flag: &str) -> bool {
+    pub(super) fn is_configured(&self, flag: &str) -> bool {
         !matches!(self.origin(flag), None | Some(Origin::FirstStart | Origin::Derived))
     }
 
@@ -50,18 +47,6 @@ impl Settings {
         flags
     }
 
-    /// The flags on which servers must agree, and which this one leaves to the cluster when it joins.
-    pub fn left_to_cluster(&self) -> BTreeSet<String> {
-        let is_set = |flag: &str| {
-            self.is_configured(flag) || flag == "disable" && self.is_configured("disable-helm-controller")
-        };
-        AGREED
-            .iter()
-            .map(|(flag, _)| flag.to_string())
-            .filter(|flag| !is_set(flag) && !self.cleared.contains(flag))
-            .collect()
-    }
-
     /// `None` if the cluster shares no settings, or if the running server has applied them already.
     pub fn of_cluster(&self) -> Result<Option<cluster_settings::Resolved>> {
         let data_dir = self.paths().data_dir;
@@ -78,6 +63,8 @@ impl Settings {
     /// All flags, with the cluster's values for those that are shared.
     pub(super) fn effective(&self) -> Flags {
         let mut flags = self.select(|_| true);
+        self.apply_cluster_flags(&mut flags);
+
         // The server and `config check` report damaged settings, which must not stop the commands that repair them.
         let Ok(Some(mut cluster)) = self.of_cluster() else { return flags };
 

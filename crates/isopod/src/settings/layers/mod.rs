@@ -2,6 +2,7 @@
 //! earlier calls of `up`, and the cluster's first start. The settings that the cluster shares are merged with the result.
 
 mod cluster;
+mod cluster_flags;
 mod overrides;
 #[cfg(test)]
 mod tests;
@@ -25,8 +26,8 @@ pub type Flags = BTreeMap<String, Vec<String>>;
 const IPV6_RANGES: [(&str, &str); 2] =
     [("cluster-cidr", "fd00:10:244::/56"), ("service-cidr", "fd00:10:96::/112")];
 
-fn is_agreed(flag: &str) -> bool {
-    shared::AGREED.iter().any(|(name, _)| *name == flag)
+fn is_cluster_wide(flag: &str) -> bool {
+    shared::CLUSTER_WIDE.iter().any(|(name, _)| *name == flag)
 }
 
 /// Who reads the settings, which decides the sources that count.
@@ -130,8 +131,12 @@ pub struct Settings {
     /// The configuration files that were read, each with its drop-in files.
     main_files: Vec<PathBuf>,
     entries: BTreeMap<String, (Vec<String>, Origin)>,
-    /// The flags that a file sets to an empty list, which drops a value that was inherited at a join.
+    /// The flags that a file sets to an empty list, which resets a cluster-wide flag.
     cleared: BTreeSet<String>,
+    /// See [`Settings::insisting`].
+    insists: bool,
+    /// See [`Settings::with_last_cluster_flags`].
+    keeps_cluster_flags: bool,
 }
 
 impl Settings {
@@ -145,6 +150,8 @@ impl Settings {
             main_files: Vec::new(),
             entries: BTreeMap::new(),
             cleared: BTreeSet::new(),
+            insists: false,
+            keeps_cluster_flags: false,
         };
         settings.add_all(input.command_line, Origin::CommandLine);
         settings.add_all(input.variables, Origin::Variable);
@@ -356,7 +363,7 @@ impl Settings {
     /// Adds the flags that a join or a restore has taken from the cluster.
     fn add_inherited(&mut self) {
         let Ok(Some(Marker { mut flags, .. })) = Marker::read(&self.paths().data_dir) else { return };
-        flags.retain(|flag, _| is_agreed(flag) && !self.cleared.contains(flag));
+        flags.retain(|flag, _| is_cluster_wide(flag) && !self.cleared.contains(flag));
         self.add_all(
             flags.into_iter().map(|(flag, value)| (flag, vec![value])).collect(),
             Origin::FirstStart,
@@ -380,7 +387,7 @@ impl Settings {
             marker
                 .flags
                 .into_iter()
-                .filter(|(flag, _)| !is_agreed(flag))
+                .filter(|(flag, _)| !is_cluster_wide(flag))
                 .map(|(flag, value)| (flag, vec![value]))
                 .collect(),
             Origin::FirstStart,

@@ -217,3 +217,25 @@ fn a_command_that_a_server_starts_has_its_settings_whatever_the_files_say() {
         assert_eq!((flags.backups.backup_keep_daily, flags.backups.backup_env_file), (9, None));
     }
 }
+
+#[test]
+fn the_clusters_flags_replace_unchanged_ones_in_every_spelling() {
+    use cluster_settings::flags::{Local, Stored, complete};
+
+    let machine = Machine::new("disable-helm-controller: true\nfailover: upstream");
+    let seen = machine.settings("").own_cluster_flags().unwrap();
+    let cluster = Stored::default().with_values(&[("disable".into(), "ingress,servicelb".into())].into());
+    Local { cluster, running: complete(&seen), seen, ..Local::default() }.write(machine.0.path()).unwrap();
+    let shared = |settings: Settings| {
+        let values = settings.typed::<ServerFlags>().unwrap().0.shared();
+        format!("{} {}", values["disable"], values["failover"])
+    };
+
+    assert_eq!(shared(machine.settings("failover=upstream")), "ingress,servicelb ");
+    assert_eq!(shared(machine.settings("failover=upstream").insisting()), "ingress,servicelb upstream");
+    assert_eq!(shared(machine.settings("").with_last_cluster_flags()), "helm-controller upstream");
+    assert_eq!(shared(Settings::load(machine.input(""), Reader::Command)), "helm-controller upstream");
+
+    std::fs::write(machine.0.path().join("config.yaml"), "disable: []").unwrap();
+    assert_eq!(shared(machine.settings("")), " ");
+}

@@ -7,6 +7,7 @@ mod faults;
 mod restores;
 mod rotations;
 mod runbooks;
+mod settings;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +110,7 @@ impl<'a> Operator<'a> {
             Kind::RotateCa => self.rotate_ca(),
             Kind::RotateOtherCas => self.rotate_with_all("certificates revoke --store-ca --front-proxy-ca"),
             Kind::RotateSecretsKey => self.rotate_with_all("secrets-encrypt rotate-keys"),
+            Kind::ChangeFlags => self.change_flags(),
             Kind::Down => self.down(),
             Kind::DownAndUp => self.down_and_up(),
             Kind::Kill => self.kill(),
@@ -138,6 +140,7 @@ impl<'a> Operator<'a> {
             (false, false) => self.owner.judge_answers(),
             (true, _) => {}
         }
+        self.assert_servers_can_boot();
     }
 
     /// Mends what is left, and asserts what must hold after every sequence.
