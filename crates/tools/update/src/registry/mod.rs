@@ -21,7 +21,7 @@ use kubelet::runtime::containerd::Registries;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
-use self::session::{RateLimits, Session, header};
+use self::session::{FailingHosts, Session, header};
 use crate::reference::Tag;
 
 const TAGS_AT_ONCE: usize = 4;
@@ -78,9 +78,9 @@ pub struct Answer {
 pub type Answers = BTreeMap<Tag, Result<Answer, String>>;
 
 pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Answers {
-    let limits = &RateLimits::default();
+    let hosts = &FailingHosts::default();
     let asking = queries.iter().map(|(tag, query)| async move {
-        let answer = ask_endpoints(settings, limits, tag, query).await;
+        let answer = ask_endpoints(settings, hosts, tag, query).await;
         (tag.clone(), answer.map_err(|error| format!("{error:#}")))
     });
     futures::stream::iter(asking).buffer_unordered(TAGS_AT_ONCE).collect().await
@@ -89,7 +89,7 @@ pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Ans
 /// The error is that of the first endpoint, which is the one that the administrator has chosen.
 async fn ask_endpoints(
     settings: &NodeSettings,
-    limits: &RateLimits,
+    hosts: &FailingHosts,
     tag: &Tag,
     query: &Query,
 ) -> Result<Answer> {
@@ -101,7 +101,7 @@ async fn ask_endpoints(
         logins.extend(settings.registries.login(&host));
 
         let asking = async {
-            let mut session = Session::new(endpoint, tag, limits)?;
+            let mut session = Session::new(endpoint, tag, hosts)?;
             let head = session.open(&logins).await?;
             compare(&session, tag, &head, &query.running).await
         };

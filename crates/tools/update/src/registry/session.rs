@@ -1,6 +1,7 @@
 //! Requests for the manifests of one repository at one endpoint: logins, redirects and rate limits.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -14,6 +15,7 @@ use outbound::{Body, Client};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
+use tokio::time::error::Elapsed;
 use url::{Origin, Url};
 
 use super::Login;
@@ -31,9 +33,18 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// The least time for which a registry is left alone after it has limited every repetition of a request.
 const LIMITED_FOR: Duration = Duration::from_secs(60);
 
+/// What the sessions of one command have learned about the hosts that fail.
+#[derive(Default)]
+pub struct FailingHosts {
+    rate_limits: RateLimits,
+    /// The origins that have answered no repetition of their last request. They get one attempt for each further request,
+    /// so that a dead mirror does not delay every image.
+    unreachable: Mutex<HashSet<Origin>>,
+}
+
 /// The hosts whose rate limit is reached.
 #[derive(Default)]
-pub struct RateLimits(Mutex<BTreeMap<String, Limit>>);
+struct RateLimits(Mutex<BTreeMap<String, Limit>>);
 
 #[derive(Clone, Copy)]
 struct Limit {
@@ -71,9 +82,28 @@ struct Reply {
     response: Response<Bytes>,
 }
 
-/// A registry that cannot be reached at all is not asked again, since a mirror or another scheme may be next in line.
-fn is_broken_connection(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(outbound::Error::Http(error)) if !error.is_parse())
+/// Whether a request has failed on its way, and may succeed a moment later.
+fn is_transient(error: &anyhow::Error) -> bool {
+    use outbound::Error::{Dial, HandshakeTimeout, Http, Invalid, Lookup, NoAddress, NotTls, Proxy, Tls};
+
+    match error.downcast_ref() {
+        Some(Lookup { .. } | Dial { .. } | Proxy(_) | HandshakeTimeout) => true,
+        Some(Http(error)) => !error.is_parse(),
+        // The TLS library reports all of its refusals as invalid data.
+        Some(Tls(error)) => error.kind() != ErrorKind::InvalidData,
+        Some(Invalid(_) | NoAddress | NotTls) => false,
+        None => error.is::<Elapsed>() || error.is::<RequestTimeout>(),
+    }
+}
+
+/// The status 408, by which a host asks for the request again.
+#[derive(Debug)]
+struct RequestTimeout;
+
+impl std::fmt::Display for RequestTimeout {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "it answers {}", StatusCode::REQUEST_TIMEOUT)
+    }
 }
 
 pub fn header<'a>(response: &'a Response<Bytes>, name: &str) -> &'a str {
@@ -84,19 +114,19 @@ pub struct Session<'a> {
     endpoint: Endpoint,
     tag: &'a Tag,
     clients: Vec<Client>,
-    limits: &'a RateLimits,
+    hosts: &'a FailingHosts,
     authorizations: Authorizations,
 }
 
 impl<'a> Session<'a> {
-    pub fn new(endpoint: Endpoint, tag: &'a Tag, limits: &'a RateLimits) -> Result<Session<'a>> {
+    pub fn new(endpoint: Endpoint, tag: &'a Tag, hosts: &'a FailingHosts) -> Result<Session<'a>> {
         // Making the clients takes a while, and would be in vain.
-        limits.check(&endpoint.host)?;
+        hosts.rate_limits.check(&endpoint.host)?;
         Ok(Session {
             clients: endpoint.clients()?,
             endpoint,
             tag,
-            limits,
+            hosts,
             authorizations: Authorizations::new(),
         })
     }
@@ -203,7 +233,7 @@ impl<'a> Session<'a> {
         Ok(Some(format!("Bearer {token}")))
     }
 
-    /// Follows redirects, and repeats a request whose failure may pass.
+    /// Follows redirects, and asks with GET where HEAD is not allowed.
     async fn send(
         &self,
         method: Method,
@@ -215,17 +245,15 @@ impl<'a> Session<'a> {
         for _ in 0..=REDIRECTS_MAX {
             let origin = url.origin();
             let authorization = authorizations.get(&origin).map(String::as_str);
-            let attempt = || async {
-                self.limits.check(host)?;
-                let exchange = self.exchange(&method, &url, authorization, form);
-                tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.ok().context("it does not answer")?
-            };
-            let response = retry::send(PATIENCE, is_broken_connection, attempt).await?;
+            let mut response = self.exchange_with_retries(&method, &url, authorization, form).await?;
+            if method == Method::HEAD && response.status() == StatusCode::METHOD_NOT_ALLOWED {
+                response = self.exchange_with_retries(&Method::GET, &url, authorization, form).await?;
+            }
             tracing::debug!(%method, host = url.host_str(), path = url.path(), status = %response.status(), "asked a registry");
 
             if response.status() == StatusCode::TOO_MANY_REQUESTS {
-                self.limits.record(host, &response);
-                self.limits.check(host)?;
+                self.hosts.rate_limits.record(host, &response);
+                self.hosts.rate_limits.check(host)?;
             }
             if !response.status().is_redirection() || !form.is_empty() {
                 return Ok(Reply { origin, response });
@@ -233,6 +261,34 @@ impl<'a> Session<'a> {
             url = url.join(header(&response, LOCATION.as_str()))?;
         }
         bail!("it keeps redirecting the request")
+    }
+
+    /// Repeats a request whose failure may pass.
+    async fn exchange_with_retries(
+        &self,
+        method: &Method,
+        url: &Url,
+        authorization: Option<&str>,
+        form: &str,
+    ) -> Result<Response<Bytes>> {
+        let attempt = || async {
+            self.hosts.rate_limits.check(&self.endpoint.host)?;
+            let exchange = self.exchange(method, url, authorization, form);
+            let response =
+                tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.context("it does not answer")??;
+            ensure!(response.status() != StatusCode::REQUEST_TIMEOUT, RequestTimeout);
+            Ok(response)
+        };
+        let was_unreachable = self.hosts.unreachable.lock().contains(&url.origin());
+        let outcome = retry::send(PATIENCE, |error| !was_unreachable && is_transient(error), attempt).await;
+
+        let mut unreachable = self.hosts.unreachable.lock();
+        if outcome.as_ref().is_err_and(is_transient) {
+            unreachable.insert(url.origin());
+        } else {
+            unreachable.remove(&url.origin());
+        }
+        outcome
     }
 
     async fn exchange(
@@ -260,7 +316,11 @@ impl<'a> Session<'a> {
         }
 
         let (head, body) = outcome?.into_parts();
-        let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
+        let body =
+            Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(|error| match error.downcast() {
+                Ok(broken) => outbound::Error::Http(*broken).into(),
+                Err(error) => anyhow::Error::from_boxed(error),
+            })?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }
 }
@@ -293,6 +353,45 @@ mod tests {
 
         let error = limits.check("a.test").unwrap_err().to_string();
         assert_eq!(error, "its rate limit is reached, and it does not say for how long");
+    }
+
+    #[test]
+    fn a_failed_lookup_is_repeated_and_a_refused_certificate_is_not() {
+        let lookup = outbound::Error::Lookup { host: "a.test".into(), error: ErrorKind::Other.into() };
+        assert!(is_transient(&lookup.into()));
+        assert!(is_transient(&outbound::Error::Tls(ErrorKind::ConnectionReset.into()).into()));
+        assert!(!is_transient(&outbound::Error::Tls(ErrorKind::InvalidData.into()).into()));
+    }
+
+    /// Asks a port that accepts connections and never answers, or else refuses them. Returns the seconds of two requests.
+    async fn durations_of_failures(is_listening: bool) -> Vec<u64> {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let registry = socket.local_addr().unwrap().to_string();
+        let _port = if is_listening { Ok(socket.listen(16).unwrap()) } else { Err(socket) };
+        let tag = Tag { registry, repository: "app".into(), tag: "1".into() };
+        let hosts = FailingHosts::default();
+
+        let mut seconds = Vec::new();
+        for _ in 0..2 {
+            let endpoint = super::super::endpoints::of_registry(None, &tag.registry).unwrap().remove(0);
+            let mut session = Session::new(endpoint, &tag, &hosts).unwrap();
+            let began = Instant::now();
+            session.open(&[]).await.unwrap_err();
+            seconds.push(began.elapsed().as_secs());
+        }
+        seconds
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_timeout_is_repeated_until_the_host_counts_as_unreachable() {
+        assert_eq!(durations_of_failures(true).await, [41, 20]);
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_is_repeated_until_the_host_counts_as_unreachable() {
+        let seconds = durations_of_failures(false).await;
+        assert!(seconds[0] >= 4 && seconds[1] < seconds[0], "{seconds:?}");
     }
 
     #[test]

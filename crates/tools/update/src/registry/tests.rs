@@ -153,6 +153,18 @@ async fn one_refusal_without_a_pause_leaves_no_image_unchecked() {
 }
 
 #[tokio::test]
+async fn a_request_is_repeated_after_408_and_made_with_get_after_405() {
+    let mut timeout = Some(response(408, &[], ""));
+    let registry = Registry::start(move |request, _| {
+        timeout
+            .take()
+            .unwrap_or_else(|| if request.starts_with("HEAD ") { response(405, &[], "") } else { found('a') })
+    });
+
+    assert_eq!(registry.ask(1, 'b', &[]).await, [Ok(true)]);
+}
+
+#[tokio::test]
 async fn each_host_of_a_redirect_gets_only_its_own_token_and_only_the_first_a_login() {
     let target = Registry::with_token("of-target", |_| found('a'));
     let host = target.host.clone();
