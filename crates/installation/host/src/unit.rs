@@ -1,6 +1,6 @@
 //! The systemd units of the package: which one a server belongs to, and starting and stopping them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -174,6 +174,23 @@ pub async fn log_tail() -> String {
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
+/// The error with which the unit's process has last exited, if that was within two minutes.
+pub async fn recent_error(unit: &str) -> Option<String> {
+    let filter =
+        [&format!("_SYSTEMD_UNIT={unit}"), "--since=-2min", "--lines=200", "--output=json", "--no-pager"];
+    let output = Command::new("journalctl").args(filter).output().await.ok()?;
+    last_error(&String::from_utf8_lossy(&output.stdout))
+}
+
+/// Finds the latest error in the journal's JSON. Warnings begin with the program's name too, but no process ends with one.
+fn last_error(journal: &str) -> Option<String> {
+    let mut processes = BTreeSet::new();
+    let entries =
+        journal.lines().rev().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    let mut last_lines = entries.filter(|entry| processes.insert(entry["_PID"].to_string()));
+    last_lines.find_map(|entry| Some(entry["MESSAGE"].as_str()?.strip_prefix("isopod: ")?.to_owned()))
+}
+
 /// The service that has started this process, and would start it again.
 pub async fn with_main_process(pid: i32) -> Option<String> {
     let unit = of_process(pid).filter(|_| systemd_runs())?;
@@ -227,6 +244,21 @@ mod tests {
         ] {
             assert_eq!(service(cgroups).as_deref(), want, "{cgroups}");
         }
+    }
+
+    #[test]
+    fn the_error_of_the_last_start_is_found_among_the_lines_of_the_next() {
+        let lines = [
+            (1, "isopod: old"),
+            (2, "isopod: it has moved"),
+            (3, "isopod: unknown flag"),
+            (3, "INFO started"),
+        ];
+        let journal =
+            lines.map(|(pid, message)| serde_json::json!({"_PID": pid, "MESSAGE": message}).to_string());
+
+        assert_eq!(last_error(&journal.join("\n")).as_deref(), Some("it has moved"));
+        assert_eq!(last_error(&journal[2..].join("\n")), None);
     }
 
     #[test]

@@ -44,22 +44,19 @@ pub async fn run(local: &Local, settings: &Settings) -> Result<()> {
     }
 
     let outcome = Box::pin(up::run(&flags, of_server)).await;
-    if outcome.is_err() && !has_become_server(&flags) {
-        let undoing = async {
-            withdraw(&flags, &config, &server).await?;
-            before.delete_additions()?;
-            before.restore_texts()?;
-            if agent.is_some() {
-                start_agent(local, settings).await?;
-            }
-            anyhow::Ok(())
-        };
-        return match undoing.await {
-            Ok(()) => outcome.context("the server did not join, so this machine is an agent again"),
-            Err(also) => {
-                outcome.context(format!("the agent did not come back ({also:#}), after this failure"))
-            }
-        };
+    if let Err(error) = &outcome
+        && !has_become_server(&flags)
+    {
+        terminal::note!("isopod: {error:#}");
+        withdraw(&flags, &config, &server).await?;
+        before.delete_additions()?;
+        before.restore_texts()?;
+        if agent.is_some() {
+            start_agent(local, settings)
+                .await
+                .context("the server did not join, and the agent did not come back")?;
+        }
+        bail!("the server did not join, for the reason above, so this machine is an agent again");
     }
 
     let agents_file = agent::Cluster::file(&flags.data_dir);

@@ -49,9 +49,14 @@ impl Local {
         })
     }
 
-    /// As [`Local::outage`], and says whether the other servers answer the credentials of `config`.
+    /// As [`Local::outage`], with the unit's latest error, and whether the other servers answer the credentials of `config`.
     pub(super) async fn outage_among_peers(&self, config: &kube::Config) -> Option<Outage> {
-        let (outage, role) = (self.outage()?, self.role());
+        let (mut outage, role) = (self.outage()?, self.role());
+        // systemd keeps starting a server that fails, so its files often say only that it is starting.
+        if let Some(unit) = self.first().record.as_ref().and_then(|record| record.unit.as_ref()) {
+            let error = host::unit::recent_error(unit).await;
+            outage = outage.with(error.map(|error| format!("It has just failed with: {error}")));
+        }
         if role.other_servers().is_empty() {
             return Some(outage);
         }

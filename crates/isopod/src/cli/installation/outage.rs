@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 use why::{Object, Step, Verdict};
 
-const LINE_CHARS_MAX: usize = 400;
+const LINE_CHARS_MAX: usize = 600;
 
 #[derive(Clone, Debug)]
 pub struct Outage {
