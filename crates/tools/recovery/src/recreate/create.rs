@@ -10,8 +10,8 @@ use super::managers::hand_back;
 use super::select::{Stage, is_finished_job, stage};
 use crate::error::Failure;
 use crate::object::{
-    CLAIM, Id, POD, SERVICE, controller, copy, has_manager, has_reported_status, is_terminating, kind, name,
-    namespace, owners, uid,
+    CLAIM, Id, POD, SECRET, SERVICE, controller, copy, has_manager, has_reported_status, is_terminating,
+    kind, name, namespace, owners, uid,
 };
 use crate::writes;
 
@@ -137,12 +137,29 @@ async fn complete_all<'a>(
             continue;
         }
 
+        let created_uid = uid(&live).to_owned();
         match complete(api, stored, live).await {
             Ok(()) => report.created.push(Id::of(stored)),
+            Err(_) if is_left_to_owner(api, stored, &created_uid).await => {
+                report.created.push(Id::of(stored))
+            }
             Err(error) => report.failed.push((Id::of(stored), error)),
         }
     }
     waiting
+}
+
+/// Whether the object that was just created has been deleted or replaced, and its saved owner is back. An operator that
+/// finds an object without an owner may prefer to make its own. A claim or a Secret never counts, because a
+/// new one has lost the files, or the password that they need.
+async fn is_left_to_owner(api: &JsonApi, stored: &Value, created_uid: &str) -> bool {
+    let is_replaced =
+        |live: Option<Value>| live.is_none_or(|live| uid(&live) != created_uid || is_terminating(&live));
+
+    stage(stored) > Stage::Volume
+        && ![CLAIM, SECRET].contains(&kind(stored))
+        && api.live(stored).await.is_ok_and(is_replaced)
+        && present_owners(api, stored).await.is_ok_and(|owners| !owners.is_empty())
 }
 
 fn may_pass(error: &Failure) -> bool {

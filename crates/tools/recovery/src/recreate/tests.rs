@@ -4,7 +4,8 @@ use super::clean::{for_creation, returning_status};
 use super::managers::hand_back;
 use super::*;
 use crate::object::{Id, LAST_APPLIED, name};
-use crate::testing::{object, owned_by};
+use crate::testing::{object, owned_by, with_api};
+use crate::wait::Wait;
 
 #[test]
 fn data_comes_before_the_workloads_and_operators_that_would_replace_it() {
@@ -127,4 +128,42 @@ fn the_address_of_a_pod_is_never_restored_but_that_of_an_outside_machine_is() {
 
     let slice = object("discovery.k8s.io/v1 EndpointSlice db", json!({"endpoints": [pod, machine]}));
     assert_eq!(clean::for_creation(&slice)["endpoints"], json!([machine]));
+}
+
+#[test]
+fn an_object_that_its_operator_has_replaced_meanwhile_is_no_conflict() {
+    for (kind, is_owner_back, is_done) in
+        [("Service", true, true), ("Service", false, false), ("Secret", true, false)]
+    {
+        let owner = object("apps/v1 Deployment operator", json!({}));
+        let stored = owned_by(object(&format!("v1 {kind} pg"), json!({})), &owner);
+        let with_uid = |mut object: Value, uid: &str| {
+            object["metadata"]["uid"] = uid.into();
+            object["metadata"]["ownerReferences"] = Value::Null;
+            object
+        };
+
+        // The operator replaces the object right after its creation.
+        let mut replacement = None;
+        let answer = move |method: &str, path: &str, body: Value| match method {
+            "GET" if path.ends_with("/v1") => {
+                let resources = [kind, "Deployment"]
+                    .map(|kind| json!({"kind": kind, "name": "objects", "namespaced": true}));
+                Ok(json!({"resources": resources}))
+            }
+            "GET" if path.ends_with("/operator") => Some(owner.clone()).filter(|_| is_owner_back).ok_or(404),
+            "GET" => replacement.clone().ok_or(404),
+            "POST" => {
+                replacement = Some(with_uid(body.clone(), "the operator's"));
+                let mut created = with_uid(body, "created");
+                created["metadata"]["managedFields"] =
+                    json!([{"manager": create::MANAGER, "operation": "Update"}]);
+                Ok(created)
+            }
+            _ => Err(409),
+        };
+
+        let report = with_api(answer, |api| create(api, &[stored]).wait());
+        assert_eq!((report.failed.is_empty(), report.created.len()), (is_done, is_done.into()), "{kind}");
+    }
 }
