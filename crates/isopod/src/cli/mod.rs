@@ -411,6 +411,8 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
 }
 
 async fn run(invocation: Invocation) -> anyhow::Result<()> {
+    ::application::check::explain_with(::why::explain);
+
     let Invocation { cli, flag_values, settings, need, server, .. } = invocation;
     let settings = || settings.as_ref().context("this command has no settings");
     let server = || server.as_deref().context("this command starts no server");

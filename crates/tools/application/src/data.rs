@@ -50,6 +50,18 @@ pub enum Storage {
     },
 }
 
+impl Storage {
+    /// Whether `other` is the same claim, or a path within this one.
+    pub(crate) fn contains(&self, other: &Storage) -> bool {
+        match (self, other) {
+            (Storage::HostPath { path }, Storage::HostPath { path: other }) => {
+                Path::new(other).starts_with(path)
+            }
+            _ => self == other,
+        }
+    }
+}
+
 /// One place at which a container sees the data.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]

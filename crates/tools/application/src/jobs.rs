@@ -232,6 +232,17 @@ impl Place {
         application.data.iter().any(|data| self.has(data))
     }
 
+    /// The claim or host path as an application's data names it.
+    pub fn storage(&self) -> Option<Storage> {
+        let claim = self.static_claim.as_ref().and_then(|claim| claim.split_once('/'));
+        match self.claim.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str())).or(claim) {
+            Some((namespace, name)) => {
+                Some(Storage::Claim { namespace: namespace.into(), name: name.into() })
+            }
+            None => self.label.split_once(':').map(|(_, path)| Storage::HostPath { path: path.into() }),
+        }
+    }
+
     fn has(&self, data: &Data) -> bool {
         match &data.storage {
             Storage::Claim { namespace, name } => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use serde::Serialize;
 
@@ -66,6 +66,9 @@ pub struct Workload {
     /// The most restarts of a pod that is not ready.
     #[serde(skip)]
     pub unready_restarts: i32,
+    /// Whether a container cannot be created until somebody changes an object or imports an image.
+    #[serde(skip)]
+    pub is_stuck: bool,
     /// The addresses of the nodes on which its pods run.
     #[serde(skip)]
     pub node_addresses: BTreeSet<String>,
@@ -98,6 +101,7 @@ impl Workload {
             pods: BTreeSet::new(),
             restarts: BTreeMap::new(),
             unready_restarts: 0,
+            is_stuck: false,
             node_addresses: BTreeSet::new(),
             claim_templates: Vec::new(),
         }
@@ -260,10 +264,22 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-fn restarts_of(pod: &Pod) -> i32 {
+fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let lists =
         pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
-    lists.flatten().flatten().map(|status| status.restart_count).sum()
+    lists.flatten().flatten()
+}
+
+fn restarts_of(pod: &Pod) -> i32 {
+    container_statuses(pod).map(|status| status.restart_count).sum()
+}
+
+fn is_stuck(pod: &Pod) -> bool {
+    let mut reasons = container_statuses(pod)
+        .filter_map(|status| status.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
+    reasons.any(|reason| {
+        matches!(reason, "InvalidImageName" | "ErrImageNeverPull" | "CreateContainerConfigError")
+    })
 }
 
 fn of_pod(pod: &Pod) -> Workload {
@@ -337,6 +353,7 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
         workload.restarts.insert(pod.metadata.uid.clone().unwrap_or_default(), restarts_of(pod));
         if !is_ready(pod) {
             workload.unready_restarts = workload.unready_restarts.max(restarts_of(pod));
+            workload.is_stuck |= is_stuck(pod);
         }
 
         let status = pod

@@ -8,7 +8,7 @@
 //! finished the places: the same command again, or its way back.
 
 use anyhow::{Context, Result, ensure};
-use application::check::Check;
+use application::check::{Check, Promise};
 use application::jobs::{Job, Kind, Place};
 use jiff::Timestamp;
 
@@ -102,6 +102,7 @@ impl<'a> Executor<'a> {
             let users = holds::users_of(api, &roots)?;
             holds::refuse_static_pods(&users)?;
             job.places.iter_mut().for_each(|place| place.held.extend(holds::paths_to_hold(place, &users)));
+            cover(api, self.check, &job)?;
         }
 
         let mut journal = Journal::load(api)?;
@@ -365,8 +366,13 @@ fn finish_released_places(api: &Connection, journal: &mut Journal, job: &Job) ->
     Ok(())
 }
 
-/// Makes sure that the check covers every application that waits for the job.
+/// Makes sure that the check covers every application that waits for the job. After an undo or a restore, the pods that
+/// the job releases must start.
 pub fn cover(api: &Connection, check: &Check, job: &Job) -> Result<()> {
+    if check.promise() == Promise::Recovers {
+        job.places.iter().filter_map(Place::storage).for_each(|storage| check.require_users(storage));
+    }
+
     for place in &job.places {
         let root = Root::Host(crate::roots::HostPath { node: place.node.clone(), path: place.path.clone() });
         let users = if place.claim.is_some() { Vec::new() } else { holds::users_of(api, &[&root])? };

@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
-use application::Application;
 use application::check::{Check, Checked, Promise};
 use application::jobs::Job;
+use application::{Application, Storage};
 use backup::restore::WayBack;
 use client::JsonApi;
 use jiff::Timestamp;
@@ -187,7 +187,7 @@ impl Arguments {
 
         // One object may be only the first of several that have to return.
         let is_whole = (target.application.is_some() || target.is_namespace()) && plan.losses.is_empty();
-        let promise = if is_whole { Promise::Answers } else { Promise::NoWorse };
+        let promise = if is_whole { Promise::Recovers } else { Promise::NoWorse };
 
         // Even an empty plan is checked: an earlier run may have been interrupted while it waited.
         let work = async |check: &Check| {
@@ -239,7 +239,7 @@ impl Arguments {
                 check.require(namespace, name);
                 check.cover(namespace).await
             };
-            return Check::around(api, Promise::Answers, wait_timeout, work).await.map(drop);
+            return Check::around(api, Promise::Recovers, wait_timeout, work).await.map(drop);
         };
 
         note!("The last change of {name} is the restore at {}. This takes it back.", local(newest.time));
@@ -326,6 +326,11 @@ async fn prepare(check: &Check, target: &Target, plan: &Plan, restore: Option<St
     }
     if let Some(application) = &target.application {
         check.require(&application.namespace, &application.name);
+    }
+    check.require_resources(plan.ready_resources.iter().cloned());
+    for claim in plan.claims.iter().filter(|_| plan.losses.is_empty()) {
+        check
+            .require_users(Storage::Claim { namespace: claim.namespace().into(), name: claim.name().into() });
     }
 
     if let Some(command) = restore {

@@ -122,6 +122,8 @@ async fn observe(
         }
     }
 
+    sample.look_for_rest(api, &journal.namespace, &now).await;
+
     let survey = Survey { objects: now.objects, listing: now.listing, ..Survey::default() }.complete()?;
     for workload in survey.workloads().filter(|workload| is_watched(workload, journal, version)) {
         let changes = Vec::from_iter(journal.changes.iter().filter(|change| change.is_of(workload)));
@@ -174,15 +176,7 @@ fn runs(pod: &Pod, change: &Change, version: Version) -> bool {
 
 /// Adds what `why` knows about the failing workloads, while their pods still exist.
 async fn explain(api: &JsonApi, faults: Vec<Fault>) -> Vec<String> {
-    let mut lines = Vec::new();
-    for Fault { object, text, .. } in faults {
-        lines.push(text);
-
-        let question = why::Question::Object((&object).into());
-        if let Ok(answer) = why::ask(api.kube(), &question, why::Options { probe: true }).await {
-            let steps = answer.steps.into_iter().filter(|step| step.verdict >= why::Verdict::Waiting);
-            lines.extend(steps.flat_map(|step| std::iter::once(step.text).chain(step.evidence)));
-        }
-    }
+    let mut lines: Vec<String> = faults.iter().map(|fault| fault.text.clone()).collect();
+    lines.extend(why::explain(api.clone(), faults).await);
     lines
 }

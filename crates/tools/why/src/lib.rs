@@ -28,6 +28,7 @@ mod chain;
 mod changes;
 mod checks;
 mod facts;
+mod faults;
 mod fetch;
 mod inputs;
 mod json;
@@ -47,6 +48,7 @@ pub use answer::{
 };
 pub use checks::silence::is_ignored;
 pub use checks::verdicts::UNFINISHED_RESTORE;
+pub use faults::explain;
 pub use overview::OTHER_NAMESPACES;
 
 use crate::chain::{Chain, needed};

@@ -522,7 +522,7 @@ async fn conclude_interrupted(installation: &Installation, options: &RestoreOpti
         }
         Ok(has_ended)
     };
-    Ok(Check::around(&api, Promise::Answers, options.wait_timeout, work).await?.value)
+    Ok(Check::around(&api, Promise::Recovers, options.wait_timeout, work).await?.value)
 }
 
 async fn restore(
@@ -573,7 +573,7 @@ async fn restore(
         }
         Ok(())
     };
-    Check::around(api, Promise::Answers, wait_timeout, work).await.map(drop)
+    Check::around(api, Promise::Recovers, wait_timeout, work).await.map(drop)
 }
 
 fn table(volumes: &[DeletedVolume]) -> String {

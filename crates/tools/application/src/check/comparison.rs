@@ -9,6 +9,9 @@ use crate::workload::{Readiness, Workload};
 /// What a command promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Promise {
+    /// As [`Promise::Answers`], for an undo or a restore. People run these because a site is down, so an application
+    /// must also listen on one of its published ports, even if it did not before.
+    Recovers,
     /// What it starts or replaces answers, and so does everything that answered before.
     Answers,
     /// Only what answered before still does. A move repairs nothing, and an isolated copy may be unable to run.

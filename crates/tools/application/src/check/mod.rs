@@ -2,16 +2,21 @@
 //!
 //! The code that does so takes a [`Check`], and only [`Check::around`] lends one out. That observes each namespace
 //! before its first change, and afterwards waits until the applications answer. `comparison` decides which faults fail
-//! the command, `watch` how long to wait, and `report` what the user reads.
+//! the command, `watch` how long to wait, and `report` what the user reads. `demands` are what a command adds to its
+//! [`Promise`].
 
+mod causes;
 mod comparison;
+mod demands;
 mod report;
+mod resources;
+mod rest;
 #[cfg(test)]
 mod tests;
 mod watch;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -20,10 +25,14 @@ use terminal::note;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+pub use self::causes::{Explainer, explain_with};
 use self::comparison::Baseline;
 pub use self::comparison::Promise;
+use self::demands::Demands;
 use self::report::Report;
+pub use self::resources::ReadyResource;
 pub use self::watch::{Sample, Watch};
+use crate::data::Storage;
 use crate::object_ref::ObjectRef;
 use crate::verdict::{Depth, Observation, Scope};
 
@@ -47,7 +56,7 @@ pub struct Check {
     timeout: Option<Duration>,
     /// By namespace. `None` if the user may not read its workloads.
     baselines: RefCell<BTreeMap<String, Option<Baseline>>>,
-    named: RefCell<BTreeSet<ObjectRef>>,
+    demands: RefCell<Demands>,
     remedies: RefCell<Vec<String>>,
     ways_back: RefCell<Vec<String>>,
 }
@@ -85,8 +94,8 @@ impl Check {
     }
 
     fn new(api: &JsonApi, promise: Promise, timeout: Option<Duration>) -> Check {
-        let (baselines, named, remedies, ways_back) = Default::default();
-        Check { api: api.clone(), promise, timeout, baselines, named, remedies, ways_back }
+        let (baselines, demands, remedies, ways_back) = Default::default();
+        Check { api: api.clone(), promise, timeout, baselines, demands, remedies, ways_back }
     }
 
     /// How long a workload may take to answer. Even without the check, a command starts pods in their order.
@@ -132,7 +141,22 @@ impl Check {
 
     /// Demands that this application answers, even if the command finds nothing to change in it.
     pub fn require(&self, namespace: &str, application: &str) {
-        self.named.borrow_mut().insert(ObjectRef::new("Application", namespace, application));
+        self.demands.borrow_mut().named.insert(ObjectRef::new("Application", namespace, application));
+    }
+
+    /// Demands that the pods which use this storage start and answer. They may have waited for it since before the
+    /// command, so nothing else shows that the command has released them.
+    pub fn require_users(&self, storage: Storage) {
+        self.demands.borrow_mut().released.push(storage);
+    }
+
+    /// Demands that these custom resources are ready again, with their pods, if they come back.
+    pub fn require_resources(&self, resources: impl IntoIterator<Item = ReadyResource>) {
+        self.demands.borrow_mut().resources.extend(resources);
+    }
+
+    pub fn promise(&self) -> Promise {
+        self.promise
     }
 
     /// Adds a sentence with a command that completes the change. It is printed if an application does not answer.
@@ -167,10 +191,11 @@ impl Check {
             return Ok(true);
         }
 
-        let report = self
+        let mut report = self
             .wait(&baselines)
             .await
             .context("the change is made, but its outcome could not be checked")?;
+        report.has_printed_causes = causes::print(&self.api, &report.sample.faults).await;
         report.print(self.remedies.take(), self.ways_back.take())
     }
 
@@ -227,7 +252,9 @@ impl Check {
     }
 
     async fn observe(&self, baselines: &BTreeMap<String, Baseline>) -> Result<Report> {
+        let demands = self.demands.borrow().clone();
         let mut report = Report::default();
+
         for (namespace, baseline) in baselines {
             let scope = Scope::new(Some(namespace), Depth::Ports);
             let now = Observation::make_again(&self.api, &scope, &baseline.ports).await?;
@@ -240,7 +267,16 @@ impl Check {
             {
                 bail!("cannot read the {}: {}", gap.resource, gap.reason);
             }
-            report.add(self.promise, baseline, &now, &self.named.borrow());
+
+            let mut returned = Vec::new();
+            for resource in
+                demands.resources.iter().filter(|resource| resource.object.namespace == *namespace)
+            {
+                returned.extend(resource.read(&self.api).await?.map(|live| (resource, live)));
+            }
+
+            report.add(self.promise, baseline, &now, &demands, &returned);
+            report.sample.look_for_rest(&self.api, namespace, &now).await;
         }
         Ok(report)
     }

@@ -1,17 +1,18 @@
 //! What a command has done to the applications, and its last lines.
 
-use std::collections::BTreeSet;
-
 use anyhow::{Result, bail};
+use serde_json::Value;
 use terminal::{command, note, print_line};
 
 use super::comparison::{Baseline, Promise};
+use super::demands::Demands;
+use super::resources::ReadyResource;
 use super::watch::Sample;
 use crate::advice;
 use crate::browser::Standing;
 use crate::model::Application;
-use crate::object_ref::ObjectRef;
-use crate::verdict::{Observation, Port, Reply, State, Verdict};
+use crate::verdict::{Fault, Observation, Port, Reply, State, Verdict};
+use crate::workload::Workload;
 
 /// One observation of the covered namespaces, compared with their baselines.
 #[derive(Default)]
@@ -24,7 +25,32 @@ pub(super) struct Report {
     pub has_closed_page: bool,
     /// Whether another workload still has a fault.
     pub has_earlier_fault: bool,
+    /// Whether the causes of the sample's faults are on the screen already.
+    pub has_printed_causes: bool,
     entries: Vec<Entry>,
+    /// The faults of the custom resources that the command has brought back.
+    unready_resources: Vec<Fault>,
+}
+
+/// One namespace before and after the command, with what the command has promised.
+struct Namespace<'a> {
+    promise: Promise,
+    before: &'a Baseline,
+    now: &'a Observation,
+    demands: &'a Demands,
+    returned: &'a [(&'a ReadyResource, Value)],
+    /// Whether no workload has a new spec or new pods.
+    is_unchanged: bool,
+}
+
+impl Namespace<'_> {
+    /// The promise that holds for a workload, and whether the command has demanded that it answers.
+    fn demand_on(&self, application: &Application, workload: &Workload) -> (Promise, bool) {
+        if self.demands.has_released(application, workload, &self.now.objects) {
+            return (Promise::Recovers, true);
+        }
+        (self.promise, self.returned.iter().any(|(resource, _)| resource.owns(workload)))
+    }
 }
 
 /// An application that the command has touched, or that has a fault.
@@ -39,54 +65,98 @@ struct Entry {
 }
 
 impl Report {
-    /// Adds one namespace. `named` has the applications that the user has asked for.
+    /// Adds one namespace. `returned` has the demanded custom resources that are back, each as it is now.
     pub fn add(
         &mut self,
         promise: Promise,
         before: &Baseline,
         now: &Observation,
-        named: &BTreeSet<ObjectRef>,
+        demands: &Demands,
+        returned: &[(&ReadyResource, Value)],
     ) {
+        let mut workloads = now.verdicts().flat_map(|(application, _)| &application.workloads);
+        let is_unchanged = !workloads.any(|workload| before.is_touched(workload));
+        let namespace = Namespace { promise, before, now, demands, returned, is_unchanged };
+
         for (application, verdict) in now.verdicts() {
             self.has_applications = true;
-            let is_named = named.contains(&application.object());
+            self.add_application(&namespace, application, verdict);
+        }
 
-            let mut is_touched = is_named;
-            for workload in application.workloads.iter().filter(|workload| before.is_touched(workload)) {
-                is_touched = true;
-                self.has_closed_page |= before.is_starting(workload, &verdict.ports);
-                self.sample.has_refusing_address |=
-                    verdict.ports.iter().any(|port| port.workload == workload.object && port.is_refused());
-                if !before.may_be_foreign(workload)
-                    && verdict.faults.iter().all(|fault| fault.object != workload.object)
+        for fault in returned.iter().filter_map(|(resource, live)| resource.fault(live, now)) {
+            self.has_applications = true;
+            self.unready_resources.push(fault.clone());
+            match promise {
+                Promise::Recovers | Promise::Answers => self.sample.faults.push(fault),
+                Promise::NoWorse | Promise::Warns => self.has_unready_start = true,
+            }
+        }
+    }
+
+    fn add_application(&mut self, namespace: &Namespace<'_>, application: &Application, verdict: &Verdict) {
+        let before = namespace.before;
+        let is_named = namespace.demands.named.contains(&application.object());
+
+        let mut is_touched = is_named;
+        let mut must_listen = is_named && namespace.promise == Promise::Recovers;
+        for workload in &application.workloads {
+            let (promise, is_demanded) = namespace.demand_on(application, workload);
+            if !is_demanded && !before.is_touched(workload) {
+                continue;
+            }
+
+            is_touched = true;
+            must_listen |= promise == Promise::Recovers;
+            self.has_closed_page |= before.is_starting(workload, &verdict.ports);
+            self.sample.has_refusing_address |=
+                verdict.ports.iter().any(|port| port.workload == workload.object && port.is_refused());
+            if !before.may_be_foreign(workload)
+                && verdict.faults.iter().all(|fault| fault.object != workload.object)
+            {
+                self.sample.follow(workload, false);
+            }
+        }
+
+        for fault in &verdict.faults {
+            let workload = application.workloads.iter().find(|workload| workload.object == fault.object);
+            let (promise, is_demanded) = workload
+                .map_or((namespace.promise, false), |workload| namespace.demand_on(application, workload));
+            let touched = workload.filter(|workload| before.is_touched(workload));
+
+            if before.breaks(promise, fault, workload, is_named || is_demanded) {
+                self.sample.faults.push(fault.clone());
+                // A crash loop of another workload may end at its next start, if the command has repaired its database.
+                if let Some(workload) =
+                    workload.filter(|_| touched.is_some() || is_demanded || namespace.is_unchanged)
                 {
-                    self.sample.follow(workload, false);
+                    self.sample.follow(workload, true);
                 }
+            } else if workload.is_some() && fault.state != State::Failed {
+                self.has_unready_start |= touched.is_some();
+                self.has_earlier_fault |= touched.is_none();
             }
+        }
 
-            for fault in &verdict.faults {
-                let workload = application.workloads.iter().find(|workload| workload.object == fault.object);
-                let touched = workload.filter(|workload| before.is_touched(workload));
-                if before.breaks(promise, fault, workload, is_named) {
-                    self.sample.faults.push(fault.clone());
-                    touched.inspect(|workload| self.sample.follow(workload, true));
-                } else if workload.is_some() && fault.state != State::Failed {
-                    self.has_unready_start |= touched.is_some();
-                    self.has_earlier_fault |= touched.is_none();
-                }
-            }
+        let mut failing = verdict.faults.iter().map(|fault| &fault.object);
+        let entry = Entry {
+            application: application.clone(),
+            verdict: verdict.clone(),
+            is_touched,
+            failed_before: !verdict.faults.is_empty()
+                && failing.clone().all(|object| before.had_fault(object)),
+            worked_before: failing.any(|object| before.has_worked(object)),
+        };
 
-            let mut failing = verdict.faults.iter().map(|fault| &fault.object);
-            if is_touched || !verdict.faults.is_empty() {
-                self.entries.push(Entry {
-                    application: application.clone(),
-                    verdict: verdict.clone(),
-                    is_touched,
-                    failed_before: !verdict.faults.is_empty()
-                        && failing.clone().all(|object| before.had_fault(object)),
-                    worked_before: failing.any(|object| before.has_worked(object)),
-                });
-            }
+        // UDP ports are not examined, so an application that publishes one may well be serving.
+        let has_only_tcp = application.addresses.iter().all(|address| address.protocol == "TCP");
+        if let Some(port) =
+            entry.closed_port().filter(|port| must_listen && has_only_tcp && verdict.fault_of(port).is_none())
+        {
+            let fault = Fault::new(State::NoAnswer, &port.workload, port.describe_closed());
+            self.sample.faults.push(Fault { port: Some(port.clone()), ..fault });
+        }
+        if is_touched || !verdict.faults.is_empty() {
+            self.entries.push(entry);
         }
     }
 
@@ -104,38 +174,59 @@ impl Report {
         for entry in &mut self.entries {
             let lasting = self.sample.faults.iter().find(|fault| entry.application.contains(&fault.object));
             if let Some(fault) = lasting {
-                // A container that keeps restarting may be ready at the last look.
-                if entry.verdict.faults.is_empty() {
-                    entry.verdict.state = fault.state;
+                // The verdict lacks a closed port that never worked, and a container that was ready at the last look.
+                if !entry.verdict.faults.contains(fault) {
                     entry.verdict.faults.push(fault.clone());
+                    entry.verdict.state = entry.verdict.state.min(fault.state);
                 }
                 failed.push(&*entry);
-            } else if let Some(closed) = entry.closed_port().filter(|_| entry.verdict.faults.is_empty()) {
-                note!("warning: {}, but {closed}. {}", entry.describe(), entry.next_step());
+            } else if let Some(port) = entry.closed_port().filter(|_| entry.verdict.faults.is_empty()) {
+                note!(
+                    "warning: {}, but {}. {}",
+                    entry.describe(),
+                    port.describe_closed(),
+                    entry.next_step(false)
+                );
             } else if entry.verdict.faults.is_empty() {
                 print_line!("{}", entry.describe());
             } else {
-                note!("warning: {}. {}", entry.describe(), entry.next_step());
+                note!("warning: {}. {}", entry.describe(), entry.next_step(false));
             }
+        }
+
+        let (failed_resources, tolerated): (Vec<&Fault>, Vec<&Fault>) =
+            self.unready_resources.iter().partition(|fault| self.sample.faults.contains(fault));
+        for Fault { object, text, .. } in tolerated {
+            note!("warning: {text}. {}", advise_why(&object.namespace, &object.to_string(), false));
         }
 
         if !self.sample.faults.is_empty() {
             let mut lines: Vec<String> = failed.iter().map(|entry| entry.describe()).collect();
+            lines.extend(failed_resources.iter().map(|fault| fault.text.clone()));
             lines.extend(remedies);
             lines.extend(ways_back.into_iter().filter(|_| failed.iter().any(|entry| !entry.failed_before)));
-            lines.extend(failed.iter().map(|entry| entry.next_step()));
+            lines.extend(failed.iter().map(|entry| entry.next_step(self.has_printed_causes)));
 
-            let names: Vec<&str> = failed.iter().map(|entry| entry.application.name.as_str()).collect();
+            // An operator's application has the name of its resource.
+            let mut names: Vec<&str> = failed.iter().map(|entry| entry.application.name.as_str()).collect();
+            for Fault { object, .. } in failed_resources {
+                if !names.contains(&object.name.as_str()) {
+                    names.push(&object.name);
+                    lines.push(advise_why(&object.namespace, &object.to_string(), self.has_printed_causes));
+                }
+            }
+
             let verb = if names.len() == 1 { "does" } else { "do" };
             bail!("the command has run, but {} {verb} not answer\n{}", names.join(" and "), lines.join("\n"));
         }
 
         let is_down = |entry: &Entry| !entry.verdict.faults.is_empty() || entry.closed_port().is_some();
         self.entries.retain(|entry| entry.is_touched && is_down(entry));
-        if !self.entries.is_empty() {
+        let all_answer = self.entries.is_empty() && self.unready_resources.is_empty();
+        if !all_answer {
             remedies.iter().for_each(|remedy| note!("{remedy}"));
         }
-        Ok(self.entries.is_empty())
+        Ok(all_answer)
     }
 }
 
@@ -156,25 +247,28 @@ impl Entry {
         format!("{title} ({}){past}", faults.join("; "))
     }
 
-    /// An application whose published ports are all closed has no fault unless they worked before, but may well be down.
-    fn closed_port(&self) -> Option<String> {
+    /// The first of the application's published ports, if all of them are closed. That is no fault of the verdict unless
+    /// they worked before, but the application may well be down.
+    fn closed_port(&self) -> Option<&Port> {
         let mut published = self.verdict.ports.iter().filter(|port| port.is_published);
-        let first = published.clone().next()?;
-        published.all(|port| port.reply == Reply::Closed).then(|| first.describe_closed())
+        published.clone().next().filter(|_| published.all(|port| port.reply == Reply::Closed))
     }
 
-    fn next_step(&self) -> String {
-        let Application { namespace, name, .. } = &self.application;
+    fn next_step(&self, has_printed_causes: bool) -> String {
         match &self.verdict.unfinished {
             Some(work) => match work.way_back() {
                 Some(command) => format!("{}\nTo take it back instead, run: {command}", work.advice()),
                 None => work.advice(),
             },
-            None => {
-                format!("To find the cause, run: {}", advice::isopod(command!("why -n", namespace, name)))
-            }
+            None => advise_why(&self.application.namespace, &self.application.name, has_printed_causes),
         }
     }
+}
+
+/// A sentence with the `isopod why` command for an application or an object.
+fn advise_why(namespace: &str, subject: &str, has_printed_causes: bool) -> String {
+    let purpose = if has_printed_causes { "To check it again" } else { "To find the cause" };
+    format!("{purpose}, run: {}", advice::isopod(command!("why -n", namespace, subject)))
 }
 
 /// Why a page that has no fault was not seen as a visitor sees it.

@@ -23,9 +23,9 @@ fn baseline(site: &Site) -> Baseline {
 }
 
 fn compare(promise: Promise, before: &Baseline, after: &Site, is_named: bool) -> Report {
-    let named = BTreeSet::from_iter(is_named.then(|| ObjectRef::new("Application", "home", "blog")));
+    let named = is_named.then(|| ObjectRef::new("Application", "home", "blog")).into_iter().collect();
     let mut report = Report::default();
-    report.add(promise, before, &after.observe(&before.ports), &named);
+    report.add(promise, before, &after.observe(&before.ports), &Demands { named, ..Demands::default() }, &[]);
     report
 }
 
@@ -107,6 +107,91 @@ fn an_application_that_listens_on_none_of_its_ports_does_not_count_as_answering(
     let closed = Site::replying(Reply::Closed).unrouted();
 
     assert!(!end(Promise::Answers, &baseline(&absent()), &closed, true).unwrap());
+}
+
+#[test]
+fn an_undo_or_restore_fails_if_all_published_ports_stay_closed() {
+    let closed = Site::replying(Reply::Closed).unrouted();
+    let silenced = closed.clone().with(|site| {
+        site.deployment["metadata"]["annotations"][crate::verdict::IGNORE] =
+            crate::verdict::PAGE_CAUSE.into();
+    });
+    let with_udp = closed.clone().with(|site| {
+        let ports = site.service["spec"]["ports"].as_array_mut().unwrap();
+        ports.push(json!({"port": 53, "nodePort": 30053, "protocol": "UDP"}));
+    });
+
+    for (case, promise, site, is_named, succeeds) in [
+        ("the named application", Promise::Recovers, &closed, true, false),
+        ("a neighbour", Promise::Recovers, &closed, false, true),
+        ("a deployment", Promise::Answers, &closed, true, true),
+        ("the annotation", Promise::Recovers, &silenced, true, true),
+        ("a program that may serve only UDP", Promise::Recovers, &with_udp, true, true),
+    ] {
+        assert_eq!(end(promise, &baseline(site), site, is_named).is_ok(), succeeds, "{case}");
+    }
+}
+
+#[test]
+fn a_pod_that_waited_for_released_storage_must_start_unless_it_lacks_a_claim() {
+    let claim = crate::tests::object("v1 PersistentVolumeClaim home/posts", json!({}));
+    let waiting = answering(200).with(|site| site.deployment["status"]["readyReplicas"] = 0.into());
+    let with_claim = waiting.clone().with(|site| site.ingress = claim);
+
+    for (site, released, is_awaited) in
+        [(&with_claim, "posts", true), (&with_claim, "other", false), (&waiting, "posts", false)]
+    {
+        let released = vec![Storage::Claim { namespace: "home".into(), name: released.into() }];
+        let demands = Demands { released, ..Demands::default() };
+
+        let mut report = Report::default();
+        report.add(Promise::NoWorse, &baseline(site), &site.observe(&WorkingPorts::default()), &demands, &[]);
+        assert_eq!(!report.sample.faults.is_empty(), is_awaited);
+    }
+}
+
+#[test]
+fn a_custom_resource_that_was_ready_must_become_ready_again_with_its_pods() {
+    let database = |condition: Value| {
+        let fields =
+            json!({"metadata": {"uid": "pg", "generation": 1}, "status": {"conditions": [condition]}});
+        crate::tests::object("example.org/v1 Database home/pg", fields)
+    };
+    let pod = |is_ready: &str| {
+        let owner = json!({"apiVersion": "example.org/v1", "kind": "Database", "name": "pg", "uid": "pg", "controller": true});
+        let status = json!({"conditions": [{"type": "Ready", "status": is_ready}]});
+        crate::tests::object(
+            "v1 Pod home/pg-1",
+            json!({"metadata": {"ownerReferences": [owner]}, "status": status}),
+        )
+    };
+    let ready = database(json!({"type": "Ready", "status": "True"}));
+    let unready = database(json!({"type": "Ready", "status": "False"}));
+    let unseen = database(json!({"type": "Ready", "status": "True", "observedGeneration": 0}));
+    assert_eq!(ReadyResource::among(&[unready.clone(), pod("True")]), []);
+
+    let saved = ReadyResource::among(&[ready.clone(), pod("True")]);
+    for (live, pod, failure) in [
+        (&ready, pod("True"), None),
+        (&ready, Value::Null, Some("database/pg has no pod yet")),
+        (&ready, pod("False"), Some("pod/pg-1 has 0 of 1 pods ready")),
+        (&unready, pod("True"), Some("database/pg is not ready")),
+        (&unseen, pod("True"), Some("database/pg has not been seen by its operator")),
+    ] {
+        let now = absent().with(|site| site.pod = pod).observe(&WorkingPorts::default());
+        let mut report = Report::default();
+        report.add(
+            Promise::Recovers,
+            &Baseline::default(),
+            &now,
+            &Demands::default(),
+            &[(&saved[0], live.clone())],
+        );
+
+        assert_eq!(report.sample.faults.first().map(|fault| fault.text.as_str()), failure);
+        let error = report.print(Vec::new(), Vec::new()).err().map(|error| error.to_string());
+        assert_eq!(error.is_some_and(|error| error.contains("but pg does not answer")), failure.is_some());
+    }
 }
 
 #[test]

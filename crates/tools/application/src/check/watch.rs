@@ -3,14 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use client::JsonApi;
+
+use super::{DEFAULT_TIMEOUT, rest};
 use crate::object_ref::ObjectRef;
-use crate::verdict::{Fault, State};
+use crate::verdict::{Fault, Observation, State};
 use crate::workload::Workload;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Programs often crash while their database starts. After so long and so many restarts, that is no longer the reason.
 const CRASH_PATIENCE: Duration = Duration::from_secs(60);
 const CRASHES_MIN: i32 = 3;
+/// A page that has failed for so long while all pods were at rest is not going to recover.
+const REST_PATIENCE: Duration = Duration::from_secs(60);
 /// How much longer to wait for an address. The node's rules follow a new pod only after it is ready.
 const ADDRESS_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -26,15 +31,34 @@ pub struct Sample {
     pub(super) has_refusing_address: bool,
     restarts: Restarts,
     crashing: BTreeSet<ObjectRef>,
+    /// The namespaces in which nothing is starting or at work.
+    resting: BTreeSet<String>,
 }
 
 impl Sample {
     /// Demands that the workload's containers do not restart. If the command has changed it, a crash loop ends the wait.
     pub fn follow(&mut self, workload: &Workload, is_changed: bool) {
         self.restarts.insert(workload.object.clone(), workload.restarts.clone());
-        if is_changed && workload.unready_restarts >= CRASHES_MIN {
+        if is_changed && (workload.unready_restarts >= CRASHES_MIN || workload.is_stuck) {
             self.crashing.insert(workload.object.clone());
         }
+    }
+
+    /// Finds out whether the faults in this namespace can still end by themselves. Call it once they are added.
+    pub async fn look_for_rest(&mut self, api: &JsonApi, namespace: &str, now: &Observation) {
+        let has_fault = self.faults.iter().any(|fault| fault.object.namespace == namespace);
+        if has_fault && rest::is_at_rest(api, namespace, now).await {
+            self.resting.insert(namespace.to_owned());
+        }
+    }
+
+    /// Whether only pages fail, and nothing is under way that could repair them.
+    fn is_at_rest(&self) -> bool {
+        let is_settled = |fault: &Fault| {
+            matches!(fault.state, State::FailsWith(_) | State::NoAnswer)
+                && self.resting.contains(&fault.object.namespace)
+        };
+        !self.faults.is_empty() && self.faults.iter().all(is_settled)
     }
 
     /// Whether nothing is merely slow to start. A page that fails may only follow from the crashes.
@@ -51,13 +75,21 @@ pub struct Watch {
     timeout: Duration,
     steady_for: Duration,
     good_since: Option<Duration>,
+    at_rest_since: Option<Duration>,
     restarts: Restarts,
 }
 
 impl Watch {
     /// They get `timeout` to answer, and must then go on answering for `steady_for`.
     pub fn new(timeout: Duration, steady_for: Duration) -> Watch {
-        Watch { began: Instant::now(), timeout, steady_for, good_since: None, restarts: Restarts::new() }
+        Watch {
+            began: Instant::now(),
+            timeout,
+            steady_for,
+            good_since: None,
+            at_rest_since: None,
+            restarts: Restarts::new(),
+        }
     }
 
     pub(super) fn elapsed(&self) -> Duration {
@@ -85,10 +117,15 @@ impl Watch {
         let earlier = std::mem::replace(&mut self.restarts, sample.restarts.clone());
         let is_late = now >= self.timeout;
 
+        // Whoever allows more than the usual time expects a slow start, which need not show in the pods' usage.
+        let may_rest = sample.is_at_rest() && self.timeout <= DEFAULT_TIMEOUT;
+        self.at_rest_since = may_rest.then(|| self.at_rest_since.unwrap_or(now));
+
         if !sample.faults.is_empty() {
             self.good_since = None;
             let has_failed = sample.faults.iter().any(|fault| fault.state == State::Failed);
-            let is_hopeless = has_failed || sample.is_crashing() && now >= CRASH_PATIENCE;
+            let has_rested = self.at_rest_since.is_some_and(|since| now - since >= REST_PATIENCE);
+            let is_hopeless = has_failed || has_rested || sample.is_crashing() && now >= CRASH_PATIENCE;
             return (is_late || is_hopeless).then_some(sample.faults);
         }
 
@@ -115,7 +152,7 @@ mod tests {
     use super::*;
 
     /// Each character is an observation, ten seconds after the last: good, bad, crashing, failed, good after a restart,
-    /// or good except for its address.
+    /// good except for its address, or with a page that fails while the pods are idle or at work.
     /// Returns the position of the last one that was needed, and whether the application answers.
     fn decide(observations: &str) -> Option<(usize, bool)> {
         let mut watch = Watch::new(Duration::from_secs(100), Duration::from_secs(30));
@@ -124,13 +161,18 @@ mod tests {
 
         observations.chars().enumerate().find_map(|(index, letter)| {
             restarts += i32::from(letter == 'r');
-            let state = if letter == 'f' { State::Failed } else { State::NotReady };
+            let state = match letter {
+                'f' => State::Failed,
+                'i' | 'w' => State::FailsWith(502),
+                _ => State::NotReady,
+            };
             let sample = Sample {
                 faults: Vec::from_iter(
-                    "bcf".contains(letter).then(|| Fault::new(state, &web, String::new())),
+                    "bcfiw".contains(letter).then(|| Fault::new(state, &web, String::new())),
                 ),
                 has_refusing_address: letter == 'a',
                 crashing: BTreeSet::from_iter((letter == 'c').then(|| web.clone())),
+                resting: BTreeSet::from_iter((letter == 'i').then(|| web.namespace.clone())),
                 restarts: [(web.clone(), [("pod".to_owned(), restarts)].into())].into(),
             };
             let faults = watch.decide_at(Duration::from_secs(10 * index as u64), sample)?;
@@ -150,6 +192,9 @@ mod tests {
             ("cccccccccccc", (6, false)),
             ("aaagg", (3, true)),
             ("aaaaaaa", (4, true)),
+            ("iiiiiiiiiiii", (6, false)),
+            ("iiiwiiiiiiii", (10, false)),
+            ("wwwwwwwwgggg", (11, true)),
             ("bfff", (1, false)),
             ("grgrgrgrgrgrgr", (11, false)),
         ] {

@@ -39,6 +39,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
 
     if !request.consent.dry_run {
         restore.recall(&objects);
+        restore.require_resources(&objects);
     }
     let mut stored = Stored::new(objects, from, &contents, request)?;
     if request.is_isolated() {

@@ -94,7 +94,7 @@ impl Request {
     /// An application may be unable to answer if the user has cut it off, or does without some files or nodes.
     pub fn promise(&self) -> Promise {
         let is_incomplete = self.is_isolated() || self.partial || !self.keep_node.is_empty();
-        if is_incomplete { Promise::NoWorse } else { Promise::Answers }
+        if is_incomplete { Promise::NoWorse } else { Promise::Recovers }
     }
 
     /// The command that gives objects such as `secret/db` their saved values.

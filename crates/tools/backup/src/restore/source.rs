@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use application::check::Check;
+use application::check::{Check, ReadyResource};
 use application::jobs::ReplacedValues;
 use recovery::connection::Connection;
 use recovery::lock::{Lock, TransferLock};
@@ -379,6 +379,15 @@ impl Restore<'_> {
             }
             self.check.recall(&workload.object, workload.readiness < application::Readiness::Ready);
         }
+    }
+
+    /// Lets the check wait for the custom resources among these saved objects that were ready.
+    pub fn require_resources(&self, saved: &[Value]) {
+        let mut resources = ReadyResource::among(saved);
+        if let Some(copy) = &self.request.into {
+            resources.iter_mut().for_each(|resource| resource.object.namespace.clone_from(copy));
+        }
+        self.check.require_resources(resources);
     }
 
     /// Replaces the values of Secrets and ConfigMaps, and prepares the advice on the ones that differ and stay.

@@ -33,7 +33,7 @@ pub struct WayBack<'a> {
 impl WayBack<'_> {
     /// Brings back the files and values that the job has replaced, and checks that the applications answer.
     pub fn run(&self, job: &Job) -> Result<()> {
-        Check::around_blocking(self.api, Promise::Answers, self.wait_timeout, |check| {
+        Check::around_blocking(self.api, Promise::Recovers, self.wait_timeout, |check| {
             if !self.consent.dry_run {
                 executor::cover(self.api, check, job)?;
             }

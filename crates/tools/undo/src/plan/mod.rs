@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use api::value::Read;
 use apimachinery::selector::LabelSelector;
 use application::Deployer;
+use application::check::ReadyResource;
 use jiff::Timestamp;
 use serde_json::Value;
 use terminal::{CommandLine, command};
@@ -56,6 +57,8 @@ pub struct Facts {
     pub title: String,
     pub deleted: Vec<(Value, Present)>,
     pub skipped: Vec<(Id, Reason)>,
+    /// The custom resources among `deleted` that were ready.
+    pub ready_resources: Vec<ReadyResource>,
     pub reverts: Vec<Revert>,
     /// What the last `up` of a Compose project has added, or has put in the way of a deleted object.
     pub removals: Vec<Value>,
@@ -101,6 +104,8 @@ pub struct Plan {
     pub lost_claims: Vec<String>,
     /// The claims that must be bound afterwards to the volumes that they name.
     pub claims: Vec<Claim>,
+    /// The custom resources that must be ready again afterwards.
+    pub ready_resources: Vec<ReadyResource>,
     /// Deleted objects whose names are in use again.
     pub kept: Vec<Id>,
     pub skipped: Vec<(Id, Reason)>,
@@ -127,6 +132,7 @@ impl Plan {
             title,
             deleted,
             skipped,
+            ready_resources,
             reverts,
             removals,
             application,
@@ -140,8 +146,17 @@ impl Plan {
             saved_at,
             replacement,
         } = facts;
-        let mut plan =
-            Plan { title, skipped, removals, application, losses, lost_claims, warnings, ..Plan::default() };
+        let mut plan = Plan {
+            title,
+            skipped,
+            ready_resources,
+            removals,
+            application,
+            losses,
+            lost_claims,
+            warnings,
+            ..Plan::default()
+        };
 
         for revert in reverts {
             plan.add_revert(revert)?;

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use api::value::Read;
 use application::Application;
 use application::advice;
+use application::check::ReadyResource;
 use client::{ApiError, JsonApi};
 use history::{Action, Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
@@ -87,6 +88,7 @@ pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<
     survey.note_cluster_wide_deletions(&deleted).await?;
     survey.read_values(&mut deleted).await?;
 
+    survey.facts.ready_resources = ReadyResource::among(&deleted);
     let selection = recreate::select(deleted);
     survey.read_deployer(&selection.objects).await;
 

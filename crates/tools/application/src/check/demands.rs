@@ -1,0 +1,41 @@
+//! What a command demands beyond its promise, because no comparison of two observations would show it. Pure.
+
+use std::collections::BTreeSet;
+
+use super::resources::ReadyResource;
+use crate::data::Storage;
+use crate::model::Application;
+use crate::object_ref::{ObjectRef, name_of};
+use crate::objects::Objects;
+use crate::workload::Workload;
+
+/// The demands of one command.
+#[derive(Clone, Default)]
+pub(super) struct Demands {
+    /// The applications that the user has asked for.
+    pub named: BTreeSet<ObjectRef>,
+    /// The claims and host paths that the command has given back to their pods.
+    pub released: Vec<Storage>,
+    pub resources: Vec<ReadyResource>,
+}
+
+impl Demands {
+    /// Whether the workload uses released storage, and waits for no other claim. An undo of one claim may be only the
+    /// first of several.
+    pub fn has_released(&self, application: &Application, workload: &Workload, objects: &Objects) -> bool {
+        let mounted = application
+            .data
+            .iter()
+            .filter(|data| data.mounts.iter().any(|mount| mount.workload == workload.object));
+        let mut storages = mounted.map(|data| &data.storage);
+        let is_missing = |storage: &Storage| match storage {
+            Storage::Claim { namespace, name } if *namespace == application.namespace => {
+                objects.claims.iter().all(|claim| name_of(&claim.metadata) != name)
+            }
+            _ => false,
+        };
+
+        storages.clone().any(|storage| self.released.iter().any(|released| released.contains(storage)))
+            && !storages.any(is_missing)
+    }
+}

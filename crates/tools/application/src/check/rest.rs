@@ -1,0 +1,101 @@
+//! Whether the pods of a namespace have come to rest, so that a page which fails will go on failing.
+//!
+//! A program that migrates its database, or warms up, can give the same error for minutes. It differs from a broken
+//! program only in that it is at work.
+
+use apimachinery::quantity::Quantity;
+use client::JsonApi;
+use client::path::query_value;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
+
+use super::DEFAULT_TIMEOUT;
+use crate::object_ref::name_of;
+use crate::verdict::{Observation, Reply};
+use crate::workload::Readiness;
+
+/// A container that uses less than this, in thousandths of a core, only answers probes and keeps its timers.
+const IDLE_MILLICORES: i64 = 50;
+
+/// Whether nothing in the observed namespace is starting, and no pod is at work. Without metrics, that is unknown.
+pub(super) async fn is_at_rest(api: &JsonApi, namespace: &str, now: &Observation) -> bool {
+    if is_starting(now, Timestamp::now()) {
+        return false;
+    }
+
+    let path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{}/pods", query_value(namespace));
+    api.list(&path).await.is_ok_and(|usage| are_idle(&usage))
+}
+
+/// Whether a workload is not ready, a Job runs, or a young pod has yet to open its first port.
+fn is_starting(now: &Observation, time: Timestamp) -> bool {
+    let mut workloads = now.verdicts().flat_map(|(application, _)| &application.workloads);
+    let has_pending_workload = workloads.any(|workload| {
+        workload.readiness == Readiness::NotReady
+            || workload.readiness == Readiness::Ready && workload.object.kind == "Job"
+    });
+
+    let is_young = |pod: &Pod| {
+        let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        let mut starts =
+            statuses.filter_map(|status| status.state.as_ref()?.running.as_ref()?.started_at.as_ref());
+        starts.any(|start| time.duration_since(start.0).unsigned_abs() < DEFAULT_TIMEOUT)
+    };
+    let mut deaf = now.ports().filter(|port| port.reply == Reply::Closed && port.listeners.is_empty());
+
+    has_pending_workload
+        || deaf.any(|port| {
+            now.objects.pods.iter().any(|pod| name_of(&pod.metadata) == port.pod && is_young(pod))
+        })
+}
+
+/// Whether these PodMetrics show only idle containers.
+fn are_idle(usage: &[Value]) -> bool {
+    let mut containers = usage.iter().filter_map(|pod| pod["containers"].as_array()).flatten();
+    let is_idle = |container: &Value| {
+        let cpu = container["usage"]["cpu"].as_str().and_then(|text| Quantity::parse(text).ok());
+        cpu.is_some_and(|cpu| cpu.milli_value() < IDLE_MILLICORES)
+    };
+    !usage.is_empty() && containers.all(is_idle)
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::SignedDuration;
+    use serde_json::json;
+
+    use super::*;
+    use crate::verdict::WorkingPorts;
+    use crate::verdict::tests::Site;
+
+    #[test]
+    fn a_pod_without_an_open_port_counts_as_starting_for_five_minutes() {
+        let started = Timestamp::UNIX_EPOCH;
+        let status = json!([{"name": "web", "state": {"running": {"startedAt": started}}}]);
+
+        for (reply, minutes, expected) in
+            [(Reply::Closed, 1, true), (Reply::Closed, 6, false), (Reply::Status(502), 1, false)]
+        {
+            let site =
+                Site::replying(reply).with(|site| site.pod["status"]["containerStatuses"] = status.clone());
+
+            let now = site.observe(&WorkingPorts::default());
+            assert_eq!(
+                is_starting(&now, started + SignedDuration::from_mins(minutes)),
+                expected,
+                "{reply:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn pods_are_idle_only_if_metrics_show_that_for_each_container() {
+        let pod =
+            |cpu: &str| json!({"containers": [{"usage": {"cpu": "1200000n"}}, {"usage": {"cpu": cpu}}]});
+
+        assert!(are_idle(&[pod("0"), pod("3m")]));
+        assert!(!are_idle(&[pod("0"), pod("400m")]));
+        assert!(!are_idle(&[]));
+    }
+}
