@@ -29,7 +29,7 @@ fn scenario(several: &Several) {
         for address in &addresses {
             open.extend(until(&format!("{count} pods to answer at {address}"), || {
                 let new: Vec<Connection> =
-                    (0..16).map(|_| Connection::open(*address)).collect::<Option<_>>()?;
+                    (0..16).map(|_| Connection::open(*address, 7000)).collect::<Option<_>>()?;
                 let pods: BTreeSet<&str> = new.iter().map(|connection| connection.pod.as_str()).collect();
                 (pods.len() == count).then_some(new)
             }));
@@ -43,6 +43,16 @@ fn scenario(several: &Several) {
         several.kubectl(&format!("label {node} echo=here"));
         expect_pods(index + 1);
     }
+
+    // A Service that joins the addresses is spread too, and the next step finds the open connections intact.
+    several.apply(SECOND_PORT);
+    for address in &addresses {
+        until(&format!("several pods to answer at the second port of {address}"), || {
+            let pods = (0..16).map(|_| Some(Connection::open(*address, 7001)?.pod));
+            pods.collect::<Option<BTreeSet<String>>>().filter(|pods| pods.len() > 1)
+        });
+    }
+
     let pod = several.kubectl("get pods -l app=echo -o jsonpath={.items[0].metadata.name}");
     several.kubectl(&format!("exec {pod} -- touch /unready"));
     expect_pods(2);
@@ -75,8 +85,8 @@ struct Connection {
 }
 
 impl Connection {
-    fn open(address: IpAddr) -> Option<Connection> {
-        let stream = TcpStream::connect_timeout(&(address, 7000).into(), Duration::from_secs(2)).ok()?;
+    fn open(address: IpAddr, port: u16) -> Option<Connection> {
+        let stream = TcpStream::connect_timeout(&(address, port).into(), Duration::from_secs(2)).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
         let mut stream = BufReader::new(stream);
         let pod = (&mut stream).lines().next()?.ok()?;
@@ -110,11 +120,23 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: echo}
+metadata: {name: echo, annotations: {metallb.io/allow-shared-ip: echo}}
 spec:
   type: LoadBalancer
   externalTrafficPolicy: Local
   ipFamilyPolicy: RequireDualStack
   selector: {app: echo}
   ports: [{port: 7000}]
+";
+
+const SECOND_PORT: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: second-port, annotations: {metallb.universe.tf/allow-shared-ip: echo}}
+spec:
+  type: LoadBalancer
+  externalTrafficPolicy: Local
+  ipFamilyPolicy: RequireDualStack
+  selector: {app: echo}
+  ports: [{port: 7001, targetPort: 7000}]
 ";

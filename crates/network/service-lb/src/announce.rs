@@ -13,13 +13,14 @@ use liveness::{Failover, SilentNodes};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::backends::{Backend, targets};
 use crate::claim::{HAND_OVER_WITHIN, Place};
 use crate::controller::load_balancers;
 use crate::frames::Mac;
 use crate::hand_over::{self, HandOvers};
 use crate::interfaces::{Interface, interfaces, leading_to, peer};
 use crate::links::Wiring;
-use crate::plan::{Mode, Serving, addresses_now, affinity_s, hash, is_local, key, targets};
+use crate::plan::{Mode, Serving, addresses_now, affinity_s, hash, is_local, key};
 use crate::pool::Pool;
 use crate::responder::Responder;
 use crate::rules::{Balancer, Family, Peer, Target};
@@ -185,39 +186,46 @@ impl Announcer {
             is_alone,
         };
 
+        let slices: Vec<Vec<EndpointSlice>> =
+            services.iter().map(|service| self.slices.by_index_typed(SERVICE_INDEX, &key(service))).collect();
+        let mut by_address: BTreeMap<IpAddr, Vec<Backend<'_>>> = BTreeMap::new();
+        for (service, slices) in services.iter().zip(&slices) {
+            let addresses = addresses_now(service).into_iter();
+            for address in addresses.filter(|ip| pools.iter().any(|pool| pool.contains(*ip))) {
+                by_address.entry(address).or_default().push(Backend { service, slices });
+            }
+        }
+
         let mut views = vec![];
         let mut of_proxy = BTreeSet::new();
         let mut balancers = vec![];
         let mut predecessors = vec![];
         let mut conflicts = vec![];
-        for service in &services {
-            let slices = self.slices.by_index_typed(SERVICE_INDEX, &key(service));
-            let addresses = addresses_now(service).into_iter();
-            for address in addresses.filter(|ip| pools.iter().any(|pool| pool.contains(*ip))) {
-                let status = statuses.get(&address);
-                conflicts
-                    .extend(status.and_then(|status| status.conflict).map(|mac| (service, address, mac)));
-
-                let mut view = survey.view(address, service, &slices);
-                view.is_prepared = status.is_some_and(|status| status.place == Place::Here);
-                if *mode == Mode::Spread && is_local(service) {
-                    let affinity_s = affinity_s(service);
-                    let mut balancer = Balancer { address, affinity_s, interfaces: vec![], targets: vec![] };
-                    if view.is_prepared {
-                        let targets = targets(address, &nodes, &slices, &silent);
-                        add_targets(&mut balancer, &targets, &self.config, &interfaces);
-                    }
-                    balancers.push(balancer);
-                } else if let Some(predecessor) = status.and_then(|status| status.predecessor)
-                    && let Some(node) = nodes.iter().find(|node| hash(&node.name) == predecessor)
-                    && !silent.contains(&node.name)
-                {
-                    predecessors
-                        .extend(peer(address, &node.all_addresses, &interfaces).map(|peer| (address, peer)));
-                }
-                of_proxy.extend(survey.depends_on_own_proxy(service, &slices).then_some(address));
-                views.push(view);
+        for (address, backends) in by_address {
+            let status = statuses.get(&address);
+            if let Some(mac) = status.and_then(|status| status.conflict) {
+                conflicts.extend(backends.first().map(|backend| (backend.service, address, mac)));
             }
+
+            let mut view = survey.view(address, &backends);
+            view.is_prepared = status.is_some_and(|status| status.place == Place::Here);
+            if *mode == Mode::Spread && backends.iter().any(|backend| is_local(backend.service)) {
+                let affinity_s = backends.iter().filter_map(|backend| affinity_s(backend.service)).max();
+                let mut balancer = Balancer { address, affinity_s, interfaces: vec![], targets: vec![] };
+                if view.is_prepared {
+                    let targets = targets(address, &backends, &nodes, &silent);
+                    add_targets(&mut balancer, &targets, &self.config, &interfaces);
+                }
+                balancers.push(balancer);
+            } else if let Some(predecessor) = status.and_then(|status| status.predecessor)
+                && let Some(node) = nodes.iter().find(|node| hash(&node.name) == predecessor)
+                && !silent.contains(&node.name)
+            {
+                predecessors
+                    .extend(peer(address, &node.all_addresses, &interfaces).map(|peer| (address, peer)));
+            }
+            of_proxy.extend(survey.depends_on_own_proxy(&backends).then_some(address));
+            views.push(view);
         }
 
         let addresses: BTreeSet<IpAddr> = views.iter().map(|view| view.address).collect();

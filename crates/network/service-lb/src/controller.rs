@@ -1,6 +1,6 @@
 //! The sync loop: on any change, reconciles all load balancers and writes the differences.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -17,9 +17,10 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::conditions::Conditions;
 use crate::other_controller::{ADVICE, Removals, address_writer, holds_finalizer};
 use crate::plan::{Config, Outcome, Serving, addresses_now, is_wanted, key, plan};
-use crate::ports::{self, Port, Protected};
+use crate::ports::{self, Protected};
 
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 const TYPE: &str = "\"LoadBalancer\"";
@@ -40,8 +41,8 @@ struct Controller {
     slices: Informer<EndpointSlice>,
     /// Built for the first load balancer: from then on every change of a node is decoded.
     nodes: LazyLock<Arc<Projection<Serving>>, Box<dyn FnOnce() -> Arc<Projection<Serving>> + Send>>,
-    /// Rejected services with the reason, so that each is reported once.
-    refused: HashMap<String, String>,
+    /// The services that do not get what they ask for, by their UIDs, each with the reason and when it was reported.
+    unmet: HashMap<String, (String, Instant)>,
     /// When each service that was left to another controller was reported, by its UID.
     yielded: HashMap<String, Instant>,
     removals: Removals,
@@ -82,7 +83,7 @@ pub async fn run_with(
         services,
         slices,
         nodes: LazyLock::new(serving),
-        refused: HashMap::new(),
+        unmet: HashMap::new(),
         yielded: HashMap::new(),
         removals: Removals::default(),
     };
@@ -96,19 +97,22 @@ pub async fn run_with(
             () = changed.notified() => tokio::time::sleep(BATCH_PERIOD).await,
             Some(()) = async { serves_sites.as_mut()?.changed().await.ok() } => {}
             () = tokio::time::sleep(RETRY), if !fine => {}
-            () = tokio::time::sleep(RECONSIDER), if !controller.refused.is_empty() => {}
+            () = tokio::time::sleep(RECONSIDER), if !controller.unmet.is_empty() => {}
             () = tokio::time::sleep(REPORT_AGAIN), if !controller.yielded.is_empty() => {}
         }
     }
 }
 
-/// Withdraws the addresses that [`run`] assigned, so that another controller can provide load balancers.
+/// Withdraws the addresses that [`run`] assigned, so that another controller can provide load balancers. Continues
+/// after a service that fails, and returns the first error.
 pub async fn release(client: &Client, shutdown: &CancellationToken) -> anyhow::Result<()> {
     let services: Informer<Service> = client.informer();
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
         () = services.synced() => {}
     }
+
+    let mut outcome = Ok(());
     for service in services.list_typed(None) {
         let agent = client.user_agent();
         let mut managers =
@@ -118,12 +122,12 @@ pub async fn release(client: &Client, shutdown: &CancellationToken) -> anyhow::R
         }
 
         if address_writer(&service, agent).is_some() {
-            hand_over(client, &service).await?;
+            outcome = outcome.and(hand_over(client, &service).await);
         } else if has_finalizer(&service) {
-            write(client, &service, &[], None, false).await?;
+            outcome = outcome.and(write(client, &service, &[], &Conditions::default(), false).await);
         }
     }
-    Ok(())
+    Ok(outcome?)
 }
 
 fn informers(client: &Client) -> (Informer<Service>, Informer<EndpointSlice>, Informer<Node>) {
@@ -147,21 +151,21 @@ fn uid(service: &Service) -> &str {
     service.metadata.uid.as_deref().unwrap_or_default()
 }
 
-/// Removes this controller's finalizer and condition, and leaves the addresses of the other.
+/// Removes this controller's finalizer and conditions, and leaves the addresses of the other.
 async fn hand_over(client: &Client, service: &Service) -> kube::Result<()> {
     let finalizer = has_finalizer(service) && holds_finalizer(service, FINALIZER, client.user_agent());
-    if finalizer == has_finalizer(service) && ports::recorded(service).is_none() {
+    if finalizer == has_finalizer(service) && Conditions::of(service) == Conditions::default() {
         return Ok(());
     }
-    patch_status(client, service, json!({}), None, finalizer).await
+    patch_status(client, service, json!({}), &Conditions::default(), finalizer).await
 }
 
-/// Writes the status, with the ports of the nodes that the service `holds`, and the finalizer.
+/// Writes the status, and adds or removes the finalizer.
 async fn write(
     client: &Client,
     service: &Service,
     addresses: &[IpAddr],
-    holds: Option<BTreeSet<Port>>,
+    conditions: &Conditions,
     finalizer: bool,
 ) -> kube::Result<()> {
     let wanted = ports::wanted(service);
@@ -171,14 +175,14 @@ async fn write(
         addresses.iter().map(|ip| json!({"ip": ip.to_string(), "ipMode": "VIP", "ports": wanted})).collect();
     let status =
         json!({"loadBalancer": {"ingress": if ingress.is_empty() { Value::Null } else { ingress.into() }}});
-    patch_status(client, service, status, holds, finalizer).await
+    patch_status(client, service, status, conditions, finalizer).await
 }
 
 async fn patch_status(
     client: &Client,
     service: &Service,
     status: Value,
-    holds: Option<BTreeSet<Port>>,
+    conditions: &Conditions,
     finalizer: bool,
 ) -> kube::Result<()> {
     let api = client.namespaced::<Service>(service.metadata.namespace.as_deref().unwrap_or_default());
@@ -190,14 +194,8 @@ async fn patch_status(
         patch["metadata"]["finalizers"] = others.chain(own).collect();
     }
     patch["status"] = status;
-    if holds != ports::recorded(service) {
-        let conditions = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let others = conditions.filter(|c| c.type_ != ports::CONDITION).map(|c| json!(c));
-        let own = holds.map(|holds| {
-            json!({"type": ports::CONDITION, "status": "True", "reason": "Granted", "message": ports::text(&holds),
-                "lastTransitionTime": Time(Timestamp::now())})
-        });
-        patch["status"]["conditions"] = others.chain(own).collect();
+    if *conditions != Conditions::of(service) {
+        patch["status"]["conditions"] = json!(conditions.merged(service, &Time(Timestamp::now())));
     }
     let outcome = api.patch_status(name, &PatchParams::default(), &Patch::Merge(patch)).await;
     match outcome {
@@ -213,39 +211,48 @@ impl Controller {
         let uids: HashSet<&str> = services.iter().map(uid).collect();
         self.removals.retain(|uid| uids.contains(uid));
         self.yielded.retain(|uid, reported| uids.contains(uid.as_str()) && reported.elapsed() < REPORT_AGAIN);
+        self.unmet.retain(|_, (_, reported)| reported.elapsed() < REPORT_AGAIN);
 
         let of_others =
             services.iter().filter(|service| address_writer(service, self.client.user_agent()).is_some());
         let addresses_taken = of_others.flat_map(addresses_now).collect();
         let (services, mut fine) = self.yield_to_others(services).await;
         if services.is_empty() {
-            self.refused.clear();
+            self.unmet.clear();
             return fine;
         }
         let nodes = self.nodes.values();
         let slices = |key: &str| self.slices.by_index_typed(SERVICE_INDEX, key);
         let wants_more =
-            |service: &Service| is_wanted(service) && ports::held(service) != ports::wanted(service);
+            |service: &Service| is_wanted(service) && ports::held(service) != ports::wanted_on_nodes(service);
         let mut protected = HashMap::new();
         if self.config.pools.is_empty() && services.iter().any(wants_more) {
             let all = self.services.list(None);
             let with_node_ports = all.iter().filter(|o| memmem::find(&o.body, b"\"nodePort\"").is_some());
             protected = self.protected.owners(with_node_ports.filter_map(|o| self.services.decode(o)));
         }
-        let outcomes = plan(&services, &nodes, slices, &self.config, &protected, addresses_taken);
-        self.refused.retain(|key, _| outcomes.contains_key(key));
+        let outcomes = plan(&services, &nodes, slices, &self.config, &protected, &addresses_taken);
+        let planned: HashSet<&str> = services.iter().filter(|service| is_wanted(service)).map(uid).collect();
+        self.unmet.retain(|uid, _| planned.contains(uid.as_str()));
+
         for service in &services {
             let key = key(service);
             let span = tracing::debug_span!("sync_load_balancer", service = %key);
             let outcome = match outcomes.get(&key) {
-                Some(Outcome::Addresses(addresses)) => self.ensure(service, addresses).instrument(span).await,
-                Some(Outcome::Refused(why)) => self.refuse(service, &key, why).instrument(span).await,
+                Some(Outcome::Refused(why)) => self.refuse(service, why).instrument(span).await,
+                Some(outcome) => self.ensure(service, outcome).instrument(span).await,
                 None => self.delete(service).instrument(span).await,
             };
-            if let Err(error) = outcome {
-                tracing::debug!(service = key, %error, "failed to update the Service's status; will retry");
-                fine = false;
+            match &outcome {
+                Ok(()) => {}
+                Err(kube::Error::Api(status)) if status.code == 409 => {
+                    tracing::debug!(service = key, "the Service has changed meanwhile; will retry");
+                }
+                Err(error) => {
+                    tracing::warn!(service = key, %error, "failed to update the Service's status; will retry")
+                }
             }
+            fine &= outcome.is_ok();
         }
         fine
     }
@@ -277,24 +284,30 @@ impl Controller {
         (own, fine)
     }
 
-    async fn ensure(&mut self, service: &Service, addresses: &[IpAddr]) -> kube::Result<()> {
+    async fn ensure(&mut self, service: &Service, outcome: &Outcome) -> kube::Result<()> {
+        let addresses = outcome.addresses();
         let now = addresses_now(service);
         if now.is_empty() && self.removals.are_too_many(uid(service), Instant::now()) {
             let why = format!("another controller, such as MetalLB, keeps removing the address. {ADVICE}");
-            return self.refuse(service, &key(service), &why).await;
+            return self.refuse(service, &why).await;
         }
 
-        self.refused.remove(&key(service));
-        let wanted = ports::wanted(service);
-        let is_published = addresses.is_empty() || ports::published(service) == wanted;
-        let holds = self.config.pools.is_empty().then_some(wanted);
-        if has_finalizer(service) && now == addresses && is_published && ports::recorded(service) == holds {
+        self.report(service, outcome.problem());
+        let has_pools = !self.config.pools.is_empty();
+        let conditions = Conditions {
+            ports: (!has_pools).then(|| ports::record(service)),
+            request: outcome.problem().map(|why| Err(why.to_owned())).or(has_pools.then_some(Ok(()))),
+        };
+        let stored = Conditions::of(service);
+        let is_published = addresses.is_empty() || ports::published(service) == ports::wanted(service);
+        if has_finalizer(service) && now == addresses && is_published && stored == conditions {
             return Ok(());
         }
 
         tracing::debug!(from = ?now, to = ?addresses, "updating the load balancer's addresses and ports");
         let (events, regarding) = (&self.events, reference(service));
-        let first = !has_finalizer(service);
+        let was_refused = now.is_empty() && matches!(stored.request, Some(Err(_)));
+        let first = !has_finalizer(service) || was_refused;
         if first {
             events.normal(&regarding, "EnsuringLoadBalancer", "Ensuring load balancer");
         }
@@ -302,7 +315,7 @@ impl Controller {
             let message = "There are no available nodes for LoadBalancer";
             events.warning(&regarding, "UnAvailableLoadBalancer", message);
         }
-        write(&self.client, service, addresses, holds, true).await?;
+        write(&self.client, service, addresses, &conditions, true).await?;
         self.removals.wrote(uid(service), !now.is_empty(), !addresses.is_empty(), Instant::now());
         if first {
             events.normal(&regarding, "EnsuredLoadBalancer", "Ensured load balancer");
@@ -312,18 +325,33 @@ impl Controller {
         Ok(())
     }
 
-    async fn refuse(&mut self, service: &Service, key: &str, why: &str) -> kube::Result<()> {
-        if self.refused.get(key).is_none_or(|before| before != why) {
-            tracing::debug!(reason = why, "the load balancer gets no address");
-            let message = format!("Error syncing load balancer: {why}");
-            self.events.warning(&reference(service), "SyncLoadBalancerFailed", message);
-            self.refused.insert(key.to_owned(), why.to_owned());
+    async fn refuse(&mut self, service: &Service, why: &str) -> kube::Result<()> {
+        self.report(service, Some(why));
+        let stored = Conditions::of(service);
+        let conditions = Conditions { request: Some(Err(why.to_owned())), ..stored.clone() };
+        let had_addresses = !addresses_now(service).is_empty();
+        if had_addresses || conditions != stored {
+            write(&self.client, service, &[], &conditions, true).await?;
         }
-        if !addresses_now(service).is_empty() {
-            write(&self.client, service, &[], ports::recorded(service), true).await?;
+        if had_addresses {
             self.removals.wrote(uid(service), true, false, Instant::now());
         }
         Ok(())
+    }
+
+    /// Sends an event if the service does not get what it asks for, unless that has been reported lately.
+    fn report(&mut self, service: &Service, problem: Option<&str>) {
+        let Some(why) = problem else {
+            self.unmet.remove(uid(service));
+            return;
+        };
+
+        if self.unmet.get(uid(service)).is_none_or(|(before, _)| before != why) {
+            tracing::debug!(reason = why, "the load balancer does not get what it asks for");
+            let message = format!("Error syncing load balancer: {why}");
+            self.events.warning(&reference(service), "SyncLoadBalancerFailed", message);
+            self.unmet.insert(uid(service).to_owned(), (why.to_owned(), Instant::now()));
+        }
     }
 
     /// Handles a service that is being deleted or is no longer of type LoadBalancer.
@@ -336,7 +364,7 @@ impl Controller {
         tracing::debug!("removing the load balancer: the Service is deleted or has another type");
         let regarding = reference(service);
         self.events.normal(&regarding, "DeletingLoadBalancer", "Deleting load balancer");
-        write(&self.client, service, &[], None, false).await?;
+        write(&self.client, service, &[], &Conditions::default(), false).await?;
         self.events.normal(&regarding, "DeletedLoadBalancer", "Deleted load balancer");
         Ok(())
     }

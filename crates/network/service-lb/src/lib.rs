@@ -1,9 +1,10 @@
-//! Assigns node addresses, or dedicated addresses from pools, to services of type LoadBalancer. On each node,
+//! Assigns node addresses, or addresses from pools, to services of type LoadBalancer. On each node,
 //! kube-proxy forwards traffic for such an address and port to the service.
 //!
-//! [`plan`] and [`pool`] decide (pure), and [`ports`] knows who has which port; [`controller`] watches and writes; on the nodes [`announce`] advertises the
-//! pool addresses, and [`spread`] applies the [`rules`] (pure) that pass their connections to other nodes.
-//! Which node answers for an address is decided by [`claim`] from a [`survey`] (both pure), in the thread of [`responder`].
+//! [`plan`] and [`allocation`] decide (pure) from each service's [`request`], and [`ports`] knows who has which port.
+//! [`controller`] watches and writes. On the nodes, [`announce`] advertises the pool addresses, and [`spread`] applies the
+//! [`rules`] (pure) that pass their connections to other nodes. Which node answers for an address is decided by [`claim`]
+//! from a [`survey`] of its [`backends`] (all pure), in the thread of [`responder`].
 //! [`other_controller`] tells which services MetalLB or the like provides for (pure).
 //! [`Floating`] uses the same announcements for an address that the machine serves itself.
 //!
@@ -11,9 +12,13 @@
 //!
 //! - The nodes agree without the API on which of them holds an address.
 //! - Another controller's address is never replaced.
+//! - A service that does not get what it asks for has the reason in its [`conditions`].
 
+mod allocation;
 mod announce;
+mod backends;
 mod claim;
+mod conditions;
 mod controller;
 mod floating;
 mod frames;
@@ -26,6 +31,7 @@ mod plan;
 mod pool;
 mod ports;
 mod pulse;
+mod request;
 mod responder;
 mod rules;
 mod spread;

@@ -223,11 +223,14 @@ impl Link {
             let _ = ndp.leave_multicast_v6(&group, self.index);
             self.groups.remove(&group);
         }
+
+        let mut outcome = Ok(());
         for group in &groups - &self.groups {
-            ndp.join_multicast_v6(&group, self.index)?;
-            self.groups.insert(group);
+            let joined = ndp.join_multicast_v6(&group, self.index);
+            self.groups.extend(joined.is_ok().then_some(group));
+            outcome = outcome.and(joined);
         }
-        Ok(())
+        outcome
     }
 
     fn receive_messages(&mut self) -> Vec<Message> {

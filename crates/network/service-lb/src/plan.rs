@@ -1,6 +1,5 @@
 //! Assigns load balancer addresses to services. Pure.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -10,8 +9,10 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::OwnFault;
 
-use crate::pool::{Pool, choose};
-use crate::ports::{self, Port};
+use crate::allocation::allocate;
+use crate::pool::Pool;
+use crate::ports::{self, FamilyPort};
+use crate::request::{Request, names_pool};
 
 /// Nodes that carry this label with any value but `false` take no traffic of load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -20,6 +21,7 @@ const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 /// Of Isopod's own EndpointSlices, those with one of these labels list Ingress proxies.
 const PROXY_LABELS: [&str; 2] = ["isopod.local/ingress-proxy", "gateway.networking.k8s.io/gateway-name"];
 const DEFAULT_AFFINITY_S: i32 = 10_800;
+pub const FAMILIES: [&str; 2] = ["IPv4", "IPv6"];
 
 #[derive(Clone, Debug, Default)]
 pub struct Config {
@@ -55,8 +57,48 @@ impl FromStr for Mode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Addresses(Vec<IpAddr>),
-    /// A port or address that the service needs is taken.
+    /// The service has addresses, but not those that it asks for.
+    NotAsRequested(Vec<IpAddr>, String),
+    /// The service gets no address, for example because a port or address that it needs is taken.
     Refused(String),
+}
+
+impl Outcome {
+    pub fn addresses(&self) -> &[IpAddr] {
+        match self {
+            Outcome::Addresses(addresses) | Outcome::NotAsRequested(addresses, _) => addresses,
+            Outcome::Refused(_) => &[],
+        }
+    }
+
+    /// Why the service does not get what it asks for.
+    pub fn problem(&self) -> Option<&str> {
+        match self {
+            Outcome::Addresses(_) => None,
+            Outcome::NotAsRequested(_, why) | Outcome::Refused(why) => Some(why),
+        }
+    }
+}
+
+#[cfg(test)]
+impl std::fmt::Display for Outcome {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))?;
+        self.problem().map_or(Ok(()), |why| write!(f, ": {why}"))
+    }
+}
+
+/// The API's name of an address's IP family.
+pub fn family(address: IpAddr) -> &'static str {
+    FAMILIES[usize::from(address.is_ipv6())]
+}
+
+/// The service's IP families, in its order. A service that lists none has both.
+pub fn families(service: &Service) -> Vec<&'static str> {
+    let listed = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
+    let known: Vec<&str> =
+        listed.filter_map(|name| FAMILIES.into_iter().find(|known| known == name)).collect();
+    if known.is_empty() { FAMILIES.to_vec() } else { known }
 }
 
 /// Whether this controller provides the service's load balancer.
@@ -168,85 +210,79 @@ pub fn plan(
     nodes: &[Serving],
     slices: impl Fn(&str) -> Vec<EndpointSlice>,
     config: &Config,
-    protected: &HashMap<Port, String>,
-    mut addresses_taken: BTreeSet<IpAddr>,
+    protected: &HashMap<FamilyPort, String>,
+    addresses_taken: &BTreeSet<IpAddr>,
 ) -> BTreeMap<String, Outcome> {
     let mut wanted: Vec<&Service> = services.iter().filter(|s| is_wanted(s)).collect();
     wanted.order_by_key(|s| {
         let created = s.metadata.creation_timestamp.as_ref().map(|t| t.0);
         (addresses_now(s).is_empty(), created, key(s))
     });
-    let mut taken: HashMap<Port, String> = HashMap::new();
+    if !config.pools.is_empty() {
+        return allocate(&wanted, &config.pools, addresses_taken);
+    }
+
+    let mut taken: HashMap<FamilyPort, String> = HashMap::new();
     for (port, owner) in &config.reserved_ports {
-        taken.insert(("TCP".into(), *port), (*owner).into());
+        taken.extend(FAMILIES.map(|family| ((family, ("TCP".into(), *port)), (*owner).into())));
     }
     for service in &wanted {
         for port in ports::held(service) {
             taken.entry(port).or_insert_with(|| format!("service {}", key(service)));
         }
     }
+
     let mut out = BTreeMap::new();
     for service in wanted {
         let key = key(service);
-        let Some(spec) = &service.spec else { continue };
-        if !config.pools.is_empty() {
-            let families: Vec<bool> =
-                spec.ip_families.iter().flatten().map(|family| family == "IPv4").collect();
-            let families = if families.is_empty() { vec![true, false] } else { families };
-            let wants = spec.load_balancer_ip.as_deref().and_then(|ip| ip.parse().ok());
-            let chosen =
-                choose(&config.pools, &families, &addresses_now(service), wants, &mut addresses_taken);
-            out.insert(key, chosen.map_or_else(|why| Outcome::Refused(why.to_string()), Outcome::Addresses));
-            continue;
-        }
-        let (ports, held, own) = (ports::wanted(service), ports::held(service), format!("service {key}"));
+        let (ports, held, own) =
+            (ports::wanted_on_nodes(service), ports::held(service), format!("service {key}"));
         let refusal = ports.iter().find_map(|port| {
             let (owner, advice) = match taken.get(port).filter(|owner| **owner != own) {
                 Some(owner) => (owner, ""),
                 None if held.contains(port) => return None,
                 None => (protected.get(port)?, "; --load-balancer-allow-ports gives it away"),
             };
-            Some(format!("{} port {} of the nodes belongs to {owner}{advice}", port.0, port.1))
+            let (_, (protocol, number)) = port;
+            Some(format!("{protocol} port {number} of the nodes belongs to {owner}{advice}"))
         });
         if let Some(message) = refusal {
             out.insert(key, Outcome::Refused(message));
             continue;
         }
         taken.extend(ports.into_iter().map(|port| (port, own.clone())));
+
         let slices = slices(&key);
         let local = is_local(service);
         let with_endpoints = nodes_with_endpoints(&slices);
-        let families = spec.ip_families.as_deref().unwrap_or_default();
-        let is_spoken = |ip: &IpAddr| {
-            let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
-            families.is_empty() || families.iter().any(|f| f == family)
-        };
+        let families = families(service);
+        let is_spoken = |ip: &IpAddr| families.contains(&family(*ip));
         let serving = nodes.iter().filter(|n| !local || with_endpoints.contains(n.name.as_str()));
         let mut addresses: Vec<IpAddr> =
             serving.flat_map(|n| n.addresses.iter().copied()).filter(is_spoken).collect();
         addresses.sort();
         addresses.dedup();
-        out.insert(key, Outcome::Addresses(addresses));
+        out.insert(key, on_nodes(service, addresses));
     }
     out
 }
 
-/// The nodes that may announce an address of a pool, by falling [`rank`].
-///
-/// With [`Mode::Spread`] endpoints do not count, so the node that knows the flows stays through a rollout.
-pub fn announcers<'a>(
-    address: IpAddr,
-    service: &Service,
-    nodes: &'a [Serving],
-    slices: &[EndpointSlice],
-    mode: Mode,
-) -> Vec<&'a Serving> {
-    let local = is_local(service) && mode == Mode::Single;
-    let with_endpoints = nodes_with_endpoints(slices);
-    let mut eligible: Vec<&Serving> =
-        nodes.iter().filter(|node| !local || with_endpoints.contains(node.name.as_str())).collect();
-    eligible.order_by_key(|&node| Reverse((rank(&node.name, address), &node.name)));
-    eligible
+/// The outcome for a service that gets these `addresses` of nodes, whatever address it asks for.
+fn on_nodes(service: &Service, addresses: Vec<IpAddr>) -> Outcome {
+    let is_met = |request: &Request| {
+        if request.addresses.is_empty() {
+            return !names_pool(service);
+        }
+        request.addresses.iter().all(|address| addresses.contains(address))
+    };
+    let why = match Request::of(service) {
+        _ if addresses.is_empty() => return Outcome::Addresses(addresses),
+        Ok(request) if is_met(&request) => return Outcome::Addresses(addresses),
+        Ok(_) => "the requested address needs --load-balancer-pool; the service has the nodes' addresses"
+            .to_owned(),
+        Err(invalid) => invalid.to_string(),
+    };
+    Outcome::NotAsRequested(addresses, why)
 }
 
 /// Rendezvous hashing: all nodes come to the same order, which differs from address to address.
@@ -263,8 +299,7 @@ pub fn targets<'a>(
     slices: &[EndpointSlice],
     silent: &BTreeSet<String>,
 ) -> Vec<(&'a Serving, bool)> {
-    let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
-    let of_family = slices.iter().filter(|slice| slice.address_type == family);
+    let of_family = slices.iter().filter(|slice| slice.address_type == family(address));
     let mut found: BTreeMap<&str, (&Serving, bool, bool)> = BTreeMap::new();
     for endpoint in of_family.flat_map(|slice| slice.endpoints.iter().flatten()) {
         let Some(node) = nodes.iter().find(|n| endpoint.node_name.as_ref() == Some(&n.name)) else {
@@ -302,6 +337,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::backends::{Backend, announcers};
+    use crate::conditions::HOLDS_PORTS;
 
     fn service(name: &str, spec: Value) -> Service {
         let mut object = json!({"metadata": {"namespace": "ns", "name": name},
@@ -347,10 +384,7 @@ mod tests {
     }
 
     fn show(outcome: &Outcome) -> String {
-        match outcome {
-            Outcome::Addresses(ips) => ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
-            Outcome::Refused(why) => why.clone(),
-        }
+        outcome.to_string().trim_start_matches(": ").to_owned()
     }
 
     #[test]
@@ -407,7 +441,7 @@ mod tests {
                 slices,
                 &config,
                 &HashMap::new(),
-                BTreeSet::new(),
+                &BTreeSet::new(),
             );
             assert_eq!(outcome.get("ns/a").map(show).as_deref(), want, "{spec}");
         }
@@ -422,10 +456,17 @@ mod tests {
             service("c", json!({"ports": [{"port": 81}]})),
         ];
         let plan = |services: &[Service]| -> Vec<String> {
-            plan(services, &serving(&nodes), |_| vec![], &Config::default(), &HashMap::new(), BTreeSet::new())
-                .values()
-                .map(show)
-                .collect()
+            plan(
+                services,
+                &serving(&nodes),
+                |_| vec![],
+                &Config::default(),
+                &HashMap::new(),
+                &BTreeSet::new(),
+            )
+            .values()
+            .map(show)
+            .collect()
         };
         assert_eq!(
             plan(&services),
@@ -442,9 +483,9 @@ mod tests {
     #[test]
     fn a_service_keeps_its_ports_and_gets_no_protected_or_foreign_one() {
         let nodes = serving(&[node("n1", "192.0.2.1", json!({}))]);
-        let protected = HashMap::from([(("TCP".to_owned(), 22), "SSH".to_owned())]);
+        let protected = HashMap::from([(("IPv4", ("TCP".to_owned(), 22)), "SSH".to_owned())]);
         let holding = |ports: &str, ingress: Value| {
-            json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": ports::CONDITION, "message": ports,
+            json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": HOLDS_PORTS, "message": ports,
                 "status": "True", "reason": "Granted", "lastTransitionTime": "2026-01-01T00:00:00Z"}]})
         };
         let address = json!([{"ip": "192.0.2.1"}]);
@@ -454,6 +495,7 @@ mod tests {
             ("new", 22, json!({}), ssh),
             ("of an earlier release", 22, json!({"loadBalancer": {"ingress": address}}), "192.0.2.1"),
             ("while no node was ready", 22, holding("22/TCP, 53/UDP", json!([])), "192.0.2.1"),
+            ("in the other family", 22, holding("22/TCP, IPv6", json!([])), ssh),
             ("edited", 22, holding("8080/TCP", address.clone()), ssh),
             ("after the pool was removed", 22, json!({"loadBalancer": {"ingress": from_pool}}), ssh),
             (
@@ -470,9 +512,46 @@ mod tests {
             services[0].status = serde_json::from_value(status).unwrap();
             services[1].status = serde_json::from_value(holding("81/TCP", address.clone())).unwrap();
             let outcomes =
-                plan(&services, &nodes, |_| vec![], &Config::default(), &protected, BTreeSet::new());
+                plan(&services, &nodes, |_| vec![], &Config::default(), &protected, &BTreeSet::new());
             assert!(show(&outcomes["ns/a"]).starts_with(want), "{case}: {outcomes:?}");
             assert_eq!(show(&outcomes["ns/b"]), "192.0.2.1", "{case}");
+        }
+    }
+
+    #[test]
+    fn a_port_of_the_nodes_is_held_in_each_family() {
+        let mut node = serving(&[node("n1", "192.0.2.1", json!({}))]);
+        node[0].addresses.push("2001:db8::1".parse().unwrap());
+        let plan = |services: &[Service]| -> Vec<String> {
+            let outcomes =
+                plan(services, &node, |_| vec![], &Config::default(), &HashMap::new(), &BTreeSet::new());
+            outcomes.values().map(show).collect()
+        };
+        let mut services =
+            [service("a", json!({"ipFamilies": ["IPv4"]})), service("b", json!({"ipFamilies": ["IPv6"]}))];
+        assert_eq!(plan(&services), ["192.0.2.1", "2001:db8::1"]);
+
+        for (service, record) in services.iter_mut().zip(["80/TCP, IPv4", "80/TCP, IPv6"]) {
+            assert_eq!(ports::record(service), record);
+            service.status =
+                serde_json::from_value(json!({"conditions": [{"type": HOLDS_PORTS, "message": record,
+                "status": "True", "reason": "Granted", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}))
+                .unwrap();
+        }
+        services[0].spec.as_mut().unwrap().ip_families = Some(vec!["IPv4".into(), "IPv6".into()]);
+        assert_eq!(plan(&services), ["TCP port 80 of the nodes belongs to service ns/b", "2001:db8::1"]);
+    }
+
+    #[test]
+    fn without_a_pool_a_request_for_another_address_is_reported() {
+        let nodes = serving(&[node("n1", "192.0.2.1", json!({}))]);
+        for (asked, is_reported) in [("192.0.2.1", false), ("192.0.2.200", true), ("nonsense", true)] {
+            let mut service = service("a", json!({}));
+            service.metadata.annotations = Some([("metallb.io/loadBalancerIPs".into(), asked.into())].into());
+            let outcomes =
+                plan(&[service], &nodes, |_| vec![], &Config::default(), &HashMap::new(), &BTreeSet::new());
+            assert_eq!(outcomes["ns/a"].addresses(), nodes[0].addresses);
+            assert_eq!(outcomes["ns/a"].problem().is_some(), is_reported, "{asked}");
         }
     }
 
@@ -486,7 +565,7 @@ mod tests {
         ];
         let pools = ["192.0.2.200-192.0.2.202", "2001:db8::/126"].map(|p| p.parse().unwrap()).to_vec();
         let config = Config { pools, ..Config::default() };
-        let plan: Vec<String> = plan(&services, &[], |_| vec![], &config, &HashMap::new(), BTreeSet::new())
+        let plan: Vec<String> = plan(&services, &[], |_| vec![], &config, &HashMap::new(), &BTreeSet::new())
             .values()
             .map(show)
             .collect();
@@ -537,9 +616,14 @@ mod tests {
         let any = service("s", json!({}));
         let local = service("s", json!({"externalTrafficPolicy": "Local"}));
         let of = |service: &Service, nodes: &[Node], last: u8| {
-            announcers(IpAddr::from([192, 0, 2, last]), service, &serving(nodes), &slices, Mode::Single)
-                .first()
-                .map(|node| node.name.clone())
+            announcers(
+                IpAddr::from([192, 0, 2, last]),
+                &[Backend { service, slices: &slices }],
+                &serving(nodes),
+                Mode::Single,
+            )
+            .first()
+            .map(|node| node.name.clone())
         };
         let all = ["a", "b", "c"].map(|name| ready(name, "True"));
         let without_c = [ready("a", "True"), ready("b", "True"), ready("c", "Unknown")];
@@ -550,7 +634,11 @@ mod tests {
             assert!(before == after || before == "c", "{last} moved from {before} to {after}");
             assert_eq!(of(&local, &all, last).as_deref(), Some("b"));
             let (address, nodes) = (IpAddr::from([192, 0, 2, last]), serving(&all));
-            assert_eq!(announcers(address, &local, &nodes, &slices, Mode::Spread)[0].name, before);
+            assert_eq!(
+                announcers(address, &[Backend { service: &local, slices: &slices }], &nodes, Mode::Spread)[0]
+                    .name,
+                before
+            );
             *by_node.entry(before).or_default() += 1;
         }
         assert!(by_node.len() == 3 && by_node.values().all(|n| *n > 50), "{by_node:?}");

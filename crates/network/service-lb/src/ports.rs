@@ -4,17 +4,21 @@
 //! as new, and one that it has stays with it.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use tokio::sync::watch;
 
-/// Lists the ports in its message. It outlasts the addresses, which are gone while no node is ready.
-pub const CONDITION: &str = "isopod.io/HoldsNodePorts";
+use crate::conditions::Conditions;
+use crate::plan::{FAMILIES, families, family};
+
 /// Another Ingress controller may take them from whatever listens there, unless the built-in one serves sites.
 const WEB: [i32; 2] = [80, 443];
 
 /// Protocol and number.
 pub type Port = (String, i32);
+/// A port of the nodes' addresses of one IP family, such as `("IPv4", ("TCP", 80))`.
+pub type FamilyPort = (&'static str, Port);
 
 /// The ports of the nodes that no load balancer gets anew.
 #[derive(Clone, Debug, Default)]
@@ -31,56 +35,75 @@ pub struct Protected {
 
 impl Protected {
     /// The ports with their owners, including the node ports of `services`. Reads this machine's sockets.
-    pub fn owners(&self, services: impl Iterator<Item = Service>) -> HashMap<Port, String> {
+    pub fn owners(&self, services: impl Iterator<Item = Service>) -> HashMap<FamilyPort, String> {
         let mut owners = HashMap::new();
+        let mut reserve = |families: &[&'static str], protocol: &str, number: i32, owner: &str| {
+            for family in families {
+                owners.insert((*family, (protocol.to_owned(), number)), owner.to_owned());
+            }
+        };
+
         for file in ["tcp", "tcp6", "udp", "udp6"].into_iter().filter(|_| self.listening) {
             let table = std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
             let protocol = file[..3].to_ascii_uppercase();
-            for port in listening(&table).filter(|port| !WEB.contains(port)) {
-                owners.insert((protocol.clone(), port), "a program that listens on it".to_owned());
+            for (address, port) in listening(&table).filter(|(_, port)| !WEB.contains(port)) {
+                // A socket at `::` usually takes IPv4 too, and the table does not tell.
+                let families =
+                    if address == Ipv6Addr::UNSPECIFIED { &FAMILIES[..] } else { &[family(address)] };
+                reserve(families, &protocol, port, "a program that listens on it");
             }
         }
         for service in services {
             for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
                 // A service may have the same number as its port and its node port.
                 let Some(number) = port.node_port.filter(|number| *number != port.port) else { continue };
-                let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".into());
-                owners.insert((protocol, number), "a service as its node port".to_owned());
+                let protocol = port.protocol.as_deref().unwrap_or("TCP");
+                reserve(&families(&service), protocol, number, "a service as its node port");
             }
         }
         for (protocol, port, owner) in &self.ports {
-            owners.insert(((*protocol).to_owned(), i32::from(*port)), (*owner).to_owned());
+            reserve(&FAMILIES, protocol, i32::from(*port), owner);
         }
         if self.serves_sites.as_ref().is_some_and(|serves| *serves.borrow()) {
             for port in WEB {
-                owners.insert(("TCP".to_owned(), port), "the sites of the built-in Ingress".to_owned());
+                reserve(&FAMILIES, "TCP", port, "the sites of the built-in Ingress");
             }
         }
-        owners.retain(|(_, port), _| !self.allowed.iter().any(|allowed| i32::from(*allowed) == *port));
+
+        owners.retain(|(_, (_, port)), _| !self.allowed.iter().any(|allowed| i32::from(*allowed) == *port));
         owners
     }
 }
 
-/// The ports in a socket table of `/proc/net` that accept clients at other addresses than loopback.
-fn listening(table: &str) -> impl Iterator<Item = i32> {
+/// The addresses and ports in a socket table of `/proc/net` that accept clients, except on loopback.
+fn listening(table: &str) -> impl Iterator<Item = (IpAddr, i32)> {
     table.lines().skip(1).filter_map(|line| {
         let mut columns = line.split_whitespace().skip(1);
         let ((address, port), remote) = (columns.next()?.split_once(':')?, columns.next()?);
         let words =
             (0..address.len() / 8).map(|i| u32::from_str_radix(address.get(8 * i..8 * i + 8)?, 16).ok());
         let bytes: Vec<u8> = words.flatten().flat_map(u32::to_ne_bytes).collect();
-        let address: std::net::IpAddr = match <[u8; 4]>::try_from(&bytes[..]) {
+        let address: IpAddr = match <[u8; 4]>::try_from(&bytes[..]) {
             Ok(v4) => v4.into(),
-            Err(_) => <[u8; 16]>::try_from(bytes).ok()?.into(),
+            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
         };
-        let is_open = remote.ends_with(":0000") && !address.to_canonical().is_loopback();
-        i32::from_str_radix(port, 16).ok().filter(|_| is_open)
+        let is_open = remote.ends_with(":0000") && !address.is_loopback();
+        Some((address, i32::from_str_radix(port, 16).ok()?)).filter(|_| is_open)
     })
 }
 
 pub fn wanted(service: &Service) -> BTreeSet<Port> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     ports.map(|p| (p.protocol.clone().unwrap_or_else(|| "TCP".into()), p.port)).collect()
+}
+
+/// The service's ports in each of its IP families.
+pub fn wanted_on_nodes(service: &Service) -> BTreeSet<FamilyPort> {
+    let ports = wanted(service);
+    families(service)
+        .into_iter()
+        .flat_map(|family| ports.iter().map(move |port| (family, port.clone())))
+        .collect()
 }
 
 fn ingress(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
@@ -93,28 +116,29 @@ pub fn published(service: &Service) -> BTreeSet<Port> {
     ingress(service).flat_map(|i| i.ports.iter().flatten()).map(|p| (p.protocol.clone(), p.port)).collect()
 }
 
-pub fn recorded(service: &Service) -> Option<BTreeSet<Port>> {
-    let conditions = service.status.as_ref()?.conditions.as_ref()?;
-    let ports = conditions.iter().find(|c| c.type_ == CONDITION)?.message.split(", ").filter_map(|port| {
-        let (number, protocol) = port.split_once('/')?;
-        Some((protocol.to_owned(), number.parse().ok()?))
-    });
-    Some(ports.collect())
-}
-
-/// The message of the condition.
-pub fn text(ports: &BTreeSet<Port>) -> String {
-    ports.iter().map(|(protocol, number)| format!("{number}/{protocol}")).collect::<Vec<_>>().join(", ")
+/// The record of the ports and IP families that the service wants, such as `53/TCP, 53/UDP, IPv4`.
+pub fn record(service: &Service) -> String {
+    let ports = wanted(service).into_iter().map(|(protocol, number)| format!("{number}/{protocol}"));
+    ports.chain(families(service).into_iter().map(str::to_owned)).collect::<Vec<_>>().join(", ")
 }
 
 /// The ports that the service wants and already has.
-pub fn held(service: &Service) -> BTreeSet<Port> {
-    match recorded(service) {
-        Some(recorded) => &recorded & &wanted(service),
+pub fn held(service: &Service) -> BTreeSet<FamilyPort> {
+    let mut held = wanted_on_nodes(service);
+    match Conditions::of(service).ports {
+        Some(record) => {
+            let items: BTreeSet<&str> = record.split(", ").collect();
+            // 0.6.0 and earlier recorded no families, as a port was held in both.
+            let has_families = FAMILIES.iter().any(|family| items.contains(family));
+            held.retain(|(family, (protocol, number))| {
+                items.contains(&*format!("{number}/{protocol}")) && (!has_families || items.contains(family))
+            });
+        }
         // Earlier releases recorded addresses alone.
-        None if ingress(service).next().is_some() && published(service).is_empty() => wanted(service),
-        None => BTreeSet::new(),
+        None if ingress(service).next().is_some() && published(service).is_empty() => {}
+        None => held.clear(),
     }
+    held
 }
 
 #[cfg(test)]
@@ -148,8 +172,10 @@ mod tests {
             ("TCP", 30080, true),
             ("TCP", 30081, false),
         ] {
-            assert_eq!(owners.contains_key(&(protocol.to_owned(), port.into())), want, "{port}/{protocol}");
+            let is_protected = owners.contains_key(&("IPv4", (protocol.to_owned(), port.into())));
+            assert_eq!(is_protected, want, "{port}/{protocol}");
         }
+        assert!(!owners.contains_key(&("IPv6", ("TCP".to_owned(), open.into()))));
     }
 
     #[test]
@@ -160,8 +186,9 @@ mod tests {
             let protected =
                 Protected { serves_sites: Some(watch::channel(serves).1), allowed, ..Protected::default() };
             let mut ports: Vec<i32> =
-                protected.owners(std::iter::empty()).into_keys().map(|(_, port)| port).collect();
+                protected.owners(std::iter::empty()).into_keys().map(|(_, (_, port))| port).collect();
             ports.sort();
+            ports.dedup();
             assert_eq!(ports, want);
         }
     }

@@ -191,7 +191,6 @@ impl Worker {
         self.has_failed = outcome.is_err();
         self.valid_until = orders.valid_until;
 
-        // Two Services may list one address for a moment.
         let views: BTreeMap<IpAddr, View> =
             orders.views.into_iter().map(|view| (view.address, view)).collect();
         self.claims.retain(|address, _| views.contains_key(address));

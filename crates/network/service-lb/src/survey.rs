@@ -5,13 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use erased::Sort;
-use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::Failover;
 
+use crate::backends::{Backend, announcers};
 use crate::claim::View;
 use crate::message::Standing;
-use crate::plan::{Mode, Serving, announcers, hash, is_local, lead_to_proxies, nodes_with_endpoints, rank};
+use crate::plan::{Mode, Serving, hash, is_local, lead_to_proxies, nodes_with_endpoints, rank};
 
 /// The cluster as one node sees it.
 pub struct Survey<'a> {
@@ -30,15 +29,18 @@ impl Survey<'_> {
         Arc::new(nodes.iter().map(|node| hash(&node.name)).collect())
     }
 
-    /// Whether another node may serve the Service better if this one's Ingress proxy does not answer.
-    pub fn depends_on_own_proxy(&self, service: &Service, slices: &[EndpointSlice]) -> bool {
+    /// Whether another node may serve the address better if this one's Ingress proxy does not answer.
+    pub fn depends_on_own_proxy(&self, backends: &[Backend<'_>]) -> bool {
         // Otherwise every holder would send to the same proxies, and a move would only break connections.
-        let serves_alone = is_local(service) && self.mode == Mode::Single;
-        serves_alone && self.failover.is_fast() && !self.is_alone && lead_to_proxies(slices)
+        let serves_alone = |backend: &Backend<'_>| is_local(backend.service) && self.mode == Mode::Single;
+        self.failover.is_fast()
+            && !self.is_alone
+            && backends.iter().any(|backend| serves_alone(backend) && lead_to_proxies(backend.slices))
     }
 
-    pub fn view(&self, address: IpAddr, service: &Service, slices: &[EndpointSlice]) -> View {
-        let mut candidates = announcers(address, service, self.nodes, slices, self.mode);
+    /// `backends` are the Services that have the address, ordered by namespace and name.
+    pub fn view(&self, address: IpAddr, backends: &[Backend<'_>]) -> View {
+        let mut candidates = announcers(address, backends, self.nodes, self.mode);
         let is_first = candidates.first().is_some_and(|node| node.name == self.node_name);
         if !self.failover.is_fast() {
             candidates.truncate(1);
@@ -48,13 +50,14 @@ impl Survey<'_> {
         candidates.order_by_key(|node| node.is_cordoned);
 
         let own = candidates.iter().find(|node| node.name == self.node_name);
-        let with_endpoints = nodes_with_endpoints(slices);
+        let with_endpoints: BTreeSet<&str> =
+            backends.iter().flat_map(|backend| nodes_with_endpoints(backend.slices)).collect();
         let silent_count = self.nodes.iter().filter(|node| is_silent(&node.name)).count();
         let has_live_endpoint =
             with_endpoints.is_empty() || with_endpoints.iter().any(|node| !is_silent(node));
 
         let fails_to_serve =
-            self.depends_on_own_proxy(service, slices) && own.is_some_and(|node| node.is_proxy_unresponsive);
+            self.depends_on_own_proxy(backends) && own.is_some_and(|node| node.is_proxy_unresponsive);
         let standing = Standing {
             is_eligible: own.is_some(),
             reaches_endpoints: has_live_endpoint && !fails_to_serve,
@@ -63,9 +66,11 @@ impl Survey<'_> {
             is_schedulable: own.is_some_and(|node| !node.is_cordoned),
         };
 
+        // Nodes of 0.6.0 also take the last Service for a shared address, and ignore messages about any other.
+        let uid = backends.last().and_then(|backend| backend.service.metadata.uid.as_deref());
         View {
             address,
-            service: hash(service.metadata.uid.as_deref().unwrap_or_default()),
+            service: hash(uid.unwrap_or_default()),
             node: hash(self.node_name),
             rank: rank(self.node_name, address),
             standing,

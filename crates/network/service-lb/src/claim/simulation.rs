@@ -12,6 +12,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::json;
 
 use super::{Action, Claim, View};
+use crate::backends::Backend;
 use crate::frames::Mac;
 use crate::message::Message;
 use crate::plan::{Mode, Serving};
@@ -105,7 +106,7 @@ impl World {
             failover: self.failover,
             is_alone: self.machines.len() == 1,
         };
-        survey.view(self.address, &self.service, &self.slices)
+        survey.view(self.address, &[Backend { service: &self.service, slices: &self.slices }])
     }
 
     fn start(&mut self, n: usize) {

@@ -37,6 +37,8 @@ pub fn selects(service: &Value, pod: &Value) -> bool {
 }
 
 pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
+    check_requested_address(chain, service)?;
+
     let ports: Vec<&Value> = service.list("spec.ports").iter().collect();
     let endpoints = match reach(chain, service, &ports) {
         // A Service for standbys is rightly empty. An Ingress, route or webhook that leads to one reports it itself.
@@ -107,6 +109,23 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
         }
     };
     step.after(chain.facts.since(service, "metadata.creationTimestamp")).end()
+}
+
+/// Passes on why the built-in load balancer has not given the Service what it asks for. That does not depend on its pods.
+fn check_requested_address(chain: &mut Chain<'_>, service: &Value) -> Flow {
+    let unmet = service.list("status.conditions").iter().find(|condition| {
+        condition["type"] == "isopod.io/AddressAsRequested" && condition["status"] == "False"
+    });
+    let Some(unmet) = unmet.filter(|_| service["spec"]["type"] == "LoadBalancer") else { return Ok(()) };
+
+    let (id, reason) = (service.id(), unmet.text("message"));
+    if addresses(service).is_empty() {
+        return broken("no-load-balancer", id.clone(), format!("{id} has no external address."))
+            .with([format!("The load balancer says: {reason}")])
+            .end();
+    }
+    chain.skip(id.clone(), format!("{id} does not have the address that it asks for: {reason}"));
+    Ok(())
 }
 
 /// Whether an address outside the cluster leads to the Service.

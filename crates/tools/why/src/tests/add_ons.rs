@@ -7,6 +7,23 @@ use super::answer_becomes;
 use super::cluster::{Cluster, send};
 
 #[tokio::test]
+async fn an_unmet_request_for_an_address_is_shown_even_without_pods() {
+    let cluster = Cluster::start().await;
+    cluster.add_namespace("shop").await;
+    cluster.run("shop", "put Service/web {spec: {type: LoadBalancer}}").await;
+
+    let condition = "{type: isopod.io/AddressAsRequested, status: 'False', reason: NotGranted, \
+        message: it is taken, lastTransitionTime: '2026-01-01T00:00:00Z'}";
+    for (ingress, want) in [("[]", "says: it is taken"), ("[{ip: 192.0.2.9}]", "asks for: it is taken")] {
+        let status = format!("{{loadBalancer: {{ingress: {ingress}}}, conditions: [{condition}]}}");
+        cluster.run("shop", &format!("status Service/web {status}")).await;
+        answer_becomes(&cluster.admin, "shop", "service/web", |answer| answer.to_string().contains(want))
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
 async fn warnings_about_competing_add_ons_are_repeated() {
     let cluster = Cluster::start().await;
     cluster.add_namespace("shop").await;
