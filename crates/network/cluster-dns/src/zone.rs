@@ -219,13 +219,14 @@ impl Zone {
         if answer.records.is_empty() { Lookup::NoData } else { Lookup::Found(answer) }
     }
 
-    /// Names of cluster IPs and of endpoints.
+    /// Names of cluster IPs and of endpoints. Most clients take only the first, so a pod's own hostname comes first.
     pub fn reverse(&self, index: &Index, name: &Name, kind: RecordType, endpoints: Endpoints) -> Lookup {
         let Some(ip) = reverse_address(name) else { return Lookup::Foreign };
         let mut names = vec![];
         if let Some((namespace, service)) = index.by_cluster_ip(ip) {
             names.push(format!("{service}.{namespace}.svc"));
         } else {
+            let mut by_address = vec![];
             for (namespace, service) in index.by_endpoint_ip(ip) {
                 let headless = index.service(namespace, service).is_some_and(|s| s.kind == Kind::Headless);
                 let slices = index.slices(namespace, service);
@@ -234,11 +235,13 @@ impl Zone {
                     && (endpoints == Endpoints::All || headless || endpoint.hostname.is_some())
                 {
                     let full = format!("{}.{service}.{namespace}.svc", endpoint.label());
-                    if !names.contains(&full) {
-                        names.push(full);
+                    let list = if endpoint.hostname.is_some() { &mut names } else { &mut by_address };
+                    if !list.contains(&full) {
+                        list.push(full);
                     }
                 }
             }
+            names.append(&mut by_address);
         }
         if names.is_empty() {
             return Lookup::Foreign;
@@ -515,6 +518,24 @@ mod tests {
         for (name, kind, want) in cases {
             assert_eq!(resolve(name, kind), want, "{name} {kind}");
         }
+    }
+
+    #[test]
+    fn a_pods_hostname_is_its_first_reverse_name() {
+        let mut index = Index::default();
+        for (service, hostname) in [("all", None), ("db", Some("db-0")), ("metrics", None)] {
+            let slice = json!({"endpoints": [{"addresses": ["10.0.0.1"], "hostname": hostname}]}).to_string();
+            index.put_service("n", service, Service::decode(br#"{"spec": {"clusterIP": "None"}}"#));
+            index.put_slice("n", service, Some((service, Slice::decode(slice.as_bytes()).unwrap())));
+        }
+
+        let name = Name::from_ascii("1.0.0.10.in-addr.arpa.").unwrap();
+        let zone = Zone::new("cluster.local").unwrap();
+        let Lookup::Found(answer) = zone.lookup(&index, &name, RecordType::PTR, 1, 0) else {
+            panic!("no names")
+        };
+        assert_eq!(answer.records.len(), 3);
+        assert_eq!(answer.records[0].data.to_string(), "db-0.db.n.svc.cluster.local.");
     }
 
     #[test]
