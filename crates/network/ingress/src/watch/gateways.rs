@@ -15,12 +15,14 @@ use crate::config::gateway::api::{GROUP, HttpRoute, Kind, Object};
 use crate::config::gateway::attach::Input;
 use crate::config::gateway::{grpc, policies};
 
-/// The last of the CRDs that are installed together.
-const INSTALLED: &str = "httproutes.gateway.networking.k8s.io";
+/// The resources without which no Gateway works, all in the version `v1`. Some add-ons install only the routes' CRDs.
+const REQUIRED: [&str; 3] = ["gatewayclasses", "gateways", "httproutes"];
+const GRANTS: &str = "referencegrants";
 /// Appears in the HTTPRoute CRD if it supports retries.
 const RETRY: &[u8] = b"\"retry\"";
 /// The resources that not every release and channel has, with the versions that are understood, the best first.
-const OPTIONAL: [(&str, &[&str]); 5] = [
+const OPTIONAL: [(&str, &[&str]); 6] = [
+    (GRANTS, &["v1beta1", "v1"]),
     ("grpcroutes", &["v1"]),
     ("tlsroutes", &["v1", "v1alpha3", "v1alpha2"]),
     ("tcproutes", &["v1", "v1alpha2"]),
@@ -34,15 +36,16 @@ struct Informers {
     gateways: RawInformer,
     routes: RawInformer,
     optional: HashMap<&'static str, RawInformer>,
-    grants: RawInformer,
     namespaces: RawInformer,
 }
 
 pub struct Watched {
     client: Client,
     changed: Arc<Notify>,
-    /// Has an object while the CRDs are installed.
+    /// Has the CRD of HTTPRoutes while that is installed.
     pub definition: RawInformer,
+    /// In the order of [`REQUIRED`].
+    required_definitions: [RawInformer; REQUIRED.len()],
     /// In the order of [`OPTIONAL`].
     optional_definitions: [RawInformer; OPTIONAL.len()],
     informers: Mutex<Option<Informers>>,
@@ -51,33 +54,35 @@ pub struct Watched {
 impl Watched {
     /// `changed` is notified of every change.
     pub fn new(client: &Client, changed: &Arc<Notify>) -> Watched {
-        let follow = |name: &str| {
+        let follow = |plural: &str| {
             let definitions = Resource::new("apiextensions.k8s.io", "v1", "customresourcedefinitions");
-            let selection = Selection::all().with_fields(format!("metadata.name={name}"));
+            let selection = Selection::all().with_fields(format!("metadata.name={plural}.{GROUP}"));
             let definition = client.raw_informer(definitions, selection);
             let wake = changed.clone();
             definition.subscribe(move |_| wake.notify_one());
             definition
         };
+        let required_definitions = REQUIRED.map(follow);
+        let [.., definition] = required_definitions.clone();
         Watched {
             client: client.clone(),
             changed: changed.clone(),
-            definition: follow(INSTALLED),
-            optional_definitions: OPTIONAL.map(|(plural, _)| follow(&format!("{plural}.{GROUP}"))),
+            definition,
+            required_definitions,
+            optional_definitions: OPTIONAL.map(|(plural, _)| follow(plural)),
             informers: Mutex::default(),
         }
     }
 
     /// Waits until the informers behind [`Watched::read`] have synced, if the CRDs are installed.
     pub async fn synced(&self) {
-        for definition in self.optional_definitions.iter().chain([&self.definition]) {
+        for definition in self.optional_definitions.iter().chain(&self.required_definitions) {
             definition.synced().await;
         }
-        let Some(Informers { classes, gateways, routes, optional, grants, namespaces }) = self.informers()
-        else {
+        let Some(Informers { classes, gateways, routes, optional, namespaces }) = self.informers() else {
             return;
         };
-        for informer in optional.into_values().chain([classes, gateways, routes, grants, namespaces]) {
+        for informer in optional.into_values().chain([classes, gateways, routes, namespaces]) {
             informer.synced().await;
         }
     }
@@ -87,6 +92,14 @@ impl Watched {
             return None;
         }
         let mut informers = self.informers.lock();
+        // An informer of a resource that is not served never syncs, and would keep Ingresses from being served.
+        let is_served = |definition: &RawInformer| {
+            definition.list(None).iter().flat_map(served_versions).any(|version| version == "v1")
+        };
+        if informers.is_none() && !self.required_definitions.iter().all(is_served) {
+            return None;
+        }
+
         let informers = informers.get_or_insert_with(|| self.start());
         for ((plural, versions), definition) in OPTIONAL.iter().zip(&self.optional_definitions) {
             let served: Vec<String> = definition.list(None).iter().flat_map(served_versions).collect();
@@ -114,7 +127,6 @@ impl Watched {
             gateways: self.follow(GROUP, "v1", "gateways"),
             routes: self.follow(GROUP, "v1", "httproutes"),
             optional: HashMap::new(),
-            grants: self.follow(GROUP, "v1beta1", "referencegrants"),
             namespaces: self.follow("", "v1", "namespaces"),
         }
     }
@@ -154,7 +166,7 @@ impl Watched {
             routes,
             policies: optional(policies::RESOURCE).flat_map(all).collect(),
             installed: informers.optional.keys().copied().collect(),
-            grants: all(&informers.grants),
+            grants: optional(GRANTS).flat_map(all).collect(),
             namespaces: informers.namespaces.list(None).iter().map(labels).collect(),
             retries: self.definition.list(None).iter().any(|d| memmem::find(&d.body, RETRY).is_some()),
             ..Input::default()
@@ -198,4 +210,42 @@ fn all<T: DeserializeOwned>(informer: &RawInformer) -> Vec<T> {
             .ok()
     };
     informer.list(None).iter().filter_map(decode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use fixtures::{Answer, Received, Service};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Answers as an API server that has the CRDs of these resources, and no objects of them.
+    fn answer(installed: &[&str], request: &Received) -> Answer {
+        let (path, query) = request.path.split_once('?').unwrap_or((&request.path, ""));
+        let is_listed = |plural: &&str| path.ends_with(&format!("/{plural}"));
+        if query.contains("watch=") || path.contains(GROUP) && !installed.iter().any(is_listed) {
+            return Answer::code(404);
+        }
+
+        let asked = installed.iter().filter(|plural| query.contains(&format!("{plural}.{GROUP}")));
+        let definitions = asked.map(|plural| {
+            json!({"metadata": {"name": format!("{plural}.{GROUP}"), "resourceVersion": "1"},
+                "spec": {"versions": [{"name": "v1", "served": true}]}})
+        });
+        Answer::json(&json!({"metadata": {"resourceVersion": "1"}, "items": definitions.collect::<Vec<_>>()}))
+    }
+
+    #[tokio::test]
+    async fn nothing_waits_for_a_resource_whose_crd_is_missing() {
+        for (installed, has_gateways) in [(&["httproutes", "grpcroutes"][..], false), (&REQUIRED, true)] {
+            let api = Service::http(move |request| answer(installed, &request));
+            let client = Client::from_config(kube::Config::new(api.url.parse().unwrap()), "test").unwrap();
+            let watched = Watched::new(&client, &Arc::default());
+
+            tokio::time::timeout(Duration::from_secs(30), watched.synced()).await.unwrap();
+            assert_eq!(watched.read().is_some(), has_gateways, "{installed:?}");
+        }
+    }
 }
