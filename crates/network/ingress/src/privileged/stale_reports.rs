@@ -12,15 +12,17 @@ use kube::api::{ListParams, ObjectMeta, PostParams};
 
 use crate::config::failures::{CLEARED, Cause};
 
-/// `started` is when the node's present proxy began.
+/// `started` is when the node's present proxy began. Continues after a failure, as in a namespace that is being deleted,
+/// and returns the first error.
 pub async fn clear_stale_reports(client: &Client, node: &str, started: SystemTime) -> kube::Result<()> {
     let events = client.all::<Event>().list(&ListParams::default().fields("source=ingress")).await?;
 
+    let mut outcome = Ok(());
     for event in withdrawals(&events.items, node, started) {
         let api = client.namespaced::<Event>(&event.namespace().unwrap_or_default());
-        api.create(&PostParams::default(), &event).await?;
+        outcome = outcome.and(api.create(&PostParams::default(), &event).await.map(drop));
     }
-    Ok(())
+    outcome
 }
 
 fn withdrawals(events: &[Event], node: &str, started: SystemTime) -> Vec<Event> {
@@ -74,6 +76,24 @@ mod tests {
         let event = json!({"metadata": {}, "involvedObject": {"uid": object}, "source": {"host": node},
             "reason": reason, "lastTimestamp": format!("1970-01-01T00:00:{second}Z")});
         apimachinery::object::typed(&event).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_refused_withdrawal_stops_no_other() {
+        let mut events = ["first", "second"].map(|object| event(object, "a", "BackendRefused", 10));
+        events.iter_mut().for_each(|event| event.metadata.namespace = event.involved_object.uid.clone());
+        let (sender, posted) = std::sync::mpsc::channel();
+        let api = fixtures::Service::http(move |request| {
+            if request.method == "GET" {
+                return fixtures::Answer::json(&json!({"metadata": {}, "items": events}));
+            }
+            sender.send(request.path).unwrap();
+            fixtures::Answer::code(403)
+        });
+
+        let client = Client::from_config(kube::Config::new(api.url.parse().unwrap()), "test").unwrap();
+        assert!(clear_stale_reports(&client, "a", SystemTime::now()).await.is_err());
+        assert!(posted.try_iter().any(|path| path.contains("/second/")));
     }
 
     #[test]
