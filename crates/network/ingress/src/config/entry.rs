@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderValue};
 use ipnet::IpNet;
 
 use crate::config::client_certificates::Presented;
-use crate::config::headers::{FORWARDED_FOR, FORWARDED_PORT, FORWARDED_PROTO};
+use crate::config::headers::{FORWARDED_FOR, FORWARDED_PORT, FORWARDED_PROTO, Host};
 use crate::config::settings::within;
 
 /// The connection on which a request arrived.
@@ -28,6 +28,8 @@ pub struct Entry {
     /// The client's address and the port that it connected to, as header values for endpoints.
     pub client: HeaderValue,
     pub client_port: HeaderValue,
+    /// Whether `client_port` is from a trusted proxy's `X-Forwarded-Port`.
+    pub is_port_forwarded: bool,
     /// The name in the client's TLS handshake, if it gave one.
     pub server_name: Option<Arc<str>>,
     /// `None` unless the client was asked for a certificate.
@@ -61,6 +63,7 @@ impl Entry {
             https_port,
             client: as_header(client),
             client_port: original_destination.map_or(usual_port(secure), |to| to.port()).into(),
+            is_port_forwarded: false,
             server_name: None,
             presented: None,
             socket: None,
@@ -69,6 +72,12 @@ impl Entry {
 
     pub fn scheme(&self) -> &'static str {
         if self.secure { "https" } else { "http" }
+    }
+
+    /// The value of `X-Forwarded-Port`. Behind a router that forwards another port, only `host` has the client's port.
+    pub fn forwarded_port(&self, host: Option<&Host>) -> HeaderValue {
+        let in_host = host.and_then(Host::port).filter(|_| !self.is_port_forwarded);
+        in_host.map_or_else(|| self.client_port.clone(), HeaderValue::from)
     }
 
     /// What a trusted proxy says about its client; `None` if the peer is no such proxy.
@@ -98,6 +107,7 @@ impl Entry {
         }
         if let Some(port) = latest_first(FORWARDED_PORT).next().and_then(|port| port.parse::<u16>().ok()) {
             entry.client_port = port.into();
+            entry.is_port_forwarded = true;
         }
         Some(entry)
     }

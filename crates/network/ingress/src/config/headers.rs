@@ -50,6 +50,14 @@ pub struct Host {
     pub name: String,
 }
 
+impl Host {
+    /// The port that the client wrote, if it is a valid one.
+    pub fn port(&self) -> Option<u16> {
+        let (_, port) = self.written.to_str().ok()?.rsplit_once(':')?;
+        port.parse().ok().filter(|port| *port != 0)
+    }
+}
+
 /// Refuses requests that a backend might read otherwise than the proxy. HTTP/1.0 may name no host.
 pub fn check<B>(request: &Request<B>) -> Result<Option<Host>, (StatusCode, &'static str)> {
     // The answer to TRACE would show a page its cookies and what proxies have added.

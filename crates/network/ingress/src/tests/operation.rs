@@ -87,6 +87,26 @@ async fn only_trusted_proxies_are_believed_about_their_clients() {
 }
 
 #[tokio::test]
+async fn the_forwarded_port_is_the_hosts_unless_a_trusted_proxy_names_one() {
+    let (running, mut api) = with_backend().await;
+    let stated = "X-Forwarded-Port: 81\r\n";
+    let secure = "X-Forwarded-Proto: https\r\n";
+    for (trusted, host, head, want) in [
+        ("10.0.0.0/8", "a.test:8443", "", "8443"),
+        ("10.0.0.0/8", "a.test:8443", stated, "8443"),
+        ("127.0.0.1", "a.test:8443", stated, "81"),
+        ("127.0.0.1", "a.test:8443", secure, "8443"),
+        ("127.0.0.1", "a.test:", secure, "443"),
+        ("127.0.0.1", "a.test:0", secure, "443"),
+    ] {
+        api.settings.trusted_proxies = ranges(trusted).unwrap();
+        running.annotate(&api, &[]);
+        let response = running.get(host, "/", head).await;
+        assert_eq!(header(body(&response), "x-forwarded-port"), want, "{trusted} {host} {head}");
+    }
+}
+
+#[tokio::test]
 async fn the_proxy_protocol_is_required_of_trusted_proxies_and_of_nobody_else() {
     let (running, mut api) = with_backend().await;
     let ca = Holder::new("ca", &[], None);

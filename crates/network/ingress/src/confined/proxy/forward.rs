@@ -227,7 +227,7 @@ pub fn outgoing(
     headers.insert(FORWARDED_FOR, entry.client.clone());
     headers.insert(REAL_IP, entry.client.clone());
     headers.insert(FORWARDED_PROTO, scheme);
-    headers.insert(FORWARDED_PORT, entry.client_port.clone());
+    headers.insert(FORWARDED_PORT, entry.forwarded_port(host));
     if let Some(host) = host {
         headers.insert(FORWARDED_HOST, host.written.clone());
         headers.insert(header::HOST, host.written.clone());
