@@ -43,7 +43,7 @@ impl Reservations {
     }
 
     /// Frees the leaked addresses with their host ports, and returns them. `sandboxes` are the IDs that the runtime
-    /// listed after [`Self::read`].
+    /// listed after [`Self::read`]. Continues after an address that fails, and returns the first error.
     pub fn free_leaked(&self, sandboxes: &BTreeSet<String>) -> Result<Vec<IpAddr>, Error> {
         let is_listed = |owner: &str| sandboxes.contains(&self.request_of(owner).container_id);
         if self.owners.iter().all(|(_, owner)| is_listed(owner)) {
@@ -51,7 +51,7 @@ impl Reservations {
         }
 
         // An ADD reserves the address before it creates the link.
-        let [attempts, addresses] = Self::directories(&self.state_dir);
+        let [attempts, _] = Self::directories(&self.state_dir);
         let _no_adds = flannel::lock(&attempts, FlockArg::LockExclusiveNonblock)?;
         let current = Self::read(&self.state_dir)?.owners;
         let links = Netlink::open()
@@ -60,23 +60,31 @@ impl Reservations {
         let attached = attached_owners(&current, &links, is_listed)?;
 
         let mut freed = Vec::new();
+        let mut outcome = Ok(());
         for (address, owner) in self.owners.iter().filter(|reservation| current.contains(reservation)) {
             if is_listed(owner) || attached.contains(owner.as_str()) {
                 continue;
             }
-            let request = self.request_of(owner);
-            // A power failure can leave a file without its owner.
-            if is_identifier(&request.container_id) {
-                portmap::unpublish(&request)?;
-                bandwidth::del(&request)?;
-                if let Err(error) = flannel::run(Command::Del, &request) {
-                    tracing::debug!(%error, %address, "failed to undo the saved configuration of a lost sandbox");
-                }
-            }
-            host_local::Store::open(&addresses)?.release(*address)?;
-            freed.push(*address);
+            let released = self.free(*address, owner);
+            freed.extend(released.is_ok().then_some(*address));
+            outcome = outcome.and(released);
         }
-        Ok(freed)
+        outcome.map(|()| freed)
+    }
+
+    fn free(&self, address: IpAddr, owner: &str) -> Result<(), Error> {
+        let request = self.request_of(owner);
+        // A power failure can leave a file without its owner.
+        if is_identifier(&request.container_id) {
+            portmap::unpublish(&request)?;
+            bandwidth::del(&request)?;
+            if let Err(error) = flannel::run(Command::Del, &request) {
+                tracing::debug!(%error, %address, "failed to undo the saved configuration of a lost sandbox");
+            }
+        }
+
+        let [_, addresses] = Self::directories(&self.state_dir);
+        host_local::Store::open(&addresses)?.release(address)
     }
 
     /// The DEL that the runtime would send for an address's owner.

@@ -191,7 +191,8 @@ impl Store {
         Ok(Store { dir: dir.to_owned(), _lock: lock })
     }
 
-    /// All allocations: the address and its owner.
+    /// All allocations: the address and its owner. An address whose file cannot be read is left out. It stays reserved,
+    /// and does not keep other pods from being added or deleted.
     pub(crate) fn entries(&self) -> Result<Vec<(IpAddr, String)>, Error> {
         let what = || format!("failed to read {}", self.dir.display());
         let mut out = vec![];
@@ -205,7 +206,7 @@ impl Store {
                     out.push((ip, String::from_utf8_lossy(&owner).trim_matches('\0').trim().to_owned()))
                 }
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
-                Err(e) => return Err(e).doing(what),
+                Err(error) => tracing::warn!(%error, %ip, "failed to read the owner of a pod address"),
             }
         }
         Ok(out)
@@ -372,12 +373,13 @@ pub fn gc(request: &Request) -> Result<(), Error> {
     let valid: BTreeSet<String> =
         request.valid_attachments().into_iter().map(|(id, ifname)| format!("{id}\r\n{ifname}")).collect();
     let store = Store::open(&plan.dir)?;
+    let mut outcome = Ok(());
     for (ip, holder) in store.entries()? {
         if !valid.contains(&holder) {
-            store.release(ip)?;
+            outcome = outcome.and(store.release(ip));
         }
     }
-    Ok(())
+    outcome
 }
 
 fn read_dns(path: &str) -> Result<Map<String, Value>, Error> {
@@ -454,6 +456,17 @@ mod tests {
         gc(&sweep).unwrap();
         assert!(check(&request(dir.path(), "b", ipam.clone())).is_ok());
         assert!(check(&request(dir.path(), "c", ipam.clone())).is_err());
+    }
+
+    #[test]
+    fn an_unreadable_reservation_stays_and_stops_no_other_pod() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("net/10.1.2.2")).unwrap();
+        let request = request(dir.path(), "a", json!({"subnet": "10.1.2.0/29"}));
+
+        assert_eq!(add(&request).unwrap().ips[0].address.to_string(), "10.1.2.3/29");
+        del(&request).unwrap();
+        assert!(!dir.path().join("net/10.1.2.3").exists());
     }
 
     #[test]
