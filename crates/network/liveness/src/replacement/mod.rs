@@ -31,7 +31,7 @@ const COMPONENT: &str = "isopod-liveness";
 /// Also bounds the age of the facts on which a step acts.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer failures in a row are usual while the servers elect a leader.
-const FAILURES_TO_WARN: u64 = 10;
+const FAILURES_TO_WARN: usize = 10;
 
 /// Runs on a server's node until `shutdown`. It has no timer while no node is silent.
 ///
@@ -75,10 +75,13 @@ impl Server {
         let mut silent = self.config.verdicts.subscribe();
         let mut diagnoses = self.config.verdicts.diagnoses.subscribe();
         let mut returning = self.config.verdicts.returning.subscribe();
-        let mut failures = 0;
+        let mut failures: usize = 0;
         loop {
             self.suspects.follow(&whole_nodes(&silent.current()), Instant::now());
-            let candidates = self.suspects.candidates(Instant::now());
+            let mut candidates = self.suspects.candidates(Instant::now());
+            // A node whose pods use up a step's time, as behind a slow webhook, must not always come first.
+            let first = failures.checked_rem(candidates.len()).unwrap_or(0);
+            candidates.rotate_left(first);
             let outcome = tokio::time::timeout(STEP_TIMEOUT, self.step(&candidates)).await;
 
             match outcome.unwrap_or_else(|timeout| Err(timeout.into())) {
