@@ -8,6 +8,8 @@ use serde::Serialize;
 use terminal::{Consent, Plan, print_line};
 
 use super::Cluster;
+use super::link::Link;
+use super::load::{describe, several_at_once};
 use super::workloads::{self, Users};
 use crate::image::{Binding, full_name};
 use crate::protocol::{Call, Edit, Inventory, STALL_LIMIT};
@@ -113,27 +115,34 @@ impl Cluster {
         for Deletion { name, .. } in &plan.images {
             // First, or a node would fetch it again.
             self.edit(Edit::Unbind(name.clone())).await?;
-            for (link, _) in &self.nodes {
-                let removed = link.ask::<()>(&Call::Remove(name.clone()), STALL_LIMIT).await;
-                removed.with_context(|| format!("delete {name} from {}", link.node))?;
-            }
         }
 
-        for (link, _) in &self.nodes {
-            let inventory: Inventory =
-                link.ask(&Call::List, STALL_LIMIT).await.context("check that the images are gone")?;
-            for name in inventory.images.iter().flat_map(|image| &image.names) {
-                ensure!(
-                    plan.images.iter().all(|image| image.name != *name),
-                    "{} still has {name}",
-                    link.node
-                );
-            }
-        }
+        let outcomes = several_at_once(self.nodes.iter().map(|(link, _)| delete_from(link, plan))).await;
+        let failures: String = (self.nodes.iter().zip(outcomes))
+            .filter_map(|((link, _), outcome)| Some(describe(link, &outcome.err()?)))
+            .collect();
+        ensure!(failures.is_empty(), "images are left on these nodes:{failures}");
 
         plan.images.iter().for_each(|image| print_line!("removed {}", image.name));
         Ok(())
     }
+}
+
+/// Deletes the plan's images from one node, and checks that they are gone. Continues after an image that fails.
+async fn delete_from(link: &Link, plan: &Deletions) -> Result<()> {
+    let mut outcome = Ok(());
+    for Deletion { name, .. } in &plan.images {
+        let removed = link.ask::<()>(&Call::Remove(name.clone()), STALL_LIMIT).await;
+        outcome = outcome.and(removed.with_context(|| format!("delete {name}")));
+    }
+    outcome?;
+
+    let inventory: Inventory =
+        link.ask(&Call::List, STALL_LIMIT).await.context("check that the images are gone")?;
+    for name in inventory.images.iter().flat_map(|image| &image.names) {
+        ensure!(plan.images.iter().all(|image| image.name != *name), "it still has {name}");
+    }
+    Ok(())
 }
 
 /// The tags beyond the newest `keep` in each repository of those that were just `loaded`, which all stay.
@@ -155,7 +164,41 @@ fn older_tags(earlier: &[Binding], loaded: &[&str], keep: usize) -> BTreeSet<Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::link::Way;
     use crate::image::Image;
+
+    #[tokio::test]
+    async fn a_node_that_fails_keeps_no_image_on_the_others() {
+        let empty = r#"{"architecture": "", "runtime": "", "sandboxImage": "", "images": []}"#;
+        let (sender, removals) = std::sync::mpsc::channel();
+        let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+            let sender = sender.clone();
+            async move {
+                let is_broken = request.uri().path().contains("/broken/");
+                let call = serde_json::from_slice(&request.into_body().collect_bytes().await.unwrap());
+                let (code, body) = match call.unwrap() {
+                    _ if is_broken => (500, "the disk has failed"),
+                    Call::Remove(name) => sender.send(name).map(|()| (200, "null")).unwrap(),
+                    _ => (200, empty),
+                };
+                http::Response::builder()
+                    .status(code)
+                    .body(kube::client::Body::from(body.as_bytes().to_vec()))
+            }
+        });
+        let api = client::JsonApi::new(kube::Client::new(service, "default"));
+        let answers = ["broken", "working"].map(|node| {
+            (Ok(serde_json::from_str(empty).unwrap()), Link { node: node.into(), way: Way::Api(api.clone()) })
+        });
+        let cluster = Cluster::of_answers("test".into(), None, Vec::new(), answers.into()).unwrap();
+
+        let deletion =
+            |name: &str| Deletion { name: name.into(), nodes: Vec::new(), used_by: BTreeSet::new() };
+        let error =
+            cluster.carry_out(&Deletions { images: ["a:1", "b:1"].map(deletion).into() }).await.unwrap_err();
+        assert!(error.to_string().contains("broken: delete a:1"), "{error}");
+        assert_eq!(removals.try_iter().collect::<Vec<_>>(), ["a:1", "b:1"]);
+    }
 
     #[test]
     fn keep_spares_the_newest_tags_and_other_repositories() {

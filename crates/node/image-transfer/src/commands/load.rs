@@ -79,10 +79,19 @@ impl Cluster {
             return Ok(());
         }
 
+        let mut failures = Vec::new();
         for (archive, image, targets) in &planned {
-            let ids = self.distribute(archive, &image.name, targets).await?;
-            print_line!("imported {}", image.name);
-            self.advise(&image.name, &ids).await;
+            match self.distribute(archive, &image.name, targets).await {
+                Ok(ids) => {
+                    print_line!("imported {}", image.name);
+                    self.advise(&image.name, &ids).await;
+                }
+                Err(error) => failures.push(error),
+            }
+        }
+        if let Some(last) = failures.pop() {
+            failures.iter().for_each(|error| note!("error: {error:#}"));
+            return Err(last);
         }
 
         self.delete_unused(plan.deletions).await
@@ -186,10 +195,10 @@ fn variant_for<'a>(image: &'a Image, node: &Inventory) -> Result<&'a Variant> {
     image.variant(&node.architecture)
 }
 
-fn describe(link: &Link, error: &anyhow::Error) -> String {
+pub(super) fn describe(link: &Link, error: &anyhow::Error) -> String {
     format!("\n  {}: {error:#}", link.node)
 }
 
-async fn several_at_once<F: Future>(work: impl Iterator<Item = F>) -> Vec<F::Output> {
+pub(super) async fn several_at_once<F: Future>(work: impl Iterator<Item = F>) -> Vec<F::Output> {
     futures::stream::iter(work).buffered(NODES_AT_ONCE).collect().await
 }

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use futures::StreamExt;
 
+use super::load::several_at_once;
 use super::{Cluster, NODES_AT_ONCE};
 use crate::archive::Archive;
 use crate::protocol::{Call, Edit, STALL_LIMIT};
@@ -26,11 +27,12 @@ impl Cluster {
     /// Deletes an image from the catalog and from the nodes that answer, if they have it.
     pub async fn delete_temporary(&self, name: &str) -> Result<()> {
         self.edit(Edit::Unbind(name.to_owned())).await?;
-        for (link, inventory) in &self.nodes {
-            if inventory.images.iter().any(|image| image.names.iter().any(|present| present == name)) {
-                link.ask::<()>(&Call::Remove(name.to_owned()), STALL_LIMIT).await?;
-            }
-        }
-        Ok(())
+
+        let holders = self.nodes.iter().filter(|(_, inventory)| {
+            inventory.images.iter().any(|image| image.names.iter().any(|present| present == name))
+        });
+        let remove = Call::Remove(name.to_owned());
+        let removals: Vec<_> = holders.map(|(link, _)| link.ask::<()>(&remove, STALL_LIMIT)).collect();
+        several_at_once(removals.into_iter()).await.into_iter().collect()
     }
 }
