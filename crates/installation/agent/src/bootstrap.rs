@@ -35,24 +35,9 @@ pub async fn regain(
     }
 }
 
-/// Obtains the node's client certificate with the token, at the first of `servers` that is available.
+/// Obtains the node's client certificate with the token, at the first of `servers` that is available and trusted.
 pub async fn bootstrap(
     servers: &[String],
-    token: Option<&Token>,
-    certificates: &Certificates,
-) -> Result<(), Failure> {
-    let mut outcome = Err(Failure::Refused("no server is known".into()));
-    for server in servers {
-        outcome = bootstrap_at(server, token, certificates).await;
-        if !matches!(outcome, Err(Failure::Unavailable(_))) {
-            break;
-        }
-    }
-    outcome
-}
-
-async fn bootstrap_at(
-    server: &str,
     token: Option<&Token>,
     certificates: &Certificates,
 ) -> Result<(), Failure> {
@@ -66,11 +51,36 @@ async fn bootstrap_at(
             jiff::Timestamp::now()
         )));
     };
-    let authorities = discovery::authorities(server, token).await?;
+
+    let (mut refusal, mut outage) = (None, None);
+    for server in servers {
+        match discovery::authorities(server, token).await {
+            Ok(authorities) => {
+                match request_at(server, token, &authorities, same_cluster, certificates).await {
+                    Err(failure @ Failure::Unavailable(_)) => outage = Some(failure),
+                    outcome => return outcome,
+                }
+            }
+            // The machine at a former server's address may belong to another cluster by now.
+            Err(failure @ Failure::Refused(_)) => refusal = refusal.or(Some(failure)),
+            Err(failure) => outage = Some(failure),
+        }
+    }
+    Err(refusal.or(outage).unwrap_or_else(|| Failure::Refused("no server is known".into())))
+}
+
+/// Requests the certificate from a server that has shown `authorities`, which the token trusts.
+async fn request_at(
+    server: &str,
+    token: &Token,
+    authorities: &str,
+    same_cluster: bool,
+    certificates: &Certificates,
+) -> Result<(), Failure> {
     let unavailable = |error: anyhow::Error| Failure::Unavailable(error);
     certificates.prepare(same_cluster).map_err(unavailable)?;
-    certificates::write_authorities(&certificates.directory, &authorities).map_err(unavailable)?;
-    let client = discovery::bootstrap_client(server, &authorities, token).map_err(unavailable)?;
+    certificates::write_authorities(&certificates.directory, authorities).map_err(unavailable)?;
+    let client = discovery::bootstrap_client(server, authorities, token).map_err(unavailable)?;
     certificates.renew(&client, Identity::Node).await.map_err(denied)?;
     tracing::info!(server, node = certificates.node, "joined the cluster");
     Ok(())
@@ -83,4 +93,29 @@ pub fn denied(error: anyhow::Error) -> Failure {
             || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if matches!(status.code, 401 | 403))
     });
     if refused { Failure::Refused(format!("{error:#}")) } else { Failure::Unavailable(error) }
+}
+
+#[cfg(test)]
+mod tests {
+    use fixtures::{Answer, Service};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_is_not_trusted_does_not_keep_the_others_from_being_asked() {
+        let directory = tempfile::tempdir().unwrap();
+        let certificates =
+            Certificates { directory: directory.path().into(), node: "n".into(), addresses: Vec::new() };
+        let authority = pki::authority::Authority::Cluster.successor().unwrap().certificate;
+        let token = membership::join_token::pinned(&authority, "abcdef", "0123456789abcdef");
+        let token = Token::parse(&token, &[]).unwrap();
+
+        let stranger = Service::https(|_| Answer::json(&serde_json::json!({"metadata": {}})));
+        let starting = Service::https(|_| Answer::code(503));
+        let outcome =
+            bootstrap(&[stranger.url.clone(), starting.url.clone()], Some(&token), &certificates).await;
+
+        assert!(matches!(outcome, Err(Failure::Refused(_))));
+        assert!(starting.connections() > 0);
+    }
 }

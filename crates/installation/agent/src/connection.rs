@@ -57,12 +57,19 @@ impl Connection {
         let mut clients = Vec::with_capacity(servers.len());
         for server in servers {
             let text = shared.certificates.kubeconfig(server, shared.identity, &pair)?;
-            if clients.is_empty() {
-                // For users who inspect the cluster from this machine.
-                pki::write_private(&shared.certificates.path(shared.identity, "kubeconfig"), &text)?;
+            // The file is for users who inspect the cluster from this machine. The node must work on a full disk too.
+            if clients.is_empty()
+                && let Err(error) =
+                    pki::write_private(&shared.certificates.path(shared.identity, "kubeconfig"), &text)
+            {
+                tracing::warn!(
+                    certificate = shared.identity.file(),
+                    "failed to write a kubeconfig: {error:#}"
+                );
             }
             clients.push((server.clone(), connect(&text, shared.identity).await?));
         }
+
         shared.reloaded.send_replace(clients.clone());
         *shared.service.clients.write() = Arc::new(clients);
         Ok(())

@@ -108,35 +108,42 @@ impl Member {
                 }
             }
             let authorities = settings.get_typed("kube-system", SETTINGS).and_then(announced);
-            let new_authorities = match authorities {
-                Some(bundle) => certificates::write_authorities(&self.certificates.directory, &bundle)?,
-                None => false,
-            };
+            let directory = &self.certificates.directory;
+            let written =
+                authorities.map_or(Ok(false), |bundle| certificates::write_authorities(directory, &bundle));
+            let new_authorities = matches!(written, Ok(true));
+
             let known = self.cluster.lock().servers.clone();
             let live = slices.get_typed("default", "kubernetes").map(|slice| servers(&slice, first, &known));
             let servers = live.unwrap_or_else(|| known.clone());
-            if !new_authorities && known == servers {
-                continue;
+            if new_authorities || known != servers {
+                tracing::info!(?servers, new_authorities, "the cluster's servers or CAs have changed");
+                self.use_servers(servers, new_authorities).await;
+                let cluster = self.cluster.lock().clone();
+                cluster.save(data_dir)?;
             }
-            tracing::info!(?servers, new_authorities, "the cluster's servers or CAs have changed");
 
-            // A server that dies or returns only changes its place in the list.
-            let is_reordered =
-                !new_authorities && BTreeSet::from_iter(&known) == BTreeSet::from_iter(&servers);
-            for connection in
-                [&self.node, &self.kube_proxy, &self.flannel, &self.cluster_dns, &self.network_policy]
-            {
-                if is_reordered {
-                    connection.reorder(&servers);
-                } else {
-                    connection.reload(&servers).await?;
-                }
-            }
-            self.cluster.lock().servers = servers;
-            let cluster = self.cluster.lock().clone();
-            cluster.save(data_dir)?;
+            // Only now, so that CAs which cannot be stored do not keep the node from following the servers.
+            written?;
         }
         Ok(())
+    }
+
+    /// Points all connections at `servers`. A connection whose certificate has expired follows once that is renewed.
+    async fn use_servers(&self, servers: Vec<String>, new_authorities: bool) {
+        let known = std::mem::replace(&mut self.cluster.lock().servers, servers.clone());
+
+        // A server that dies or returns only changes its place in the list.
+        let is_reordered = !new_authorities && BTreeSet::from_iter(&known) == BTreeSet::from_iter(&servers);
+        for connection in
+            [&self.node, &self.kube_proxy, &self.flannel, &self.cluster_dns, &self.network_policy]
+        {
+            if is_reordered {
+                connection.reorder(&servers);
+            } else if let Err(error) = connection.reload(&servers).await {
+                tracing::warn!("a component of this node cannot follow the cluster's servers: {error:#}");
+            }
+        }
     }
 
     /// Renews certificates until `shutdown`. The node recovers even from an expired certificate.
@@ -209,6 +216,33 @@ fn servers(slice: &EndpointSlice, first: &str, known: &[String]) -> Vec<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_missing_certificate_or_an_unwritable_kubeconfig_keeps_no_connection_at_the_old_servers() {
+        let directory = tempfile::tempdir().unwrap();
+        let certificates =
+            Certificates { directory: directory.path().into(), node: "n".into(), addresses: Vec::new() };
+        let of_server = tempfile::tempdir().unwrap();
+        let pki = pki::Pki::open(of_server.path()).unwrap();
+        certificates::write_authorities(directory.path(), pki.ca_certificate()).unwrap();
+        for identity in Identity::ALL {
+            let pair =
+                certificates.with_subject(identity, |subject| pki.leaf(identity.file(), subject)).unwrap();
+            certificates.store(identity, &pair).unwrap();
+        }
+        let cluster = Cluster { servers: vec!["https://127.0.0.1:1".into()], settings: Default::default() };
+        let member = Member::open(&certificates, cluster, &Arc::default()).await.unwrap();
+
+        std::fs::remove_file(certificates.path(Identity::KubeProxy, "crt")).unwrap();
+        let kubeconfig = certificates.path(Identity::Node, "kubeconfig");
+        std::fs::remove_file(&kubeconfig).unwrap();
+        std::fs::create_dir(kubeconfig).unwrap();
+
+        member.use_servers(vec!["https://127.0.0.1:2".into()], false).await;
+        for connection in [&member.node, &member.flannel, &member.network_policy] {
+            assert_eq!(connection.servers().borrow()[0].0, "https://127.0.0.1:2");
+        }
+    }
     use serde_json::json;
 
     #[test]
