@@ -212,7 +212,7 @@ fn of_manifests(lab: &Lab<'_>) {
 
     lab.release("wiki", "bad", MIGRATES);
     let is_called_unfinished = || {
-        let said = try_output(&mut lab.isopod("why -o json"));
+        let said = lab.program(crate::sandbox::isopod(), "why -o json");
         said.unwrap_or_else(|failure| failure).contains("unfinished-update")
     };
     let kill_after_migration = |line: &str| {
