@@ -86,8 +86,10 @@ impl Cluster {
     }
 
     pub fn import_image(&self, at: usize) {
-        let import = format!("images import {}", sandbox::images().join("busybox.tar").display());
-        until("the node's runtime", || self.machines[at].start(&import).finish());
+        // A machine's own directories, such as `/srv`, may hide the checkout.
+        let copy = self.machines[at].home.join("busybox.tar");
+        std::fs::copy(sandbox::images().join("busybox.tar"), copy).expect("copy the image");
+        until("the node's runtime", || self.machines[at].start("images import busybox.tar").finish());
     }
 
     /// Copies the first member's server token to the directory in which another machine's commands run.
