@@ -19,7 +19,7 @@ use host::{on_trial, progress};
 use membership::flags;
 use membership::tasks::{Reporter, Tasks};
 use storage::{Change, Expect, KeyRange, RangeRequest, Revision, Store, WriteOutcome, WriteRequest};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::restart_turn::Turn;
@@ -111,13 +111,22 @@ impl ClusterFlags {
     async fn follow(&self, task: &Reporter) {
         let mut awaits_others = false;
         let mut complaint = String::new();
+        let mut failing_since = None;
         loop {
-            let Err(error) = self.round(task, &mut awaits_others).await else { continue };
+            let Err(error) = self.round(task, &mut awaits_others).await else {
+                failing_since = None;
+                continue;
+            };
 
             let text = format!("{error:#}");
             if text != complaint {
                 tracing::warn!("failed to synchronize the cluster-wide flags, and will try again: {text}");
                 complaint = text;
+            }
+
+            // An election fails a round too. An error that lasts, as with a full disk, must end the wait of `isopod up`.
+            if failing_since.get_or_insert_with(Instant::now).elapsed() >= LATER {
+                task.report([format!("this server cannot follow the cluster-wide flags: {complaint}")]);
             }
             sleep(SOON).await;
         }
