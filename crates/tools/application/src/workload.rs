@@ -55,6 +55,9 @@ pub struct Workload {
     pub selector: Option<LabelSelector>,
     pub images: Vec<ContainerImage>,
     pub readiness: Readiness,
+    /// Whether it is a CronJob, and the newest of its Jobs that have ended has failed.
+    #[serde(skip)]
+    pub has_failed_run: bool,
     /// How many pods should run all the time. It is 0 for Jobs and CronJobs.
     pub desired_pods: i32,
     pub ready_pods: i32,
@@ -96,6 +99,7 @@ impl Workload {
             selector: None,
             images,
             readiness,
+            has_failed_run: false,
             desired_pods: 0,
             ready_pods: 0,
             pods: BTreeSet::new(),
@@ -328,15 +332,25 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
     workloads.extend(objects.cron_jobs.iter().map(of_cron_job));
 
     let mut cron_jobs = HashMap::new();
+    let mut last_runs = HashMap::new();
     for job in &objects.jobs {
         match built_in_controller(&job.metadata) {
             Some(owner) => {
                 let owner = ObjectRef::new(&owner.kind, namespace_of(&job.metadata), &owner.name);
+                if let end @ (Readiness::Completed | Readiness::Failed) = of_job(job).readiness {
+                    let run = (&job.metadata.creation_timestamp, end);
+                    let last = last_runs.entry(owner.clone()).or_insert(run);
+                    *last = run.max(*last);
+                }
                 cron_jobs.insert(ObjectRef::of("Job", &job.metadata), owner);
             }
             None => workloads.push(of_job(job)),
         }
     }
+    for workload in &mut workloads {
+        workload.has_failed_run = matches!(last_runs.get(&workload.object), Some((_, Readiness::Failed)));
+    }
+
     workloads
         .extend(objects.pods.iter().filter(|pod| built_in_controller(&pod.metadata).is_none()).map(of_pod));
     workloads.retain(|workload| TEMPORARY.iter().all(|key| label(&workload.metadata, key).is_none()));
@@ -363,4 +377,40 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
         workload.node_addresses.extend(status.filter_map(|status| status.host_ip.clone()));
     }
     workloads
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::verdict::workload_fault;
+
+    #[test]
+    fn a_cron_job_has_a_fault_if_the_newest_run_that_has_ended_has_failed() {
+        for (runs, is_suspended, has_fault) in [
+            (&["Complete", "Failed"][..], false, true),
+            (&["Failed", "Running"], false, true),
+            (&["Failed", "Complete"], false, false),
+            (&["Failed"], true, false),
+            (&[], false, false),
+        ] {
+            let mut values = vec![json!({"apiVersion": "batch/v1", "kind": "CronJob",
+                "metadata": {"namespace": "shop", "name": "dump"},
+                "spec": {"schedule": "@daily", "suspend": is_suspended, "jobTemplate": {}}})];
+            for (day, condition) in (1..).zip(runs) {
+                let owner = json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "dump", "uid": "1",
+                    "controller": true});
+                values.push(json!({"apiVersion": "batch/v1", "kind": "Job",
+                    "metadata": {"namespace": "shop", "name": format!("dump-{day}"), "ownerReferences": [owner],
+                        "creationTimestamp": format!("2027-01-0{day}T00:00:00Z")},
+                    "status": {"conditions": [{"type": condition, "status": "True"}]}}));
+            }
+
+            let [cron_job] = &workloads(&Objects::from_values(&values))[..] else {
+                panic!("not one workload")
+            };
+            assert_eq!(workload_fault(cron_job).is_some(), has_fault, "{runs:?}");
+        }
+    }
 }

@@ -99,6 +99,11 @@ impl Baseline {
             return false;
         }
 
+        // A run fails if a command stops its database, and only the next run can show a repair.
+        if workload.object.kind == "CronJob" {
+            return false;
+        }
+
         let is_touched = self.is_touched(workload);
         let is_beside_the_point = match &fault.port {
             // Some programs that only other pods use have never had a front page.

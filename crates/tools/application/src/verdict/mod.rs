@@ -167,6 +167,7 @@ pub fn workload_fault(workload: &Workload) -> Option<Fault> {
     let (state, text) = match workload.readiness {
         _ if workload.metadata.deletion_timestamp.is_some() => return None,
         Readiness::Failed => (State::Failed, "has failed".to_owned()),
+        Readiness::Ready if workload.has_failed_run => (State::Failed, "has failed its last run".to_owned()),
         Readiness::NotReady if *desired_pods == 0 => (State::NotReady, "has no ready pod".to_owned()),
         Readiness::NotReady if ready_pods < desired_pods => {
             (State::NotReady, format!("has {ready_pods} of {desired_pods} pods ready"))
