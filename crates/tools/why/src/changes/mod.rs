@@ -181,7 +181,9 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     let owners = facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name));
     let Some(application) = owners.first() else { return Ok(()) };
 
-    let may_follow_others = OF_ANY_INPUT.contains(&step.cause.unwrap_or_default());
+    // A Service's port is also wrong if a new release listens on another one.
+    let cause = step.cause.unwrap_or_default();
+    let may_follow_others = OF_ANY_INPUT.contains(&cause) || cause == "wrong-target-port";
     let restore =
         if may_follow_others { recent_restore(facts, namespace).optional()?.flatten() } else { None };
     if restore.is_none()
@@ -528,10 +530,12 @@ mod tests {
 
     #[test]
     fn undo_is_offered_only_after_a_recent_update_of_the_project() {
-        for (minutes, path, is_offered) in [
-            (1, "spec.template.spec.containers[a].image", true),
-            (600, "spec.template.spec", false),
-            (1, "spec.replicas", false),
+        for (cause, minutes, path, is_offered) in [
+            ("crash", 1, "spec.template.spec.containers[a].image", true),
+            ("wrong-target-port", 1, "spec.template.spec.containers[a].image", true),
+            ("wrong-selector", 1, "spec.template.spec.containers[a].image", false),
+            ("crash", 600, "spec.template.spec", false),
+            ("crash", 1, "spec.replicas", false),
         ] {
             let mut facts = Facts::new(crate::Options::default());
             let time = facts.now - SignedDuration::from_mins(minutes);
@@ -548,7 +552,7 @@ mod tests {
                 ..Default::default()
             };
 
-            let mut step = Step::broken("crash", Object::new("Deployment", Some("blog"), "web"), "");
+            let mut step = Step::broken(cause, Object::new("Deployment", Some("blog"), "web"), "");
             while matches!(offer_undo(&facts, &mut step), Err(Stop::Wanted)) {
                 for request in facts.take_wanted() {
                     let reply = match &request {
@@ -561,7 +565,7 @@ mod tests {
             assert_eq!(
                 step.to_string().contains("isopod undo blog"),
                 is_offered,
-                "{path} after {minutes} minutes"
+                "{cause}, {path} after {minutes} minutes"
             );
         }
     }
