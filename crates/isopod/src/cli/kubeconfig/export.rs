@@ -1,6 +1,7 @@
 //! Rewrites a kubeconfig for use on another machine, beside those of other clusters.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::NonEmptyStringValueParser;
@@ -15,6 +16,9 @@ use crate::cli::server::ServerParts;
 
 /// The UID of this namespace tells clusters apart, and outlives a change of their keys.
 const SYSTEM_NAMESPACE: &str = "/api/v1/namespaces/kube-system";
+/// The EndpointSlice with the addresses of all running API servers.
+const API_SERVERS: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
+const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -87,12 +91,23 @@ impl Export {
         // The address itself is not tried, because it may lead here only from outside.
         let host = address.host;
         config.tls_server_name = Some(host.clone());
-        JsonApi::new(client::connect(config)?).get(SYSTEM_NAMESPACE).await.with_context(|| {
+        let api = JsonApi::new(client::connect(config.clone())?);
+        api.get(SYSTEM_NAMESPACE).await.with_context(|| {
             format!(
                 "the server's certificate does not cover {host}. Restart it with {}, or pass another --address",
                 command!("--tls-san", host)
             )
         })?;
+
+        if parts.tls_san().contains(&host) {
+            for server in servers_without_name(&api, &config).await {
+                terminal::note!(
+                    "warning: the certificate of the server at {server} does not cover {host}. If that name can lead \
+                     there, as through --api-vip or a load balancer, restart that server with {}",
+                    command!("--tls-san", host)
+                );
+            }
+        }
 
         let id = namespace["metadata"]["uid"].as_str().context("the namespace kube-system has no UID")?;
         let server = local.name.clone().map_or_else(|| parts.node().node_name(), Ok)?;
@@ -108,6 +123,25 @@ impl Export {
         entries.cluster["server"] = self.url.as_str().into();
         Ok(apimachinery::codec::yaml::write(&merged(Value::Null, &entries)?))
     }
+}
+
+/// The addresses of the running servers whose certificates lack the server name in `config`. Each server has its own
+/// `--tls-san`, and a name that only one of them has works only until that one fails.
+async fn servers_without_name(api: &JsonApi, config: &kube::Config) -> Vec<SocketAddr> {
+    let slice = api.find(API_SERVERS).await.ok().flatten().unwrap_or_default();
+    let port = slice["ports"][0]["port"].as_u64().and_then(|port| port.try_into().ok());
+    let endpoints = slice["endpoints"].as_array().into_iter().flatten();
+    let servers = endpoints.filter_map(|endpoint| {
+        Some(SocketAddr::new(endpoint["addresses"][0].as_str()?.parse().ok()?, port?))
+    });
+
+    let checks = servers.map(async |server| {
+        let mut config = config.clone();
+        config.cluster_url = format!("https://{server}").parse().ok()?;
+        let api = JsonApi::new(client::connect(config).ok()?).with_timeout(SERVER_TIMEOUT);
+        api.get(SYSTEM_NAMESPACE).await.err()?.to_string().contains("certificate").then_some(server)
+    });
+    futures::future::join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// A colleague may work on this machine, so for one of them an address that only it reaches earns just a warning.

@@ -87,6 +87,11 @@ impl ServerParts {
         self.0.has_unit().await
     }
 
+    /// The further names in the API server's certificate.
+    pub fn tls_san(&self) -> &[String] {
+        &self.0.tls_san
+    }
+
     /// Where the API server listens.
     pub fn bind_address(&self) -> IpAddr {
         self.0.bind_address
