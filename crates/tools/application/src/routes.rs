@@ -1,6 +1,6 @@
 //! The URLs at which Ingresses and HTTPRoutes serve, and the Services behind them. Pure.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -48,6 +48,12 @@ pub(crate) fn paths(objects: &Objects) -> Vec<RoutedPath> {
 
     let of_routes = objects.routes.iter().flat_map(|route| of_route(route, &gateways));
     objects.ingresses.iter().flat_map(of_ingress).chain(of_routes).collect()
+}
+
+/// The hosts that have a rule for a path other than the root, so that some requests may go to another pod.
+pub(crate) fn divided_hosts(objects: &Objects) -> HashSet<String> {
+    let with_prefix = paths(objects).into_iter().filter(|routed| literal_beginning(&routed.path) != "/");
+    with_prefix.flat_map(|routed| routed.origins).map(|origin| origin.host).collect()
 }
 
 /// For each source and host that a browser can open, the address with the shortest of these paths.

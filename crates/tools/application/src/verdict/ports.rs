@@ -13,6 +13,7 @@ use crate::browser::{Standing, Url};
 use crate::model::Application;
 use crate::object_ref::{ObjectRef, annotation, name_of};
 use crate::objects::Objects;
+use crate::routes;
 use crate::workload::{Readiness, Workload, is_ready};
 
 /// How many of a pod's open ports a message names.
@@ -71,6 +72,8 @@ pub struct Port {
     pub is_published: bool,
     /// The proxy or node to which a visitor of the URL connects.
     pub(super) entrance: Option<SocketAddr>,
+    /// Whether the proxy chooses among several rules for its host by the path.
+    pub(super) shares_host: bool,
     /// Whether no proxy has taken on its Ingress or route, so that the address leads nowhere.
     pub(super) lacks_proxy: bool,
     pub reply: Reply,
@@ -103,10 +106,10 @@ impl Port {
         self.url.as_deref().and_then(Url::parse).is_some_and(|url| url.uri.path() != "/")
     }
 
-    /// Whether a visitor gets this very reply. The pod behind a proxy may have been asked for a path that the proxy
-    /// would have rewritten, or sent to another pod.
+    /// Whether a visitor gets this very reply, if need be after a login. On a host with several rules, the pod may have
+    /// been asked for a path that the proxy would have rewritten, or sent to another pod.
     pub(super) fn is_visitors_reply(&self) -> bool {
-        self.is_published && (!self.is_routed || self.reply_of_address == self.reply)
+        self.is_published && (!self.shares_host || self.reply_of_address == self.reply)
     }
 
     /// What the status of its front page means for a visitor.
@@ -206,6 +209,7 @@ pub(super) struct Index<'a> {
     proxies: HashMap<ObjectRef, IpAddr>,
     /// The Ingresses and HTTPRoutes that no proxy has given an address or a host name.
     unserved: HashSet<ObjectRef>,
+    divided_hosts: HashSet<String>,
     silenced_namespaces: HashSet<&'a str>,
 }
 
@@ -256,6 +260,7 @@ impl<'a> Index<'a> {
             ready_pods: pods.map(|pod| (ObjectRef::of("Pod", &pod.metadata), pod)).collect(),
             proxies,
             unserved,
+            divided_hosts: routes::divided_hosts(objects),
             silenced_namespaces: namespaces.filter(|metadata| is_silenced(metadata)).map(name_of).collect(),
         }
     }
@@ -308,6 +313,7 @@ impl<'a> Index<'a> {
             workload.pods.iter().map(|name| ObjectRef::new("Pod", &workload.object.namespace, name));
         let pod = names.find_map(|name| self.ready_pods.get(&name))?;
         let spec = pod.spec.as_ref()?;
+        let is_routed = matches!(address.kind, AddressKind::Ingress | AddressKind::Route);
 
         Some(Port {
             workload: workload.object.clone(),
@@ -317,7 +323,9 @@ impl<'a> Index<'a> {
             node: spec.node_name.clone().unwrap_or_default(),
             number,
             url: address.url.clone(),
-            is_routed: matches!(address.kind, AddressKind::Ingress | AddressKind::Route),
+            is_routed,
+            shares_host: is_routed
+                && address.host.as_ref().is_some_and(|host| self.divided_hosts.contains(host)),
             is_published: address.kind != AddressKind::Service,
             entrance: self.entrance_of(application, address),
             lacks_proxy: self.unserved.contains(&address.source),

@@ -130,7 +130,7 @@ fn the_page_behind_a_redirect_must_exist_if_a_visitor_gets_there() {
         (Status(200), Status(200), "Answers", "Answers"),
         (Status(500), Unknown, "Fails with 500", "Fails with 500"),
         (Status(404), Status(404), "Fails with 404", "Fails with 404"),
-        (Status(404), Unknown, "Answers 404", "Fails with 404"),
+        (Status(404), Unknown, "Fails with 404", "Fails with 404"),
         (Status(401), Status(401), "Answers 401", "Answers 401"),
         (Silent, Unknown, "No answer", "No answer"),
         (Misdirected(Detour::Endless), Misdirected(Detour::Endless), "No answer", "No answer"),
@@ -138,6 +138,20 @@ fn the_page_behind_a_redirect_must_exist_if_a_visitor_gets_there() {
     ] {
         let site = Site { redirects: true, reply_of_address: of_address, ..Site::replying(reply) };
         assert_eq!([site.state(), site.unrouted().state()], [routed, published], "{reply:?} {of_address:?}");
+    }
+}
+
+#[test]
+fn a_pod_need_not_have_a_page_that_another_rule_of_its_host_may_serve() {
+    let divide = |site: &mut Site| {
+        let backend = site.ingress["spec"]["defaultBackend"].clone();
+        site.ingress["spec"]["rules"][0]["http"] =
+            json!({"paths": [{"path": "/login", "pathType": "Prefix", "backend": backend}]});
+    };
+
+    for (of_address, expected) in [(Unknown, "Answers 404"), (Status(404), "Fails with 404")] {
+        let site = Site { redirects: true, reply_of_address: of_address, ..Site::replying(Status(404)) };
+        assert_eq!(site.with(divide).state(), expected);
     }
 }
 
