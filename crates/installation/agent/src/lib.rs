@@ -99,6 +99,12 @@ pub async fn run(config: &Config) -> Result<()> {
         .context("another Isopod node is running on this machine. Stop it with isopod down")?;
     let token = config.token()?;
     data_dir::claim(&config.node.data_dir, &BTreeMap::new())?;
+    if config.node.pki_dir().join("ca.key").exists() {
+        tracing::warn!(
+            data_dir = %config.node.data_dir.display(),
+            "this machine was a server, and its data directory still has that cluster's keys and store; protect it as a server's"
+        );
+    }
     run_dir::write_pid(&config.node.run_dir)?;
     let _log_level = run_dir::serve_log_level(&config.node.run_dir);
     let kubeconfig = config.node.pki_dir().join("node.kubeconfig");
@@ -279,6 +285,15 @@ async fn try_join(
             rejoin::remember(token, certificates).map_err(Failure::Unavailable)?;
         }
     }
+
+    // The server that the agent once joined may be gone for good. With outdated settings, the agent would restart as
+    // soon as it follows another server, and then again with the same settings.
+    if !matches!(answer, Ok(Ok(_)))
+        && let Some(settings) = settings_of_others(&node).await
+    {
+        answer = Ok(Ok(settings));
+    }
+
     let settings = match (answer, known) {
         (Ok(Ok(settings)), _) => settings,
         (outcome, Some(known)) => {
@@ -312,6 +327,18 @@ async fn try_join(
     }
     let member = Member::open(certificates, cluster, choice).await.map_err(Failure::Unavailable)?;
     Ok((member, assumed))
+}
+
+/// The cluster's settings from whichever server answers first, apart from the configured one.
+async fn settings_of_others(node: &Connection) -> Option<BTreeMap<String, String>> {
+    let clients = node.servers().borrow().clone();
+    let requests: Vec<_> = clients.iter().skip(1).map(|(_, client)| Box::pin(settings(client))).collect();
+    if requests.is_empty() {
+        return None;
+    }
+
+    let first = tokio::time::timeout(SERVER_ANSWERS_WITHIN, futures::future::select_ok(requests)).await;
+    Some(first.ok()?.ok()?.0)
 }
 
 async fn settings(client: &kube::Client) -> Result<BTreeMap<String, String>> {

@@ -230,7 +230,7 @@ mod tests {
                 certificates.with_subject(identity, |subject| pki.leaf(identity.file(), subject)).unwrap();
             certificates.store(identity, &pair).unwrap();
         }
-        let cluster = Cluster { servers: vec!["https://127.0.0.1:1".into()], settings: Default::default() };
+        let cluster = Cluster { servers: vec!["https://127.0.0.1:1".into()], ..Cluster::default() };
         let member = Member::open(&certificates, cluster, &Arc::default()).await.unwrap();
 
         std::fs::remove_file(certificates.path(Identity::KubeProxy, "crt")).unwrap();

@@ -21,7 +21,7 @@ use super::{up, up_agent};
 use crate::settings::{Flags, Input, ServerFlags, Settings};
 
 pub async fn run(local: &Local, settings: &Settings) -> Result<()> {
-    let of_server = &server_settings(local, settings)?;
+    let of_server = &server_settings(local, settings).await?;
     let (flags, _) = of_server.complete::<ServerFlags>()?;
     let before = AgentFiles::read(&flags).await?;
 
@@ -69,7 +69,7 @@ pub async fn run(local: &Local, settings: &Settings) -> Result<()> {
 }
 
 /// The user's settings, with the agent's flags, its server and its node's name.
-fn server_settings(local: &Local, settings: &Settings) -> Result<Settings> {
+async fn server_settings(local: &Local, settings: &Settings) -> Result<Settings> {
     let certificate = pki::files::read(&local.data_dir.join("pki/node.crt"))?.unwrap_or_default();
     let user = pki::certificate::common_name(&certificate).unwrap_or_default();
     let name = user.strip_prefix("system:node:").context("the agent has no certificate. Start it first")?;
@@ -83,12 +83,23 @@ fn server_settings(local: &Local, settings: &Settings) -> Result<Settings> {
     // On a server, this flag is cluster-wide.
     flags.remove("trash-retention");
     flags.insert("node-name".into(), vec![name.to_owned()]);
-    if settings.value("server").is_none() {
+
+    // The server that the agent once joined may be the one that it is to replace.
+    if let Some(server) = ready_server(local).await {
+        flags.insert("server".into(), vec![server]);
+    } else if settings.value("server").is_none() {
         flags
             .entry("server".into())
             .or_insert(local.role().other_servers().iter().take(1).cloned().collect());
     }
     Ok(up_agent::with_defaults(settings, flags))
+}
+
+/// The first of the agent's servers that is ready.
+async fn ready_server(local: &Local) -> Option<String> {
+    let kubeconfig = client::kubeconfig::read(local.data_dir.join("pki/node.kubeconfig")).ok()?;
+    let config = client::kubeconfig::config(kubeconfig).await.ok()?;
+    local.role().ready_servers(&config).await.into_iter().next()
 }
 
 /// Returns a server that would admit this one.

@@ -107,7 +107,14 @@ pub fn an_agent_becomes_a_server(cluster: &Cluster) {
         m.run("d", "tr '\\0' ' ' </proc/$(cat run/isopod.pid)/cmdline").contains("--node-labels=disk=fast")
     );
     await_health(&m, "a");
-    m.run("d", "isopod up --restart");
+
+    // The server that the agent was told to join is gone. New settings and the promotion come from one that it has
+    // learnt of since.
+    m.run("d", "isopod up --restart --server https://127.0.0.1:1");
+    m.run("a", "isopod up --restart --trash-retention 5h");
+    until("the new setting on the agent", || {
+        try_output(&mut m.shell("d", "grep -q 5h data/cluster.json")).ok()
+    });
 
     m.follow("An agent becomes a server");
     await_health(&m, "d");
