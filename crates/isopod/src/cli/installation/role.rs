@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use data_dir::Marker;
+use data_dir::{Marker, Stage};
 use futures::future::join_all;
 
 use super::Local;
@@ -90,7 +90,15 @@ impl Local {
         let has = |entry: &str| self.data_dir.join(entry).exists();
         let has_store = has("etcd") || has(data_dir::DATASTORE_ID);
         // A machine may have been a cluster of its own before it joined, and still have that store.
-        has("cluster.json") && (!has_store || self.runs_agent())
+        has("cluster.json") && (!has_store || self.runs_agent() || self.has_joined_after_removal())
+    }
+
+    /// Whether this is a server that was removed from its cluster, and has joined as an agent since. An agent of 0.6.0
+    /// saved no flags, and its file may also be left from before it became a server.
+    fn has_joined_after_removal(&self) -> bool {
+        let marker = Marker::read(&self.data_dir).ok().flatten();
+        marker.is_some_and(|marker| marker.stage == Some(Stage::Removed))
+            && agent::Cluster::load(&self.data_dir).is_some_and(|cluster| cluster.flags.is_some())
     }
 
     fn runs_agent(&self) -> bool {

@@ -282,6 +282,26 @@ async fn one_stopped_server_of_several_does_not_mean_that_the_cluster_is_down() 
 }
 
 #[test]
+fn a_removed_server_that_has_joined_as_an_agent_stays_one_after_a_reboot() {
+    use data_dir::Stage;
+
+    for (stage, flags, is_agent) in [
+        (Stage::Removed, json!({}), true),
+        (Stage::Removed, json!(null), false),
+        (Stage::Member, json!({}), false),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
+        fs::create_dir_all(data.join("etcd")).unwrap();
+        fs::write(data.join("isopod.json"), json!({"stage": stage}).to_string()).unwrap();
+        let cluster = json!({"servers": [THERE], "settings": {}, "flags": flags});
+        fs::write(data.join("cluster.json"), cluster.to_string()).unwrap();
+
+        assert_eq!(local(directory.path(), None).is_worker(), is_agent, "{stage:?} {flags}");
+    }
+}
+
+#[test]
 fn a_stopped_agent_is_no_stopped_server() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
