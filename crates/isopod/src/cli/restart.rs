@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use cluster_settings::flags::Local;
 use host::{process, run_dir, unit};
-use terminal::print_line;
+use terminal::{command, print_line};
 
 use super::down::SERVER_ENDS_WITHIN;
 use super::installation::Installation;
@@ -60,6 +60,17 @@ async fn start(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         && local.seen == insisting.seen
     {
         Local { seen: before.seen, ..local }.write(data_dir)?;
+    }
+
+    let pool = "load-balancer-pool";
+    if outcome.is_ok()
+        && Local::read(data_dir).is_some_and(|now| now.running.get(pool) != before.running.get(pool))
+    {
+        up::warn([format!(
+            "with the new --{pool}, existing load balancers may get other addresses, and stop answering at their old \
+             ones. To see them, run: {}",
+            application::advice::kubectl(command!("get services -A"))
+        )]);
     }
     outcome
 }
