@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod categorize;
+mod cleanup;
 mod config;
 mod config_file;
 mod conntrack;
@@ -18,8 +19,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use cleanup::cleanup;
 pub use config::{Config, Flags};
-pub use host::cleanup;
 pub use proxier::{run, run_avoiding};
 pub use ruleset::LocalTraffic;
 pub use table::NodePortAddresses;
