@@ -13,10 +13,45 @@ use erased::Sort;
 use k8s_openapi::api::core::v1::Service;
 
 use crate::conditions::Conditions;
-use crate::plan::{Outcome, addresses_now, families, family, key};
 use crate::pool::Pool;
 use crate::ports::{self, Port};
 use crate::request::{InvalidRequest, Request, local_selector, names_pool, sharing_key};
+use crate::service::{addresses_now, families, family, key};
+
+/// The result of the assignment for one service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Addresses(Vec<IpAddr>),
+    /// The service has addresses, but not those that it asks for.
+    NotAsRequested(Vec<IpAddr>, String),
+    /// The service gets no address, for example because a port or address that it needs is taken.
+    Refused(String),
+}
+
+impl Outcome {
+    pub fn addresses(&self) -> &[IpAddr] {
+        match self {
+            Outcome::Addresses(addresses) | Outcome::NotAsRequested(addresses, _) => addresses,
+            Outcome::Refused(_) => &[],
+        }
+    }
+
+    /// Why the service does not get what it asks for.
+    pub fn problem(&self) -> Option<&str> {
+        match self {
+            Outcome::Addresses(_) => None,
+            Outcome::NotAsRequested(_, why) | Outcome::Refused(why) => Some(why),
+        }
+    }
+}
+
+#[cfg(test)]
+impl std::fmt::Display for Outcome {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))?;
+        self.problem().map_or(Ok(()), |why| write!(f, ": {why}"))
+    }
+}
 
 /// Why a Service gets no address.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -20,10 +20,11 @@ use crate::frames::Mac;
 use crate::hand_over::{self, HandOvers};
 use crate::interfaces::{Interface, interfaces, leading_to, peer};
 use crate::links::Wiring;
-use crate::plan::{Mode, Serving, addresses_now, affinity_s, hash, is_local, key};
+use crate::plan::{Mode, Serving, hash};
 use crate::pool::Pool;
 use crate::responder::Responder;
 use crate::rules::{Balancer, Family, Peer, Target};
+use crate::service::{addresses_now, affinity_s, is_local, key};
 use crate::spread::{Spreader, cleanup, remove_tables};
 use crate::survey::Survey;
 

@@ -11,7 +11,8 @@ use erased::Sort;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::plan::{self, Mode, Serving, is_local, nodes_with_endpoints, rank};
+use crate::plan::{self, Mode, Serving, nodes_with_endpoints, rank};
+use crate::service::is_local;
 
 /// A Service with its endpoints.
 #[derive(Clone, Copy)]

@@ -17,10 +17,12 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::allocation::Outcome;
 use crate::conditions::Conditions;
 use crate::other_controller::{ADVICE, Removals, address_writer, holds_finalizer};
-use crate::plan::{Config, Outcome, Serving, addresses_now, is_wanted, key, plan};
+use crate::plan::{Config, Serving, plan};
 use crate::ports::{self, Protected};
+use crate::service::{addresses_now, is_wanted, key};
 
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 const TYPE: &str = "\"LoadBalancer\"";

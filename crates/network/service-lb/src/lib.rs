@@ -34,6 +34,7 @@ mod pulse;
 mod request;
 mod responder;
 mod rules;
+mod service;
 mod spread;
 mod survey;
 

@@ -9,10 +9,11 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::OwnFault;
 
-use crate::allocation::allocate;
+use crate::allocation::{Outcome, allocate};
 use crate::pool::Pool;
 use crate::ports::{self, FamilyPort};
 use crate::request::{Request, names_pool};
+use crate::service::{FAMILIES, addresses_now, families, family, is_local, is_wanted, key};
 
 /// Nodes that carry this label with any value but `false` take no traffic of load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -20,8 +21,6 @@ const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 /// Of Isopod's own EndpointSlices, those with one of these labels list Ingress proxies.
 const PROXY_LABELS: [&str; 2] = ["isopod.local/ingress-proxy", "gateway.networking.k8s.io/gateway-name"];
-const DEFAULT_AFFINITY_S: i32 = 10_800;
-pub const FAMILIES: [&str; 2] = ["IPv4", "IPv6"];
 
 #[derive(Clone, Debug, Default)]
 pub struct Config {
@@ -51,84 +50,6 @@ impl FromStr for Mode {
             _ => Err("choose single or spread"),
         }
     }
-}
-
-/// The result of the assignment for one service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    Addresses(Vec<IpAddr>),
-    /// The service has addresses, but not those that it asks for.
-    NotAsRequested(Vec<IpAddr>, String),
-    /// The service gets no address, for example because a port or address that it needs is taken.
-    Refused(String),
-}
-
-impl Outcome {
-    pub fn addresses(&self) -> &[IpAddr] {
-        match self {
-            Outcome::Addresses(addresses) | Outcome::NotAsRequested(addresses, _) => addresses,
-            Outcome::Refused(_) => &[],
-        }
-    }
-
-    /// Why the service does not get what it asks for.
-    pub fn problem(&self) -> Option<&str> {
-        match self {
-            Outcome::Addresses(_) => None,
-            Outcome::NotAsRequested(_, why) | Outcome::Refused(why) => Some(why),
-        }
-    }
-}
-
-#[cfg(test)]
-impl std::fmt::Display for Outcome {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))?;
-        self.problem().map_or(Ok(()), |why| write!(f, ": {why}"))
-    }
-}
-
-/// The API's name of an address's IP family.
-pub fn family(address: IpAddr) -> &'static str {
-    FAMILIES[usize::from(address.is_ipv6())]
-}
-
-/// The service's IP families, in its order. A service that lists none has both.
-pub fn families(service: &Service) -> Vec<&'static str> {
-    let listed = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
-    let known: Vec<&str> =
-        listed.filter_map(|name| FAMILIES.into_iter().find(|known| known == name)).collect();
-    if known.is_empty() { FAMILIES.to_vec() } else { known }
-}
-
-/// Whether this controller provides the service's load balancer.
-pub fn is_wanted(service: &Service) -> bool {
-    let Some(spec) = &service.spec else { return false };
-    service.metadata.deletion_timestamp.is_none()
-        && spec.type_.as_deref() == Some("LoadBalancer")
-        && spec.load_balancer_class.is_none()
-}
-
-pub fn is_local(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|s| s.external_traffic_policy.as_deref() == Some("Local"))
-}
-
-/// The timeout of a service's session affinity, if it has one.
-pub fn affinity_s(service: &Service) -> Option<i32> {
-    let spec = service.spec.as_ref().filter(|s| s.session_affinity.as_deref() == Some("ClientIP"))?;
-    let timeout = spec.session_affinity_config.as_ref().and_then(|c| c.client_ip.as_ref()?.timeout_seconds);
-    Some(timeout.unwrap_or(DEFAULT_AFFINITY_S))
-}
-
-pub fn key(service: &Service) -> String {
-    let (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
-    format!("{}/{}", namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default())
-}
-
-pub fn addresses_now(service: &Service) -> Vec<IpAddr> {
-    let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
-    let ingress = status.and_then(|l| l.ingress.as_deref()).unwrap_or_default();
-    ingress.iter().filter_map(|i| i.ip.as_deref()?.parse().ok()).collect()
 }
 
 /// A node that takes traffic of load balancers.

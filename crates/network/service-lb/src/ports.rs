@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use tokio::sync::watch;
 
 use crate::conditions::Conditions;
-use crate::plan::{FAMILIES, families, family};
+use crate::service::{FAMILIES, families, family};
 
 /// Another Ingress controller may take them from whatever listens there, unless the built-in one serves sites.
 const WEB: [i32; 2] = [80, 443];

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 
-use crate::plan::{families, family, is_local};
+use crate::service::{families, family, is_local};
 
 /// MetalLB's prefixes. If an annotation is there with both, the first prefix counts.
 const PREFIXES: [&str; 2] = ["metallb.io", "metallb.universe.tf"];

@@ -10,7 +10,8 @@ use liveness::Failover;
 use crate::backends::{Backend, announcers};
 use crate::claim::View;
 use crate::message::Standing;
-use crate::plan::{Mode, Serving, hash, is_local, lead_to_proxies, nodes_with_endpoints, rank};
+use crate::plan::{Mode, Serving, hash, lead_to_proxies, nodes_with_endpoints, rank};
+use crate::service::is_local;
 
 /// The cluster as one node sees it.
 pub struct Survey<'a> {
