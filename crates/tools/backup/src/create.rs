@@ -320,9 +320,14 @@ impl<'a> Run<'a> {
         }
 
         let location = self.restic.location();
+        let elsewhere = if self.restic.is_local() {
+            ", or is on another server. All servers need the same one"
+        } else {
+            ""
+        };
         ensure!(
             options.init || !status.has_used(&location),
-            "the repository {location} has disappeared. Mount its disk, or start a new one: {}",
+            "the repository {location} has disappeared{elsewhere}. Mount its disk, or start a new one: {}",
             advice::isopod("backup create --init")
         );
         self.restic.init()?;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use terminal::command;
 
-use crate::catalog::Backup;
+use crate::catalog::{Backup, Catalog};
 use crate::index::Index;
 use crate::inventory::{Entry, State};
 pub use crate::summary::{describe, newer_files};
@@ -192,6 +192,14 @@ impl Status {
         if index.read_back.as_ref().is_some_and(|read_back| read_back.damaged.is_empty()) {
             self.last_read_back = self.last_backup;
         }
+    }
+
+    /// When the cluster's last backup began, if `repository` should have it and has none that new. With several
+    /// servers, one path can name a directory on each of them.
+    pub(crate) fn last_backup_missing_from(&self, repository: &str, catalog: &Catalog) -> Option<Timestamp> {
+        let is_missing =
+            |last: &Timestamp| catalog.0.iter().all(|backup| backup.began.as_second() < last.as_second());
+        self.last_backup.filter(|last| self.is_usual(repository) && is_missing(last))
     }
 
     pub(crate) fn mentions(&self, backup: &Backup) -> bool {
@@ -506,6 +514,17 @@ mod tests {
             "/usb".into(),
         );
         assert!(status.has_used("/r/") && !status.has_used("/new"));
+    }
+
+    #[test]
+    fn a_repository_that_lacks_the_last_backup_is_noticed() {
+        let mut status = Status { usual_repository: Some("/r".into()), ..stored() };
+        let backup = |number| Backup::begin(Lineage::original("a"), day(number));
+        status.record_backup(&backup(3), &Index::default(), "/r".into());
+
+        for (repository, newest, expected) in [("/r", 2, Some(day(3))), ("/r", 3, None), ("/usb", 2, None)] {
+            assert_eq!(status.last_backup_missing_from(repository, &Catalog(vec![backup(newest)])), expected);
+        }
     }
 
     #[test]

@@ -201,6 +201,17 @@ fn in_running_cluster(
     request: &Request,
     act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
 ) -> Result<()> {
+    let repository = source.restic.location();
+    if request.backup == crate::catalog::LATEST
+        && let Some(last) = Status::load(api)?.last_backup_missing_from(&repository, source.catalog)
+    {
+        terminal::note!(
+            "warning: the cluster's last backup, of {}, is not in {repository} on this machine, so this restores an \
+             older one. If another server has a directory of that name, restore there",
+            last.strftime("%Y-%m-%d %H:%M UTC")
+        );
+    }
+
     let lock = Lock::reserve(api, config.server())?;
     if !request.consent.dry_run {
         if let Some(namespace) = request.scope() {
