@@ -10,6 +10,9 @@ use terminal::{Consent, Steps, command, print_line};
 
 use crate::cli::installation::Installation;
 
+/// The label of a server's Node.
+const SERVER_ROLE: &str = "node-role.kubernetes.io/control-plane";
+
 #[derive(Debug, clap::Subcommand)]
 pub enum ServerCommand {
     /// Remove a server, such as a failed one, from a multi-server cluster
@@ -81,6 +84,9 @@ async fn remove(installation: &Installation, name: &str, consent: Consent) -> Re
     let servers = api.get_as::<Vec<Server>>(PATH).await.context("list the servers")?;
     let reader = Reader::Administrator { client: api.kube().clone(), servers: Some(servers.clone()) };
     let impact = Facts::read(&reader, super::impact::READ_WITHIN).await.impact_of(name);
+    if is_former_server(&api, &servers, name).await? {
+        return remove_node(installation, &api, name, &impact, consent).await;
+    }
     let plan = plan_removal(&servers, name, &impact)?;
 
     let act = async || {
@@ -103,6 +109,46 @@ async fn remove(installation: &Installation, name: &str, consent: Consent) -> Re
     if let Some(left) = consent.carry_out(&installation.name_for_plan(), &plan, act, check).await? {
         let names: Vec<&str> = left.iter().map(|server| server.name.as_str()).collect();
         print_line!("removed {name}; servers now: {}", names.join(", "));
+    }
+    Ok(())
+}
+
+/// Whether only the Node of this server is left, as after `--cluster-reset` or the restore of a snapshot.
+async fn is_former_server(api: &JsonApi, servers: &[Server], name: &str) -> Result<bool> {
+    if servers.is_empty() || !has_node(name) || servers.iter().any(|server| is_called(server, name)) {
+        return Ok(false);
+    }
+
+    let node = api.find_object::<Node>(None, name).await.with_context(|| format!("read the Node {name}"))?;
+    Ok(node.and_then(|node| node.metadata.labels).is_some_and(|labels| labels.contains_key(SERVER_ROLE)))
+}
+
+/// Deletes the Node of a former server.
+async fn remove_node(
+    installation: &Installation,
+    api: &JsonApi,
+    name: &str,
+    impact: &Impact,
+    consent: Consent,
+) -> Result<()> {
+    let mut steps = vec![format!("Delete the Node {name}, and with it its pods. It is no server any more.")];
+    steps.extend(describe_volumes(impact, false));
+    let plan = Steps::new(format!("Remove {name}?"), steps);
+
+    let act = async || {
+        delete_node(api.kube().clone(), name).await.with_context(|| format!("delete the Node {name}"))
+    };
+    let check = async |(): &()| {
+        let node = api.find_object::<Node>(None, name).await?;
+        ensure!(
+            node.is_none_or(|node| node.metadata.deletion_timestamp.is_some()),
+            "the Node {name} is still there"
+        );
+        Ok(())
+    };
+
+    if consent.carry_out(&installation.name_for_plan(), &plan, act, check).await?.is_some() {
+        print_line!("removed {name}");
     }
     Ok(())
 }

@@ -182,6 +182,11 @@ pub fn runbooks_work_as_printed(cluster: &Cluster) {
     m.run("a", "isopod server remove d");
     m.await_end("d");
 
+    // After a reset, only the Node of a lost server is left, and `why` advises the same command for it.
+    let node = "{apiVersion: v1, kind: Node, metadata: {name: lost, labels: {node-role.kubernetes.io/control-plane: \"true\"}}}";
+    m.run("a", &format!("echo '{node}' | kubectl create -f - && isopod server delete lost"));
+    m.assert_refused("a", "isopod server delete lost", "was not found");
+
     m.run("b", "kubectl create configmap second --from-literal=a=needle && kubectl create configmap third");
     m.crash(&["b"]);
     m.run("b", "sed -i s/needle/noodle/ data/etcd/log-*");
