@@ -1,4 +1,4 @@
-//! What a machine must show before the next one restarts. These functions only judge.
+//! What a machine must show before the next batch restarts. These functions only judge.
 
 use std::collections::BTreeSet;
 
@@ -6,6 +6,7 @@ use membership::members::Server;
 use why::{Object, Overview, Problem, Verdict};
 
 use crate::remote::Answer;
+use crate::summary;
 use crate::waiting::Setback::{self, Failed, Pending};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,20 +126,20 @@ impl KnownProblems {
 
         let mut lines = Vec::from_iter(new.map(|problem| match problem.step.cause {
             Some(cause) if stage == Stage::Trial => {
-                format!("\n  {} If the release is not the reason, pass --ignore {cause}", describe(problem))
+                format!("  {} If the release is not the reason, pass --ignore {cause}", describe(problem))
             }
-            _ => format!("\n  {}", describe(problem)),
+            _ => format!("  {}", describe(problem)),
         }));
         let unread = now.unread.iter().filter(|what| !self.unread.contains(what));
-        lines.extend(unread.map(|what| format!("\n  Cannot read {what}.")));
+        lines.extend(unread.map(|what| format!("  Cannot read {what}.")));
 
         if lines.is_empty() {
             return Ok(());
         }
+        let problems = terminal::count(lines.len(), "new problem");
         Err(Pending(format!(
-            "the cluster has {}:{}",
-            terminal::count(lines.len(), "new problem"),
-            lines.concat()
+            "the cluster has {problems}:\n{}",
+            summary::shorten(lines, "problem").join("\n")
         )))
     }
 }

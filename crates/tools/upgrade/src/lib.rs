@@ -1,8 +1,9 @@
 //! `isopod upgrade`: brings all machines of a cluster to another release of Isopod.
 //!
 //! The `survey` reaches each machine through a privileged pod, unpacks its `package` there, and checks it. After the
-//! `plan` is approved, the `rollout` has one machine after the other run the new program, while the old one stays
-//! installed. Each must pass the `gate`. Only then is the release installed, again on one machine at a time.
+//! `plan` is approved, the `rollout` has the machines run the new program, while the old one stays installed: servers
+//! one by one, and agents in growing `batches`. Each must pass the `gate`. Only then is the release installed, again in
+//! batches. After a failure, the `way_back` ends the trials.
 //!
 //! A machine's part is the script `machine.sh`, which the host's shell runs. It ends a trial by itself when the new
 //! program exits or the command falls silent, so going back needs neither the API, the new program nor the command.
@@ -11,21 +12,31 @@
 
 #![forbid(unsafe_code)]
 
+mod batches;
 mod config;
+#[cfg(test)]
+mod fake;
+mod fleet;
 mod gate;
 mod image;
 mod interrupts;
 mod lock;
+mod machine;
 mod package;
 mod plan;
 mod pods;
 mod remote;
 mod rollout;
 #[cfg(test)]
+mod rollout_tests;
+mod scale;
+#[cfg(test)]
 mod script_tests;
 mod session;
+mod summary;
 mod survey;
 mod waiting;
+mod way_back;
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -34,6 +45,7 @@ use admin_api::{Call, Request};
 use anyhow::{Context, Result, ensure};
 use terminal::{Consent, Plan as _, print_line};
 use tokio_util::sync::CancellationToken;
+use why::words::list;
 
 pub use crate::config::{Arguments, Config};
 use crate::gate::KnownProblems;
@@ -59,8 +71,8 @@ pub async fn run(config: &Config, arguments: &Arguments) -> Result<()> {
 
     if let Some(plan) = outcome? {
         let skipped = plan.machines.iter().filter(|machine| machine.is_skipped);
-        let skipped = Vec::from_iter(skipped.map(|machine| machine.name.as_str())).join(", ");
-        let exception = if skipped.is_empty() { skipped } else { format!(" but {skipped}") };
+        let skipped: Vec<&str> = skipped.map(|machine| machine.name.as_str()).collect();
+        let exception = if skipped.is_empty() { String::new() } else { format!(" but {}", list(skipped)) };
         let version = plan.machines.iter().find_map(|machine| Some(&machine.work()?.to.version));
         print_line!("Done. All machines{exception} run Isopod {}.", version.map_or("", String::as_str));
     }
@@ -112,8 +124,8 @@ async fn record_problems(session: &Session, plan: &mut Plan, ignored: &[String])
     ensure!(!report.is_outage, "nothing was changed, as the cluster cannot be checked:\n{report}");
 
     let known = KnownProblems::new(&report.overview, ignored);
-    plan.notes
-        .extend(known.texts.iter().map(|text| format!("This problem does not stop the upgrade: {text}")));
+    let notes = known.texts.iter().map(|text| format!("This problem does not stop the upgrade: {text}"));
+    plan.notes.extend(summary::shorten(notes.collect(), "problem"));
     Ok(known)
 }
 

@@ -1,115 +1,43 @@
 //! Decides from what the machines report which of them change, in which order, and what stands in the way.
 
 use std::collections::BTreeSet;
-use std::fmt::{self, Display};
 use std::time::Duration;
 
 use erased::Sort;
 use membership::members::Server;
 use serde::Serialize;
 use terminal::{WithoutTerminal, count};
+use why::words::list;
 
-/// The time between two servers that go back by themselves, so that the store keeps its quorum.
-const STAGGER: Duration = Duration::from_secs(30);
+use crate::batches::{self, ServingSets};
+use crate::machine::{Change, Machine, numbers};
+use crate::scale::Scale;
+use crate::summary::{self, Group};
 
-/// Builds from source share a version, so the digest of the program belongs to a release's identity.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Release {
-    pub version: String,
-    pub sha256: String,
-    /// Such as `v1.37.0`.
-    pub kubernetes: String,
+/// One machine's part in a batch.
+#[derive(Clone, Copy)]
+pub struct Step<'a> {
+    pub machine: &'a Machine,
+    pub change: &'a Change,
+    /// How long a machine on trial waits beyond the timeout for a command that has fallen silent.
+    pub delay: Duration,
 }
 
-impl Display for Release {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({:.8})", self.version, self.sha256)
-    }
-}
-
-/// In the order of an upgrade.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Role {
-    Server,
-    /// The server that leads the store.
-    Leader,
-    Agent,
-}
-
-/// What the checks on a machine have found.
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Change {
-    pub from: Release,
-    pub to: Release,
-    /// Empty if the machine has the release already, and no file fits it.
-    pub file: String,
-    pub architecture: String,
-    /// Whether the installation of `from` has ended, and that program runs.
-    pub is_complete: bool,
-}
-
-impl Change {
-    pub fn needs_trial(&self) -> bool {
-        self.from.sha256 != self.to.sha256
-    }
-
-    pub fn needs_installation(&self) -> bool {
-        self.needs_trial() || !self.is_complete
-    }
-
-    /// What keeps the release on trial from storing anything that the installed one cannot read.
-    pub fn trial_variables(&self) -> Vec<String> {
-        let minor = |release: &Release| {
-            let [major, minor, _] = numbers(release.kubernetes.trim_start_matches('v'));
-            (major, minor)
-        };
-        let (major, installed) = minor(&self.from);
-
-        let mut variables = vec![format!("ISOPOD_ON_TRIAL={}", self.from.version)];
-        if minor(&self.to) > (major, installed) {
-            variables.push(format!("ISOPOD_EMULATED_VERSION={major}.{installed}"));
-        }
-        variables
-    }
-}
-
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Machine {
-    pub name: String,
-    pub role: Role,
-    /// Of the Isopod that runs there, if that is known.
-    pub version: Option<String>,
-    pub is_skipped: bool,
-    pub obstacles: Vec<String>,
-    pub change: Option<Change>,
-}
-
-impl Machine {
-    pub fn new(name: &str, role: Role, version: Option<&str>) -> Machine {
-        let version = version.map(str::to_owned);
-        Machine { name: name.into(), role, version, is_skipped: false, obstacles: Vec::new(), change: None }
-    }
-
-    pub fn is_server(&self) -> bool {
-        self.role != Role::Agent
-    }
-
-    /// Its change, unless it has the release already.
-    pub fn work(&self) -> Option<&Change> {
-        self.change.as_ref().filter(|change| change.needs_installation())
+impl<'a> Step<'a> {
+    pub fn name(&self) -> &'a str {
+        &self.machine.name
     }
 }
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Plan {
-    /// In the order in which they restart.
+    /// In the order in which they restart, except that agents may overtake each other to fill a batch.
     pub machines: Vec<Machine>,
     /// Those of the whole cluster.
     pub obstacles: Vec<String>,
     pub notes: Vec<String>,
+    #[serde(skip)]
+    pub sets: ServingSets,
 }
 
 impl Plan {
@@ -118,7 +46,8 @@ impl Plan {
         sort(&mut machines);
         add_skew(&mut machines);
 
-        let mut plan = Plan { machines, obstacles: Vec::new(), notes: Vec::new() };
+        let mut plan =
+            Plan { machines, obstacles: Vec::new(), notes: Vec::new(), sets: ServingSets::default() };
         plan.check_one_release();
         plan.check_quorum(members);
         plan
@@ -157,22 +86,45 @@ impl Plan {
         }
     }
 
-    /// The machines that get a trial, in order. Each has the time that it waits beyond the others for a command that
-    /// has fallen silent: the last one goes back first, and servers one by one.
-    pub fn trials(&self) -> Vec<(&Machine, &Change, Duration)> {
-        let tried = self.machines.iter().filter_map(|machine| Some((machine, machine.work()?)));
-        let mut trials = Vec::new();
-        let mut delay = Duration::ZERO;
-        let mut follows_server = false;
-        for (machine, change) in tried.filter(|(_, change)| change.needs_trial()).rev() {
-            if machine.is_server() || follows_server {
-                delay += STAGGER;
+    pub fn scale(&self) -> Scale {
+        Scale::of(&self.machines)
+    }
+
+    /// The batches of the machines that get a trial, in order. The steps' delays undo that order when the command has
+    /// fallen silent: servers go back one by one, and agents in waves.
+    pub fn trials(&self) -> Vec<Vec<Step<'_>>> {
+        let scale = self.scale();
+        let mut batches = self.batches(Change::needs_trial);
+
+        let mut delay = scale.shortest_delay();
+        let mut room_in_wave = scale.wave_max();
+        for step in batches.iter_mut().flatten().rev() {
+            if step.machine.is_server() || room_in_wave == 0 {
+                delay += scale.stagger();
+                room_in_wave = scale.wave_max();
             }
-            follows_server = machine.is_server();
-            trials.push((machine, change, delay));
+            room_in_wave = if step.machine.is_server() { 0 } else { room_in_wave - 1 };
+            step.delay = delay;
         }
-        trials.reverse();
-        trials
+        batches
+    }
+
+    /// The batches of the machines that install the release, in order. They begin small again, as no trial has run the
+    /// installer.
+    pub fn installations(&self) -> Vec<Vec<Step<'_>>> {
+        self.batches(Change::needs_installation)
+    }
+
+    fn batches(&self, takes_part: fn(&Change) -> bool) -> Vec<Vec<Step<'_>>> {
+        let machines: Vec<&Machine> =
+            self.machines.iter().filter(|machine| machine.work().is_some_and(takes_part)).collect();
+        let batches = batches::split(&machines, self.scale(), &self.sets).into_iter().map(|batch| {
+            let steps = batch.into_iter();
+            steps
+                .filter_map(|machine| Some(Step { machine, change: machine.work()?, delay: Duration::ZERO }))
+                .collect()
+        });
+        batches.collect()
     }
 
     /// The latest version that a server runs now.
@@ -185,16 +137,6 @@ impl Plan {
     fn count_obstacles(&self) -> usize {
         self.obstacles.len() + self.machines.iter().map(|machine| machine.obstacles.len()).sum::<usize>()
     }
-}
-
-/// No delay of [`Plan::trials`] is longer.
-pub fn longest_delay(servers: usize) -> Duration {
-    STAGGER * (servers as u32 + 1)
-}
-
-fn numbers(version: &str) -> [u32; 3] {
-    let mut parts = version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or_default());
-    [(); 3].map(|()| parts.next().unwrap_or_default())
 }
 
 /// An agent is never newer than the servers. So it follows them to a later release, and precedes them to an earlier one.
@@ -248,38 +190,72 @@ fn add_skew(machines: &mut [Machine]) {
     }
 }
 
+/// What happens to a machine, as a predicate in the singular or the plural.
+fn describe_step(machine: &Machine, is_plural: bool) -> Option<String> {
+    let [is, goes, finishes_its, has] =
+        if is_plural { ["are", "go", "finish their", "have"] } else { ["is", "goes", "finishes its", "has"] };
+    Some(match &machine.change {
+        _ if machine.is_skipped => format!("{is} skipped"),
+        None => return None,
+        Some(Change { from, to, file, .. }) if from.sha256 != to.sha256 => {
+            format!("{goes} from {from} to {to}, with {file}")
+        }
+        Some(Change { to, is_complete: false, .. }) => format!("{finishes_its} installation of {to}"),
+        Some(Change { to, .. }) => format!("{has} {to} already"),
+    })
+}
+
+impl Plan {
+    /// A line for each machine. In a large cluster, agents with the same step share a line.
+    fn step_lines(&self) -> Vec<String> {
+        let is_small = self.scale().is_small();
+        let mut lines = Vec::new();
+        for run in self.machines.chunk_by(|one, next| !is_small && !one.is_server() && !next.is_server()) {
+            let steps =
+                run.iter().filter_map(|machine| Some((machine.name.as_str(), describe_step(machine, true)?)));
+            for Group { names, text } in summary::group(steps) {
+                let first = run.iter().find(|machine| machine.name == names[0]);
+                if names.len() > 1 {
+                    lines.push(format!("  - Agents {} {text}.", list(names)));
+                } else if let Some(step) = first.and_then(|machine| describe_step(machine, false)) {
+                    let role = if run[0].is_server() { "Server" } else { "Agent" };
+                    lines.push(format!("  - {role} {} {step}.", names[0]));
+                }
+            }
+        }
+        lines
+    }
+
+    /// Machines with the same obstacle share a line.
+    fn obstacle_lines(&self) -> Vec<String> {
+        let obstacles = self.machines.iter().flat_map(|machine| {
+            machine.obstacles.iter().map(|obstacle| (machine.name.as_str(), obstacle.clone()))
+        });
+        let groups = summary::group(obstacles).into_iter();
+        let lines = groups.map(|group| format!("  ! {}: {}", list(group.names), group.text));
+
+        let mut lines = summary::shorten(lines.collect(), "obstacle");
+        lines.extend(self.obstacles.iter().map(|obstacle| format!("  ! {obstacle}")));
+        lines
+    }
+}
+
 impl terminal::Plan for Plan {
     fn lines(&self) -> Vec<String> {
-        let mut lines = Vec::new();
-        for machine in &self.machines {
-            let step = match &machine.change {
-                _ if machine.is_skipped => "is skipped".to_owned(),
-                None => continue,
-                Some(Change { from, to, file, .. }) if from.sha256 != to.sha256 => {
-                    format!("goes from {from} to {to}, with {file}")
-                }
-                Some(Change { to, is_complete: false, .. }) => format!("finishes its installation of {to}"),
-                Some(Change { to, .. }) => format!("has {to} already"),
-            };
-            let role = if machine.is_server() { "Server" } else { "Agent" };
-            lines.push(format!("  - {role} {} {step}.", machine.name));
-        }
-
+        let mut lines = self.step_lines();
         if self.count_obstacles() == 0 && !self.is_empty() {
-            if !self.trials().is_empty() {
-                lines.push(
-                    "The machines try the release in this order. It is installed once all have passed."
-                        .into(),
-                );
-            }
+            let order = match self.trials().iter().map(Vec::len).max() {
+                None => None,
+                Some(1) => Some("in this order".to_owned()),
+                Some(largest) => Some(format!("in batches that grow to {largest} agents")),
+            };
+            lines.extend(order.map(|order| {
+                format!("The machines try the release {order}. It is installed once all have passed.")
+            }));
             lines.extend(self.notes.iter().cloned());
         }
 
-        for machine in &self.machines {
-            lines
-                .extend(machine.obstacles.iter().map(|obstacle| format!("  ! {}: {obstacle}", machine.name)));
-        }
-        lines.extend(self.obstacles.iter().map(|obstacle| format!("  ! {obstacle}")));
+        lines.extend(self.obstacle_lines());
         lines
     }
 
@@ -290,7 +266,11 @@ impl terminal::Plan for Plan {
     fn refusal(&self) -> Option<String> {
         let obstacles = self.count_obstacles();
         let names_machine = obstacles > self.obstacles.len() && self.machines.len() > 1;
-        let advice = if names_machine { ". To leave a machine as it is, pass --skip NAME" } else { "" };
+        let advice = match (names_machine, self.scale().is_small()) {
+            (false, _) => "",
+            (true, true) => ". To leave a machine as it is, pass --skip NAME",
+            (true, false) => ". To leave a machine as it is, pass --skip NAME. --dry-run -o json names all",
+        };
         (obstacles > 0)
             .then(|| format!("nothing was changed, because of {}{advice}", count(obstacles, "obstacle")))
     }
@@ -323,6 +303,7 @@ mod tests {
     use terminal::Plan as _;
 
     use super::*;
+    use crate::machine::{Release, Role};
 
     fn release(version: &str) -> Release {
         Release { version: version.into(), sha256: format!("sha-{version}"), kubernetes: "v1.37.0".into() }
@@ -366,13 +347,54 @@ mod tests {
             ("0.4.10", "s1+90 s2+60 leader+30 a1+0 a2+0"),
         ] {
             let plan = plan("a2:0.4.2 leader:0.4.2 s2:0.4.2 a1:0.4.2 s1:0.4.2", target);
-            let trials = plan.trials().into_iter();
-            let order = trials.map(|(machine, _, delay)| format!("{}+{}", machine.name, delay.as_secs()));
+            let steps = plan.trials().concat();
+            let order = steps.iter().map(|step| format!("{}+{}", step.name(), step.delay.as_secs()));
 
             assert_eq!(Vec::from_iter(order).join(" "), want);
-            assert!(plan.trials().iter().all(|(.., delay)| *delay <= longest_delay(3)));
+            assert!(steps.iter().all(|step| step.delay <= plan.scale().longest_delay()));
             assert_eq!(plan.refusal(), None);
         }
+    }
+
+    #[test]
+    fn a_large_cluster_goes_back_by_itself_in_waves_that_do_not_overlap() {
+        for agents in [20, 497] {
+            let plan = Plan::new(crate::fake::machines(3, agents), &[]);
+            let (scale, steps) = (plan.scale(), plan.trials().concat());
+            let waves: Vec<_> = steps.chunk_by(|one, next| one.delay == next.delay).collect();
+
+            assert!(waves[..3].iter().all(|wave| wave.len() == 1 && wave[0].machine.is_server()));
+            assert!(waves.iter().all(|wave| wave.len() <= (steps.len() / 5).max(5)));
+            assert!(waves.windows(2).all(|pair| pair[0][0].delay > pair[1][0].delay + scale.keep_interval()));
+            assert!(steps[0].delay <= scale.longest_delay());
+        }
+    }
+
+    #[test]
+    fn a_small_plan_has_a_line_for_each_machine_and_a_large_one_stays_short() {
+        let small = plan("s1:0.4.0 a1:0.4.0 a2:0.4.0 a3:0.4.0:skipped", "0.5.0").lines();
+        assert_eq!(small[2], "  - Agent a2 goes from 0.4.0 (sha-0.4.) to 0.5.0 (sha-0.5.), with isopod.deb.");
+        assert_eq!(small[3], "  - Agent a3 is skipped.");
+        assert!(small[4].contains("in this order"));
+
+        let mut large = Plan::new(crate::fake::machines(3, 497), &[]);
+        let lines = large.lines();
+        assert_eq!(lines.len(), 5, "{lines:#?}");
+        assert!(
+            lines[3].starts_with("  - Agents a001, ") && lines[3].contains(" more go from "),
+            "{lines:#?}"
+        );
+        assert!(lines[4].contains("grow to 50 agents"));
+
+        for (number, machine) in large.machines.iter_mut().enumerate() {
+            let is_off = number < 300;
+            let obstacle =
+                if is_off { format!("see node/{}", machine.name) } else { format!("free {number} MB") };
+            machine.obstacles.push(obstacle);
+        }
+        let lines = large.lines();
+        assert!(lines.len() < 30 && lines.iter().all(|line| line.len() < 200), "{lines:#?}");
+        assert_eq!(lines.last().unwrap(), "  and 181 more obstacles");
     }
 
     #[test]
@@ -401,7 +423,7 @@ mod tests {
     #[test]
     fn a_repetition_does_only_what_is_left() {
         let left = plan("s1:0.5.0 s2:0.5.0:half a1:0.4.0", "0.5.0");
-        assert_eq!(Vec::from_iter(left.trials().iter().map(|trial| &*trial.0.name)), ["a1"]);
+        assert_eq!(Vec::from_iter(left.trials().concat().iter().map(Step::name)), ["a1"]);
         assert_eq!(left.machines.iter().filter_map(Machine::work).count(), 2);
 
         assert!(plan("s1:0.5.0 a1:0.5.0", "0.5.0").is_empty());

@@ -2,16 +2,17 @@
 //!
 //! Each belongs to a Job that ends by itself and is then deleted, so a command that vanishes leaves none behind.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use client::{JsonApi, Selection};
+use client::{JsonApi, Resource, Selection};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Event, Pod};
 use serde_json::{Value, json};
 
 use crate::image;
-use crate::waiting::{Setback, until};
+use crate::waiting::{Setback, for_each, until};
 
 /// Admission policies usually exempt it.
 pub const NAMESPACE: &str = "kube-system";
@@ -22,6 +23,9 @@ const LABEL: &str = "isopod.io/upgrade";
 /// Ends a helper that never starts.
 const HELPER_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const DELETION_LIMIT: Duration = Duration::from_secs(30);
+/// Is added to that limit for each Job, as the garbage collector's rate is limited.
+const DELETION_TIME: Duration = Duration::from_millis(200);
+const JOB_LABEL: &str = "batch.kubernetes.io/job-name";
 
 /// Where a pod is to run.
 #[derive(Clone, Debug)]
@@ -144,7 +148,7 @@ fn pod_spec(place: &Place, command: Vec<String>) -> Value {
 }
 
 fn of_job(name: &str) -> Selection {
-    Selection::namespace(NAMESPACE).with_labels(format!("batch.kubernetes.io/job-name={name}"))
+    Selection::namespace(NAMESPACE).with_labels(format!("{JOB_LABEL}={name}"))
 }
 
 fn does_not_start(reason: &str) -> String {
@@ -186,37 +190,45 @@ async fn delete_job(api: &JsonApi, name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Deletes the Jobs with these labels, but those that are `kept`. Returns how many they were.
+async fn delete_jobs(api: &JsonApi, labels: &str, kept: &BTreeSet<&str>) -> Result<usize> {
+    // Each Job has the whole script.
+    let selection = Selection::namespace(NAMESPACE).with_labels(labels);
+    let jobs: Vec<Value> = api.listing_metadata().list_selected(&Resource::of::<Job>(), &selection).await?;
+
+    let names =
+        jobs.iter().filter_map(|job| job["metadata"]["name"].as_str()).filter(|name| !kept.contains(name));
+    let deletions = for_each(names.map(|name| delete_job(api, name))).await;
+    Ok(deletions.into_iter().collect::<Result<Vec<()>>>()?.len())
+}
+
 /// Deletes the Jobs of other runs of the command. Returns whether there were any.
 pub async fn delete_earlier(api: &JsonApi, run: &str) -> Result<bool> {
-    let selection = Selection::namespace(NAMESPACE).with_labels(format!("{LABEL},{LABEL}!={run}"));
-    let jobs: Vec<Job> = api.list_objects(&selection).await?;
-    for name in jobs.iter().filter_map(|job| job.metadata.name.as_deref()) {
-        delete_job(api, name).await?;
-    }
-    Ok(!jobs.is_empty())
+    Ok(delete_jobs(api, &format!("{LABEL},{LABEL}!={run}"), &BTreeSet::new()).await? > 0)
 }
 
 /// Deletes the Jobs of this run but those that are `kept`, and waits for their pods to go.
-pub async fn delete_own(api: &JsonApi, run: &str, kept: &[&str]) -> Result<()> {
-    let mut labels = format!("{LABEL}={run}");
-    let jobs: Vec<Job> = api.list_objects(&Selection::namespace(NAMESPACE).with_labels(&labels)).await?;
-    for name in jobs.iter().filter_map(|job| job.metadata.name.as_deref()).filter(|name| !kept.contains(name))
-    {
-        delete_job(api, name).await?;
-    }
+pub async fn delete_own(api: &JsonApi, run: &str, kept: &BTreeSet<&str>) -> Result<()> {
+    let labels = format!("{LABEL}={run}");
+    let deleted = delete_jobs(api, &labels, kept).await?;
 
-    labels.extend(kept.iter().map(|name| format!(",batch.kubernetes.io/job-name!={name}")));
     let selection = Selection::namespace(NAMESPACE).with_labels(labels);
-    until(DELETION_LIMIT, async || {
-        // A pod that no kubelet has seen stays until its machine returns, but never runs.
-        let pods: Vec<Pod> = api.list_objects(&selection).await?;
-        match pods.iter().find(|pod| pod.status.as_ref().is_some_and(|status| status.start_time.is_some())) {
-            None => Ok(()),
-            Some(pod) => {
-                let name = pod.metadata.name.as_deref().unwrap_or_default();
-                Err(Setback::Pending(format!("the pod {name} still exists")))
+    until(DELETION_LIMIT + DELETION_TIME * deleted as u32, async || {
+        let left: Vec<Value> =
+            api.listing_metadata().list_selected(&Resource::of::<Pod>(), &selection).await?;
+        for pod in left.iter().map(|pod| &pod["metadata"]) {
+            if pod["labels"][JOB_LABEL].as_str().is_some_and(|job| kept.contains(job)) {
+                continue;
+            }
+
+            // A pod that no kubelet has seen stays until its machine returns, but never runs.
+            let name = pod["name"].as_str().unwrap_or_default();
+            let pod: Option<Pod> = api.find_object(Some(NAMESPACE), name).await?;
+            if pod.and_then(|pod| pod.status?.start_time).is_some() {
+                return Err(Setback::Pending(format!("the pod {name} still exists")));
             }
         }
+        Ok(())
     })
     .await
 }

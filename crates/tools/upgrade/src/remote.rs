@@ -16,13 +16,15 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::pods::{self, NAMESPACE, Place, Task};
+use crate::scale::KEEP_INTERVAL_MIN;
 use crate::waiting::Setback;
 
-const KEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// For the verbs that only read or write a few small files.
 const QUICK_LIMIT: Duration = Duration::from_secs(20);
 const STALL_LIMIT: Duration = Duration::from_secs(120);
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// A shorter input gets no progress bar, as it goes to many machines at once.
+const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 /// The lines `NAME=VALUE` that the script has printed.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +66,9 @@ pub struct Remote {
     /// Its connections survive a receiver that pauses.
     streams: Api<Pod>,
     lost_lock: CancellationToken,
+    keep_interval: Duration,
+    /// The helper's pod, if it has answered the last call. To find it, the server searches all helpers' pods.
+    known_pod: Mutex<Option<String>>,
     /// Whether this command has claimed the machine, and so may have files there.
     pub is_claimed: AtomicBool,
     /// Whether the machine is told that its trial goes on.
@@ -79,6 +84,7 @@ impl Remote {
         api: JsonApi,
         streams: kube::Client,
         lost_lock: CancellationToken,
+        keep_interval: Duration,
     ) -> Remote {
         Remote {
             place,
@@ -86,6 +92,8 @@ impl Remote {
             api,
             streams: Api::namespaced(streams, NAMESPACE),
             lost_lock,
+            keep_interval,
+            known_pod: Mutex::new(None),
             is_claimed: AtomicBool::new(false),
             is_kept: AtomicBool::new(true),
             last_status: Mutex::new(None),
@@ -96,15 +104,24 @@ impl Remote {
         &self.place.node
     }
 
+    /// Makes the next call look for the helper's pod, and create its Job if that is missing.
+    pub fn forget_pod(&self) {
+        *self.known_pod.lock() = None;
+    }
+
     /// Keeps the helper and any trial from ending. Never returns.
     pub async fn keep(self: Arc<Self>) {
+        // This spreads the calls of all machines over the interval.
+        let mut pause = self.keep_interval.mul_f64(rand::random());
         loop {
-            sleep(KEEP_INTERVAL).await;
+            sleep(pause).await;
+            pause = KEEP_INTERVAL_MIN;
             if self.is_claimed.load(Ordering::Relaxed)
                 && self.is_kept.load(Ordering::Relaxed)
                 && let Ok(status) = self.ask("keep", &[]).await
             {
                 *self.last_status.lock() = Some(status);
+                pause = self.keep_interval;
             }
         }
     }
@@ -125,7 +142,11 @@ impl Remote {
         if self.lost_lock.is_cancelled() {
             return Err(Setback::Failed("another command has taken over".into()));
         }
-        let pod = self.helper.running_pod(&self.api).await?;
+        let known_pod = self.known_pod.lock().take();
+        let pod = match known_pod {
+            Some(pod) => pod,
+            None => self.helper.running_pod(&self.api).await?,
+        };
 
         let command = pods::script_call(verb, &self.helper.name, arguments);
         let outcome = self.execute(&pod, command, input).await;
@@ -136,7 +157,10 @@ impl Remote {
         let answer = Answer::parse(&output);
         match (answer.get("error"), answer.get("end")) {
             (Some(error), _) => Err(Setback::Failed(error.to_owned())),
-            (None, Some(_)) => Ok(answer),
+            (None, Some(_)) => {
+                *self.known_pod.lock() = Some(pod);
+                Ok(answer)
+            }
             (None, None) => {
                 Err(Setback::Pending(format!("the machine's answer broke off. {errors}").trim().into()))
             }
@@ -180,7 +204,8 @@ impl Remote {
 
     async fn send(&self, input: Input<'_>, stdin: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
         let mut file = tokio::fs::File::open(input.path).await?.take(input.bytes);
-        let progress = Progress::bytes(&format!("sending to {}", self.name()), Some(input.bytes));
+        let progress = (input.bytes >= PROGRESS_BYTES_MIN)
+            .then(|| Progress::bytes(&format!("sending to {}", self.name()), Some(input.bytes)));
         let mut buffer = vec![0; 1 << 16];
         loop {
             let length = file.read(&mut buffer).await?;
@@ -192,7 +217,9 @@ impl Remote {
             timeout(STALL_LIMIT, stdin.write_all(&buffer[..length]))
                 .await
                 .context("the transfer has stalled")??;
-            progress.advance(length as u64);
+            if let Some(progress) = &progress {
+                progress.advance(length as u64);
+            }
         }
     }
 }

@@ -1,27 +1,35 @@
 //! Checks every machine before any of them changes, and leaves the new release unpacked there.
 
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use erased::Sort;
-use futures::StreamExt;
-use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
 use membership::members::Server;
 use membership::version::{self, SERVER_LABEL};
 use terminal::{command, count, note, size};
+use tokio::sync::Semaphore;
+use why::words;
 
+use crate::batches::{self, ServingSets, is_ready};
 use crate::config::Arguments;
+use crate::fleet::Fleet;
+use crate::machine::{Change, Machine, Release, Role};
 use crate::package::{Contents, Format, Layout, Package};
-use crate::plan::{self, Change, Disk, Machine, Plan, Release, Role};
+use crate::plan::{Disk, Plan};
 use crate::pods::{NAMESPACE, Place};
 use crate::remote::{Answer, Input, Remote};
-use crate::rollout;
+use crate::scale::Scale;
 use crate::session::Session;
-use crate::waiting::until;
+use crate::summary;
+use crate::waiting::{for_each, until};
+use crate::way_back::{self, Trial};
 
-const MACHINES_AT_ONCE: usize = 4;
+/// The transfers share the command's line, so more would not be faster.
+const TRANSFERS_AT_ONCE: usize = 4;
 /// For sending a file over a slow line, or unpacking it on a slow disk.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(3600);
 const UNPACK_LIMIT: Duration = Duration::from_secs(600);
@@ -44,6 +52,14 @@ struct Inspection<'a> {
     files: Vec<(&'a Package, Contents)>,
 }
 
+impl Inspection<'_> {
+    /// The file that must be sent to the machine, if any.
+    fn needed_file(&self) -> Option<&Package> {
+        let (package, contents) = self.files.first()?;
+        (!is_installed(&self.found, contents)).then_some(*package)
+    }
+}
+
 pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments) -> Result<Plan> {
     let nodes: Vec<Node> = session.api.list_all().await.context("list the nodes")?;
     let members = session.members().await.context("list the servers")?;
@@ -53,11 +69,27 @@ pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments)
     }
     skip(&mut candidates, &arguments.skip)?;
 
+    let scale = Scale::of(candidates.iter().map(|candidate| &candidate.machine));
+    let mut sets = ServingSets::default();
+    if !scale.is_small() {
+        sets = ServingSets::new(&nodes, &session.api.list_all().await.context("list the EndpointSlices")?);
+    }
+
     let reachable = candidates.iter().filter(|candidate| candidate.node.is_some()).count();
     note!("checking {}", count(reachable, "machine"));
     if reachable > 0 {
-        let on_trial = claim_all(session, &mut candidates).await?;
-        end_earlier_trials(session, &mut candidates, &on_trial, arguments.consent.dry_run).await;
+        let on_trial = claim_all(session, &mut candidates, scale).await?;
+        let mut obstacles = if arguments.consent.dry_run {
+            let obstacle = "an interrupted upgrade is still at work there. Omit --dry-run, or wait";
+            on_trial.into_iter().map(|name| (name, obstacle.to_owned())).collect()
+        } else {
+            let machines = candidates.iter().map(|candidate| &candidate.machine);
+            let machines = machines.filter(|machine| on_trial.contains(&machine.name)).collect();
+            end_earlier_trials(session, machines, scale, &sets).await
+        };
+        for Candidate { machine, .. } in &mut candidates {
+            machine.obstacles.extend(obstacles.remove(&machine.name));
+        }
     }
 
     let inspections = candidates.into_iter().map(async |Candidate { mut machine, node }| {
@@ -70,7 +102,7 @@ pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments)
         }
         (machine, inspection)
     });
-    let mut inspected: Vec<_> = futures::stream::iter(inspections).buffered(MACHINES_AT_ONCE).collect().await;
+    let mut inspected = for_each(inspections).await;
 
     let files = inspected.iter().flat_map(|(_, inspection)| inspection).flat_map(|it| &it.files);
     let offered: Vec<Contents> = files.map(|(_, contents)| contents.clone()).collect();
@@ -91,16 +123,10 @@ pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments)
     }
 
     // Sending takes long, and would be in vain.
-    let is_obstructed = inspected.iter().any(|(machine, _)| !machine.obstacles.is_empty());
-    let checks = inspected.into_iter().map(async |(mut machine, inspection)| {
-        if let Some(inspection) = inspection.filter(|_| !is_obstructed)
-            && let Err(error) = check(session, &mut machine, inspection).await
-        {
-            machine.obstacles.push(format!("{error:#}"));
-        }
-        machine
-    });
-    let mut machines: Vec<Machine> = futures::stream::iter(checks).buffered(MACHINES_AT_ONCE).collect().await;
+    if inspected.iter().any(|(machine, _)| !machine.obstacles.is_empty()) {
+        inspected.iter_mut().for_each(|(_, inspection)| *inspection = None);
+    }
+    let mut machines = check_all(session, inspected, scale).await;
 
     let members = session.members().await.context("list the servers")?;
     for machine in &mut machines {
@@ -108,18 +134,19 @@ pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments)
             machine.role = Role::Leader;
         }
     }
-    Ok(Plan::new(machines, &members))
+    Ok(Plan { sets, ..Plan::new(machines, &members) })
 }
 
 /// The machines that run Isopod, with the obstacles that the API shows.
 fn list(nodes: &[Node], members: &[Server]) -> Vec<Candidate> {
     let mut candidates = Vec::new();
+    let mut foreign = Vec::new();
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let status = node.status.clone().unwrap_or_default();
         let info = status.node_info.unwrap_or_default();
         let Some(version) = version::within(&info.kubelet_version) else {
-            note!("leaving out {name}, which does not run Isopod");
+            foreign.push(name);
             continue;
         };
 
@@ -129,9 +156,7 @@ fn list(nodes: &[Node], members: &[Server]) -> Vec<Candidate> {
             if member.is_some() || has_label && members.is_empty() { Role::Server } else { Role::Agent };
         let mut machine = Machine::new(name, role, Some(version));
 
-        let is_ready =
-            status.conditions.iter().flatten().any(|it| it.type_ == "Ready" && it.status == "True");
-        if !is_ready || member.is_some_and(|member| !member.answers) {
+        if !is_ready(node) || member.is_some_and(|member| !member.answers) {
             let why = command!("isopod why", format!("node/{name}"));
             machine.obstacles.push(format!("it is off or not Ready. See {why}"));
         } else if member.is_some_and(|member| !member.votes) {
@@ -143,6 +168,11 @@ fn list(nodes: &[Node], members: &[Server]) -> Vec<Candidate> {
         let port = status.daemon_endpoints.and_then(|all| all.kubelet_endpoint).map_or(10250, |it| it.port);
         let place = Place { node: name.to_owned(), architecture: info.architecture };
         candidates.push(Candidate { node: machine.obstacles.is_empty().then_some((place, port)), machine });
+    }
+
+    if !foreign.is_empty() {
+        let verb = if foreign.len() == 1 { "does" } else { "do" };
+        note!("leaving out {}, which {verb} not run Isopod", words::list(foreign));
     }
 
     for member in members {
@@ -179,16 +209,20 @@ fn skip(candidates: &mut [Candidate], names: &[String]) -> Result<()> {
 }
 
 /// Starts the helpers. Returns the machines on which an earlier command's trial or installation goes on.
-async fn claim_all(session: &Session, candidates: &mut [Candidate]) -> Result<Vec<String>> {
-    let servers = candidates.iter().filter(|candidate| candidate.machine.is_server()).count();
-    let longest_trial = session.timeout + plan::longest_delay(servers);
+async fn claim_all(
+    session: &Session,
+    candidates: &mut [Candidate],
+    scale: Scale,
+) -> Result<BTreeSet<String>> {
+    let timeout = session.timeout();
+    let longest_trial = timeout + scale.longest_delay();
     // A release that is still on trial may be unable to start the helper.
-    let limit = if session.prepare().await? { longest_trial + session.timeout } else { session.timeout };
+    let limit = if session.prepare().await? { longest_trial + timeout } else { timeout };
 
     let mut claims = Vec::new();
     for Candidate { machine, node } in candidates {
         let Some((place, port)) = node else { continue };
-        let remote = session.add_remote(place.clone(), longest_trial + IDLE_MARGIN);
+        let remote = session.add_remote(place.clone(), longest_trial + IDLE_MARGIN, scale.keep_interval());
         if claims.is_empty() {
             let refused = format!("nothing was changed. The upgrade needs privileged pods in {NAMESPACE}");
             remote.helper.check_admission(&session.api).await.context(refused)?;
@@ -206,33 +240,30 @@ async fn claim_all(session: &Session, candidates: &mut [Candidate]) -> Result<Ve
             None
         });
     }
-    Ok(join_all(claims).await.into_iter().flatten().collect())
+    Ok(for_each(claims).await.into_iter().flatten().collect())
 }
 
-/// An interrupted trial is not taken over, as the problems that it has caused would pass for earlier ones.
-async fn end_earlier_trials(
-    session: &Session,
-    candidates: &mut [Candidate],
-    names: &[String],
-    is_dry_run: bool,
-) {
-    let machines = candidates.iter_mut().map(|candidate| &mut candidate.machine);
-    let mut machines = Vec::from_iter(machines.filter(|machine| names.contains(&machine.name)));
+/// Takes machines back from an interrupted trial, and returns the obstacles by machine. Such a trial is not taken over,
+/// as the problems that it has caused would pass for earlier ones.
+pub async fn end_earlier_trials(
+    fleet: &impl Fleet,
+    mut machines: Vec<&Machine>,
+    scale: Scale,
+    sets: &ServingSets,
+) -> BTreeMap<String, String> {
     machines.order_by_key(|machine| std::cmp::Reverse((machine.role, machine.name.clone())));
-
-    for machine in machines {
-        if is_dry_run {
-            machine
-                .obstacles
-                .push("an interrupted upgrade is still at work there. Omit --dry-run, or wait".into());
-            continue;
-        }
-
-        note!("{}: ending what an interrupted upgrade has left", machine.name);
-        if let Err(error) = rollout::take_back(session, &machine.name, session.timeout).await {
-            machine.obstacles.push(format!("{error:#}"));
-        }
+    if !machines.is_empty() {
+        let names = words::list(machines.iter().map(|machine| &machine.name));
+        note!("{names}: ending what an interrupted upgrade has left");
     }
+
+    let batches = batches::split(&machines, scale, sets).into_iter().map(|batch| {
+        batch.into_iter().map(|machine| Trial { machine, from: None, patience: fleet.timeout() }).collect()
+    });
+    let outcomes = way_back::run(fleet, batches.collect()).await.into_iter();
+    outcomes
+        .filter_map(|(trial, status)| Some((trial.name().to_owned(), format!("{:#}", status.err()?))))
+        .collect()
 }
 
 /// The checks that need no file on the machine. An error is an obstacle that prevents further checks.
@@ -242,7 +273,7 @@ async fn inspect<'a>(
     packages: &'a [Package],
 ) -> Result<Inspection<'a>> {
     let remote = session.remote(&machine.name)?;
-    let found = until(session.timeout, async || remote.run("inspect", &[], None).await).await?;
+    let found = until(session.timeout(), async || session.inspect(&machine.name).await).await?;
     machine.obstacles.extend(found.all("obstacle").map(str::to_owned));
     machine.role = if found.require("unit")? == "isopod.service" { Role::Server } else { Role::Agent };
 
@@ -282,26 +313,63 @@ fn is_installed(found: &Answer, contents: &Contents) -> bool {
     found.get("complete") == Some("yes") && contents.program_sha256.as_deref().is_some_and(is_same)
 }
 
-/// Unpacks the file on a machine that needs it, and adds the change and further obstacles to it.
-async fn check(session: &Session, machine: &mut Machine, inspection: Inspection<'_>) -> Result<()> {
-    let Inspection { found, format, architecture, files } = inspection;
-    let remote = session.remote(&machine.name)?;
-    let from = release(&found, "installed")?;
+/// Runs [`check`] on all machines that have an inspection.
+async fn check_all(
+    session: &Session,
+    inspected: Vec<(Machine, Option<Inspection<'_>>)>,
+    scale: Scale,
+) -> Vec<Machine> {
+    let sent = inspected.iter().filter_map(|(machine, inspection)| {
+        let package = inspection.as_ref()?.needed_file()?;
+        Some((machine.name.as_str(), format!("{} ({})", package.name(), size(package.bytes))))
+    });
+    for group in summary::group(sent) {
+        note!("{}: sending and checking {}", words::list(group.names), group.text);
+    }
 
-    let to = match files.first() {
-        Some((package, contents)) if !is_installed(&found, contents) => {
-            note!("{}: sending and checking {} ({})", machine.name, package.name(), size(package.bytes));
-            let prepared = deliver(&remote, package, format).await.with_context(|| package.name())?;
+    let transfers = Semaphore::new(TRANSFERS_AT_ONCE);
+    let total = inspected.iter().filter(|(_, inspection)| inspection.is_some()).count();
+    let checked = Cell::new(0_usize);
+    let checks = inspected.into_iter().map(async |(mut machine, inspection)| {
+        let Some(inspection) = inspection else { return machine };
+        if let Err(error) = check(session, &mut machine, inspection, &transfers).await {
+            machine.obstacles.push(format!("{error:#}"));
+        }
+
+        checked.set(checked.get() + 1);
+        if !scale.is_small() && checked.get().is_multiple_of(scale.batch_max()) {
+            note!("checked {} of {total} machines", checked.get());
+        }
+        machine
+    });
+    for_each(checks).await
+}
+
+/// Unpacks the file on a machine that needs it, and adds the change and further obstacles to it.
+async fn check(
+    session: &Session,
+    machine: &mut Machine,
+    inspection: Inspection<'_>,
+    transfers: &Semaphore,
+) -> Result<()> {
+    let Inspection { found, format, architecture, files } = &inspection;
+    let remote = session.remote(&machine.name)?;
+    let from = release(found, "installed")?;
+
+    let to = match inspection.needed_file() {
+        Some(package) => {
+            let prepared =
+                deliver(&remote, package, *format, transfers).await.with_context(|| package.name())?;
             machine.obstacles.extend(prepared.all("obstacle").map(str::to_owned));
             release(&prepared, "new")?
         }
-        _ => from.clone(),
+        None => from.clone(),
     };
     machine.change = Some(Change {
         from,
         to,
         file: files.first().map(|(package, _)| package.name()).unwrap_or_default(),
-        architecture,
+        architecture: architecture.clone(),
         is_complete: found.get("complete") == Some("yes"),
     });
     if machine.work().is_none() {
@@ -312,8 +380,8 @@ async fn check(session: &Session, machine: &mut Machine, inspection: Inspection<
         machine.obstacles.push("the package is on hold. Run sudo apt-mark unhold isopod there".into());
     }
     // Otherwise the new release would get the blame.
-    let probe = session.new_probe(&remote.place);
-    until(session.timeout, async || session.check_probe(&probe).await).await
+    let probe = session.new_probe(&machine.name)?;
+    until(session.timeout(), async || session.check_probe(&probe).await).await
 }
 
 fn release(answer: &Answer, prefix: &str) -> Result<Release> {
@@ -349,7 +417,7 @@ async fn fitting_files<'a>(
 async fn describe(session: &Session, remote: &Remote, input: Input<'_>) -> Result<Contents> {
     let arguments = [input.bytes.to_string()];
     let fields =
-        until(session.timeout, async || remote.run("describe", &arguments, Some(input)).await).await?;
+        until(session.timeout(), async || remote.run("describe", &arguments, Some(input)).await).await?;
     ensure!(fields.get("Package") == Some("isopod"), "it is not a package of Isopod");
 
     let kibibytes: u64 = fields.get("Installed-Size").and_then(|size| size.parse().ok()).unwrap_or_default();
@@ -380,9 +448,15 @@ fn check_space(found: &Answer, package: &Package, contents: &Contents) -> Result
     Ok(())
 }
 
-async fn deliver(remote: &Remote, package: &Package, format: Format) -> Result<Answer> {
+async fn deliver(
+    remote: &Remote,
+    package: &Package,
+    format: Format,
+    transfers: &Semaphore,
+) -> Result<Answer> {
     let input = Input { path: &package.path, bytes: package.bytes };
     let arguments = [package.bytes.to_string(), package.sha256.clone()];
+    let turn = transfers.acquire().await?;
     let mut attempts = 0;
     until(TRANSFER_LIMIT, async || {
         attempts += 1;
@@ -392,6 +466,7 @@ async fn deliver(remote: &Remote, package: &Package, format: Format) -> Result<A
             .map_err(|setback| setback.final_if(attempts == 5))
     })
     .await?;
+    drop(turn);
 
     let arguments = [format.name().to_owned()];
     until(UNPACK_LIMIT, async || remote.run("prepare", &arguments, None).await).await
