@@ -18,6 +18,7 @@ use serde_json::{Map, Value};
 use crate::codec::{DecodeError, protobuf, scan};
 use crate::field_name::field;
 use crate::schema::Schema;
+use crate::selectable_fields::SelectableFields;
 
 /// An owner reference's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,8 +39,8 @@ pub struct Attributes {
     pub uid: Box<str>,
     /// Sorted by key.
     pub labels: Box<[(Arc<str>, Arc<str>)]>,
-    /// Selectable fields beyond `metadata.name` and `metadata.namespace`, as (path, value).
-    pub fields: Box<[(&'static str, Box<str>)]>,
+    /// Selectable fields beyond `metadata.name` and `metadata.namespace`.
+    pub fields: SelectableFields,
     pub owners: Box<[Owner]>,
     /// Whether `metadata.deletionTimestamp` is set.
     pub deleting: bool,
@@ -55,7 +56,7 @@ impl Attributes {
         match path {
             "metadata.name" => Some(&self.name),
             "metadata.namespace" => Some(&self.namespace),
-            _ => self.fields.iter().find(|(p, _)| *p == path).map(|(_, v)| &**v),
+            _ => self.fields.get(path),
         }
     }
 
@@ -218,8 +219,6 @@ impl Encoded {
         for (key, value) in pairs.into_iter().flatten() {
             labels.push((interned(key), interned(value.as_str().unwrap_or_default())));
         }
-        let mut selectable = Vec::with_capacity(fields.len());
-        selectable.extend(fields.into_iter().map(|(path, value)| (path, value.into())));
         labels.sort();
         let owners = meta("ownerReferences")
             .as_array()
@@ -241,7 +240,7 @@ impl Encoded {
                 name: text(meta("name")),
                 uid: text(meta("uid")),
                 labels: labels.into(),
-                fields: selectable.into(),
+                fields: SelectableFields::new(&fields),
                 owners,
                 deleting: !meta("deletionTimestamp").is_null(),
             }),
