@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -16,6 +17,9 @@ pub const UNLIMITED: usize = Semaphore::MAX_PERMITS;
 
 /// A failure to accept most likely means that file descriptors are used up, so other connections must close first.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// How often the log says that a listener is full.
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// A listening socket.
 pub trait Listener {
@@ -66,7 +70,14 @@ impl Connections {
         name: &str,
         mut serve: impl FnMut(L::Stream) -> BoxFuture<'static, ()>,
     ) -> Infallible {
+        let mut warned: Option<Instant> = None;
         loop {
+            if self.slots.available_permits() == 0 && warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+                warned = Some(Instant::now());
+                let open = self.tasks.len();
+                tracing::warn!(open, "{name} has as many connections as it accepts; further clients wait");
+            }
+
             // The semaphore is never closed.
             let slot = self.slots.clone().acquire_owned().await;
             let stream = match listener.next().await {
