@@ -257,6 +257,21 @@ pub trait Objects: Send + Sync + 'static {
     fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Encoded>>;
     /// All objects of a resource, in one namespace or (`None`) everywhere.
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Encoded>>;
+    /// The pods of one node in one namespace.
+    fn pods_on(&self, node: &str, namespace: &str) -> Vec<Arc<Encoded>> {
+        let mut pods = self.list("", "pods", Some(namespace));
+        pods.retain(|pod| pod.attributes.field("spec.nodeName") == Some(node));
+        pods
+    }
+    /// The attributes of the objects that were written or deleted after `revision`; `None` if that is not known.
+    fn changed_since(
+        &self,
+        _group: &str,
+        _resource: &str,
+        _revision: u64,
+    ) -> Option<Vec<Arc<apimachinery::object::Attributes>>> {
+        None
+    }
     fn try_get(
         &self,
         group: &str,

@@ -70,6 +70,7 @@ pub mod authentication;
 pub mod authorization;
 pub mod bootstrap;
 pub mod cache;
+mod census;
 mod config;
 mod config_file;
 pub mod discovery;

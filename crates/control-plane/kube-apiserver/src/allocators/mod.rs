@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::census::Census;
 use crate::interfaces::{Allocators, Locked, Objects, Reservation, Writer};
 /// The former name of [`number_range`], kept for compatibility.
 #[doc(hidden)]
@@ -85,28 +86,36 @@ fn port_range(ports: &RangeInclusive<u16>) -> NumberRange {
     NumberRange { first, last, static_part }
 }
 
+/// A value that one Service may hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Held {
+    Address(IpAddr),
+    NodePort(u16),
+}
+
+impl Held {
+    fn all_in(values: &Values) -> impl Iterator<Item = Held> {
+        let addresses = values.addresses.iter().copied().map(Held::Address);
+        addresses.chain(values.node_ports.iter().copied().map(Held::NodePort))
+    }
+}
+
 /// Values that cannot be allocated.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct Used {
-    addresses: HashSet<IpAddr>,
-    node_ports: HashSet<u16>,
+    /// The values of the stored Services.
+    stored: Arc<HashMap<Held, usize>>,
+    added: HashSet<Held>,
 }
 
 impl Used {
     fn add(&mut self, values: &Values) {
-        self.addresses.extend(&values.addresses);
-        self.node_ports.extend(&values.node_ports);
+        self.added.extend(Held::all_in(values));
     }
-}
 
-/// The values of the Services in the watch cache.
-#[derive(Debug, Default)]
-struct State {
-    /// The revision of the Service cache that this was computed from.
-    revision: Option<u64>,
-    /// Each Service's revision and values, so that only changed Services are decoded again.
-    services: HashMap<String, (u64, Values)>,
-    used: Arc<Used>,
+    fn has(&self, value: Held) -> bool {
+        self.stored.contains_key(&value) || self.added.contains(&value)
+    }
 }
 
 pub struct ServiceAllocators {
@@ -114,7 +123,7 @@ pub struct ServiceAllocators {
     writer: Arc<dyn Writer>,
     ranges: Vec<Range>,
     ports: NumberRange,
-    state: Mutex<State>,
+    services: Mutex<Census<Held>>,
 }
 
 impl ServiceAllocators {
@@ -129,7 +138,8 @@ impl ServiceAllocators {
             writer,
             ranges: cidrs.iter().map(|c| Range::new(*c)).collect(),
             ports: port_range(ports),
-            state: Mutex::default(),
+            services: Census::new("services", |service| Held::all_in(&service::values(service)).collect())
+                .into(),
         }
     }
 
@@ -161,27 +171,10 @@ impl ServiceAllocators {
     }
 
     /// The values of the stored Services, as far as the watch cache knows them.
-    fn used(&self) -> Result<Arc<Used>, Status> {
-        let mut state = self.state.lock();
-        let revision = Some(self.objects.revision("", "services"));
-        if state.revision == revision {
-            return Ok(state.used.clone());
-        }
-
-        let mut services = HashMap::new();
-        let mut used = Used::default();
-        for object in self.objects.try_list("", "services", None)? {
-            let key = object.key();
-            let values = match state.services.remove(&key) {
-                Some((revision, values)) if revision == object.resource_version => values,
-                _ => service::values(&object.to_value().map_err(Status::internal)?),
-            };
-            used.add(&values);
-            services.insert(key, (object.resource_version, values));
-        }
-
-        *state = State { revision, services, used: Arc::new(used) };
-        Ok(state.used.clone())
+    fn used(&self) -> Result<Used, Status> {
+        let mut services = self.services.lock();
+        services.update(&*self.objects)?;
+        Ok(Used { stored: services.holders().clone(), added: HashSet::new() })
     }
 
     /// Fills in values that no stored Service has, and that this request has not `lost` to others.
@@ -193,7 +186,7 @@ impl ServiceAllocators {
     ) -> Result<Reservation, Status> {
         let mut used = self.used()?;
         for values in lost {
-            Arc::make_mut(&mut used).add(values);
+            used.add(values);
         }
         service::choose(service, old, &self.all_ranges(), &self.ranges, self.ports, &used)
     }
@@ -228,9 +221,9 @@ impl ServiceAllocators {
         // A lock ends when its Service is stored, which may have happened since the values were chosen.
         let used = self.used()?;
         let mut node_ports = reservation.node_ports.clone();
-        node_ports.retain(|port| used.node_ports.contains(port));
+        node_ports.retain(|port| used.has(Held::NodePort(*port)));
         let mut addresses = reservation.addresses.clone();
-        addresses.retain(|ip| used.addresses.contains(ip));
+        addresses.retain(|ip| used.has(Held::Address(*ip)));
 
         let is_lost = !node_ports.is_empty() || !addresses.is_empty();
         Ok(is_lost.then_some(Values { addresses, node_ports }))
@@ -252,15 +245,14 @@ impl ServiceAllocators {
     /// ServiceCIDR from being deleted. Returns false if something is left for a later call.
     pub async fn repair(&self) -> bool {
         let Ok(used) = self.used() else { return false };
-        let services = self.state.lock().services.clone();
-        for (owner, (_, values)) in &services {
-            self.restore_addresses(&values.addresses, owner).await;
+        for (owner, ip) in self.unrecorded_addresses() {
+            self.restore_addresses(&[ip], &owner).await;
         }
 
         let mut settled = true;
         for object in self.objects.list(NETWORKING, "ipaddresses", None) {
             let Ok(ip) = object.name().parse::<IpAddr>() else { continue };
-            if used.addresses.contains(&ip) || !ip_addresses::is_managed(&object) {
+            if used.has(Held::Address(ip)) || !ip_addresses::is_managed(&object) {
                 continue;
             }
             settled &=
@@ -270,6 +262,21 @@ impl ServiceAllocators {
                 });
         }
         settled
+    }
+
+    /// The cluster IPs that lack their IPAddress object, each after the key of its Service.
+    fn unrecorded_addresses(&self) -> Vec<(String, IpAddr)> {
+        let mut unrecorded = Vec::new();
+        for (owner, values) in self.services.lock().iter() {
+            for value in values {
+                if let Held::Address(ip) = value
+                    && self.objects.get(NETWORKING, "ipaddresses", "", &ip.to_string()).is_none()
+                {
+                    unrecorded.push((owner.to_owned(), *ip));
+                }
+            }
+        }
+        unrecorded
     }
 
     /// Creates the IPAddress objects that the stored Service `owner` lacks.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::fields::{invalid, is_headless, kind, texts};
 use super::number_range::NumberRange;
-use super::{Range, Used, address, families, number};
+use super::{Held, Range, Used, address, families, number};
 use crate::interfaces::Reservation;
 use crate::security::failure;
 
@@ -77,13 +77,13 @@ struct Work<'a> {
 
 impl Work<'_> {
     fn is_port_taken(&self, port: u16) -> bool {
-        self.used.node_ports.contains(&port) || self.reservation.node_ports.contains(&port)
+        self.used.has(Held::NodePort(port)) || self.reservation.node_ports.contains(&port)
     }
 
     fn take_address(&mut self, service: &Value, requested: &str, family: &str) -> Result<IpAddr, Status> {
         let name = service["metadata"]["name"].as_str().unwrap_or_default();
         let ip = if requested.is_empty() {
-            let taken = |v4: bool, n: u128| self.used.addresses.contains(&address(n, v4));
+            let taken = |v4: bool, n: u128| self.used.has(Held::Address(address(n, v4)));
             let v4 = family == "IPv4";
             let mut ranges = self.ranges.iter().filter(|r| r.family() == family);
             let picked = ranges.find_map(|r| r.numbers.pick(|n| taken(v4, n)));
@@ -115,7 +115,7 @@ impl Work<'_> {
                     cidrs.join(",")
                 )));
             }
-            if self.used.addresses.contains(&ip) {
+            if self.used.has(Held::Address(ip)) {
                 return Err(fail("provided IP is already allocated"));
             }
             ip
@@ -295,7 +295,7 @@ mod tests {
             used.add(&values(&object(old.clone())));
             api::strategy("", "services").prepare_for_update(&mut service, &object(old.clone()));
         }
-        used.node_ports.insert(30001);
+        used.added.insert(Held::NodePort(30001));
         choose(&mut service, old.map(object).as_ref(), &ranges, &ranges, ports, &used)
             .map(|_| service["spec"].clone())
             .map_err(|e| e.message)

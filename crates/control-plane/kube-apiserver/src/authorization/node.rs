@@ -1,7 +1,7 @@
 //! The Node authorizer: a kubelet may read what the pods on its node need, and no more.
 //!
-//! There is no stored graph. Pods carry `spec.nodeName` among their attributes, so the pods of one node in one
-//! namespace are found without decoding the others, and a kubelet reads each secret and config map rarely.
+//! There is no stored graph. The watch cache finds the pods of one node without looking at the others, and a kubelet
+//! reads each secret and config map rarely.
 
 use std::sync::Arc;
 
@@ -174,27 +174,25 @@ impl NodeAuthorizer {
         }
     }
 
-    fn pods(&self, node: &str, namespace: &str) -> impl Iterator<Item = Arc<Encoded>> {
-        let pods = self.objects.list("", "pods", Some(namespace));
-        let node = node.to_owned();
-        pods.into_iter().filter(move |p| p.attributes.field("spec.nodeName") == Some(&node))
-    }
-
     fn pods_refer(&self, node: &str, kind: Kind, namespace: &str, name: &str) -> bool {
         if kind == Kind::Pod {
             let pod = self.objects.get("", "pods", namespace, name);
             return pod.is_some_and(|p| p.attributes.field("spec.nodeName") == Some(node));
         }
-        let direct = self
-            .pods(node, namespace)
-            .filter_map(|p| value(&p))
+
+        // The claim of an ephemeral volume has a name that its pod does not spell out.
+        let pods = self.objects.pods_on(node, namespace);
+        let candidates = pods.iter().filter(|pod| kind == Kind::Claim || mentions(pod, name));
+        let direct = candidates
+            .filter_map(|pod| value(pod))
             .any(|pod| references(&pod).any(|(k, n)| k == kind && n == name));
         direct || kind == Kind::Secret && self.volume_secret(node, namespace, name)
     }
 
     /// Whether a volume that a pod of the node uses is a persistent one whose driver needs this secret.
     fn volume_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
-        self.objects.list("", "persistentvolumes", None).iter().filter_map(|v| value(v)).any(|volume| {
+        let volumes = self.objects.list("", "persistentvolumes", None);
+        volumes.iter().filter(|volume| mentions(volume, name)).filter_map(|v| value(v)).any(|volume| {
             let spec = &volume["spec"];
             node_secrets(spec).any(|secret| secret == (namespace, name)) && self.claim_on_node(node, spec)
         })
@@ -292,7 +290,12 @@ impl NodeAuthorizer {
 }
 
 fn value(object: &Encoded) -> Option<Value> {
-    serde_json::from_slice(&object.body).ok()
+    object.decode_without_managed_fields().ok()
+}
+
+/// Whether an object's JSON contains a name, which is much cheaper to find out than to decode the object.
+fn mentions(object: &Encoded, name: &str) -> bool {
+    memchr::memmem::find(&object.body, name.as_bytes()).is_some()
 }
 
 fn unrelated(node: &str) -> String {

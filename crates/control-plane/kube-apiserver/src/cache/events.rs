@@ -126,6 +126,18 @@ impl WatchBatch {
         (!seen.is_empty()).then(|| WatchBatch { frames: frames.clone(), seen: Some(seen) })
     }
 
+    /// As [`WatchBatch::new`], for a watcher that none but the frames at these ascending `places` can concern.
+    pub fn among(
+        frames: &Arc<[Frame]>,
+        places: &[u32],
+        kind_for: impl Fn(&CachedEvent) -> Option<EventKind>,
+    ) -> Option<WatchBatch> {
+        let seen =
+            places.iter().filter_map(|place| Some((*place, kind_for(&frames[*place as usize].event)?)));
+        let seen: Box<[_]> = seen.collect();
+        (!seen.is_empty()).then(|| WatchBatch { frames: frames.clone(), seen: Some(seen) })
+    }
+
     /// The number of events the watcher receives; at least one.
     pub fn events(&self) -> usize {
         self.seen.as_ref().map_or(self.frames.len(), |seen| seen.len())

@@ -7,6 +7,7 @@
 //!
 //! One watch means one progress revision: a consistent list waits until that has passed the store's revision.
 
+pub mod collection;
 pub mod events;
 pub mod resource;
 pub(crate) mod ring;
@@ -26,6 +27,7 @@ use storage::{Event, EventBatch, KeyRange, KeyValue, RangeRequest, Store};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+pub use collection::Filter;
 pub use events::{CachedEvent, EventKind, Frame};
 use resource::Incoming;
 pub use resource::{

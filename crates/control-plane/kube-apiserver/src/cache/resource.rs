@@ -1,6 +1,6 @@
 //! The watch cache of one resource: current objects, recent events and watchers.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -14,6 +14,7 @@ use serde_json::Value;
 use storage::{Event, KeyValue};
 use tokio::sync::{mpsc, watch};
 
+use super::collection::{Collection, Filter};
 use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
 use super::ring::Ring;
 pub use super::subscribers::Matches;
@@ -23,6 +24,8 @@ use super::subscribers::{Subscriber, Subscribers};
 const WATCHER_TURN: Duration = Duration::from_micros(8);
 /// The resolution of the runtime's timers.
 const TICK: Duration = Duration::from_millis(1);
+/// The fewest stored objects that are worth a thread of their own to decode them.
+const OBJECTS_PER_THREAD_MIN: usize = 2048;
 
 /// Selectable fields of an object, read when it enters the cache.
 pub type FieldsOf = Arc<dyn Fn(&Value) -> Vec<(&'static str, String)> + Send + Sync>;
@@ -108,13 +111,13 @@ pub(super) struct Incoming {
 
 #[derive(Default)]
 struct State {
-    objects: BTreeMap<Box<str>, Arc<Encoded>>,
+    objects: Collection,
     /// Keys whose stored values are [`Unreadable`].
-    unreadable: BTreeSet<Box<str>>,
+    unreadable: BTreeSet<Arc<str>>,
     /// The revision of the listing that the cache was filled with; `None` until then.
     listed: Option<u64>,
     /// The last revision of each key that changed before [`ResourceCache::fill`] came with its listing.
-    changed_early: HashMap<Box<str>, u64>,
+    changed_early: HashMap<Arc<str>, u64>,
     ring: Ring,
     /// Revision of the newest event or listing applied.
     revision: u64,
@@ -157,9 +160,14 @@ impl ResourceCache {
         }
     }
 
-    /// The objects under `prefix`, without those that are unreadable.
-    pub fn readable_under(&self, prefix: &str) -> Vec<Arc<Encoded>> {
-        select(&self.state.read().objects, prefix, None)
+    /// The objects that `filter` wants, without those that are unreadable.
+    pub fn readable(&self, filter: Filter<'_>) -> Vec<Arc<Encoded>> {
+        self.state.read().objects.select(filter).cloned().collect()
+    }
+
+    /// The attributes of the objects that changed after `revision`; `None` if the cache no longer knows all of them.
+    pub fn changed_since(&self, revision: u64) -> Option<Vec<Arc<Attributes>>> {
+        self.state.read().ring.changed_since(revision)
     }
 
     /// One of the unreadable objects, another at each `turn`.
@@ -210,9 +218,23 @@ impl ResourceCache {
         prefix: &str,
         matches: Option<&dyn Fn(&Attributes) -> bool>,
     ) -> Result<Snapshot, Unreadable> {
+        Ok(self.first(Filter { prefix, matches, required: None }, usize::MAX)?.0)
+    }
+
+    /// The first `limit` objects that `filter` wants, and how many more there are. With `Filter::matches`, the count stops
+    /// at one, because it would cost a scan.
+    pub fn first(&self, filter: Filter<'_>, limit: usize) -> Result<(Snapshot, usize), Unreadable> {
         let state = self.state.read();
-        self.check_readable(&state, prefix)?;
-        Ok(Snapshot { revision: self.current(&state), items: select(&state.objects, prefix, matches) })
+        self.check_readable(&state, filter.prefix)?;
+
+        let mut selected = state.objects.select(filter);
+        let items: Vec<_> = selected.by_ref().take(limit).cloned().collect();
+        let left = match selected.next() {
+            None => 0,
+            Some(_) if filter.matches.is_some() => 1,
+            Some(_) => state.objects.count_under(filter.prefix) - items.len(),
+        };
+        Ok((Snapshot { revision: self.current(&state), items }, left))
     }
 
     fn current(&self, state: &State) -> u64 {
@@ -239,7 +261,7 @@ impl ResourceCache {
             .map_err(ParseError::Json)
     }
 
-    /// As [`ResourceCache::readable`], for a value that was stored just now. If another Isopod server wrote it, it has
+    /// As [`ResourceCache::decoded`], for a value that was stored just now. If another Isopod server wrote it, it has
     /// its defaults already.
     fn just_written(&self, kv: &KeyValue) -> Option<Arc<Encoded>> {
         if self.kind.decoder.as_ref().is_some_and(|decoder| decoder.is_native(&kv.value))
@@ -247,11 +269,11 @@ impl ResourceCache {
         {
             return Some(object);
         }
-        self.readable(kv)
+        self.decoded(kv)
     }
 
     /// As [`ResourceCache::encoded`]; objects that cannot be read are logged.
-    fn readable(&self, kv: &KeyValue) -> Option<Arc<Encoded>> {
+    fn decoded(&self, kv: &KeyValue) -> Option<Arc<Encoded>> {
         self.encoded(kv)
             .inspect_err(|error| {
                 tracing::error!(
@@ -263,21 +285,34 @@ impl ResourceCache {
             .ok()
     }
 
+    /// Decodes a listing of the store, on all cores if it is long: the server answers nothing until that is done.
+    fn decode_listing(&self, kvs: &[Arc<KeyValue>]) -> Vec<(Arc<str>, Option<Arc<Encoded>>)> {
+        let start = super::ROOT.len() + self.kind.prefix.len();
+        let decode = |kvs: &[Arc<KeyValue>]| -> Vec<_> {
+            kvs.iter().filter_map(|kv| Some((key_text(&kv.key, start)?.into(), self.decoded(kv)))).collect()
+        };
+        if kvs.len() <= OBJECTS_PER_THREAD_MIN {
+            return decode(kvs);
+        }
+
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let shares = kvs.chunks(kvs.len().div_ceil(cores).max(OBJECTS_PER_THREAD_MIN));
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = shares.map(|share| scope.spawn(move || decode(share))).collect();
+            let results = threads.into_iter().map(|thread| thread.join());
+            results
+                .flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                .collect()
+        })
+    }
+
     /// Replaces everything; watchers end, since what they missed is not known.
     pub(super) fn reset(&self, kvs: Vec<Arc<KeyValue>>, revision: u64) {
-        let start = super::ROOT.len() + self.kind.prefix.len();
-        let (mut objects, mut unreadable) = (BTreeMap::new(), BTreeSet::new());
-        for kv in kvs {
-            let Some(key) = key_text(&kv.key, start) else { continue };
-            match self.readable(&kv) {
-                Some(object) => {
-                    objects.insert(key.into(), object);
-                }
-                None => {
-                    unreadable.insert(key.into());
-                }
-            }
-        }
+        let decoded = self.decode_listing(&kvs);
+        let unreadable =
+            decoded.iter().filter(|(_, object)| object.is_none()).map(|(key, _)| key.clone()).collect();
+        let objects = decoded.into_iter().filter_map(|(key, object)| Some((key, object?))).collect();
+
         let mut state = self.state.write();
         state.notify();
         let next_subscriber = state.next_subscriber;
@@ -296,25 +331,18 @@ impl ResourceCache {
 
     /// Adds what was listed at `revision`, except where a newer event was applied already.
     pub(super) fn fill(&self, kvs: &[Arc<KeyValue>], revision: u64) {
-        let start = super::ROOT.len() + self.kind.prefix.len();
+        let decoded = self.decode_listing(kvs);
+
         let mut state = self.state.write();
         let mut newer = std::mem::take(&mut state.changed_early);
         newer.retain(|_, changed| *changed > revision);
-        state.objects.retain(|key, _| newer.contains_key(key));
+        state.objects.retain(|key| newer.contains_key(key));
         state.unreadable.retain(|key| newer.contains_key(key));
 
-        for kv in kvs {
-            let Some(key) = key_text(&kv.key, start) else { continue };
-            if newer.contains_key(key) {
-                continue;
-            }
-            match self.readable(kv) {
-                Some(object) => {
-                    state.objects.insert(key.into(), object);
-                }
-                None => {
-                    state.unreadable.insert(key.into());
-                }
+        for (key, object) in decoded.into_iter().filter(|(key, _)| !newer.contains_key(key)) {
+            match object {
+                Some(object) => drop(state.objects.insert(key, object)),
+                None => drop(state.unreadable.insert(key)),
             }
         }
 
@@ -415,10 +443,10 @@ impl ResourceCache {
     }
 
     /// A change as key, revision and what became of the object; `None` where the key is none of this resource's.
-    fn ready(&self, change: Incoming) -> Option<(Box<str>, u64, Change)> {
+    fn ready(&self, change: Incoming) -> Option<(Arc<str>, u64, Change)> {
         let Incoming { event, at, prepared } = change;
         let revision = event.revision() as u64;
-        let key = key_text(event.key(), at).map(Box::<str>::from)?;
+        let key = key_text(event.key(), at).map(Arc::<str>::from)?;
         let change = match &event {
             Event::Put { kv, .. } => {
                 let object = match prepared.map(Arc::try_unwrap) {
@@ -465,7 +493,10 @@ impl ResourceCache {
         let mut initial = Vec::new();
         let mut missed = None;
         match start {
-            Start::State => initial = select(&state.objects, &prefix, Some(&accept)),
+            Start::State => {
+                let filter = Filter { prefix: &prefix, matches: Some(&accept), required };
+                initial = state.objects.select(filter).cloned().collect();
+            }
             Start::Now => {}
             Start::After(revision) => {
                 let frames =
@@ -524,24 +555,6 @@ impl State {
 
 fn key_text(key: &[u8], start: usize) -> Option<&str> {
     std::str::from_utf8(key.get(start..)?).ok()
-}
-
-fn select(
-    objects: &BTreeMap<Box<str>, Arc<Encoded>>,
-    prefix: &str,
-    matches: Option<&dyn Fn(&Attributes) -> bool>,
-) -> Vec<Arc<Encoded>> {
-    let wanted = |o: &&Arc<Encoded>| matches.is_none_or(|m| m(&o.attributes));
-    if prefix.is_empty() {
-        return objects.values().filter(wanted).cloned().collect();
-    }
-    objects
-        .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-        .take_while(|(k, _)| k.starts_with(prefix))
-        .map(|(_, o)| o)
-        .filter(wanted)
-        .cloned()
-        .collect()
 }
 
 /// A change as a watcher sees it, and how many more are there already.

@@ -75,7 +75,7 @@ impl Ring {
         self.events.shrink_to_fit();
     }
 
-    /// The events after `revision`. If one is gone that `selects` may accept, the error is the oldest revision from
+    /// The events after `revision` that `selects` accepts. If one is gone that `selects` may accept, the error is the oldest revision from
     /// which this watcher could resume.
     pub(super) fn since(
         &self,
@@ -91,7 +91,16 @@ impl Ring {
         }
 
         let from = self.events.partition_point(|event| event.revision <= revision);
-        Ok(self.events.range(from..).map(|event| Frame::new(event.clone())).collect())
+        let selected = self.events.range(from..).filter(|event| event.kind_for(&selects).is_some());
+        Ok(selected.map(|event| Frame::new(event.clone())).collect())
+    }
+
+    /// The attributes in each event after `revision`; `None` if one of these events is forgotten.
+    pub(super) fn changed_since(&self, revision: u64) -> Option<Vec<Arc<Attributes>>> {
+        let kept = self.events.iter().rev().map(|event| (event.revision, &event.object.attributes));
+        let expired = self.expired.iter().rev().map(|event| (event.revision, &event.attributes));
+        let newer = kept.chain(expired).take_while(|(changed, _)| *changed > revision);
+        (revision >= self.after).then(|| newer.map(|(_, attributes)| attributes.clone()).collect())
     }
 
     fn pop(&mut self) -> Option<Arc<CachedEvent>> {

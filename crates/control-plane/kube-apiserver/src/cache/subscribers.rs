@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use apimachinery::object::Attributes;
 use tokio::sync::mpsc;
 
-use super::events::{Frame, WatchBatch};
+use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
 
 /// Events a watcher may lag behind before it is cut off.
 const WATCHER_LAG_MAX: usize = 4096;
@@ -26,6 +26,13 @@ pub(super) struct Subscriber {
 }
 
 impl Subscriber {
+    fn kind_for(&self, event: &CachedEvent) -> Option<EventKind> {
+        match &self.matches {
+            None => Some(event.kind),
+            Some(matches) => event.kind_for(|attributes| matches(attributes)),
+        }
+    }
+
     /// False when it has ended, or lags so much that it is cut off: then its channel ends after what it holds.
     fn send(&self, batch: WatchBatch) -> bool {
         let waiting = self.waiting.fetch_add(batch.events(), Ordering::AcqRel);
@@ -70,27 +77,43 @@ impl Subscribers {
 
     /// Sends each watcher the events that it selects, and returns how many watchers got any.
     pub(super) fn notify(&mut self, frames: &Arc<[Frame]>) -> u32 {
-        let mut concerned: Vec<u64> = self.unrestricted.iter().copied().collect();
-        for (field, by_value) in &self.by_field {
-            // An object that leaves a selection is reported to it, too.
-            let objects =
-                frames.iter().flat_map(|frame| frame.event.previous.iter().chain([&frame.event.object]));
-            let values: BTreeSet<&str> =
-                objects.map(|object| object.attributes.field(field).unwrap_or_default()).collect();
-            concerned.extend(values.into_iter().filter_map(|value| by_value.get(value)).flatten());
-        }
-        let mut notified = 0;
-        for id in concerned {
-            let Some(subscriber) = self.by_id.get(&id) else { continue };
-            let seen = WatchBatch::new(frames, |event| match &subscriber.matches {
-                None => Some(event.kind),
-                Some(matches) => event.kind_for(|attributes| matches(attributes)),
-            });
+        let (mut notified, mut ended) = (0, Vec::new());
+        let mut offer = |id: &u64, places: Option<&[u32]>| {
+            let Some(subscriber) = self.by_id.get(id) else { return };
+            let kind_for = |event: &CachedEvent| subscriber.kind_for(event);
+            let seen = match places {
+                Some(places) => WatchBatch::among(frames, places, kind_for),
+                None => WatchBatch::new(frames, kind_for),
+            };
+
             notified += u32::from(seen.is_some());
             if seen.is_some_and(|seen| !subscriber.send(seen)) {
-                self.remove(id);
+                ended.push(*id);
+            }
+        };
+
+        self.unrestricted.iter().for_each(|id| offer(id, None));
+        for (field, by_value) in &self.by_field {
+            for (value, places) in places_by_value(frames, field) {
+                by_value.get(value).into_iter().flatten().for_each(|id| offer(id, Some(&places)));
             }
         }
+
+        ended.into_iter().for_each(|id| self.remove(id));
         notified
     }
+}
+
+/// Which frames concern each value of a field. An object that leaves a selection concerns its old value, too.
+fn places_by_value<'a>(frames: &'a [Frame], field: &str) -> BTreeMap<&'a str, Vec<u32>> {
+    let mut by_value: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+    for (place, frame) in (0..).zip(frames) {
+        for object in frame.event.previous.iter().chain([&frame.event.object]) {
+            let places = by_value.entry(object.attributes.field(field).unwrap_or_default()).or_default();
+            if places.last() != Some(&place) {
+                places.push(place);
+            }
+        }
+    }
+    by_value
 }

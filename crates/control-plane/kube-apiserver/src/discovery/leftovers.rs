@@ -50,7 +50,7 @@ fn webhook_names(table: &Table) -> HashSet<String> {
     ["mutatingwebhookconfigurations", "validatingwebhookconfigurations"]
         .into_iter()
         .filter_map(|resource| table.find_any("admissionregistration.k8s.io", resource)?.cache.as_ref())
-        .flat_map(|cache| cache.readable_under(""))
+        .flat_map(|cache| cache.readable(crate::cache::Filter::default()))
         .filter_map(|object| object.decode::<Configuration>().ok())
         .flat_map(|configuration| configuration.webhooks)
         .map(|webhook| webhook.name)

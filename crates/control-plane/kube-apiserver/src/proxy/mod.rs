@@ -15,12 +15,14 @@ use apimachinery::status::Status;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use stream_translation::Session;
 use tokio_util::task::TaskTracker;
 
 use crate::admission::versions::VersionsOf;
+use crate::census::Census;
 use crate::http::Body;
 use crate::http::call::Call;
 use crate::http::request_info;
@@ -51,6 +53,8 @@ pub struct KubeletClient {
 pub struct Kubelets {
     dialer: Dialer,
     address_types: Vec<String>,
+    /// The addresses of all nodes, which are read only when a kubelet has no tunnel.
+    node_addresses: Mutex<Census<String>>,
     /// Set if this server accepts tunnels from agents.
     pub(crate) tunnels: OnceLock<Arc<tunnel::Tunnels>>,
     /// Spliced streams in progress.
@@ -66,7 +70,14 @@ impl Kubelets {
         } else {
             client.address_types.clone()
         };
-        Ok(Kubelets { dialer: Dialer::new(client)?, address_types, tunnels: OnceLock::new(), tasks })
+        let node_addresses = Census::new("nodes", target::addresses_of).into();
+        Ok(Kubelets {
+            dialer: Dialer::new(client)?,
+            address_types,
+            node_addresses,
+            tunnels: OnceLock::new(),
+            tasks,
+        })
     }
 }
 
@@ -124,7 +135,7 @@ impl Kubelets {
             Err(error) => error,
         };
 
-        let kubelet = target::unambiguous(registry, node, kubelet)?;
+        let kubelet = target::unambiguous(registry, &self.node_addresses, node, kubelet)?;
         self.dialer.send(&kubelet, true, request).await.map_err(|mut status| {
             status.message = format!("{} ({tunnel_failure:#})", status.message);
             status

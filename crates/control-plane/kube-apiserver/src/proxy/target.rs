@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
+use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use serde_json::Value;
 
 use super::dial::Target;
+use crate::census::Census;
 use crate::interfaces::RequestInfo;
 use crate::registry::Registry;
 
@@ -89,20 +91,29 @@ pub async fn translates_websockets(registry: &Registry, node: &str) -> Result<bo
 
 /// Has the kubelet verified by its node's name if another node has the same address, as nodes behind different routers
 /// may. The other node's kubelet would pass a check of the address.
-pub fn unambiguous(registry: &Registry, node: &str, kubelet: &Target) -> Result<Target, Status> {
+pub fn unambiguous(
+    registry: &Registry,
+    addresses: &Mutex<Census<String>>,
+    node: &str,
+    kubelet: &Target,
+) -> Result<Target, Status> {
     let Ok(address) = kubelet.host.parse() else { return Ok(kubelet.clone()) };
-    let table = registry.table.load_full();
-    let entry = table.find("", "v1", "nodes").ok_or_else(Status::no_such_resource)?;
-    let nodes = registry.cache_of(entry)?.snapshot("", None)?.items;
 
-    // Searching the encoded nodes is much cheaper than decoding them.
-    let field = format!(r#""address":"{}""#, kubelet.host);
-    let finder = memchr::memmem::Finder::new(&field);
-    if !nodes.iter().any(|other| other.name() != node && finder.find(&other.body).is_some()) {
+    let mut nodes = addresses.lock();
+    nodes.update(&registry.access()?)?;
+    let own = nodes.values_of(node).iter().filter(|own| **own == kubelet.host).count();
+    if nodes.holders().get(&kubelet.host).is_none_or(|holders| *holders == own) {
         return Ok(kubelet.clone());
     }
+
     let checked = vec![SocketAddr::new(address, kubelet.port)];
     Ok(Target { checked, ..Target::new(true, node, kubelet.port) })
+}
+
+/// The addresses in a Node's status.
+pub(crate) fn addresses_of(node: &Value) -> Vec<String> {
+    let addresses = node["status"]["addresses"].as_array().into_iter().flatten();
+    addresses.filter_map(|entry| Some(entry["address"].as_str()?.to_owned())).collect()
 }
 
 fn port_in(value: &Value) -> Option<u16> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::object::Encoded;
+use apimachinery::object::{Attributes, Encoded};
 use apimachinery::status::Status;
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
 use async_trait::async_trait;
@@ -18,7 +18,8 @@ use super::delete::DeleteOptions;
 use super::selection::Selection;
 use super::write::{Change, Write};
 use super::{Entry, Registry, encoding, meta, output};
-use crate::cache::{EventKind, Next, ResourceCache, Start, Watcher};
+use crate::cache::collection::NODE_FIELD;
+use crate::cache::{EventKind, Filter, Next, ResourceCache, Start, Watcher};
 use crate::http::respond;
 use crate::interfaces::{Locked, Objects, Writer};
 
@@ -53,7 +54,19 @@ impl Objects for Access {
 
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Encoded>> {
         let prefix = namespace.map_or_else(String::new, |n| format!("{n}/"));
-        self.cache(group, resource).map(|c| c.readable_under(&prefix)).unwrap_or_default()
+        let filter = Filter { prefix: &prefix, ..Filter::default() };
+        self.cache(group, resource).map(|cache| cache.readable(filter)).unwrap_or_default()
+    }
+
+    fn pods_on(&self, node: &str, namespace: &str) -> Vec<Arc<Encoded>> {
+        let is_there = |pod: &Attributes| pod.field(NODE_FIELD) == Some(node);
+        let prefix = &format!("{namespace}/");
+        let filter = Filter { prefix, matches: Some(&is_there), required: Some((NODE_FIELD, node)) };
+        self.cache("", "pods").map(|cache| cache.readable(filter)).unwrap_or_default()
+    }
+
+    fn changed_since(&self, group: &str, resource: &str, revision: u64) -> Option<Vec<Arc<Attributes>>> {
+        self.cache(group, resource)?.changed_since(revision)
     }
 
     fn try_get(
@@ -280,6 +293,10 @@ fn in_wanted_version(entry: &Entry, object: Arc<Encoded>) -> Arc<Encoded> {
 }
 
 impl Registry {
+    pub(crate) fn access(&self) -> Result<Access, Status> {
+        self.this.upgrade().map(Access).ok_or_else(|| Status::internal("the server is shutting down"))
+    }
+
     /// The objects `wanted` selects, then their changes, for ever: a stream that lost its place restarts with a
     /// [`SourceEvent::Replace`].
     pub fn list_watch(

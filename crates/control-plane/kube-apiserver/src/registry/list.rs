@@ -16,7 +16,7 @@ use storage::{KeyRange, RangeRequest};
 use super::output::Show;
 use super::selection::Selection;
 use super::{Entry, Registry, encoding};
-use crate::cache::ROOT;
+use crate::cache::{Filter, ROOT};
 use crate::http::Body;
 use crate::http::negotiation::{Encoding, View};
 use crate::http::request_info::Query;
@@ -212,14 +212,22 @@ impl Registry {
         }
         let matcher = selection.matcher();
         let accept = matcher.as_ref().map(|m| |a: &Attributes| m(a));
-        let found = cache
-            .snapshot(&selection.prefix(), accept.as_ref().map(|m| m as &dyn Fn(&Attributes) -> bool))?;
-        let items = selection.filter_converted(entry, found.items)?;
+        let filter = Filter {
+            prefix: &selection.prefix(),
+            matches: accept.as_ref().map(|m| m as &dyn Fn(&Attributes) -> bool),
+            required: selection.required_field(),
+        };
+
+        // The cache cannot tell which objects a selector on converted fields leaves.
+        let limit = if options.limit == 0 { usize::MAX } else { options.limit };
+        let (found, left) =
+            cache.first(filter, if selection.converted().is_some() { usize::MAX } else { limit })?;
+        let mut items = selection.filter_converted(entry, found.items)?;
+        let left = left + items.len().saturating_sub(limit);
+        items.truncate(limit);
+
         let mut page = Page { items, revision: found.revision, next: None, remaining: None };
-        if options.limit > 0 && page.items.len() > options.limit {
-            let left = page.items.len() - options.limit;
-            page.items.truncate(options.limit);
-            let last = &page.items[options.limit - 1];
+        if let Some(last) = page.items.last().filter(|_| left > 0) {
             let key = entry.key(last.namespace(), last.name());
             page.next = Some(Continue::encode(page.revision as i64, selection.after(&key)));
             page.remaining = selection.is_everything().then_some(left);

@@ -8,6 +8,7 @@ use apimachinery::selector::{FieldSelector, LabelSelector};
 use apimachinery::status::Status;
 
 use super::Entry;
+use crate::cache::collection::is_indexed;
 use crate::cache::resource::Matches;
 
 /// Which objects of a resource a request is about.
@@ -80,10 +81,12 @@ impl Selection {
         Ok(selected)
     }
 
-    /// A field other than the namespace, with the value that every selected object has there.
+    /// A field other than the namespace, with the value that every selected object has there. It is one that the cache
+    /// has an index for, if the selector has such a field.
     pub fn required_field(&self) -> Option<(&str, &str)> {
-        let term =
-            self.fields.terms().iter().find(|term| term.equal && term.field != "metadata.namespace")?;
+        let terms =
+            self.fields.terms().iter().filter(|term| term.equal && term.field != "metadata.namespace");
+        let term = terms.min_by_key(|term| !is_indexed(&term.field, &term.value))?;
         Some((&term.field, &term.value))
     }
 
