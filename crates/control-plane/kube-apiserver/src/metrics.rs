@@ -20,6 +20,7 @@ pub struct Metrics {
     pub access: Access,
     /// In-flight requests: read-only, mutating.
     at_work: [AtomicI64; 2],
+    connections: AtomicI64,
     terminated: Arc<Family>,
     deprecated: Arc<Family>,
     long: Arc<Family>,
@@ -50,11 +51,12 @@ impl Default for Metrics {
             process: Process::default(),
             requests: Requests::default(),
             at_work: Default::default(),
+            connections: AtomicI64::new(0),
         }
     }
 }
 
-/// Counts a request as in flight until dropped.
+/// Counts a request as in flight, or a connection as open, until dropped.
 pub struct AtWork<'a>(&'a AtomicI64);
 
 impl Drop for AtWork<'_> {
@@ -68,6 +70,15 @@ impl Metrics {
         let count = &self.at_work[usize::from(!reads)];
         count.fetch_add(1, Ordering::Relaxed);
         AtWork(count)
+    }
+
+    pub fn connected(&self) -> AtWork<'_> {
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        AtWork(&self.connections)
+    }
+
+    pub fn answered(&self, request_labels: RequestLabels<'_>, answer: &requests::Answer) {
+        self.requests.answered(request_labels, answer, self.families.records_native_histograms());
     }
 
     /// Adjusts the gauge of long-running requests.
@@ -109,5 +120,11 @@ impl Metrics {
         for (kind, count) in ["readOnly", "mutating"].into_iter().zip(&self.at_work) {
             writer.sample(&[("request_kind", kind)], count.load(Ordering::Relaxed));
         }
+
+        FamilyWriter::new(out, "isopod_apiserver_connections", "gauge", "Open connections of clients.")
+            .sample(&[], self.connections.load(Ordering::Relaxed));
+        let help = "The most connections that the server accepts. Further clients wait.";
+        FamilyWriter::new(out, "isopod_apiserver_connections_limit", "gauge", help)
+            .sample(&[], crate::http::connection::CONNECTIONS_MAX);
     }
 }

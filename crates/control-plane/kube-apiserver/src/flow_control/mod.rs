@@ -4,6 +4,7 @@
 //! may also use seats that other levels may lend and do not use. Requests beyond that wait in the level's queues, where
 //! each flow is assigned a few of them, and are dispatched so that flows get their share of the service.
 
+pub(crate) mod bulk;
 mod classes;
 mod level_metrics;
 mod queues;
@@ -137,6 +138,10 @@ impl Permit {
     /// Time spent queued.
     pub fn waited(&self) -> Duration {
         self.waited
+    }
+
+    pub fn is_exempt(&self) -> bool {
+        self.exempt
     }
 }
 

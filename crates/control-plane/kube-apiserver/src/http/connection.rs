@@ -37,7 +37,7 @@ use crate::server::Server;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This also closes idle HTTP/1 connections, which clients expect upstream to keep for 90 seconds.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
-const CONNECTIONS_MAX: usize = 20_000;
+pub const CONNECTIONS_MAX: usize = 20_000;
 const H2_STREAM_WINDOW: u32 = 256 << 10;
 const H2_CONNECTION_WINDOW: u32 = 1 << 20;
 const H2_SEND_BUFFER: usize = 128 << 10;
@@ -87,6 +87,7 @@ async fn connection(
     server: Arc<Server>,
     shutdown: CancellationToken,
 ) {
+    let _counted = server.metrics.connected();
     transport::socket::tune(&stream, QUIET);
     // A socket for both IP families shows IPv4 addresses as IPv6 ones.
     let peer = stream.peer_addr().ok().map(|a| SocketAddr::new(a.ip().to_canonical(), a.port()));
@@ -107,7 +108,7 @@ async fn connection(
         .unwrap_or_default();
     tokio::select! {
         () = revoked(admitting, &certificates) => tracing::debug!(?peer, "closed a connection after a revocation"),
-        () = requests(stream, certificates.clone(), peer, server, shutdown) => {}
+        () = requests(stream, certificates.clone(), peer, server.clone(), shutdown) => {}
     }
 }
 

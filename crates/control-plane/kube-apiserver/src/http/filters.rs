@@ -8,8 +8,10 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use apimachinery::selector::FieldSelector;
 use apimachinery::status::Status;
 use apimachinery::user::{ANONYMOUS, UserInfo};
+use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use jiff::Timestamp;
@@ -20,11 +22,12 @@ use super::request_info::{self, Query};
 use super::revocation::SessionCredentials;
 use super::{compression, respond, streaming, websocket};
 use crate::authentication::returning_node;
+use crate::cache::collection::is_indexed;
 use crate::discovery;
-use crate::flow_control::Permit;
+use crate::flow_control::{Permit, bulk};
 use crate::http::call::Call;
 use crate::interfaces::{Credentials, Decision, Notes, Policy, RequestInfo};
-use crate::metrics::requests::{self, RequestLabels};
+use crate::metrics::requests;
 use crate::registry::handler;
 use crate::security::failure;
 use crate::server::{Asked, Impersonation, Server};
@@ -169,67 +172,58 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     if call.deprecated {
         server.metrics.deprecated(&call.request_labels());
     }
-    if call.routed { counted(server, call, response, started) } else { response }
+    if call.routed { counted(server, &call, response, started) } else { response }
 }
 
-/// A request in flight; counted in the metrics when it is dropped.
-struct Answering {
+/// A response that is being streamed; counted in the metrics when it is dropped.
+struct Streaming {
     server: Arc<Server>,
-    method: Method,
-    headers: http::HeaderMap,
-    query: Query,
-    info: RequestInfo,
-    code: u16,
+    labels: requests::Key,
     started: Instant,
     waited: Duration,
-    size: Option<u64>,
+    size: u64,
+    /// Whether it is a watch, a log or the like.
     lasts: bool,
 }
 
-impl Answering {
-    fn request_labels(&self) -> RequestLabels<'_> {
-        RequestLabels::new(&self.method, &self.headers, &self.query, &self.info)
+impl Streaming {
+    fn sent(&mut self, bytes: usize) {
+        self.size += bytes as u64;
     }
 }
 
-impl Drop for Answering {
+impl Drop for Streaming {
     fn drop(&mut self) {
-        let request_labels = self.request_labels();
-        let took = self.started.elapsed();
-        let answer = requests::Answer { code: self.code, took, waited: self.waited, size: self.size };
-        let native = self.server.metrics.families.records_native_histograms();
-        self.server.metrics.requests.answered(request_labels, &answer, native);
+        let (labels, took) = (self.labels.request_labels(), self.started.elapsed());
+        let answer =
+            requests::Answer { code: self.labels.code, took, waited: self.waited, size: Some(self.size) };
+        self.server.metrics.answered(labels, &answer);
         if self.lasts {
-            self.server.metrics.lasting(&request_labels, -1.0);
+            self.server.metrics.lasting(&labels, -1.0);
         }
     }
 }
 
 /// Counts the request once its response has been sent, streamed parts included.
-fn counted(server: &Arc<Server>, call: Call, response: Response<Body>, started: Instant) -> Response<Body> {
-    let Call { method, headers, query, info, notes, .. } = call;
-    let code = response.status().as_u16();
-    let size = http_body::Body::size_hint(response.body()).exact();
-    let lasts = matches!(response.body(), Body::Stream(_)) && is_long(&info);
-    let server = server.clone();
-    let mut answering =
-        Answering { server, method, headers, query, info, code, started, waited: notes.waited, size, lasts };
-    let (parts, body) = response.into_parts();
-    let body = match body {
-        Body::Stream(stream) => {
-            if lasts {
-                answering.server.metrics.lasting(&answering.request_labels(), 1.0);
-            }
-            answering.size = Some(0);
-            Body::stream(stream.inspect(move |piece| {
-                if let (Some(size), Ok(piece)) = (&mut answering.size, piece) {
-                    *size += piece.len() as u64;
-                }
-            }))
+fn counted(server: &Arc<Server>, call: &Call, response: Response<Body>, started: Instant) -> Response<Body> {
+    let (labels, code, waited) = (call.request_labels(), response.status().as_u16(), call.notes.waited);
+    response.map(|body| {
+        let Body::Stream(stream) = body else {
+            let size = http_body::Body::size_hint(&body).exact();
+            server
+                .metrics
+                .answered(labels, &requests::Answer { code, took: started.elapsed(), waited, size });
+            return body;
+        };
+
+        let lasts = is_long(&call.info);
+        if lasts {
+            server.metrics.lasting(&labels, 1.0);
         }
-        other => other,
-    };
-    Response::from_parts(parts, body)
+        let labels = requests::Key::new(labels, code);
+        let mut streaming = Streaming { server: server.clone(), labels, started, waited, size: 0, lasts };
+        Body::stream(stream.inspect(move |piece| streaming.sent(piece.as_ref().map_or(0, Bytes::len))))
+    })
 }
 
 fn audit_id(headers: &http::HeaderMap) -> HeaderValue {
@@ -319,21 +313,24 @@ async fn answer(
     }
     policy.authenticator.remove_credentials(&mut call.headers);
 
-    // Flow control. Watches and other long requests take no slot, because they would never give it back.
+    // Flow control. A watch has a seat while it begins. Other long requests would never give theirs back.
     let long = is_long(&call.info);
-    let (mut _slot, mut _permit) = (None, None);
-    if !long && !trusted {
-        if server.flow_control.is_on() {
-            let objects = objects_of(server, &call.info);
-            let (ids, permit) = server.flow_control.admit(&call.user, &call.info, objects).await;
-            call.flow = ids;
-            let permit = permit.inspect_err(|_| call.turned_away(&server.metrics))?;
-            call.notes.waited += permit.as_ref().map_or(Duration::ZERO, Permit::waited);
-            _permit = permit;
-        } else {
-            let slot = Box::pin(slot(server, &call.info)).await;
-            _slot = Some(slot.inspect_err(|_| call.turned_away(&server.metrics))?);
-        }
+    let (mut _slot, mut permit) = (None, None);
+    if !trusted && server.flow_control.is_on() && (!long || call.info.verb == "watch") {
+        let objects = objects_of(server, &call.info);
+        let (ids, admitted) = server.flow_control.admit(&call.user, &call.info, objects).await;
+        call.flow = ids;
+        permit = admitted.inspect_err(|_| call.turned_away(&server.metrics))?;
+        call.notes.waited += permit.as_ref().map_or(Duration::ZERO, Permit::waited);
+    } else if !trusted && !long {
+        let slot = Box::pin(slot(server, &call.info)).await;
+        _slot = Some(slot.inspect_err(|_| call.turned_away(&server.metrics))?);
+    }
+
+    let is_bulk = matches!(call.info.verb.as_str(), "list" | "watch");
+    let bulk_permit = permit.take_if(|permit| is_bulk && !permit.is_exempt());
+    if bulk_permit.is_some() {
+        bulk::give_way().await;
     }
     let _at_work = (!long).then(|| {
         let reads = matches!(call.info.verb.as_str(), "get" | "list" | "watch" | "head");
@@ -360,17 +357,19 @@ async fn answer(
     }
 
     // Only short requests have a time limit.
-    if long {
-        return dispatch(server, call, impersonation).await;
-    }
-    match tokio::time::timeout(limit.saturating_sub(started.elapsed()), dispatch(server, call, impersonation))
-        .await
-    {
-        Ok(result) => result,
-        Err(_) => {
-            server.metrics.terminated(&call.request_labels(), 504);
-            Err(Status::timeout("request did not complete within the allotted timeout", 0))
-        }
+    let dispatching = dispatch(server, call, impersonation);
+    let answered = match long {
+        true => Ok(dispatching.await),
+        false => tokio::time::timeout(limit.saturating_sub(started.elapsed()), dispatching).await,
+    };
+    let Ok(response) = answered else {
+        server.metrics.terminated(&call.request_labels(), 504);
+        return Err(Status::timeout("request did not complete within the allotted timeout", 0));
+    };
+
+    match bulk_permit {
+        Some(permit) => Ok(bulk::hold_while_sending(response?, permit)),
+        None => response,
     }
 }
 
@@ -514,7 +513,7 @@ fn is_health(path: &str) -> bool {
     matches!(first, "healthz" | "livez" | "readyz")
 }
 
-/// Long-running requests: they hold no slot and have no deadline.
+/// Whether a request may last for ever, and so has no deadline.
 fn is_long(info: &RequestInfo) -> bool {
     info.verb == "watch"
         || info.route.is_streaming
@@ -526,6 +525,12 @@ fn objects_of(server: &Server, info: &RequestInfo) -> usize {
     if info.verb != "list" && info.verb != "deletecollection" {
         return 1;
     }
+    let selector = info.field_selector.as_deref().and_then(|text| FieldSelector::parse(text).ok());
+    let mut terms = selector.iter().flat_map(FieldSelector::terms);
+    if terms.any(|term| term.equal && is_indexed(&term.field, &term.value)) {
+        return 1;
+    }
+
     let table = server.registry.table.load();
     let entry = table.find(&info.group, &info.version, &info.resource);
     entry.and_then(|e| server.registry.cache_of(e).ok()).map_or(1, |cache| cache.len())

@@ -125,7 +125,7 @@ pub const LABELS: &[&str] = &["verb", "group", "version", "resource", "subresour
 
 /// Owned [`RequestLabels`], and the response code.
 #[derive(PartialEq, Eq, Hash)]
-struct Key {
+pub struct Key {
     verb: &'static str,
     dry_run: &'static str,
     group: Box<str>,
@@ -134,11 +134,15 @@ struct Key {
     subresource: Box<str>,
     scope: &'static str,
     component: &'static str,
-    code: u16,
+    pub code: u16,
 }
 
 impl Key {
-    fn request_labels(&self) -> RequestLabels<'_> {
+    pub fn new(request_labels: RequestLabels<'_>, code: u16) -> Key {
+        Key::from(&Wanted(request_labels, code))
+    }
+
+    pub fn request_labels(&self) -> RequestLabels<'_> {
         let Key { verb, dry_run, scope, component, .. } = *self;
         let (group, version) = (&*self.group, &*self.version);
         let (resource, subresource) = (&*self.resource, &*self.subresource);

@@ -5,6 +5,7 @@ mod admission_manifests;
 mod health;
 mod interference;
 mod limits;
+mod node_load;
 mod operations;
 mod pod_certificates;
 mod pod_creation;
