@@ -10,6 +10,8 @@ pub mod example_images;
 #[cfg(feature = "load")]
 pub mod fake_api;
 #[cfg(feature = "load")]
+pub mod large_cluster;
+#[cfg(feature = "load")]
 pub mod load;
 #[cfg(feature = "load")]
 pub mod netns;

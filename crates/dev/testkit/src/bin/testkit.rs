@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use testkit::{custom, example_images, load, pods, schedule, workload};
+use testkit::{custom, example_images, large_cluster, load, pods, schedule, workload};
 
 #[derive(Parser)]
 enum Cli {
@@ -19,6 +19,15 @@ enum Cli {
     Soak(Box<workload::soak::Flags>),
     /// Run simulated nodes and pod webhooks until interrupted
     Simulate(Box<workload::simulate::Flags>),
+    /// Fill a large cluster of simulated nodes, scrape its metrics and kill its server, and print what each costs
+    LargeCluster(Box<large_cluster::Flags>),
+    /// Print the static tokens that a server needs for large-cluster
+    NodeTokens {
+        nodes: u16,
+        /// What all tokens begin with
+        #[arg(long, env = "NODE_SECRET")]
+        secret: String,
+    },
     /// Print how long pods of a cluster take to become Ready
     Pods(Box<pods::Flags>),
     /// Print how soon pods are bound, on a control plane without nodes of its own
@@ -40,6 +49,11 @@ fn main() -> anyhow::Result<()> {
         Cli::Workload(flags) => on_one_thread(workload::run(*flags)),
         Cli::Soak(flags) => on_one_thread(workload::soak::run(*flags)),
         Cli::Simulate(flags) => on_one_thread(workload::simulate::run(*flags)),
+        Cli::LargeCluster(flags) => on_one_thread(large_cluster::run(*flags)),
+        Cli::NodeTokens { nodes, secret } => {
+            print!("{}", large_cluster::tokens(nodes, &secret));
+            Ok(())
+        }
         Cli::Pods(flags) => on_one_thread(pods::run(*flags)),
         Cli::Schedule(flags) => on_one_thread(schedule::run(*flags)),
         Cli::Custom(flags) => on_one_thread(custom::run(flags)),

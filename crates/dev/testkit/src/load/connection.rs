@@ -48,6 +48,10 @@ impl Connection {
         Ok(Connection { sender, authority, authorization: target.authorization.clone() })
     }
 
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
     /// Sends a request and returns as soon as the response head arrives.
     pub async fn open_stream(&self, request: Request) -> Result<http::Response<Incoming>> {
         let mut builder = http::Request::builder()

@@ -4,7 +4,7 @@
 
 pub(crate) mod connection;
 pub mod process;
-mod report;
+pub(crate) mod report;
 mod target;
 mod watchers;
 

@@ -42,6 +42,14 @@ fn parse_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
+/// Lets this process open as many files as it may: each simulated node has a connection.
+pub fn raise_file_limit() -> Result<()> {
+    use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
+
+    let (_, most) = getrlimit(RLIMIT_NOFILE)?;
+    Ok(setrlimit(RLIMIT_NOFILE, most, most)?)
+}
+
 /// The memory of some processes that is not backed by files, in bytes.
 pub fn anonymous_memory(pids: &[u32]) -> Result<u64> {
     let mut bytes = 0;

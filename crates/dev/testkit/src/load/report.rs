@@ -48,7 +48,7 @@ impl Row<'_> {
 }
 
 /// Of a sorted list; zero when it is empty.
-fn quantile(sorted: &[Duration], q: f64) -> Duration {
+pub fn quantile(sorted: &[Duration], q: f64) -> Duration {
     let last = sorted.len().saturating_sub(1);
     sorted.get((last as f64 * q).round() as usize).copied().unwrap_or_default()
 }

@@ -25,6 +25,7 @@ pub struct Flags {
     token: Option<String>,
 }
 
+#[derive(Clone)]
 pub struct Target {
     pub host: String,
     pub port: u16,
@@ -35,6 +36,17 @@ pub struct Target {
 impl Target {
     pub fn from_kubeconfig(path: &Path) -> Result<Target> {
         from_kubeconfig(path)?.target()
+    }
+
+    /// The same credentials, for another server.
+    pub fn at(&self, url: &http::Uri) -> Result<Target> {
+        let host = url.host().with_context(|| format!("server {url} has no host"))?.to_owned();
+        Ok(Target { host, port: url.port_u16().unwrap_or(443), ..self.clone() })
+    }
+
+    pub fn with_token(&self, token: &str) -> Result<Target> {
+        let authorization = Some(http::HeaderValue::from_str(&format!("Bearer {token}"))?);
+        Ok(Target { authorization, ..self.clone() })
     }
 }
 
@@ -49,7 +61,18 @@ struct Access {
 
 impl Flags {
     pub fn resolve(&self) -> Result<Target> {
-        let access = match (&self.server, &self.kubeconfig) {
+        self.access()?.target()
+    }
+
+    /// The server alone, for clients with identities of their own. They share no TLS session, as machines cannot.
+    pub fn resolve_without_credentials(&self) -> Result<Target> {
+        let mut target = Access { token: None, identity: None, ..self.access()? }.target()?;
+        Arc::make_mut(&mut target.tls).resumption = rustls::client::Resumption::disabled();
+        Ok(target)
+    }
+
+    fn access(&self) -> Result<Access> {
+        Ok(match (&self.server, &self.kubeconfig) {
             (Some(server), _) => Access {
                 server: server.clone(),
                 ca: self.certificate_authority.as_deref().map(read).transpose()?,
@@ -59,8 +82,7 @@ impl Flags {
             },
             (None, Some(path)) => from_kubeconfig(path)?,
             (None, None) => bail!("set --kubeconfig or --server"),
-        };
-        access.target()
+        })
     }
 }
 

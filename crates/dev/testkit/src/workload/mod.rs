@@ -3,8 +3,8 @@
 //! the CPU time of the whole control plane, events included, and works on any Kubernetes.
 
 mod api;
-mod nodes;
-mod objects;
+pub(crate) mod nodes;
+pub(crate) mod objects;
 pub mod simulate;
 pub mod soak;
 mod webhook;
@@ -19,7 +19,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::load::process::{Usage, anonymous_memory};
+use crate::load::process::{Usage, anonymous_memory, raise_file_limit};
 use crate::load::{Target, TargetFlags};
 use api::Api;
 
@@ -49,10 +49,7 @@ pub struct Flags {
 }
 
 pub async fn run(flags: Flags) -> Result<()> {
-    use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
-    // Each node has a connection.
-    let (_, most) = getrlimit(RLIMIT_NOFILE)?;
-    setrlimit(RLIMIT_NOFILE, most, most)?;
+    raise_file_limit()?;
 
     let target = flags.target.resolve()?;
     let pods = Arc::new(AtomicUsize::new(0));

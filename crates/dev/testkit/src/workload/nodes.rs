@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::api::Api;
 use crate::load::Target;
 
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-const RENEWAL: Duration = Duration::from_secs(10);
+pub const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+pub const RENEWAL: Duration = Duration::from_secs(10);
 
 pub struct Node {
     api: Api,
@@ -80,8 +80,7 @@ impl Node {
     async fn start(&self, path: &str, pod: &Value, host: u8) -> Result<()> {
         let creating = json!({"waiting": {"reason": "ContainerCreating"}});
         self.report(path, status(pod, "Pending", creating, false)).await?;
-        let [high, low] = self.number.to_be_bytes();
-        let address = format!("10.{}.{low}.{host}", high | 128);
+        let address = pod_address(self.number, host);
         let running = json!({"running": {"startedAt": Timestamp::now()}});
         for ready in [false, true] {
             let mut status = status(pod, "Running", running.clone(), ready);
@@ -103,7 +102,12 @@ impl Node {
     }
 }
 
-fn status(pod: &Value, phase: &str, state: Value, ready: bool) -> Value {
+pub fn pod_address(node: u16, host: u8) -> String {
+    let [high, low] = node.to_be_bytes();
+    format!("10.{}.{low}.{host}", high | 128)
+}
+
+pub fn status(pod: &Value, phase: &str, state: Value, ready: bool) -> Value {
     let condition = |kind: &str, holds: bool| json!({"type": kind, "status": if holds { "True" } else { "False" }, "lastTransitionTime": Timestamp::now()});
     let image = &pod["spec"]["containers"][0]["image"];
     json!({
