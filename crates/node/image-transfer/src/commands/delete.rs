@@ -9,7 +9,7 @@ use terminal::{Consent, Plan, print_line};
 
 use super::Cluster;
 use super::link::Link;
-use super::load::{describe, several_at_once};
+use super::load::{describe, listed, several_at_once};
 use super::workloads::{self, Users};
 use crate::image::{Binding, full_name};
 use crate::protocol::{Call, Edit, Inventory, STALL_LIMIT};
@@ -118,10 +118,10 @@ impl Cluster {
         }
 
         let outcomes = several_at_once(self.nodes.iter().map(|(link, _)| delete_from(link, plan))).await;
-        let failures: String = (self.nodes.iter().zip(outcomes))
+        let failures: Vec<String> = (self.nodes.iter().zip(outcomes))
             .filter_map(|((link, _), outcome)| Some(describe(link, &outcome.err()?)))
             .collect();
-        ensure!(failures.is_empty(), "images are left on these nodes:{failures}");
+        ensure!(failures.is_empty(), "images are left on these nodes:{}", listed(&failures));
 
         plan.images.iter().for_each(|image| print_line!("removed {}", image.name));
         Ok(())

@@ -1,13 +1,12 @@
 //! `images load` and `import`.
 
 use anyhow::{Result, anyhow, ensure};
-use futures::StreamExt;
 use serde::Serialize;
 use terminal::{Consent, Plan, count, note, print_line, size};
 
 use super::delete::Deletions;
 use super::link::Link;
-use super::{Cluster, NODES_AT_ONCE, workloads};
+use super::{Cluster, NODES_AT_ONCE, NODES_SHOWN, at_once, shorten, workloads};
 use crate::archive::Archive;
 use crate::image::{Image, Variant};
 use crate::protocol::{Call, Edit, Inventory, Stored, UNPACK_LIMIT};
@@ -108,9 +107,9 @@ impl Cluster {
             }
         }
 
-        ensure!(!targets.is_empty(), "no node can take {}:{}", image.name, unfit.concat());
+        ensure!(!targets.is_empty(), "no node can take {}:{}", image.name, listed(&unfit));
         if !unfit.is_empty() {
-            note!("warning: these nodes do not get {}:{}", image.name, unfit.concat());
+            note!("warning: these nodes do not get {}:{}", image.name, listed(&unfit));
         }
         Ok(targets)
     }
@@ -122,11 +121,15 @@ impl Cluster {
         let mut failures = Vec::new();
         let mut reached = Vec::new();
         let mut variants = Vec::new();
+        let mut needed = 0;
         for (&(link, variant), sent) in targets.iter().zip(several_at_once(sending).await) {
             match sent {
                 Ok(bytes) => {
                     let total = variant.blobs().map(|blob| blob.size).sum();
-                    note!("  {}: needed {} of {}", link.node, size(bytes), size(total));
+                    if targets.len() <= NODES_SHOWN {
+                        note!("  {}: needed {} of {}", link.node, size(bytes), size(total));
+                    }
+                    needed += bytes;
                     reached.push((link, variant));
                     if !variants.contains(variant) {
                         variants.push(variant.clone());
@@ -135,7 +138,10 @@ impl Cluster {
                 Err(error) => failures.push(describe(link, &error)),
             }
         }
-        ensure!(!reached.is_empty(), "no node has taken {name}:{}", failures.concat());
+        ensure!(!reached.is_empty(), "no node has taken {name}:{}", listed(&failures));
+        if targets.len() > NODES_SHOWN {
+            note!("  {} needed {} in all", count(reached.len(), "node"), size(needed));
+        }
 
         // Only now, so that a name never means an image that no node has.
         self.edit(Edit::Bind(Image { name: name.to_owned(), variants })).await?;
@@ -157,7 +163,7 @@ impl Cluster {
         ensure!(
             failures.is_empty(),
             "{name} is loaded, but pods cannot use it on these nodes yet:{}",
-            failures.concat()
+            listed(&failures)
         );
         Ok(ids)
     }
@@ -199,6 +205,11 @@ pub(super) fn describe(link: &Link, error: &anyhow::Error) -> String {
     format!("\n  {}: {error:#}", link.node)
 }
 
+/// Joins the lines of [`describe`].
+pub(super) fn listed(failures: &[String]) -> String {
+    shorten(failures.to_vec(), |more| format!("\n  and {more}")).concat()
+}
+
 pub(super) async fn several_at_once<F: Future>(work: impl Iterator<Item = F>) -> Vec<F::Output> {
-    futures::stream::iter(work).buffered(NODES_AT_ONCE).collect().await
+    at_once(NODES_AT_ONCE, work).await
 }

@@ -7,14 +7,16 @@ mod load;
 mod temporary;
 mod workloads;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use client::JsonApi;
+use erased::Sort;
 use futures::StreamExt;
 use serde_json::json;
-use terminal::note;
+use terminal::{count, note};
 
 use self::link::{Link, Way};
 use crate::archive::Archive;
@@ -24,6 +26,11 @@ use crate::runtime::Runtime;
 
 /// Each transfer holds one part of a blob in memory.
 const NODES_AT_ONCE: usize = 8;
+const READY_ASKED_AT_ONCE: usize = 32;
+/// Most of these requests only wait for their limit.
+const NOT_READY_ASKED_AT_ONCE: usize = 256;
+/// Output has a line for each of so many nodes, and only counts further ones.
+const NODES_SHOWN: usize = 10;
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// A node that is not Ready may be off, or may lack only its network plugin's image.
 const NOT_READY_LIMIT: Duration = Duration::from_secs(3);
@@ -90,12 +97,18 @@ impl Cluster {
             answer => answer?,
         };
 
-        let asking = futures::stream::iter(protocol::nodes(&api).await?).map(|(node, is_ready)| {
-            let link = Link { node, way: Way::Api(api.clone()) };
-            let limit = if is_ready { ANSWER_LIMIT } else { NOT_READY_LIMIT };
-            async move { (link.ask::<Inventory>(&Call::List, limit).await, link) }
-        });
-        let mut answers: Vec<_> = asking.buffered(4 * NODES_AT_ONCE).collect().await;
+        // Nodes that are not Ready have turns of their own, so that they delay no other node.
+        let (ready, not_ready): (Vec<_>, Vec<_>) =
+            protocol::nodes(&api).await?.into_iter().partition(|(_, is_ready)| *is_ready);
+        let (mut answers, of_not_ready) = tokio::join!(
+            at_once(READY_ASKED_AT_ONCE, ready.into_iter().map(|(node, _)| ask(&api, node, ANSWER_LIMIT))),
+            at_once(
+                NOT_READY_ASKED_AT_ONCE,
+                not_ready.into_iter().map(|(node, _)| ask(&api, node, NOT_READY_LIMIT))
+            ),
+        );
+        answers.extend(of_not_ready);
+        answers.order_by_key(|(_, link)| link.node.clone());
 
         if let Some(sockets) = sockets {
             for (node, socket) in &sockets.nodes {
@@ -144,7 +157,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A line for each node that the command does not reach. `consequence` follows those of silent nodes.
+    /// Lines about the nodes that the command does not reach. `consequence` follows those of silent nodes.
     fn left_out(&self, consequence: &str) -> Vec<String> {
         let silent =
             self.silent.iter().map(|(node, why)| format!("{node} does not answer ({why}){consequence}"));
@@ -154,7 +167,9 @@ impl Cluster {
                  or run this command on that machine"
             )
         });
-        silent.chain(older).collect()
+        let mut lines = shorten(silent.collect(), |more| format!("{more} do not answer{consequence}"));
+        lines.extend(shorten(older.collect(), |more| format!("{more} are left out for that reason")));
+        lines
     }
 
     fn warn_of_left_out(&self, consequence: &str) {
@@ -168,6 +183,32 @@ impl Cluster {
     }
 }
 
+async fn ask(api: &JsonApi, node: String, limit: Duration) -> (Result<Inventory>, Link) {
+    let link = Link { node, way: Way::Api(api.clone()) };
+    (link.ask(&Call::List, limit).await, link)
+}
+
+/// Does the work for up to `limit` nodes at a time, and returns the outcomes in the same order. A slow node holds only
+/// its own place, whereas a stream's `buffered` would start no further work until that node is done.
+async fn at_once<F: Future>(limit: usize, work: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let mut numbered = Vec::new();
+    for (number, work) in work.enumerate() {
+        numbered.push(async move { (number, work.await) });
+    }
+
+    let outcomes: BTreeMap<_, _> = futures::stream::iter(numbered).buffer_unordered(limit).collect().await;
+    outcomes.into_values().collect()
+}
+
+/// Cuts a long list of lines about nodes. `last` makes the last line from a text such as `90 more nodes`.
+fn shorten(mut lines: Vec<String>, last: impl FnOnce(String) -> String) -> Vec<String> {
+    if lines.len() > NODES_SHOWN + 1 {
+        let omitted = lines.split_off(NODES_SHOWN).len();
+        lines.push(last(count(omitted, "more node")));
+    }
+    lines
+}
+
 fn socket_link(node: String, socket: &Path, sandbox_image: &str) -> Link {
     Link { node, way: Way::Socket(Box::new(Runtime::new(&socket.to_string_lossy(), sandbox_image))) }
 }
@@ -179,4 +220,65 @@ pub async fn import_here(socket: &Path, archive: &Archive) -> Result<()> {
         link.send(archive, &image.name, image.variant(oci_image::architecture())?).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_that_are_down_delay_no_other_and_share_a_warning() {
+        let node = |number: usize| {
+            let (name, status) =
+                if number.is_multiple_of(5) { ("dead", "Unknown") } else { ("alive", "True") };
+            let conditions = json!([{"type": "Ready", "status": status}]);
+            json!({"metadata": {"name": format!("{number:03}-{name}")}, "status": {"conditions": conditions}})
+        };
+        let nodes = json!({"items": (0..500).map(node).collect::<Vec<_>>()});
+
+        let began = Instant::now();
+        let last_answer = Arc::new(Mutex::new(began));
+        let recorded = last_answer.clone();
+        let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+            let body = match request.uri().path() {
+                CATALOG_PATH => Some("[]".to_owned()),
+                "/api/v1/nodes" => Some(nodes.to_string()),
+                path if path.contains("-dead/") => None,
+                _ => {
+                    *recorded.lock() = Instant::now();
+                    Some(
+                        json!({"architecture": "", "runtime": "", "sandboxImage": "", "images": []})
+                            .to_string(),
+                    )
+                }
+            };
+            async move {
+                let Some(body) = body else { return std::future::pending().await };
+                http::Response::builder().body(kube::client::Body::from(body.into_bytes()))
+            }
+        });
+        let api = JsonApi::new(kube::Client::new(service, "default"));
+        let cluster = Cluster::survey("test".into(), api, None).await.unwrap();
+
+        assert_eq!((cluster.nodes.len(), *last_answer.lock() - began), (400, Duration::ZERO));
+        assert!(began.elapsed() < NOT_READY_LIMIT * 2);
+        assert_eq!(cluster.left_out("")[NODES_SHOWN..], ["90 more nodes do not answer"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_transfer_keeps_no_other_node_from_its_turn() {
+        let began = Instant::now();
+        let transfers = (0..100).map(|number| async move {
+            sleep(Duration::from_secs(if number == 0 { 100 } else { 1 })).await;
+            began.elapsed().as_secs()
+        });
+
+        let ends = at_once(NODES_AT_ONCE, transfers).await;
+        assert!(ends[0] == 100 && ends[1..].iter().all(|end| *end < 20), "{ends:?}");
+    }
 }

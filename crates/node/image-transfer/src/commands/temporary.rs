@@ -1,10 +1,9 @@
 //! Images that a command needs for its own pods while it runs. Nothing is asked or printed.
 
 use anyhow::{Result, ensure};
-use futures::StreamExt;
 
+use super::Cluster;
 use super::load::several_at_once;
-use super::{Cluster, NODES_AT_ONCE};
 use crate::archive::Archive;
 use crate::protocol::{Call, Edit, STALL_LIMIT};
 
@@ -12,10 +11,10 @@ impl Cluster {
     /// Loads the images. Fails only if no node takes one: the others fetch it when a pod needs it.
     pub async fn add_temporary(&self, archive: &Archive) -> Result<()> {
         for image in &archive.images {
-            let sending = futures::stream::iter(&self.nodes).map(|(link, inventory)| async move {
+            let sending = self.nodes.iter().map(|(link, inventory)| async move {
                 link.send(archive, &image.name, image.variant(&inventory.architecture)?).await
             });
-            let sent: Vec<Result<u64>> = sending.buffered(NODES_AT_ONCE).collect().await;
+            let sent: Vec<Result<u64>> = several_at_once(sending).await;
 
             let failures = Vec::from_iter(sent.iter().filter_map(|sent| sent.as_ref().err()));
             ensure!(failures.len() < sent.len(), "no node has taken {}: {:#}", image.name, failures[0]);
