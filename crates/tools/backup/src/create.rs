@@ -1,6 +1,7 @@
 //! `isopod backup create`.
 
 mod application;
+mod down_nodes;
 mod expiry;
 mod guard;
 mod images;
@@ -24,6 +25,7 @@ use recovery::say;
 use volume_copy::Images;
 
 pub use self::application::save_before_update;
+use self::down_nodes::DownNodes;
 use self::guard::Guard;
 pub(crate) use self::replaced::ReplacedFiles;
 use crate::application_data::ApplicationData;
@@ -171,6 +173,8 @@ struct Run<'a> {
     journal: Journal,
     /// This server's images, once they are saved.
     own_images: Images,
+    /// Empty until the volumes and host paths are saved.
+    down_nodes: DownNodes,
     inherited: BTreeMap<String, usize>,
     /// How many of the index's failures are places that the backup does not try to save.
     uncovered: usize,
@@ -194,6 +198,7 @@ impl<'a> Run<'a> {
             index: Index { format: index::FORMAT, ..Index::default() },
             journal: Journal::default(),
             own_images: Images::default(),
+            down_nodes: DownNodes::default(),
             inherited: BTreeMap::new(),
             uncovered: 0,
             place_failures: Vec::new(),

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -14,6 +15,7 @@ use recovery::wait::Wait;
 use volume_copy::client::{self, exists};
 use volume_copy::exclusions::Exclusions;
 
+use super::down_nodes::DownNodes;
 use super::room::{Allowance, Facts, Unsaved};
 use super::{Guard, Run, tolerate};
 use crate::catalog::Catalog;
@@ -77,6 +79,7 @@ impl<'a> Run<'a> {
         status: &Status,
     ) -> Result<()> {
         let mut objects = Objects::read(self.api)?;
+        self.down_nodes = DownNodes::among(&objects.nodes);
         objects.try_templates(self.api);
         let mut inventory = Inventory::of(&objects, &status.inventory);
         match self.application {
@@ -155,9 +158,15 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// A connection for one request to a node. Fails at once if the node is down.
+    fn connect(&self, node: &str) -> Result<UnixStream> {
+        self.down_nodes.check(self.api, node).wait()?;
+        self.api.connect(node)
+    }
+
     fn disks_within(&self, place: &Place, objects: &Objects, status: &Status) -> Result<Vec<Place>> {
         let examine = |host: &HostPath| {
-            anyhow::Ok(client::find_host_path(self.api.connect(&host.node)?, Path::new(&host.path))?)
+            anyhow::Ok(client::find_host_path(self.connect(&host.node)?, Path::new(&host.path))?)
         };
         let mut disks = inner_disks::find(place, objects, &status.inventory, examine)?;
 
@@ -170,9 +179,8 @@ impl<'a> Run<'a> {
     /// Has the nodes guard the host paths that were saved with files, and give up those that backups no longer cover.
     fn guard_paths(&self, places: &[Place], status: &Status) {
         let guard = |host: &HostPath, is_guarded| {
-            let ask = || {
-                anyhow::Ok(client::guard(self.api.connect(&host.node)?, Path::new(&host.path), is_guarded)?)
-            };
+            let ask =
+                || anyhow::Ok(client::guard(self.connect(&host.node)?, Path::new(&host.path), is_guarded)?);
             if let Err(error) = ask() {
                 say!("warning: cannot set whether pods wait for {host} if it is lost: {error:#}");
             }
@@ -206,7 +214,7 @@ impl<'a> Run<'a> {
             if skipped.is_none() && (was_saved || matches!(place.rule, Rule::Save | Rule::Requested)) {
                 root.admit_if_local(self.config.server())?;
             }
-            anyhow::Ok(client::find_host_path(self.api.connect(root.node())?, Path::new(root.path()))?)
+            anyhow::Ok(client::find_host_path(self.connect(root.node())?, Path::new(root.path()))?)
         };
         match find() {
             Ok(found) => admission::admit(place, &found, was_saved, own),
@@ -303,7 +311,7 @@ impl<'a> Run<'a> {
     }
 
     fn find(&mut self, root: &Root, earlier: &Catalog) -> Result<Shape> {
-        let connection = self.api.connect(root.node())?;
+        let connection = self.connect(root.node())?;
         let path = Path::new(root.path());
         if matches!(root, Root::Volume(_)) {
             ensure!(exists(connection, path)?, "its directory is missing on {}", root.node());
