@@ -439,7 +439,7 @@ async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> R
             bail!(
                 "gave up after {} s; not Ready: {}. See their logs",
                 READY_WITHIN.as_secs(),
-                names.join(", ")
+                why::words::list(names)
             );
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
