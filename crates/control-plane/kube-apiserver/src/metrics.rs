@@ -120,11 +120,12 @@ impl Metrics {
         for (kind, count) in ["readOnly", "mutating"].into_iter().zip(&self.at_work) {
             writer.sample(&[("request_kind", kind)], count.load(Ordering::Relaxed));
         }
+    }
 
+    pub fn render_connections(&self, out: &mut String, limit: usize) {
         FamilyWriter::new(out, "isopod_apiserver_connections", "gauge", "Open connections of clients.")
             .sample(&[], self.connections.load(Ordering::Relaxed));
         let help = "The most connections that the server accepts. Further clients wait.";
-        FamilyWriter::new(out, "isopod_apiserver_connections_limit", "gauge", help)
-            .sample(&[], crate::http::connection::CONNECTIONS_MAX);
+        FamilyWriter::new(out, "isopod_apiserver_connections_limit", "gauge", help).sample(&[], limit);
     }
 }

@@ -29,6 +29,9 @@ use crate::registry::access::Access;
 use crate::registry::component_status::{Component, ControlPlane};
 use crate::resource_metrics::ResourceMetrics;
 
+/// The most connections that a server accepts. Further clients wait.
+pub const CONNECTIONS_MAX: usize = 20_000;
+
 /// A handler for a non-Kubernetes path: method and body in, JSON out.
 pub type Extension = Box<dyn Fn(Method, Bytes) -> BoxFuture<'static, Result<Value, Status>> + Send + Sync>;
 

@@ -161,6 +161,7 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
             leftovers::forget(server);
             let mut out = String::new();
             server.metrics.render(&mut out);
+            server.metrics.render_connections(&mut out, crate::server::CONNECTIONS_MAX);
             server.flow_control.render(&mut out);
             health::render(server, &mut out);
             health::render_store_size(server, &mut out).await;

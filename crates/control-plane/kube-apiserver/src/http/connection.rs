@@ -32,12 +32,11 @@ use super::body::Body;
 use super::filters::{self, Caller, Unauthenticated};
 use super::negotiation::Accept;
 use super::respond;
-use crate::server::Server;
+use crate::server::{CONNECTIONS_MAX, Server};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This also closes idle HTTP/1 connections, which clients expect upstream to keep for 90 seconds.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
-pub const CONNECTIONS_MAX: usize = 20_000;
 const H2_STREAM_WINDOW: u32 = 256 << 10;
 const H2_CONNECTION_WINDOW: u32 = 1 << 20;
 const H2_SEND_BUFFER: usize = 128 << 10;
