@@ -30,7 +30,7 @@ const STALE_TIMEOUT: Duration = Duration::from_secs(1);
 /// An HTTP client. Its clones share their connections, and the idle ones close when the last clone is dropped.
 #[derive(Clone)]
 pub struct Client {
-    config: Arc<Config>,
+    pub(crate) config: Arc<Config>,
     pool: Pool,
 }
 
@@ -114,29 +114,69 @@ impl Client {
         proxy: Option<Intercept>,
         is_pooled: bool,
     ) -> Result<Connection, Error> {
-        let timeouts = self.config.timeouts;
-        let url = &destination.url;
-        let stream = match (&proxy, &destination.addresses) {
-            (Some(proxy), _) => dial::through(proxy, url, timeouts).await?,
-            (None, Some(addresses)) => dial::direct(addresses, timeouts).await?,
-            (None, None) => dial::direct(&Addresses::of(url), timeouts).await?,
-        };
-
+        let stream = self.dial(&destination, proxy).await?;
         let peer = stream.peer_addr().ok();
-        let needs_stale_timeout = is_pooled && timeouts.acknowledgement.is_none();
-        let duplicate = needs_stale_timeout.then(|| SockRef::from(&stream).try_clone());
-        let duplicate = duplicate.and_then(Result::ok).map(Arc::new);
+        let duplicate = is_pooled.then(|| self.for_stale_timeout(&stream)).flatten();
         let socket = duplicate.as_ref().map(Arc::downgrade).unwrap_or_default();
 
+        let url = &destination.url;
         let sender = match is_https(url) {
-            true => start_http(self.start_tls(stream, url).await?, duplicate).await?,
+            true => start_http(self.start_tls(stream, url, &[]).await?, duplicate).await?,
             false => start_http(stream, duplicate).await?,
         };
         Ok(Connection { sender, destination, peer, socket })
     }
 
-    async fn start_tls(&self, stream: TcpStream, url: &Uri) -> Result<TlsStream<TcpStream>, Error> {
-        let tls = self.config.tls.clone().ok_or_else(|| Error::invalid("the client has no TLS settings"))?;
+    /// Connects to the server of an `https` URL, and offers it HTTP/2. If the server chooses HTTP/1.1, the connection
+    /// goes into the pool, and the result is `None`.
+    pub(crate) async fn offer_http2(&self, url: &Uri) -> Result<Option<TlsStream<TcpStream>>, Error> {
+        let destination = Destination { url: url.clone(), addresses: None };
+        let stream = self.dial(&destination, self.config.proxy.select(url)?).await?;
+        let stream = self.start_tls(stream, url, &[b"h2", b"http/1.1"]).await?;
+        let (tcp, tls) = stream.get_ref();
+        if tls.alpn_protocol() == Some(b"h2") {
+            return Ok(Some(stream));
+        }
+
+        let (peer, duplicate) = (tcp.peer_addr().ok(), self.for_stale_timeout(tcp));
+        let socket = duplicate.as_ref().map(Arc::downgrade).unwrap_or_default();
+        if let Ok(mut sender) = start_http(stream, duplicate).await
+            && sender.ready().await.is_ok()
+        {
+            self.pool.put(Connection { sender, destination, peer, socket });
+        }
+        Ok(None)
+    }
+
+    async fn dial(&self, destination: &Destination, proxy: Option<Intercept>) -> Result<TcpStream, Error> {
+        let (url, timeouts) = (&destination.url, self.config.timeouts);
+        match (&proxy, &destination.addresses) {
+            (Some(proxy), _) => dial::through(proxy, url, timeouts).await,
+            (None, Some(addresses)) => dial::direct(addresses, timeouts).await,
+            (None, None) => dial::direct(&Addresses::of(url), timeouts).await,
+        }
+    }
+
+    /// A duplicate of the socket through which [`STALE_TIMEOUT`] is set, unless the client has a limit of its own.
+    fn for_stale_timeout(&self, stream: &TcpStream) -> Option<Arc<Socket>> {
+        match self.config.timeouts.acknowledgement {
+            Some(_) => None,
+            None => SockRef::from(stream).try_clone().ok().map(Arc::new),
+        }
+    }
+
+    /// `protocols` replace those that the TLS settings offer, if there are any.
+    async fn start_tls(
+        &self,
+        stream: TcpStream,
+        url: &Uri,
+        protocols: &[&[u8]],
+    ) -> Result<TlsStream<TcpStream>, Error> {
+        let mut tls =
+            self.config.tls.clone().ok_or_else(|| Error::invalid("the client has no TLS settings"))?;
+        if !protocols.is_empty() {
+            Arc::make_mut(&mut tls).alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+        }
         let name = match &self.config.server_name {
             Some(name) => name.clone(),
             None => ServerName::try_from(host_of(url).to_owned()).map_err(Error::invalid)?,

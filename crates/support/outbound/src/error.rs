@@ -25,6 +25,8 @@ pub enum Error {
     Tls(io::Error),
     #[error(transparent)]
     Http(#[from] hyper::Error),
+    #[error("http2: {0}")]
+    Http2(io::Error),
 }
 
 impl Error {
@@ -39,6 +41,27 @@ impl Error {
         }
     }
 
+    pub(crate) fn of_http2(error: h2::Error) -> Error {
+        Error::Http2(error.get_io().map(duplicate_io).unwrap_or_else(|| io::Error::other(error)))
+    }
+
+    /// A copy of the error, for each of the requests that waited for one dial.
+    pub(crate) fn duplicate(&self) -> Error {
+        match self {
+            Error::Invalid(reason) => Error::Invalid(reason.clone()),
+            Error::Lookup { host, error } => Error::Lookup { host: host.clone(), error: duplicate_io(error) },
+            Error::NoAddress => Error::NoAddress,
+            Error::Dial { address, error } => Error::Dial { address: *address, error: duplicate_io(error) },
+            Error::Proxy(reason) => Error::Proxy(reason.clone()),
+            Error::HandshakeTimeout => Error::HandshakeTimeout,
+            Error::NotTls => Error::NotTls,
+            Error::Tls(error) => Error::Tls(duplicate_io(error)),
+            // The library's errors cannot be copied.
+            Error::Http(error) => Error::Http2(io::Error::other(error.to_string())),
+            Error::Http2(error) => Error::Http2(duplicate_io(error)),
+        }
+    }
+
     /// Whether the server's certificate was refused.
     pub fn is_untrusted(&self) -> bool {
         let Error::Tls(error) = self else { return false };
@@ -48,6 +71,14 @@ impl Error {
 
 fn tls_cause(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
+}
+
+fn duplicate_io(error: &io::Error) -> io::Error {
+    match (tls_cause(error), error.raw_os_error()) {
+        (Some(cause), _) => io::Error::new(error.kind(), cause.clone()),
+        (None, Some(code)) => io::Error::from_raw_os_error(code),
+        (None, None) => io::Error::new(error.kind(), error.to_string()),
+    }
 }
 
 fn dial_failure(error: &io::Error) -> String {

@@ -84,10 +84,12 @@ struct Reply {
 
 /// Whether a request has failed on its way, and may succeed a moment later.
 fn is_transient(error: &anyhow::Error) -> bool {
-    use outbound::Error::{Dial, HandshakeTimeout, Http, Invalid, Lookup, NoAddress, NotTls, Proxy, Tls};
+    use outbound::Error::{
+        Dial, HandshakeTimeout, Http, Http2, Invalid, Lookup, NoAddress, NotTls, Proxy, Tls,
+    };
 
     match error.downcast_ref() {
-        Some(Lookup { .. } | Dial { .. } | Proxy(_) | HandshakeTimeout) => true,
+        Some(Lookup { .. } | Dial { .. } | Proxy(_) | HandshakeTimeout | Http2(_)) => true,
         Some(Http(error)) => !error.is_parse(),
         // The TLS library reports all of its refusals as invalid data.
         Some(Tls(error)) => error.kind() != ErrorKind::InvalidData,
