@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use crate::cert_reload::{self, ReloadingConnection};
+use crate::follower::SharedSource;
 use crate::{
     Api, ClientError, EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection,
     WatchSource, WriteSink,
@@ -212,6 +213,13 @@ impl Client {
 
     pub fn raw_informer(&self, resource: Resource, selection: Selection) -> RawInformer {
         self.informers.informer(&*self.source, resource, selection)
+    }
+
+    /// A source for a consumer that keeps its own copy of objects. It repeats the events of a shared informer if one
+    /// runs for the same selection, so that they are received once. Otherwise it opens a watch, which ends with its
+    /// stream.
+    pub fn shared_source(&self) -> Arc<dyn WatchSource> {
+        Arc::new(SharedSource { informers: self.informers.clone(), direct: self.source.clone() })
     }
 
     /// Records Events as `component` on `host` (which may be empty).

@@ -4,70 +4,77 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use http::{Request, Response};
-use hyper::body::Incoming;
-use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ConfigExt};
-use outbound::{Proxy, Reuse, Timeouts};
+use outbound::{Multiplexer, Proxy, ResponseBody, Reuse, Timeouts};
 use tower::retry::RetryLayer;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceBuilder};
 
+use crate::retry::Retries;
+
 /// The service that sends a client's requests.
-pub(crate) type Connection = BoxCloneSyncService<Request<Body>, Response<Incoming>, BoxError>;
+pub(crate) type Connection = BoxCloneSyncService<Request<Body>, Response<ResponseBody>, BoxError>;
 
-/// Builds a client of an API server. Use it instead of the library's own constructor, whose clients trust a CA that has
-/// expired and do not notice a dead peer. The timeouts are those of [`outbound`], not the configuration's.
+/// Builds a client of an API server, which speaks HTTP/2 if the server does. Use it instead of the library's own
+/// constructor, whose clients trust a CA that has expired and do not notice a dead peer. The timeouts are those of
+/// [`outbound`], not the configuration's.
 pub fn connect(config: kube::Config) -> Result<kube::Client, kube::Error> {
-    build_client(config, for_api_server())
+    let namespace = config.default_namespace.clone();
+    Ok(kube::Client::new(service(config)?, namespace))
 }
 
-/// Like [`connect`], for long uploads: the connection survives a receiver that pauses, as one with a slow disk does.
+/// Like [`connect`], for long uploads: each has an HTTP/1.1 connection of its own, which survives a receiver that
+/// pauses, as one with a slow disk does.
 pub fn connect_for_uploads(config: kube::Config) -> Result<kube::Client, kube::Error> {
-    build_client(config, outbound::Config::default())
+    connect_over_http1(config, outbound::Config::default())
 }
 
-/// Like [`connect`], for a webhook or a similar service: it may be behind a proxy, and may get a request twice.
+/// Like [`connect`], for a webhook or a similar service: it may be behind a proxy, may get a request twice, and is
+/// called over HTTP/1.1.
 pub fn connect_to_webhook(config: kube::Config) -> Result<kube::Client, kube::Error> {
     let policy = outbound::Config {
         proxy: Proxy::EnvironmentIfPublic,
         reuse: Reuse::RepeatingAll,
         ..Default::default()
     };
-    build_client(config, policy)
+    connect_over_http1(config, policy)
+}
+
+fn connect_over_http1(config: kube::Config, policy: outbound::Config) -> Result<kube::Client, kube::Error> {
+    let client = Multiplexer::without_http2(outbound_config(&config, policy)?);
+    Ok(kube::Client::new(build_service(&config, client)?, config.default_namespace))
 }
 
 pub(crate) fn service(config: kube::Config) -> Result<Connection, kube::Error> {
-    build_service(config, for_api_server())
+    let policy = outbound::Config { timeouts: Timeouts::FAIL_FAST, ..Default::default() };
+    let policy = outbound_config(&config, policy)?;
+
+    // As in client-go, this variable is the way around a proxy that mishandles HTTP/2.
+    let client = match std::env::var_os("DISABLE_HTTP2").is_some_and(|value| !value.is_empty()) {
+        true => Multiplexer::without_http2(policy),
+        false => Multiplexer::new(policy, config.cluster_url.clone()),
+    };
+    build_service(&config, client)
 }
 
-fn for_api_server() -> outbound::Config {
-    outbound::Config { timeouts: Timeouts::FAIL_FAST, ..Default::default() }
-}
-
-fn build_client(config: kube::Config, policy: outbound::Config) -> Result<kube::Client, kube::Error> {
-    let namespace = config.default_namespace.clone();
-    Ok(kube::Client::new(build_service(config, policy)?, namespace))
-}
-
-fn build_service(config: kube::Config, policy: outbound::Config) -> Result<Connection, kube::Error> {
-    let client = outbound_client(&config, policy)?;
+fn build_service(config: &kube::Config, client: Multiplexer) -> Result<Connection, kube::Error> {
     let http = tower::service_fn(move |request: Request<Body>| send(client.clone(), request).boxed());
 
-    // A few quick retries; the library's own default backs off to a quarter of an hour.
     Ok(BoxCloneSyncService::new(
         ServiceBuilder::new()
             .layer(config.base_uri_layer())
-            .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::default())))
+            .option_layer(config.default_retry.then(|| RetryLayer::new(Retries::default())))
             .option_layer(config.auth_layer()?)
             .layer(config.extra_headers_layer()?)
             .service(http),
     ))
 }
 
-fn outbound_client(
+/// Adds the TLS settings and the proxy of `config` to `policy`.
+fn outbound_config(
     config: &kube::Config,
     mut policy: outbound::Config,
-) -> Result<outbound::Client, kube::Error> {
+) -> Result<outbound::Config, kube::Error> {
     let invalid = |message: String| kube::Error::Service(message.into());
 
     if config.cluster_url.scheme_str() != Some("http") {
@@ -82,10 +89,10 @@ fn outbound_client(
         policy.proxy = Proxy::Url(url.to_string());
         policy.proxy.check(&config.cluster_url).map_err(|error| invalid(format!("proxy-url: {error}")))?;
     }
-    Ok(outbound::Client::new(policy))
+    Ok(policy)
 }
 
-async fn send(client: outbound::Client, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+async fn send(client: Multiplexer, request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
     let write = crate::LoggedWrite::begin(&request);
     let (head, body) = request.into_parts();
     let in_memory = body.try_clone();

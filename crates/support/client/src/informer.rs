@@ -12,7 +12,7 @@ use apimachinery::selector::LabelSelector;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 
 use crate::selector_index::{label_key, required_labels};
 use crate::store::{Extract, Store};
@@ -27,6 +27,8 @@ pub const SERVICE_INDEX: &str = "service";
 /// The index behind [`RawInformer::select`]; built when first requested.
 const LABEL_INDEX: &str = "label";
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+/// How many events a follower may lag behind, before it gets the whole list again instead.
+pub(crate) const FOLLOWER_LAG_MAX: usize = 512;
 
 /// One change, as subscribers get it.
 #[derive(Clone, Debug)]
@@ -119,6 +121,8 @@ struct Shared {
     state: RwLock<State>,
     /// Held while subscribers are notified, so that all get changes in order and a new subscriber misses none.
     subscribers: Mutex<Vec<Subscriber>>,
+    /// Passes events on to [`RawInformer::follow`]; made for its first caller. Locked after `subscribers`.
+    followers: Mutex<Option<broadcast::Sender<SourceEvent>>>,
     synced: watch::Sender<bool>,
     /// The last result of [`Informer::decode_shared`], until all subscribers have been notified.
     decoded: Mutex<Option<(Arc<Encoded>, Arc<dyn Any + Send + Sync>)>>,
@@ -140,6 +144,7 @@ impl RawInformer {
                 selection,
                 state: RwLock::default(),
                 subscribers: Mutex::default(),
+                followers: Mutex::default(),
                 synced: watch::Sender::new(false),
                 decoded: Mutex::default(),
                 views: Mutex::default(),
@@ -300,8 +305,21 @@ impl RawInformer {
         self.shared.decoded.lock().take();
     }
 
+    /// The current objects as one event, and a receiver of all later events. Unlike a subscriber, it can be dropped.
+    pub(crate) fn follow(&self) -> (SourceEvent, broadcast::Receiver<SourceEvent>) {
+        let _no_change = self.shared.subscribers.lock();
+        let list = SourceEvent::Replace { items: self.list(None), resource_version: self.revision() };
+        let mut followers = self.shared.followers.lock();
+        (list, followers.get_or_insert_with(|| broadcast::Sender::new(FOLLOWER_LAG_MAX)).subscribe())
+    }
+
     pub(crate) fn apply(&self, event: SourceEvent) {
         let subscribers = self.shared.subscribers.lock();
+        if let Some(followers) = &*self.shared.followers.lock() {
+            // This fails only while there is no follower.
+            let _ = followers.send(event.clone());
+        }
+
         let notify = |delta: Delta| {
             subscribers.iter().for_each(|f| f(&delta));
             if let Delta::Updated { old, .. } | Delta::Deleted(old) = &delta {

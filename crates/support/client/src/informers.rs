@@ -68,6 +68,15 @@ impl Informers {
         informer
     }
 
+    /// The informer for `selection` if it runs, and a token that is cancelled when it stops.
+    pub(crate) fn running(
+        &self,
+        resource: &Resource,
+        selection: &Selection,
+    ) -> Option<(RawInformer, CancellationToken)> {
+        self.inner.running.lock().get(&(resource.clone(), selection.clone())).cloned()
+    }
+
     /// Stops the informer of a resource that no longer exists. Existing handles keep its last state.
     pub fn stop(&self, resource: &Resource, selection: &Selection) {
         let key = (resource.clone(), selection.clone());

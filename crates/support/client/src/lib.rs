@@ -28,6 +28,7 @@ mod connection;
 mod error;
 mod event_correlation;
 mod event_recorder;
+mod follower;
 mod informer;
 mod informers;
 mod json_api;
@@ -41,6 +42,7 @@ mod queue_metrics;
 mod remote;
 mod renewal;
 mod resource;
+mod retry;
 mod selector_index;
 mod service_accounts;
 #[doc(hidden)]

@@ -1,4 +1,7 @@
 //! List and watch over HTTPS.
+//!
+//! After a restart, all nodes return to a server together. So a watch resumes where it ended, a list is answered from
+//! the server's cache, and every retry is spread by chance.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,20 +10,29 @@ use apimachinery::object::Encoded;
 use backoff::{Backoff, Delays};
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{AsyncBufReadExt, FutureExt, StreamExt};
-use http::Request;
+use futures::{AsyncBufReadExt, FutureExt, StreamExt, TryStreamExt};
+use http::{Request, StatusCode};
+use http_body_util::BodyExt;
+use kube::client::Body;
 use kube::core::Status;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
+use crate::retry::{RetriedByCaller, retry_after};
 use crate::{Resource, Selection, SourceEvent, WatchSource};
 
 /// Objects per page of a list.
 const PAGE: u32 = 500;
 /// Short, so that a node is up to date within seconds of the API server's return.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(800), Duration::from_secs(6)).with_jitter(0.5);
+/// For a server that answers, but has too many requests. It is client-go's.
+const THROTTLED: Backoff = Backoff::new(Duration::from_millis(800), Duration::from_secs(30)).with_jitter(1.0);
+/// The longest `Retry-After` that is obeyed, so that a faulty proxy cannot stop an informer for good.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 /// How long the server may take to answer a page of a list, or to begin a watch.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 /// How long to wait beyond a watch's requested timeout, since a hung server never closes the watch.
@@ -31,11 +43,29 @@ const AHEAD: usize = 64;
 /// A [`WatchSource`] over a client's connection.
 pub struct RemoteSource {
     kube: kube::Client,
+    reconnects: Arc<Mutex<Reconnects>>,
+}
+
+/// When the lists and watches of a source next try to reach a server that does not answer. They try together, and so
+/// share one dial. With a delay for each, the earliest of many would dial all the time.
+struct Reconnects {
+    delays: Delays,
+    next: Instant,
+}
+
+impl Reconnects {
+    fn after_failure(&mut self, now: Instant) -> Instant {
+        if self.next <= now {
+            self.next = now + self.delays.next_delay();
+        }
+        self.next
+    }
 }
 
 impl RemoteSource {
     pub fn new(kube: kube::Client) -> RemoteSource {
-        RemoteSource { kube }
+        let reconnects = Reconnects { delays: BACKOFF.delays(), next: Instant::now() };
+        RemoteSource { kube, reconnects: Arc::new(Mutex::new(reconnects)) }
     }
 }
 
@@ -48,7 +78,7 @@ impl WatchSource for RemoteSource {
             api_version: resource.api_version(),
             selection: selection.clone(),
             retry: BACKOFF.delays(),
-            has_listed: false,
+            reconnects: self.reconnects.clone(),
         };
         let (sender, receiver) = mpsc::channel(AHEAD);
         // The stream owns the work: dropping it drops the future with it.
@@ -71,16 +101,39 @@ struct Reflector {
     api_version: String,
     selection: Selection,
     retry: Delays,
-    has_listed: bool,
+    reconnects: Arc<Mutex<Reconnects>>,
+}
+
+/// What a reflector asks for next.
+#[derive(Clone, Copy)]
+enum Next {
+    /// A list from the server's cache, of any age.
+    FirstList,
+    /// A list from the server's cache that is not older than this revision, so the informer does not go back in time.
+    ListSince(u64),
+    /// For a server that does not have the informer's revision, as after a restore.
+    ConsistentList,
+    Watch(u64),
+}
+
+impl Next {
+    /// What follows when the server has refused this request with the status `code`.
+    fn after_refusal(self, code: u16) -> Next {
+        match (self, code) {
+            // A list would only add to the load of a server that is busy or starting.
+            (_, 429 | 502 | 503) | (Next::FirstList, _) => self,
+            (Next::Watch(_), 504) | (Next::ListSince(_) | Next::ConsistentList, _) => Next::ConsistentList,
+            (Next::Watch(revision), _) => Next::ListSince(revision),
+        }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    /// The resource version has expired: relist.
-    #[error("expired")]
-    Expired,
+    #[error("{}: {}", .0.code, .0.message)]
+    Refused(Box<Status>),
     #[error("{0}")]
-    Api(#[from] kube::Error),
+    Unreachable(kube::Error),
     #[error("{0}")]
     Body(#[from] serde_json::Error),
     #[error("{0}")]
@@ -122,28 +175,58 @@ struct Frame<'a> {
 
 impl Reflector {
     async fn run(mut self, events: mpsc::Sender<SourceEvent>) {
-        let mut at: Option<u64> = None;
+        let mut next = Next::FirstList;
         loop {
-            let result = match at {
-                None => self.list(&events).await.map(|rv| at = Some(rv)),
-                Some(_) => self.watch(&mut at, &events).await,
+            let result = match &mut next {
+                Next::Watch(revision) => self.watch(revision, &events).await,
+                list => self.list(*list, &events).await.map(|revision| *list = Next::Watch(revision)),
             };
-            match result {
-                Ok(()) => self.retry.reset(),
-                Err(Failure::Stopped) => return,
-                Err(Failure::Expired) => {
-                    at = None;
+            let Err(error) = result else {
+                self.retry.reset();
+                continue;
+            };
+
+            tracing::debug!(path = self.path, %error, "list or watch failed; will be retried");
+            match error {
+                Failure::Stopped => return,
+                Failure::Unreachable(_) => {
+                    let time = self.reconnects.lock().after_failure(Instant::now());
+                    tokio::time::sleep_until(time).await;
+                }
+                Failure::Refused(status) => {
+                    next = next.after_refusal(status.code);
                     self.pause().await;
                 }
-                Err(error) => {
-                    tracing::debug!(path = self.path, %error, "list or watch failed; will be retried");
-                    // A list would only add to the load of a server that has too many requests.
-                    if matches!(&error, Failure::Api(kube::Error::Api(status)) if status.code != 429) {
-                        at = None;
-                    }
-                    self.pause().await;
-                }
+                _ => self.pause().await,
             }
+        }
+    }
+
+    /// Returns the body of a successful response. While the server throttles the request, it is repeated here, so that
+    /// a list keeps the pages that it has.
+    async fn get(&self, url: &str) -> Result<Body, Failure> {
+        let mut throttled = THROTTLED.delays();
+        loop {
+            let request = Request::get(url).extension(RetriedByCaller).body(Body::empty())?;
+            let response = timeout(ANSWER_WITHIN, self.kube.send(request)).await?;
+            let (head, body) = response.map_err(Failure::Unreachable)?.into_parts();
+            self.reconnects.lock().delays.reset();
+            if head.status.is_success() {
+                return Ok(body);
+            }
+
+            let text = read_all(body).await?;
+            let asked = retry_after(&head.headers, RETRY_AFTER_MAX);
+            if head.status == StatusCode::TOO_MANY_REQUESTS {
+                tracing::debug!(path = self.path, "the server throttles a list or watch; will be retried");
+                tokio::time::sleep(throttled.next_delay().max(asked.unwrap_or_default())).await;
+                continue;
+            }
+
+            tokio::time::sleep(asked.unwrap_or_default()).await;
+            let mut status: Status = serde_json::from_slice(&text).unwrap_or_default();
+            status.code = head.status.as_u16();
+            return Err(Failure::Refused(Box::new(status)));
         }
     }
 
@@ -167,26 +250,26 @@ impl Reflector {
         url
     }
 
-    async fn list(&mut self, events: &mpsc::Sender<SourceEvent>) -> Result<u64, Failure> {
+    async fn list(&self, wanted: Next, events: &mpsc::Sender<SourceEvent>) -> Result<u64, Failure> {
         let mut items = Vec::new();
         let mut token: Option<String> = None;
         let limit = PAGE.to_string();
         loop {
+            let since;
             let mut parameters = vec![("limit", limit.as_str())];
-            match &token {
-                Some(token) => parameters.push(("continue", token)),
-                // Only a consistent list is sure not to take the informer back in time: this server may lag behind
-                // the last one.
-                None if self.has_listed => {}
-                None => parameters.push(("resourceVersion", "0")),
+            match (&token, wanted) {
+                (Some(token), _) => parameters.push(("continue", token)),
+                (None, Next::FirstList) => parameters.push(("resourceVersion", "0")),
+                (None, Next::ListSince(revision)) => {
+                    since = revision.to_string();
+                    parameters
+                        .extend([("resourceVersion", &*since), ("resourceVersionMatch", "NotOlderThan")]);
+                }
+                (None, Next::ConsistentList | Next::Watch(_)) => {}
             }
-            let request = Request::get(self.url(&parameters)).body(Vec::new())?;
-            let answer = tokio::time::timeout(ANSWER_WITHIN, self.kube.request_text(request)).await?;
-            let body = match answer {
-                Err(kube::Error::Api(status)) if is_expired(&status) => return Err(Failure::Expired),
-                body => body?,
-            };
-            let list: List<'_> = serde_json::from_str(&body)?;
+
+            let body = read_all(self.get(&self.url(&parameters)).await?).await?;
+            let list: List<'_> = serde_json::from_slice(&body)?;
             let kind = list.kind.strip_suffix("List").unwrap_or_default();
             for item in list.items.unwrap_or_default() {
                 items.push(self.encode(item, kind)?);
@@ -196,22 +279,16 @@ impl Reflector {
                 let resource_version = list.metadata.resource_version.parse().unwrap_or(0);
                 let replace = SourceEvent::Replace { items, resource_version };
                 events.send(replace).await.map_err(|_| Failure::Stopped)?;
-                self.has_listed = true;
                 return Ok(resource_version);
             }
         }
     }
 
     /// Watches until the server closes the stream, advancing `at`.
-    async fn watch(
-        &mut self,
-        at: &mut Option<u64>,
-        events: &mpsc::Sender<SourceEvent>,
-    ) -> Result<(), Failure> {
-        let from = at.unwrap_or(0).to_string();
+    async fn watch(&mut self, at: &mut u64, events: &mpsc::Sender<SourceEvent>) -> Result<(), Failure> {
+        let from = at.to_string();
         // Spread over time so that many watches do not all end together.
         let seconds = 300 + rand::random::<u32>() % 300;
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds.into()) + WATCH_GRACE;
         let timeout = seconds.to_string();
         let url = self.url(&[
             ("watch", "true"),
@@ -219,15 +296,12 @@ impl Reflector {
             ("resourceVersion", &from),
             ("timeoutSeconds", &timeout),
         ]);
-        let request = Request::get(url).body(Vec::new())?;
-        let answer = tokio::time::timeout(ANSWER_WITHIN, self.kube.request_stream(request)).await?;
-        let stream = match answer {
-            Err(kube::Error::Api(status)) if is_expired(&status) => return Err(Failure::Expired),
-            stream => stream?,
-        };
-        let mut stream = Box::pin(stream);
+        let body = self.get(&url).await?;
+        let mut stream = Box::pin(body.into_data_stream().map_err(std::io::Error::other).into_async_read());
+
+        let began = Instant::now();
+        let deadline = began + Duration::from_secs(seconds.into()) + WATCH_GRACE;
         let mut line = Vec::new();
-        let began = tokio::time::Instant::now();
         let mut received_event = false;
         loop {
             line.clear();
@@ -239,15 +313,11 @@ impl Reflector {
             }
             let frame: Frame<'_> = serde_json::from_slice(&line)?;
             if frame.kind == "ERROR" {
-                let status: Status = serde_json::from_str(frame.object.get())?;
-                if is_expired(&status) {
-                    return Err(Failure::Expired);
-                }
-                return Err(kube::Error::Api(Box::new(status)).into());
+                return Err(Failure::Refused(serde_json::from_str(frame.object.get())?));
             }
             received_event = true;
             let object = self.encode(frame.object, "")?;
-            *at = Some(object.resource_version.max(at.unwrap_or(0)));
+            *at = object.resource_version.max(*at);
             let event = match frame.kind {
                 "ADDED" | "MODIFIED" => SourceEvent::Applied(object),
                 "DELETED" => SourceEvent::Deleted(object),
@@ -287,52 +357,121 @@ fn pod_fields(pod: &Value) -> Vec<(&'static str, String)> {
     vec![("spec.nodeName", text(&pod["spec"]["nodeName"])), ("status.phase", text(&pod["status"]["phase"]))]
 }
 
-fn is_expired(status: &Status) -> bool {
-    status.code == 410 || status.reason == "Expired" || status.reason == "Gone"
+async fn read_all(body: Body) -> Result<Bytes, Failure> {
+    Ok(timeout(ANSWER_WITHIN, body.collect_bytes()).await?.map_err(std::io::Error::other)?)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
+    use std::collections::BTreeSet;
 
     use k8s_openapi::api::core::v1::ConfigMap;
-    use kube::client::Body;
     use serde_json::json;
 
     use super::*;
 
-    /// The query of the request that follows a watch which was refused with `code`.
-    async fn query_after_a_refused_watch(code: u16) -> String {
-        let (sender, mut queries) = mpsc::unbounded_channel();
-        let server = tower::service_fn(move |request: Request<Body>| {
-            let query = request.uri().query().unwrap_or_default().to_owned();
-            let (code, body) = match query.contains("watch=true") {
-                true => (code, json!({"kind": "Status", "status": "Failure", "code": code})),
-                false => (200, json!({"metadata": {"resourceVersion": "7"}})),
-            };
-            let _ = sender.send(query);
-            let response =
-                http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()));
-            std::future::ready(Ok::<_, Infallible>(response.unwrap()))
-        });
-        let source = RemoteSource::new(kube::Client::new(server, "default"));
-        let mut events = source.list_watch(&Resource::of::<ConfigMap>(), &Selection::all());
-        tokio::spawn(async move { while events.next().await.is_some() {} });
-        assert_eq!(queries.recv().await.unwrap(), "limit=500&resourceVersion=0");
-        assert!(queries.recv().await.unwrap().starts_with("watch=true"));
-        queries.recv().await.unwrap()
+    /// How the server answers one request.
+    #[derive(Clone, Copy)]
+    enum Answer {
+        List,
+        PageThatContinues,
+        Status(u16),
+        RetryAfter(u16, u64),
+        Unreachable,
     }
 
-    #[tokio::test]
-    async fn a_second_list_is_consistent() {
-        for code in [410, 504] {
-            assert_eq!(query_after_a_refused_watch(code).await, "limit=500", "{code}");
+    type Requests = mpsc::UnboundedReceiver<(String, Instant)>;
+
+    /// A source whose server gives these answers in turn, and is then unreachable. It reports each query and its time.
+    fn source(answers: &[Answer]) -> (RemoteSource, Requests) {
+        let (sender, requests) = mpsc::unbounded_channel();
+        let mut answers = Vec::from(answers).into_iter();
+        let server = tower::service_fn(move |request: Request<Body>| {
+            let query = request.uri().query().unwrap_or_default();
+            let query = query.split("&timeoutSeconds").next().unwrap_or_default();
+            let _ = sender.send((query.replace("&allowWatchBookmarks=true", ""), Instant::now()));
+
+            let response = http::Response::builder();
+            let (response, body) = match answers.next().unwrap_or(Answer::Unreachable) {
+                Answer::List => (response, json!({"metadata": {"resourceVersion": "7"}})),
+                Answer::PageThatContinues => (response, json!({"metadata": {"continue": "more"}})),
+                Answer::Status(code) => (response.status(code), json!({"kind": "Status", "code": code})),
+                Answer::RetryAfter(code, seconds) => {
+                    (response.status(code).header("retry-after", seconds), json!("not a Status"))
+                }
+                Answer::Unreachable => return std::future::ready(Err("connection refused")),
+            };
+            std::future::ready(Ok(response.body(Body::from(body.to_string().into_bytes())).unwrap()))
+        });
+        (RemoteSource::new(kube::Client::new(server, "default")), requests)
+    }
+
+    fn start(source: &RemoteSource) {
+        let mut events = source.list_watch(&Resource::of::<ConfigMap>(), &Selection::all());
+        tokio::spawn(async move { while events.next().await.is_some() {} });
+    }
+
+    /// The query of the request that follows these answers, and how long after the last answer it is sent.
+    async fn request_after(answers: &[Answer]) -> (String, Duration) {
+        let (source, mut requests) = source(answers);
+        start(&source);
+
+        let mut answered = Instant::now();
+        for _ in answers {
+            answered = requests.recv().await.unwrap().1;
+        }
+        let (query, time) = requests.recv().await.unwrap();
+        (query, time - answered)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_resumes_if_it_can_and_a_list_comes_from_the_cache_without_going_back_in_time() {
+        use Answer::{List, PageThatContinues, Status, Unreachable};
+        let first_list = "limit=500&resourceVersion=0";
+        let watch = "watch=true&resourceVersion=7";
+        let cached_list = "limit=500&resourceVersion=7&resourceVersionMatch=NotOlderThan";
+        let consistent_list = "limit=500";
+
+        for (name, answers, want) in [
+            ("start", &[][..], first_list),
+            ("first list refused", &[Status(403)], first_list),
+            ("page throttled", &[PageThatContinues, Status(429)], "limit=500&continue=more"),
+            ("page expired", &[PageThatContinues, Status(410)], first_list),
+            ("server down", &[List, Unreachable], watch),
+            ("server starting", &[List, Status(503)], watch),
+            ("watch throttled", &[List, Status(429)], watch),
+            ("watch expired", &[List, Status(410)], cached_list),
+            ("relist throttled", &[List, Status(410), Status(429)], cached_list),
+            ("cache behind", &[List, Status(410), Status(504)], consistent_list),
+            ("store restored", &[List, Status(504)], consistent_list),
+        ] {
+            assert_eq!(request_after(answers).await.0, want, "{name}");
         }
     }
 
-    #[tokio::test]
-    async fn a_watch_that_is_throttled_is_resumed_without_a_list() {
-        let query = query_after_a_refused_watch(429).await;
-        assert!(query.starts_with("watch=true") && query.contains("resourceVersion=7"), "{query}");
+    #[tokio::test(start_paused = true)]
+    async fn retry_after_is_obeyed_with_jitter() {
+        for code in [429, 503] {
+            let mut delays = BTreeSet::new();
+            for _ in 0..20 {
+                delays.insert(request_after(&[Answer::List, Answer::RetryAfter(code, 20)]).await.1);
+            }
+            assert!(delays.len() > 10, "{delays:?}");
+            assert!(delays.iter().all(|delay| (20..42).contains(&delay.as_secs())), "{delays:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_watches_of_a_source_try_an_unreachable_server_together() {
+        let (source, mut requests) = source(&[]);
+        for _ in 0..50 {
+            start(&source);
+        }
+
+        tokio::time::sleep(Duration::from_secs(60)).await;
+
+        let times: BTreeSet<_> =
+            std::iter::from_fn(|| requests.try_recv().ok()).map(|(_, time)| time).collect();
+        assert!((10..20).contains(&times.len()), "{} attempts", times.len());
     }
 }

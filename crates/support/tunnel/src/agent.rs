@@ -27,7 +27,8 @@ use crate::protocol::{
 };
 use crate::tasks::Tasks;
 
-const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+/// The wide jitter spreads the TLS handshakes of all agents after a server's restart.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10)).with_jitter(1.0);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a replaced tunnel still takes new streams, while its successor is being opened.
 const HANDOVER: Duration = Duration::from_secs(5);
