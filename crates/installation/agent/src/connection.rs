@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use client::{Client, Informers, RemoteSource};
+use client::Client;
 use erased::Sort;
 use tokio::sync::watch;
 
@@ -48,7 +48,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Reloads certificates, CAs and the server list. In-flight requests are unaffected.
+    /// Reloads certificates, CAs and the server list. In-flight requests are unaffected: the old connections close
+    /// when their watches end.
     pub async fn reload(&self, servers: &[String]) -> Result<()> {
         let shared = &self.shared;
         let pair = shared.certificates.stored(shared.identity).with_context(|| {
@@ -88,11 +89,5 @@ impl Connection {
 
     pub fn kube(&self) -> kube::Client {
         kube::Client::new(self.shared.service.clone(), "default")
-    }
-
-    /// A component's client. It reads lists and watches as `reader`, and does all else as this identity.
-    pub fn client(&self, reader: &Connection, component: &str, informers: &Informers) -> Client {
-        let source = Arc::new(RemoteSource::new(reader.kube()));
-        Client::new(self.kube(), source, informers.clone(), component)
     }
 }

@@ -15,6 +15,7 @@ mod addresses;
 mod bootstrap;
 pub mod certificates;
 mod cluster;
+mod components;
 mod connection;
 mod failover;
 mod member;

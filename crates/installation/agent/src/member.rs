@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use client::{Client, Informers, RemoteSource, Selection};
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use membership::join_token::Token;
 use node::Clients;
@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::bootstrap::regain;
 use super::certificates::{self, Certificates, Identity};
 use super::cluster::Cluster;
+use super::components::Identities;
 use super::connection::Connection;
 use super::failover::Choice;
 use super::published::{AUTHORITIES_ANNOTATION, SETTINGS, parse_settings, shared_flags};
@@ -25,7 +26,8 @@ use super::published::{AUTHORITIES_ANNOTATION, SETTINGS, parse_settings, shared_
 /// How many servers are remembered after they have left; more than a cluster has.
 const ABSENT_MAX: usize = 9;
 
-/// The node's certificates, and its connections under each identity.
+/// The node's certificates, and its connections under each identity. A connection dials only when it is used, but
+/// keeps its kubeconfig file up to date, which commands on this machine read.
 pub struct Member {
     pub certificates: Certificates,
     pub cluster: Mutex<Cluster>,
@@ -51,17 +53,32 @@ impl Member {
         Ok(Member { certificates, cluster, node, kube_proxy, flannel, cluster_dns, network_policy })
     }
 
-    /// The components' clients. Each reads as itself; flannel writes as the node, which may change its own Node object and no other.
+    /// The components' clients. They use two identities, and so two connections: see [`super::components`].
     pub fn clients(&self, informers: &Informers) -> Clients {
+        let node = self.node.kube();
+        let identities = Identities {
+            node: node.clone(),
+            reader: self.network_policy.kube(),
+            reader_of_0_6: self.cluster_dns.kube(),
+        };
+        let shared = kube::Client::new(identities, "default");
+        let source = Arc::new(RemoteSource::new(shared.clone()));
+        let component = |name: &str| Client::new(shared.clone(), source.clone(), informers.clone(), name);
+
+        // An informer keeps the identity of its first user, and the node must watch its own objects as itself.
+        let as_node = Arc::new(RemoteSource::new(node.clone()));
+        let kubelet = Client::new(node, as_node, informers.clone(), "kubelet");
+        let name = &self.certificates.node;
+        kubelet.informer_selected::<Pod>(Selection::all().with_fields(format!("spec.nodeName={name}")));
+        kubelet.informer_selected::<Node>(Selection::all().with_name(name));
+
+        let cluster_dns = component("cluster-dns");
         Clients {
-            kubelet: self.node.client(&self.node, "kubelet", informers),
-            kube_proxy: self.kube_proxy.client(&self.kube_proxy, "kube-proxy", informers),
-            flannel: self.node.client(&self.flannel, "flannel", informers),
-            cluster_dns: Access {
-                client: self.cluster_dns.client(&self.cluster_dns, "cluster-dns", informers),
-                source: Arc::new(RemoteSource::new(self.cluster_dns.kube())),
-            },
-            network_policy: self.network_policy.client(&self.network_policy, "network-policy", informers),
+            kubelet,
+            kube_proxy: component("kube-proxy"),
+            flannel: component("flannel"),
+            cluster_dns: Access { source: cluster_dns.shared_source(), client: cluster_dns },
+            network_policy: component("network-policy"),
             ingress: None,
             failover: None,
             tunnels: Some(self.node.servers()),

@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow};
 use k8s_openapi::api::core::v1::ConfigMap;
 use node::ClusterConfig;
 
-/// The identities of a node's components. Their writes use the node's identity.
+/// The identities of a node's components. An agent reads for all of them as [`NETWORK_POLICY`], and writes as the node.
 pub const KUBE_PROXY: &str = "system:kube-proxy";
 pub const FLANNEL: &str = "system:flannel";
 pub const CLUSTER_DNS: &str = "system:cluster-dns";

@@ -35,6 +35,8 @@ use anyhow::{Context, Result};
 use client::Client;
 use component::Supervisor;
 use host::progress;
+use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kubelet::runtime::containerd::{PodHelper, Shim};
 use liveness::NodeState;
 use membership::version::Running;
@@ -46,7 +48,7 @@ use crate::edge::{Access, Edge};
 use crate::own_faults::Checks;
 use crate::usual_paths::{CNI_CONF_DIR, UsualPaths};
 
-/// How the components reach the API, each under its own identity.
+/// How each component reaches the API.
 pub struct Clients {
     pub kubelet: Client,
     pub kube_proxy: Client,
@@ -305,7 +307,17 @@ pub fn start(
     config.resolv_conf =
         resolvers::share(components, &settings.run_dir, resolv_conf, settings.cluster_dns()?);
     config.allow_from = network::dns_clients(settings);
+    start_informers_for_dns(&clients.cluster_dns.client);
     let ports = [addons::DNS_PORT];
     Edge::Dns.keep_running(components, settings, &node, &config, &ports, clients.cluster_dns, &checks)?;
     Ok(ready)
+}
+
+/// Starts the informers of the collections that cluster DNS shares with other components. On an agent, the DNS process
+/// gets their events, and would open watches of its own if it asked before they run.
+fn start_informers_for_dns(client: &Client) {
+    client.informer::<Service>();
+    client.informer::<EndpointSlice>();
+    client.informer::<Namespace>();
+    client.informer::<NodeObject>();
 }

@@ -96,7 +96,7 @@ pub async fn publish(
     let_read(admin, HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP, "system:isopod:https", users)
         .await?;
 
-    let dns = json!([user(CLUSTER_DNS)]);
+    let dns = dns_readers();
     let_read(
         admin,
         "kube-system",
@@ -144,6 +144,11 @@ fn user(name: &str) -> Value {
     json!({"apiGroup": RBAC, "kind": "User", "name": name})
 }
 
+/// Agents read for all their components as [`NETWORK_POLICY`], over one connection. Those of 0.6.0 use [`CLUSTER_DNS`].
+fn dns_readers() -> Value {
+    json!([user(CLUSTER_DNS), user(NETWORK_POLICY)])
+}
+
 /// Roles with their rules and subjects; `binding=role` binds one of the API server's bootstrap roles.
 fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
     let read = |group: &str, resources: &[&str]| json!({"apiGroups": [group], "resources": resources, "verbs": ["get", "list", "watch"]});
@@ -186,7 +191,7 @@ fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
                 read("", &["services", "namespaces", "nodes"]),
                 read("discovery.k8s.io", &["endpointslices"])
             ])),
-            json!([user(CLUSTER_DNS)]),
+            dns_readers(),
         ),
         (
             "system:isopod:node-network-policy",
