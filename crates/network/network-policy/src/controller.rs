@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use client::{Client, Informer, Projection};
+use client::{Client, Informer, Projection, Selection};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod as ApiPod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use liveness::Attempts;
@@ -14,6 +14,7 @@ use tracing::Instrument;
 
 use crate::dirty::{Dirty, Kind};
 use crate::model::{Labels, Pod, Policy};
+use crate::other_pods::OtherPods;
 use crate::port_filter::{self, PortFilter};
 use crate::ruleset::{Cluster, Guard, PodNetwork, TABLE, TABLE_NAME, base};
 use crate::tunnels::{self, Tunnel};
@@ -71,7 +72,8 @@ pub async fn run_with(
         let changed = move || queue.add(Kind::Tunnels, String::new());
         client.informer::<Node>().project(|node| Some(tunnels::of_node(node)), changed)
     });
-    let pods: Informer<ApiPod> = client.informer();
+    let own = Selection::all().with_fields(format!("spec.nodeName={}", config.node_name));
+    let pods: Informer<ApiPod> = client.informer_selected(own);
     let namespaces: Informer<Namespace> = client.informer();
     let policies: Informer<NetworkPolicy> = client.informer();
     let queue = dirty.clone();
@@ -88,6 +90,7 @@ pub async fn run_with(
         } => {}
     }
     let mut controller = Controller {
+        other_pods: OtherPods::new(client.shared_source(), &config.node_name, dirty.clone()),
         cluster: Cluster::new(config.node_name, network.is_some()),
         ports: network.as_ref().map(PortFilter::new),
         tunnels,
@@ -100,7 +103,12 @@ pub async fn run_with(
         policies,
         cluster_policies,
     };
-    controller.run(shutdown).await;
+
+    // The rules of an earlier run stay until these are complete, so that a restart denies nothing that is allowed.
+    controller.read_changes();
+    if shutdown.run_until_cancelled(controller.other_pods.loaded()).await.is_some() {
+        controller.run(shutdown).await;
+    }
     Ok(())
 }
 
@@ -118,7 +126,9 @@ struct Controller {
     driver: Driver,
     attempts: Attempts,
     dirty: Arc<Dirty>,
+    /// This node's pods.
     pods: Informer<ApiPod>,
+    other_pods: OtherPods,
     namespaces: Informer<Namespace>,
     policies: Informer<NetworkPolicy>,
     cluster_policies: ClusterPolicies,
@@ -151,21 +161,23 @@ impl Controller {
                         self.driver.sweep(&self.table.sweep(Instant::now())).await;
                     }
                     () = self.driver.due() => break,
+                    () = self.other_pods.expired() => break,
                     () = ports_due(self.ports.as_mut()) => break,
                 }
             }
         }
     }
 
-    /// Syncs the kernel with the informer caches. Returns `false` if a retry is needed.
-    async fn sync(&mut self) -> bool {
-        let begin = Instant::now();
+    /// Brings `cluster` up to date with the informer caches.
+    fn read_changes(&mut self) {
         for (kind, key) in self.dirty.take() {
             match kind {
                 Kind::Pod => {
                     let pod = self.pods.get_key(&key).and_then(|o| Pod::decode(&o));
                     self.cluster.set_pod(&key, pod);
                 }
+                // They are read below, once it is known whether they are needed.
+                Kind::OtherPods => {}
                 Kind::Namespace => {
                     let labels = self.namespaces.get_key(&key).map(|o| {
                         o.attributes
@@ -193,6 +205,13 @@ impl Controller {
                 Kind::Node => self.cluster.set_pod(&format!("/{key}"), self.cluster_policies.node(&key)),
             }
         }
+        self.other_pods.update(&mut self.cluster);
+    }
+
+    /// Syncs the kernel with the informer caches. Returns `false` if a retry is needed.
+    async fn sync(&mut self) -> bool {
+        let begin = Instant::now();
+        self.read_changes();
 
         // The ports come first: an address must be tied to its pod before the policies believe it.
         let mut changes = self.cluster.take_changes();

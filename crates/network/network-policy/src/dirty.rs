@@ -9,7 +9,10 @@ use crate::cluster_policy::ClusterKind;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
+    /// A pod of this node.
     Pod,
+    /// The watch of other nodes' pods has changes.
+    OtherPods,
     Namespace,
     Policy,
     /// The CRD of a cluster-wide policy kind was added or removed.

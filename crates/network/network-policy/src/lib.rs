@@ -4,11 +4,14 @@
 //! pure), using [`tiers`] for cluster-wide policies; [`controller`] watches and applies; [`explain`] reports which
 //! policy allows which traffic. [`port_rules`] (pure) and [`port_filter`] tie addresses to the pods that have them.
 //!
+//! [`other_pods`] watches the pods of other nodes, only while this node's rules depend on them.
+//!
 //! The CNI plugins name the pods' bridge ports by `netlink::pod_ports`.
 //!
 //! # Invariants
 //!
 //! - A pod that the node cannot identify yet is treated as if a policy selected it.
+//! - While other nodes' pods are not loaded, a new connection whose verdict depends on them is denied.
 
 #![forbid(unsafe_code)]
 
@@ -19,6 +22,7 @@ mod controller;
 mod dirty;
 mod explain;
 mod model;
+mod other_pods;
 mod port_filter;
 mod port_rules;
 mod ruleset;

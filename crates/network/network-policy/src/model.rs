@@ -54,6 +54,8 @@ pub struct Pod {
     pub node: String,
     pub ips: Vec<IpAddr>,
     pub named_ports: Vec<(String, Protocol, u16)>,
+    /// Whether it has the privileges of a VPN or router, which sends from other addresses than its own.
+    pub may_route: bool,
     /// Set for a node, which cluster-wide policies may name as they name pods.
     pub is_node: bool,
 }
@@ -83,6 +85,7 @@ struct PodSpecView {
     host_network: Option<bool>,
     containers: Vec<ContainerView>,
     init_containers: Option<Vec<ContainerView>>,
+    ephemeral_containers: Option<Vec<ContainerView>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -90,6 +93,34 @@ struct PodSpecView {
 struct ContainerView {
     ports: Option<Vec<PortView>>,
     restart_policy: Option<String>,
+    security_context: Option<SecurityView>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct SecurityView {
+    privileged: Option<bool>,
+    capabilities: Option<CapabilitiesView>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct CapabilitiesView {
+    add: Option<Vec<String>>,
+}
+
+impl PodSpecView {
+    fn may_route(&self) -> bool {
+        let others = self.init_containers.iter().chain(&self.ephemeral_containers).flatten();
+        let mut contexts = self.containers.iter().chain(others).filter_map(|c| c.security_context.as_ref());
+        contexts.any(|context| {
+            let added = context.capabilities.iter().flat_map(|capabilities| &capabilities.add).flatten();
+            let mut added = added.map(|name| name.to_ascii_uppercase());
+            context.privileged == Some(true)
+                || added
+                    .any(|name| matches!(name.trim_start_matches("CAP_"), "ALL" | "NET_ADMIN" | "NET_RAW"))
+        })
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -163,6 +194,8 @@ impl Pod {
         if ended || view.spec.host_network == Some(true) || ips.is_empty() {
             return None;
         }
+
+        let may_route = view.spec.may_route();
         let sidecars = view.spec.init_containers.into_iter().flatten();
         let containers =
             sidecars.filter(|c| c.restart_policy.as_deref() == Some("Always")).chain(view.spec.containers);
@@ -180,6 +213,7 @@ impl Pod {
             node: view.spec.node_name.unwrap_or_default(),
             ips,
             named_ports: named.collect(),
+            may_route,
             is_node: false,
         })
     }
@@ -284,6 +318,15 @@ pub struct Rule {
     pub blocks_text: Vec<String>,
     /// `None`: every port of every protocol.
     pub ports: Option<Vec<Port>>,
+}
+
+impl Rule {
+    /// Whether what the rule matches depends on pods of other nodes. A port's name is looked up in the destination.
+    pub fn names_other_pods(&self, direction: Direction) -> bool {
+        let has_named_port = self.ports.iter().flatten().any(|port| matches!(port, Port::Named(..)));
+        self.pods.iter().any(|peer| peer.scope != Scope::Nodes)
+            || (direction == Direction::Egress && has_named_port)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -228,6 +228,10 @@ pub struct Cluster {
     guarded: bool,
     tunnels: Vec<Tunnel>,
     pods: HashMap<String, Pod>,
+    /// The keys of this node's pods.
+    own_pods: BTreeSet<String>,
+    /// Whether `pods` has those of all other nodes.
+    has_other_pods: bool,
     namespaces: HashMap<String, Labels>,
     policies: BTreeMap<String, Policy>,
     tiers: Tiers,
@@ -247,6 +251,8 @@ impl Cluster {
             guarded: false,
             tunnels: vec![],
             pods: HashMap::new(),
+            own_pods: BTreeSet::new(),
+            has_other_pods: false,
             namespaces: HashMap::new(),
             policies: BTreeMap::new(),
             tiers: Tiers::default(),
@@ -275,10 +281,54 @@ impl Cluster {
             return;
         }
         self.changed_pods.insert(key.to_owned());
+        match pod.as_ref().is_some_and(|pod| pod.node == self.node) {
+            true => self.own_pods.insert(key.to_owned()),
+            false => self.own_pods.remove(key),
+        };
         match pod {
             Some(pod) => self.pods.insert(key.to_owned(), pod),
             None => self.pods.remove(key),
         };
+    }
+
+    /// Forgets the pods of other nodes. `is_complete` says that the caller sets all of them before the next
+    /// [`Cluster::take_changes`]; otherwise the rules deny what depends on them.
+    pub fn clear_other_pods(&mut self, is_complete: bool) {
+        let others = self.pods.extract_if(|key, pod| !pod.is_node && !self.own_pods.contains(key));
+        self.changed_pods.extend(others.map(|(key, _)| key));
+        self.pods.shrink_to_fit();
+
+        if std::mem::replace(&mut self.has_other_pods, is_complete) != is_complete {
+            self.changed_pods.extend(self.own_pods.iter().cloned());
+        }
+    }
+
+    /// Whether the rules for a pod of this node depend on pods of other nodes.
+    pub fn needs_other_pods(&self) -> bool {
+        self.own_pods.iter().filter_map(|key| self.pods.get(key)).any(|pod| {
+            // What a router forwards reaches only pods that are known to be open.
+            let is_guarded_router = pod.may_route
+                && self.has_bridge
+                && self.has_policies()
+                && self.is_open(pod, Direction::Egress);
+            is_guarded_router
+                || Direction::BOTH.into_iter().any(|direction| self.names_other_pods(pod, direction))
+        })
+    }
+
+    /// Whether a policy that decides the pod's traffic in this direction names pods of other nodes.
+    fn names_other_pods(&self, pod: &Pod, direction: Direction) -> bool {
+        let none = Labels::new();
+        let namespace = self.namespaces.get(&pod.namespace).unwrap_or(&none);
+        let is_selected = self.selecting(pod, direction).next().is_some();
+
+        self.tiers.stages((pod, namespace), direction, is_selected).iter().any(|stage| match stage {
+            Stage::Cluster(_, entries) => entries.iter().any(|entry| entry.names_other_pods(direction)),
+            Stage::Namespace => {
+                let mut rules = self.selecting(pod, direction).filter_map(|p| p.rules(direction)).flatten();
+                rules.any(|rule| rule.names_other_pods(direction))
+            }
+        })
     }
 
     pub fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
@@ -519,7 +569,7 @@ impl Cluster {
                 }
                 Stage::Cluster(tier, entries) => {
                     let kind = if tier == Tier::Admin { "admin" } else { "baseline" };
-                    (kind, crate::tiers::rules(&entries, direction, &next))
+                    (kind, crate::tiers::rules(&entries, direction, &next, self.has_other_pods))
                 }
             };
             let name = format!("{}-{kind}-{}", direction.name(), short_hash(&rules.join("\n")));

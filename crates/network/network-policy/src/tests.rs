@@ -1,6 +1,7 @@
 //! Tests policies with real packets: a node with pods on one bridge, and an external host.
 
 mod addresses;
+mod other_pods;
 
 use std::time::{Duration, Instant};
 
@@ -57,6 +58,7 @@ fn node() -> Option<Node> {
         echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables; echo 1 > /proc/sys/net/bridge/bridge-nf-call-ip6tables");
     let mut pods = vec![];
     let mut cluster = Cluster::new("n1", true);
+    cluster.clear_other_pods(true);
     for (number, (namespace, name)) in (2_u8..).zip([("x", "a"), ("x", "b"), ("y", "a")]) {
         let pod_ns = Namespace::new();
         let port = pod_ports::name([10, 244, 0, number].into());

@@ -13,11 +13,17 @@ use crate::model::{Direction, Labels, Pod};
 
 pub struct Entry {
     policy: ClusterPolicy,
-    /// Each rule's conditions, any of which is enough.
-    ingress: Vec<(Action, String)>,
-    egress: Vec<(Action, String)>,
+    ingress: Vec<Line>,
+    egress: Vec<Line>,
     /// The sets that they name.
     part: Part,
+}
+
+/// One of a rule's conditions, any of which is enough.
+struct Line {
+    action: Action,
+    condition: String,
+    names_other_pods: bool,
 }
 
 impl Entry {
@@ -27,13 +33,25 @@ impl Entry {
             let mut lines = vec![];
             for rule in policy.rules(direction) {
                 let any = conditions(&rule.rule, direction, &mut part.sets);
-                lines.extend(any.into_iter().map(|condition| (rule.action, condition)));
+                let (action, names_other_pods) = (rule.action, rule.rule.names_other_pods(direction));
+                lines.extend(any.into_iter().map(|condition| Line { action, condition, names_other_pods }));
             }
             lines
         };
         let (ingress, egress) = (lines(Direction::Ingress), lines(Direction::Egress));
         declare_sets(policy.all_rules(), &mut part);
         Entry { policy, ingress, egress, part }
+    }
+
+    fn lines(&self, direction: Direction) -> &[Line] {
+        match direction {
+            Direction::Ingress => &self.ingress,
+            Direction::Egress => &self.egress,
+        }
+    }
+
+    pub fn names_other_pods(&self, direction: Direction) -> bool {
+        self.lines(direction).iter().any(|line| line.names_other_pods)
     }
 }
 
@@ -75,19 +93,25 @@ impl Tiers {
 }
 
 /// The rules of a stage. `next` is the verdict for traffic that it does not decide.
-pub fn rules(entries: &[&Entry], direction: Direction, next: &str) -> Vec<String> {
-    let lines = entries.iter().flat_map(|entry| match direction {
-        Direction::Ingress => &entry.ingress,
-        Direction::Egress => &entry.egress,
-    });
+///
+/// Without other nodes' pods, a rule that denies or passes them would miss, and a later rule might allow their
+/// traffic. So until `has_other_pods`, the stage ends at the first such rule, and denies the rest.
+pub fn rules(entries: &[&Entry], direction: Direction, next: &str, has_other_pods: bool) -> Vec<String> {
     let deny = format!("goto deny-{}", direction.name());
-    let verdict = |action| match action {
-        Action::Allow => direction.allowed(),
-        Action::Deny => deny.as_str(),
-        Action::Pass => next,
-    };
-    let mut rules: Vec<String> =
-        lines.map(|(action, condition)| format!("{condition}{}", verdict(*action))).collect();
+    let mut rules = vec![];
+    for line in entries.iter().flat_map(|entry| entry.lines(direction)) {
+        if line.names_other_pods && !has_other_pods && line.action != Action::Allow {
+            rules.push(deny);
+            return rules;
+        }
+
+        let verdict = match line.action {
+            Action::Allow => direction.allowed(),
+            Action::Deny => deny.as_str(),
+            Action::Pass => next,
+        };
+        rules.push(format!("{}{verdict}", line.condition));
+    }
     rules.push(next.to_owned());
     rules
 }
