@@ -161,19 +161,31 @@ async fn scrape_all(registry: &Registry, kubelets: &Kubelets, nodes: Vec<String>
     scrapes.buffer_unordered(KUBELETS_AT_ONCE).filter_map(|found| async { found }).collect().await
 }
 
+/// Whether the node controller has found that a node no longer reports. Its kubelet would be awaited in vain, while
+/// all other requests wait for their turn.
+fn is_down(node: &Value) -> bool {
+    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "Unknown")
+}
+
 impl ResourceMetrics {
-    /// The current usage of these nodes.
+    /// The current usage of these nodes, except those that are down.
     async fn measured(
         &self,
         registry: &Arc<Registry>,
         kubelets: &Kubelets,
         wanted: &[String],
     ) -> HashMap<String, Arc<Measured>> {
-        let known: Vec<String> =
-            Access(registry.clone()).list("", "nodes", None).iter().map(|n| n.name().to_owned()).collect();
+        let objects = Access(registry.clone()).list("", "nodes", None);
+        let known: HashMap<&str, &Encoded> = objects.iter().map(|node| (node.name(), &**node)).collect();
+        let mut wanted = wanted.to_vec();
+        wanted.retain(|name| {
+            known.get(name.as_str()).is_some_and(|node| !is_down(&node.to_value().unwrap_or_default()))
+        });
+
         // Serialized, so that waiting requests reuse the fresh metrics.
         let mut nodes = self.nodes.lock().await;
-        nodes.retain(|name, _| known.contains(name));
+        nodes.retain(|name, _| known.contains_key(name.as_str()));
         let now = registry.clock.now();
         let age = |node: Option<&Node>| node.and_then(|n| n.last.as_ref()).map(|s| now.duration_since(s.at));
         let old = |node: Option<&Node>, limit| age(node).is_none_or(|a| a > limit);
@@ -352,6 +364,21 @@ mod tests {
             })
             .collect();
         sample(&json!({"node": {"cpu": cpu(node), "memory": memory}, "pods": pods}), at.parse().unwrap())
+    }
+
+    #[test]
+    fn only_a_node_that_has_stopped_reporting_is_left_out() {
+        for (conditions, want) in [
+            (json!([{"type": "Ready", "status": "Unknown"}]), true),
+            (json!([{"type": "Ready", "status": "False"}]), false),
+            (
+                json!([{"type": "DiskPressure", "status": "Unknown"}, {"type": "Ready", "status": "True"}]),
+                false,
+            ),
+            (json!(null), false),
+        ] {
+            assert_eq!(is_down(&json!({"status": {"conditions": conditions}})), want, "{conditions}");
+        }
     }
 
     #[test]
