@@ -1,6 +1,7 @@
 //! Groups objects into applications. Pure, and every lookup goes through an index.
 
 mod dead_ends;
+mod label_index;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -8,6 +9,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use self::label_index::LabelIndex;
 use crate::compose::{LAST_COMMAND, Settings};
 use crate::data::{Claims, Inventory, Storage, is_machine_interface};
 use crate::deployer::{Deployer, DeployerKind, Resources};
@@ -160,7 +162,10 @@ impl Grouping<'_> {
         services: &'a [Service],
         workloads: &'a [(Key, Workload)],
     ) -> HashMap<ObjectRef, Served<'a>> {
-        let index = LabelIndex::new(workloads);
+        let index = LabelIndex::new(workloads, |(_, workload)| {
+            let labels = workload.template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
+            (&workload.object.namespace, labels)
+        });
         let mut served = HashMap::new();
 
         for service in services {
@@ -241,44 +246,6 @@ fn endpoint_of<'a>(backend: &Backend, service: &Service, workload: &'a Workload)
     Endpoint {
         workload: &workload.object,
         port: port.and_then(|port| addresses::target_port(port, Some(workload))),
-    }
-}
-
-/// The workloads by their namespace and each label of their pods.
-struct LabelIndex<'a>(HashMap<(&'a str, &'a str, &'a str), Vec<&'a (Key, Workload)>>);
-
-impl<'a> LabelIndex<'a> {
-    fn new(workloads: &'a [(Key, Workload)]) -> LabelIndex<'a> {
-        let mut index: HashMap<_, Vec<_>> = HashMap::new();
-        for entry in workloads {
-            let workload = &entry.1;
-            let labels =
-                workload.template.metadata.iter().flat_map(|metadata| metadata.labels.iter().flatten());
-            for (key, value) in labels {
-                index
-                    .entry((workload.object.namespace.as_str(), key.as_str(), value.as_str()))
-                    .or_default()
-                    .push(entry);
-            }
-        }
-        LabelIndex(index)
-    }
-
-    fn selected_by(&self, service: &'a Service) -> Vec<&'a (Key, Workload)> {
-        let Some(selector) = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else {
-            return Vec::new();
-        };
-        let namespace = namespace_of(&service.metadata);
-
-        let having =
-            selector.iter().map(|(key, value)| self.0.get(&(namespace, key.as_str(), value.as_str())));
-        let fewest = having.min_by_key(|found| found.map_or(0, Vec::len)).flatten();
-
-        let mut selected = fewest.cloned().unwrap_or_default();
-        selected.retain(|(_, workload)| {
-            selector.iter().all(|(key, value)| workload.pod_label(key) == Some(value))
-        });
-        selected
     }
 }
 

@@ -9,7 +9,7 @@
 //! them, the user of one namespace could otherwise add workloads to the application of another.
 //!
 //! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through [`check`].
-//! [`jobs`] reads what restores and moves have recorded of their work.
+//! [`jobs`] reads what restores and moves have recorded of their work. [`items`] reads the lists of a large cluster.
 //!
 //! # Invariants
 //!
@@ -32,6 +32,7 @@ mod derive;
 mod gateway_api;
 pub mod image_names;
 pub mod image_version;
+pub mod items;
 pub mod jobs;
 mod listing;
 mod model;
@@ -56,13 +57,13 @@ pub use gateway_api::{Gateway, HttpRoute};
 pub use listing::{FindError, Listing, name_in};
 pub use model::Application;
 pub use object_ref::ObjectRef;
-pub use objects::{Objects, Unread};
+pub use objects::{Objects, Replica, Unread};
 pub use routes::route_addresses;
 pub use workload::{ContainerImage, Readiness, Workload};
 
 /// The applications of one namespace, or of all. Fails if not even the Deployments can be read.
 pub async fn list(api: &JsonApi, namespace: Option<&str>) -> Result<Listing, client::ApiError> {
-    Ok(derive(&Objects::read(api, namespace).await?))
+    Ok(derive(&Objects::read_thinned(api, namespace).await?))
 }
 
 /// The one application with this name, in one namespace or in any. See [`Listing::find`] for the forms of the name.

@@ -22,6 +22,18 @@ pub struct Unread {
     pub is_forbidden: bool,
 }
 
+/// A settled pod that [`Objects::read_thinned`] has not decoded, because another pod is like it.
+#[derive(Clone, Debug)]
+pub struct Replica {
+    /// The position in [`Objects::pods`] of a pod with the same controller, phase and labels.
+    pub twin: usize,
+    pub name: String,
+    pub uid: String,
+    pub restarts: i32,
+    /// The address of its node, while it runs.
+    pub node_address: Option<String>,
+}
+
 /// The input of [`crate::derive()`]. A caller that has objects already may fill in any of the lists.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
@@ -34,6 +46,8 @@ pub struct Objects {
     pub cron_jobs: Vec<CronJob>,
     pub jobs: Vec<Job>,
     pub pods: Vec<Pod>,
+    /// The further pods, which are not in `pods`.
+    pub replicas: Vec<Replica>,
     pub services: Vec<Service>,
     pub ingresses: Vec<Ingress>,
     pub routes: Vec<HttpRoute>,
@@ -79,10 +93,19 @@ impl Objects {
         };
 
         if let Err(error) = added {
-            let name = value["metadata"]["name"].as_str().unwrap_or_default();
-            let resource = format!("{}/{name}", kind.to_lowercase());
-            self.unread.push(Unread { resource, reason: error.to_string(), is_forbidden: false });
+            self.unread.push(Unread::undecodable(
+                kind,
+                value["metadata"]["name"].as_str().unwrap_or_default(),
+                &error,
+            ));
         }
+    }
+}
+
+impl Unread {
+    pub(crate) fn undecodable(kind: &str, name: &str, error: &serde_json::Error) -> Unread {
+        let resource = format!("{}/{name}", kind.to_lowercase());
+        Unread { resource, reason: error.to_string(), is_forbidden: false }
     }
 }
 

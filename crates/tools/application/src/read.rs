@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::{ApiError, JsonApi, Resource};
-use futures::future::join_all;
+use futures::future::{join, join_all};
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod, Service};
@@ -12,7 +13,8 @@ use serde_json::Value;
 
 use crate::deployer::{ARGO_NAMESPACE, CONTROLLER_KINDS, Deployer};
 use crate::gateway_api::GATEWAY_API_VERSION;
-use crate::objects::{Objects, Unread};
+use crate::items::{self, SMALL_LIST_MAX, Thinning};
+use crate::objects::{Objects, Replica, Unread};
 
 /// A custom resource's `apiVersion` and kind.
 type Kind = (String, String);
@@ -21,24 +23,42 @@ impl Objects {
     /// Reads one namespace, or all. The number of requests depends on the kinds, and not on the number of applications.
     /// Fails if not even the Deployments can be read; any other failure is recorded in `unread`.
     pub async fn read(api: &JsonApi, namespace: Option<&str>) -> Result<Objects, ApiError> {
+        Objects::read_with(api, namespace, usize::MAX).await
+    }
+
+    /// As [`Objects::read`], but a long list of pods is thinned: most settled pods are only among the `replicas`.
+    /// The applications are the same.
+    pub async fn read_thinned(api: &JsonApi, namespace: Option<&str>) -> Result<Objects, ApiError> {
+        Objects::read_with(api, namespace, SMALL_LIST_MAX).await
+    }
+
+    pub(crate) async fn read_with(
+        api: &JsonApi,
+        namespace: Option<&str>,
+        thinning_start: usize,
+    ) -> Result<Objects, ApiError> {
         let mut objects = Objects { namespace: namespace.map(str::to_owned), ..Objects::default() };
         if let Some(namespace) = namespace {
             client::path::segment(namespace)?;
         }
-        objects.deployments = api.list_as(&Resource::of::<Deployment>().path(namespace)).await?;
+        objects.read_deployments(api).await?;
 
         let resources = [
             Resource::of::<StatefulSet>(),
             Resource::of::<DaemonSet>(),
             Resource::of::<CronJob>(),
             Resource::of::<Job>(),
-            Resource::of::<Pod>(),
             Resource::of::<Service>(),
             Resource::of::<Ingress>(),
             Resource::of::<PersistentVolumeClaim>(),
         ];
         let paths = resources.each_ref().map(|resource| resource.path(namespace));
-        let answers = join_all(paths.iter().map(|path| api.list(path))).await;
+        let listing = join_all(paths.iter().map(|path| api.list(path)));
+        let (pods, answers) = join(objects.read_pods(api, thinning_start), listing).await;
+        if let Err(error) = pods {
+            (objects.pods, objects.replicas) = Default::default();
+            objects.record("pods", Err(error));
+        }
         for (resource, answer) in resources.iter().zip(answers) {
             objects.record(&resource.plural, answer);
         }
@@ -56,6 +76,51 @@ impl Objects {
             }
         }
         Ok(objects)
+    }
+
+    async fn read_deployments(&mut self, api: &JsonApi) -> Result<(), ApiError> {
+        let path = Resource::of::<Deployment>().path(self.namespace.as_deref());
+        items::each(api, &path, &mut |item| {
+            let deployment = apimachinery::object::read(&item.compact_json()).map_err(|error| {
+                let object = format!("deployment/{}", &*item.summary.metadata.name);
+                ApiError::Undecodable { object, error }
+            })?;
+            self.deployments.push(deployment);
+            Ok(())
+        })
+        .await
+    }
+
+    async fn read_pods(&mut self, api: &JsonApi, thinning_start: usize) -> Result<(), ApiError> {
+        let path = Resource::of::<Pod>().path(self.namespace.as_deref());
+        let (mut thinning, now) = (Thinning::starting_at(thinning_start), Timestamp::now());
+        items::each(api, &path, &mut |item| {
+            let pod = &item.summary;
+            if pod.is_settled_pod(now)
+                && let Some(twin) = thinning.twin_of(pod, self.pods.len())
+            {
+                let node_address = pod.status.host_ip.as_deref().filter(|_| &*pod.status.phase == "Running");
+                self.replicas.push(Replica {
+                    twin,
+                    name: pod.metadata.name.to_string(),
+                    uid: pod.metadata.uid.to_string(),
+                    restarts: pod.restarts(),
+                    node_address: node_address.map(str::to_owned),
+                });
+                return Ok(());
+            }
+
+            // A pod that is skipped may be the twin of later ones, so the thinning starts anew.
+            match apimachinery::object::read(&item.compact_json()) {
+                Ok(pod) => self.pods.push(pod),
+                Err(error) => {
+                    self.unread.push(Unread::undecodable("Pod", &pod.metadata.name, &error));
+                    thinning = Thinning::starting_at(thinning_start);
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     fn record(&mut self, resource: &str, answer: Result<Vec<Value>, ApiError>) {

@@ -376,6 +376,15 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
             .filter(|status| !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")));
         workload.node_addresses.extend(status.filter_map(|status| status.host_ip.clone()));
     }
+
+    for replica in &objects.replicas {
+        let owner = objects.pods.get(replica.twin).map(|twin| owner_of(twin, &cron_jobs));
+        let Some(position) = owner.and_then(|owner| positions.get(&owner)) else { continue };
+        let workload = &mut workloads[*position];
+        workload.pods.insert(replica.name.clone());
+        workload.restarts.insert(replica.uid.clone(), replica.restarts);
+        workload.node_addresses.extend(replica.node_address.clone());
+    }
     workloads
 }
 

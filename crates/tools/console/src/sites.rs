@@ -13,7 +13,7 @@ pub async fn list(
     cluster: &kube::Client,
     namespace: Option<&str>,
 ) -> Result<BTreeMap<String, BTreeSet<String>>, ApiError> {
-    let objects = match Objects::read(&JsonApi::new(cluster.clone()), namespace).await {
+    let objects = match Objects::read_thinned(&JsonApi::new(cluster.clone()), namespace).await {
         Err(ApiError::Refused { code: 403, .. }) => Objects::default(),
         answer => answer?,
     };

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use k8s_openapi::api::core::v1::{Pod, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Served, port_of};
+use super::{LabelIndex, Served, port_of};
 use crate::addresses;
 use crate::gateway_api::Backend;
 use crate::object_ref::{ObjectRef, label, namespace_of};
@@ -24,10 +24,12 @@ pub(super) fn find(
         return found;
     }
 
+    let pods =
+        LabelIndex::new(&objects.pods, |pod| (namespace_of(&pod.metadata), pod.metadata.labels.as_ref()));
     for (id, service) in served {
         let ports = service.service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         if !addresses::of_service(service.service, None).is_empty()
-            && let Some(flaw) = flaw_behind(service, ports, &objects.pods)
+            && let Some(flaw) = flaw_behind(service, ports, &pods)
         {
             found.insert(id.clone(), format!("{id} is published, but {flaw}"));
         }
@@ -42,7 +44,7 @@ pub(super) fn find(
     for RoutedPath { source, backends, .. } in paths.iter().filter(|path| !of_projects.contains(&path.source))
     {
         for backend in backends.iter().filter(|backend| backend.service.namespace == source.namespace) {
-            if let Some(flaw) = flaw_of(backend, served.get(&backend.service), &objects.pods) {
+            if let Some(flaw) = flaw_of(backend, served.get(&backend.service), &pods) {
                 found.insert(source.clone(), format!("{source} leads to {}, which {flaw}", backend.service));
             }
         }
@@ -50,7 +52,11 @@ pub(super) fn find(
     found
 }
 
-fn flaw_of(backend: &Backend, served: Option<&Served<'_>>, pods: &[Pod]) -> Option<&'static str> {
+fn flaw_of<'a>(
+    backend: &Backend,
+    served: Option<&Served<'a>>,
+    pods: &LabelIndex<'a, Pod>,
+) -> Option<&'static str> {
     let Some(served) = served else { return (backend.service.kind == "Service").then_some("does not exist") };
 
     if served.service.spec.as_ref()?.external_name.is_some() {
@@ -64,25 +70,22 @@ fn flaw_of(backend: &Backend, served: Option<&Served<'_>>, pods: &[Pod]) -> Opti
 
 /// Why none of these ports of a Service leads to a pod.
 fn flaw_behind<'a>(
-    served: &Served<'_>,
+    served: &Served<'a>,
     ports: impl IntoIterator<Item = &'a ServicePort>,
-    pods: &[Pod],
+    pods: &LabelIndex<'a, Pod>,
 ) -> Option<&'static str> {
-    let selector = served.service.spec.as_ref()?.selector.as_ref()?;
-    let is_selected = |pod: &&Pod| {
-        namespace_of(&pod.metadata) == namespace_of(&served.service.metadata)
-            && selector.iter().all(|(key, value)| label(&pod.metadata, key) == Some(value))
-    };
+    served.service.spec.as_ref()?.selector.as_ref().filter(|selector| !selector.is_empty())?;
+    let selected = pods.selected_by(served.service);
 
     // The pods count too, because some databases add labels to their own pods, and webhooks add containers.
     let workloads: Vec<&Workload> = served.owners.values().flatten().copied().collect();
     let is_in_template =
         |port| workloads.iter().any(|workload| addresses::target_port(port, Some(workload)).is_some());
-    let is_in_pod = |port| pods.iter().filter(is_selected).any(|pod| has_target(pod, port));
+    let is_in_pod = |port| selected.iter().any(|pod| has_target(pod, port));
 
     if ports.into_iter().any(|port| is_in_template(port) || is_in_pod(port)) {
         None
-    } else if workloads.is_empty() && !pods.iter().any(|pod| is_selected(&pod)) {
+    } else if workloads.is_empty() && selected.is_empty() {
         Some("selects no pod")
     } else {
         Some("names a target port that its pods lack")

@@ -10,6 +10,7 @@ use super::ports::{Index, Port, WorkingPorts};
 use super::requests::Examiner;
 use super::sites::Sites;
 use super::{Unfinished, Verdict, judge};
+use crate::items::SMALL_LIST_MAX;
 use crate::listing::Listing;
 use crate::model::Application;
 use crate::objects::Objects;
@@ -73,7 +74,9 @@ impl Observation {
         scope: &Scope,
         before: &WorkingPorts,
     ) -> Result<Observation, ApiError> {
-        let objects = Box::pin(Objects::read(api, scope.namespace.as_deref())).await?;
+        // A command that compares two observations may go on to work with each pod.
+        let thinning_start = if scope.depth == Depth::Ports { usize::MAX } else { SMALL_LIST_MAX };
+        let objects = Box::pin(Objects::read_with(api, scope.namespace.as_deref(), thinning_start)).await?;
         let unfinished = Unfinished::read(api).await?;
         let (listing, mut ports, sites) = find_ports(&objects, scope);
         let applications: Vec<_> = listing.applications.iter().map(Application::object).collect();
