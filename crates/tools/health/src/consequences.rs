@@ -4,25 +4,35 @@ use why::{Problem, Step};
 
 use crate::findings::Findings;
 
-/// Whether `effect` is only another sign of `origin`.
-fn explains(origin: &Step, effect: &Step) -> bool {
-    match (origin.cause.unwrap_or_default(), effect.cause.unwrap_or_default()) {
-        ("no-quorum", "server-down" | "store-unavailable") => true,
-        ("node-down", "server-down")
-        | ("dns-unresponsive", "cluster-dns" | "dns-failed")
-        | ("ingress-unresponsive", "ingress-failed")
-        | ("server-down", "kubelet-unreachable") => origin.object.name == effect.object.name,
-        _ => false,
+/// The causes of the problems of which `effect` may be only another sign, each with the name that its object must have.
+fn origins(effect: &Step) -> Vec<(&'static str, Option<&str>)> {
+    let name = Some(effect.object.name.as_str());
+    match effect.cause.unwrap_or_default() {
+        "store-unavailable" => vec![("no-quorum", None)],
+        "server-down" => vec![("no-quorum", None), ("node-down", name)],
+        "cluster-dns" | "dns-failed" => vec![("dns-unresponsive", name)],
+        "ingress-failed" => vec![("ingress-unresponsive", name)],
+        "kubelet-unreachable" => vec![("server-down", name)],
+        _ => Vec::new(),
     }
+}
+
+/// The position of the first problem that explains `effect`.
+fn find_origin(problems: &[Problem], effect: &Step) -> Option<usize> {
+    let positions = origins(effect).into_iter().filter_map(|(cause, name)| {
+        let is_origin =
+            |step: &Step| step.cause == Some(cause) && name.is_none_or(|name| name == step.object.name);
+        problems.iter().position(|problem| is_origin(&problem.step))
+    });
+    positions.min()
 }
 
 /// Turns each problem that another one explains into a line of that one's evidence.
 pub fn fold(findings: &mut Findings) {
     for index in (0..findings.problems.len()).rev() {
+        let Some(origin) = find_origin(&findings.problems, &findings.problems[index].step) else { continue };
         let Problem { step: effect, affected } = findings.problems[index].clone();
-        let Some(origin) = findings.problems.iter_mut().find(|origin| explains(&origin.step, &effect)) else {
-            continue;
-        };
+        let origin = &mut findings.problems[origin];
         origin.step.evidence.push(effect.text);
         origin.affected.extend(affected);
         findings.problems.remove(index);

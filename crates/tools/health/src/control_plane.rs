@@ -82,7 +82,10 @@ async fn add_missing(api: &JsonApi, findings: &mut Findings) -> Result<(), ApiEr
 
         let mut work = Vec::new();
         for path in component.lists {
-            work.extend(api.list(path).await?.iter().filter_map(component.work_on));
+            let mut pages = api.pages(path);
+            while let Some(page) = pages.next().await? {
+                work.extend(page.iter().filter_map(component.work_on));
+            }
         }
         let Some(since) = missed_since(lease_end, &work) else {
             findings.unobserved.push(format!("No {title} holds a Lease, but no work waits for one."));

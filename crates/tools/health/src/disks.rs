@@ -6,6 +6,7 @@ use serde_json::Value;
 use why::{Object, Step};
 
 use crate::findings::Findings;
+use crate::node::Node;
 
 /// Kubelets evict pods below 5 %.
 const FULL_BELOW_PERCENT: u64 = 10;
@@ -13,8 +14,8 @@ const FULL_BELOW_PERCENT: u64 = 10;
 const RECOVERED_FROM_PERCENT: u64 = 12;
 
 /// Also returns the kubelet's list of its local volumes, or null.
-pub async fn check(api: &JsonApi, node: &Value) -> (Findings, Value) {
-    let name = node.text("metadata.name");
+pub async fn check(api: &JsonApi, node: &Node) -> (Findings, Value) {
+    let name = node.name();
     let prefix = format!("disk/{name}/");
     let mut findings = Findings::default();
 
@@ -26,12 +27,12 @@ pub async fn check(api: &JsonApi, node: &Value) -> (Findings, Value) {
     match (client::unless_absent(listing).map(Option::unwrap_or_default), summary) {
         (Ok(listing), _) if !listing.list("faults").is_empty() => add_faults(&mut findings, node, &listing),
         (Ok(listing), Ok(summary)) => {
-            if !why::is_ignored(node, "disk-full") {
+            if !node.ignores("disk-full") {
                 add_full(&mut findings, name, &summary, &listing["disk"]);
             }
             return (findings, listing);
         }
-        _ if why::is_ignored(node, "unchecked") || why::is_ignored(node, "kubelet-unreachable") => {}
+        _ if node.ignores("unchecked") || node.ignores("kubelet-unreachable") => {}
         (Err(error), _) | (_, Err(error)) if error.code() == Some(403) => {
             findings.forbidden.insert("the nodes' disks".into());
         }
@@ -49,15 +50,15 @@ async fn ask_kubelet(api: &JsonApi, node: &str, path: &str) -> Result<Value, Api
     api.get(&path).await
 }
 
-fn add_faults(findings: &mut Findings, node: &Value, listing: &Value) {
-    let name = node.text("metadata.name");
+fn add_faults(findings: &mut Findings, node: &Node, listing: &Value) {
+    let name = node.name();
     for (state, cause, predicate) in
         [("stalled", "disk-stalled", "has stalled"), ("failed", "disk-failed", "takes no writes")]
     {
         let faults = listing.list("faults").iter().filter(|fault| fault["state"] == state);
         let lines =
             Vec::from_iter(faults.map(|fault| format!("{}: {}", fault.text("path"), fault.text("message"))));
-        if !lines.is_empty() && !why::is_ignored(node, cause) {
+        if !lines.is_empty() && !node.ignores(cause) {
             let step = Step::broken(
                 cause,
                 Object::new("Node", None, name),

@@ -3,11 +3,11 @@
 //! An inspection reads the pods' logs and the nodes' reports, and decides which problems there are. Any of its words,
 //! even the name of an object, may come from a log. So the words are taken from a plain overview, which reads neither.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use why::{AbsentNodes, Depth, Object, Overview, Problem, Step, Verdict};
+use why::{AbsentNodes, Cluster, Depth, Object, Overview, Problem, Step, Turns, Verdict};
 
 /// An inspection that has found or missed something is repeated this many times sooner.
 const HASTE: u32 = 5;
@@ -19,6 +19,8 @@ type Symptoms = BTreeSet<(Object, Option<&'static str>)>;
 pub struct Inspections {
     interval: Duration,
     latest: Option<Inspection>,
+    plain_turns: Turns,
+    inspection_turns: Turns,
 }
 
 struct Inspection {
@@ -30,7 +32,12 @@ struct Inspection {
 
 impl Inspections {
     pub fn every(interval: Duration) -> Inspections {
-        Inspections { interval, latest: None }
+        Inspections {
+            interval,
+            latest: None,
+            plain_turns: Turns::default(),
+            inspection_turns: Turns::default(),
+        }
     }
 
     pub async fn overview(
@@ -38,7 +45,8 @@ impl Inspections {
         client: &kube::Client,
         absent: &AbsentNodes,
     ) -> Result<Overview, why::Error> {
-        let plain = Box::pin(why::broken_in_cluster(client, absent, Depth::Objects)).await?;
+        let mut cluster = Cluster::new(absent);
+        let plain = Box::pin(cluster.overview(client, Depth::Objects, &mut self.plain_turns)).await?;
         let faults =
             plain.problems.iter().map(|problem| &problem.step).filter(|step| step.verdict > Verdict::Waiting);
         let symptoms: Symptoms = faults.map(|step| (step.object.clone(), step.cause)).collect();
@@ -52,7 +60,8 @@ impl Inspections {
         }
 
         let began = Instant::now();
-        let overview = Box::pin(why::broken_in_cluster(client, absent, Depth::Reports)).await?;
+        self.inspection_turns.suspect(plain.problems.iter().flat_map(|problem| &problem.affected).cloned());
+        let overview = Box::pin(cluster.overview(client, Depth::Reports, &mut self.inspection_turns)).await?;
         let is_clean = overview.verdict == Verdict::Ok && overview.unobserved.is_empty();
         let interval = if is_clean { self.interval } else { self.interval / HASTE };
         let expires = Instant::now() + interval.max(began.elapsed() * REST);
@@ -64,28 +73,33 @@ impl Inspections {
 
 /// The problems and verdicts of `inspected`, in words that no container has written.
 fn without_logs(inspected: &Overview, plain: &Overview) -> Overview {
+    let mut by_affected = HashMap::<&Object, Vec<usize>>::new();
+    for (position, problem) in plain.problems.iter().enumerate() {
+        problem.affected.iter().for_each(|object| by_affected.entry(object).or_default().push(position));
+    }
+
     let problems = inspected.problems.iter().map(|problem| {
-        let step = counterpart(problem, plain).cloned().unwrap_or_else(|| by_name(problem));
+        let overlapping = problem.affected.iter().filter_map(|object| by_affected.get(object));
+        let positions: BTreeSet<usize> = overlapping.flatten().copied().collect();
+        let related: Vec<&Step> =
+            positions.into_iter().map(|position| &plain.problems[position].step).collect();
+        let step = counterpart(&problem.step, &related).cloned().unwrap_or_else(|| by_name(problem));
         Problem { step: Step { verdict: problem.step.verdict, ..step }, affected: problem.affected.clone() }
     });
     let gap = (!inspected.unobserved.is_empty())
         .then(|| "Some pods were not fully observed: see isopod why.".to_owned());
     Overview {
         unobserved: Vec::from_iter(gap),
+        skipped: inspected.skipped.clone(),
         ..Overview::new(problems.collect(), inspected.unread.clone())
     }
 }
 
-/// The same problem in the plain overview, or else its symptom, such as a crash.
-fn counterpart<'a>(problem: &Problem, plain: &'a Overview) -> Option<&'a Step> {
-    let related = || {
-        let overlaps =
-            |other: &&Problem| other.affected.iter().any(|object| problem.affected.contains(object));
-        plain.problems.iter().filter(overlaps).map(|other| &other.step)
-    };
-    related()
-        .find(|step| step.object == problem.step.object && step.cause == problem.step.cause)
-        .or_else(|| related().find(|step| step.verdict == Verdict::Broken))
+/// The same problem in the plain overview, or else its symptom, such as a crash. The `related` problems of the plain
+/// overview affect some of the same objects.
+fn counterpart<'a>(inspected: &Step, related: &[&'a Step]) -> Option<&'a Step> {
+    let same = related.iter().find(|step| step.object == inspected.object && step.cause == inspected.cause);
+    same.or_else(|| related.iter().find(|step| step.verdict == Verdict::Broken)).copied()
 }
 
 /// Names only the cause, which is a constant, and an affected object, which the API server has listed.

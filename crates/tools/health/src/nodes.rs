@@ -7,14 +7,16 @@ use api::value::Read as _;
 use client::JsonApi;
 use futures::StreamExt as _;
 use liveness::report::Report;
-use membership::version::{SERVER_LABEL, skew_of_machine};
+use membership::version::skew_of_machine;
 use serde_json::Value;
 use tokio::time::Instant;
-use why::{AbsentNodes, Object, Step, Verdict};
+use why::words::count;
+use why::{Object, Step, Verdict};
 
-use crate::absence::{has_readiness, silence_reports};
+use crate::absence::{RollCall, silence_reports};
 use crate::disks;
 use crate::findings::Findings;
+use crate::node::Node;
 
 const NODES_AT_ONCE: usize = 16;
 /// For all nodes together.
@@ -23,24 +25,23 @@ const DISKS_TIMEOUT: Duration = Duration::from_secs(45);
 /// The kubelets' lists of their local volumes, by node.
 pub type Listings = BTreeMap<String, Value>;
 /// By their names.
-type ReadyNodes<'a> = BTreeMap<&'a str, &'a Value>;
+type ReadyNodes<'a> = BTreeMap<&'a str, &'a Node>;
 
-pub async fn check(api: &JsonApi, absent: &AbsentNodes) -> (Findings, Listings) {
+pub async fn check(api: &JsonApi, nodes: &[Node], roll: &RollCall) -> (Findings, Listings) {
     let mut findings = Findings::default();
-    let Some(nodes) = findings.read("nodes", "node/", api.list("/api/v1/nodes").await) else {
-        findings.notices.undecided.push("disk/".into());
-        return (findings, Listings::new());
-    };
-
     let mut ready = ReadyNodes::new();
-    for node in &nodes {
-        let name = node.text("metadata.name");
-        if has_readiness(node, "True") && !absent.contains_key(name) {
+    for node in nodes {
+        let name = node.name();
+        if node.has_readiness("True") && !roll.absent.contains_key(name) {
             ready.insert(name, node);
             crate::own_faults::check(api, node, &mut findings).await;
         } else {
             findings.notices.undecided.extend([format!("disk/{name}/"), format!("node/{name}/")]);
         }
+    }
+
+    if ready.is_empty() {
+        return (findings, Listings::new());
     }
 
     if let Some(version) = findings.read("versions", "node/", api.get("/version").await) {
@@ -50,16 +51,32 @@ pub async fn check(api: &JsonApi, absent: &AbsentNodes) -> (Findings, Listings) 
         let reports = findings.read("pod network", "node/", silence_reports(api).await).unwrap_or_default();
         add_pod_network(&reports, &ready, &mut findings);
     }
+
+    ready.retain(|name, node| node.has_kubelet() && !roll.unasked.contains(*name));
+    add_unasked(&roll.unasked, &mut findings);
     let listings = check_disks(api, &ready, &mut findings).await;
     (findings, listings)
 }
 
+fn add_unasked(unasked: &BTreeSet<String>, findings: &mut Findings) {
+    if unasked.is_empty() {
+        return;
+    }
+
+    findings.unobserved.push(format!(
+        "In a cluster of this size, nodes take turns: the kubelets and disks of {} were not checked this time.",
+        count(unasked.len(), "node")
+    ));
+    for name in unasked {
+        let prefixes = [format!("disk/{name}/"), format!("object/Node {name}/kubelet-unreachable/")];
+        findings.notices.undecided.extend(prefixes);
+    }
+}
+
 fn add_version_skew(server: &str, ready: &ReadyNodes<'_>, findings: &mut Findings) {
     const CAUSE: &str = "version-skew";
-    for (name, node) in ready.iter().filter(|(_, node)| !why::is_ignored(node, CAUSE)) {
-        let kubelet = node.text("status.nodeInfo.kubeletVersion");
-        let is_server = node.at("metadata.labels").get(SERVER_LABEL).is_some();
-        if let Some(skew) = skew_of_machine(kubelet, is_server, server) {
+    for (name, node) in ready.iter().filter(|(_, node)| !node.ignores(CAUSE)) {
+        if let Some(skew) = skew_of_machine(node.kubelet_version(), node.is_server(), server) {
             let text = format!("The version of Node {name} does not fit that of the servers.");
             let step = Step::broken(CAUSE, Object::new("Node", None, name), text);
             findings.add(format!("node/{name}/{CAUSE}/"), step.with([skew]));
@@ -83,7 +100,7 @@ fn add_pod_network(reports: &[Report], ready: &ReadyNodes<'_>, findings: &mut Fi
         let servers = witnesses(name);
         // A server that is cut off finds all others silent, but more of them find it silent.
         let is_credible = servers.iter().any(|server| witnesses(server).len() <= servers.len());
-        if is_credible && !why::is_ignored(node, CAUSE) {
+        if is_credible && !node.ignores(CAUSE) {
             let text = format!("Node {name} does not answer {} over the pod network.", servers.join(" and "));
             let diagnoses = reports.iter().filter_map(|report| report.pod_network.get(*name));
             let diagnoses = BTreeSet::from_iter(diagnoses.flatten().cloned());
@@ -107,11 +124,8 @@ async fn check_disks(api: &JsonApi, ready: &ReadyNodes<'_>, findings: &mut Findi
     let api = api.with_deadline(Instant::now() + DISKS_TIMEOUT);
     let mut checks = Vec::new();
     for (name, node) in ready {
-        // A Node that a test has made up has no kubelet.
-        if node.int("status.daemonEndpoints.kubeletEndpoint.Port") != 0 {
-            let api = &api;
-            checks.push(async move { (name.to_string(), disks::check(api, node).await) });
-        }
+        let api = &api;
+        checks.push(async move { (name.to_string(), disks::check(api, node).await) });
     }
 
     let checked: BTreeMap<_, _> =
@@ -128,6 +142,7 @@ async fn check_disks(api: &JsonApi, ready: &ReadyNodes<'_>, findings: &mut Findi
 
 #[cfg(test)]
 mod tests {
+    use membership::version::SERVER_LABEL;
     use serde_json::json;
 
     use super::*;
@@ -145,6 +160,7 @@ mod tests {
         ] {
             let info = json!({"kubeletVersion": format!("v1.37.0+isopod.{version}")});
             let node = json!({"metadata": {"labels": labels}, "status": {"nodeInfo": info}});
+            let node = serde_json::from_value(node).unwrap();
 
             let mut findings = Findings::default();
             add_version_skew("v1.37.0+isopod.0.4.0", &ReadyNodes::from([("a", &node)]), &mut findings);

@@ -39,6 +39,7 @@ fn add_notices(notices: &mut Notices, overview: &Overview) {
         notices.problems.insert("unread/".into(), "Some objects could not be read: see isopod why.".into());
     }
 
+    notices.undecided.extend(overview.skipped.iter().filter(|object| object.kind != "Node").map(key));
     for problem in &overview.problems {
         let step = &problem.step;
         notices.undecided.extend(problem.affected.iter().chain([&step.object]).map(key));

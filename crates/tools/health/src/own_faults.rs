@@ -1,16 +1,15 @@
 //! What a node reports of its own components and resolvers.
 
-use api::value::Read as _;
 use client::JsonApi;
 use liveness::OwnFault;
-use serde_json::Value;
 use why::{Object, Step, Verdict};
 
 use crate::findings::Findings;
+use crate::node::Node;
 
 /// `node` has to be Ready, as a machine that is down cannot withdraw its report.
-pub async fn check(api: &JsonApi, node: &Value, findings: &mut Findings) {
-    let name = node.text("metadata.name");
+pub async fn check(api: &JsonApi, node: &Node, findings: &mut Findings) {
+    let name = node.name();
     for fault in OwnFault::ALL {
         let Some(step) = problem(node, fault) else { continue };
         if !matches!(fault, OwnFault::NotApplied(_)) || !runs_earlier_release(api, name).await {
@@ -25,13 +24,13 @@ async fn runs_earlier_release(api: &JsonApi, node: &str) -> bool {
     lease.is_ok_and(|lease| !membership::version::reports_attempts(&lease))
 }
 
-fn problem(node: &Value, fault: OwnFault) -> Option<Step> {
-    let condition = node.list("status.conditions").iter().find(|found| found["type"] == fault.condition())?;
-    if condition["status"] == "False" || why::is_ignored(node, fault.cause()) {
+fn problem(node: &Node, fault: OwnFault) -> Option<Step> {
+    let condition = node.condition(fault.condition())?;
+    if condition.status == "False" || node.ignores(fault.cause()) {
         return None;
     }
 
-    let name = node.text("metadata.name");
+    let name = node.name();
     let step = Step::broken(fault.cause(), Object::new("Node", None, name), fault.describe(name));
     Some(match fault {
         OwnFault::Ingress | OwnFault::Dns => step.fix(
@@ -43,12 +42,12 @@ fn problem(node: &Value, fault: OwnFault) -> Option<Step> {
              /etc/resolv.conf or in the settings of cluster DNS. If it is meant to have none, annotate the Node \
              with isopod.io/why-ignore=resolvers-unresponsive.",
         ),
-        OwnFault::NotApplied(state) if condition["status"] == "Unknown" => {
+        OwnFault::NotApplied(state) if condition.status == "Unknown" => {
             let text = format!("Node {name} has not set up {} yet.", state.describe());
             Step { verdict: Verdict::Unknown, text, ..step }
         }
         OwnFault::NotApplied(_) => step
-            .with([condition.text("message").to_owned()])
+            .with([&condition.message])
             .fix("Isopod keeps trying. isopod logs on that machine has the whole error."),
     })
 }
@@ -71,6 +70,7 @@ mod tests {
         ] {
             let node = json!({"metadata": {"annotations": {"isopod.io/why-ignore": "resolvers-unresponsive"}},
                 "status": {"conditions": [{"type": condition, "status": status}]}});
+            let node = serde_json::from_value(node).unwrap();
             let step = OwnFault::ALL.into_iter().find_map(|fault| problem(&node, fault));
 
             assert_eq!(step.map(|step| (step.cause.unwrap(), step.verdict)), expected, "{condition}");

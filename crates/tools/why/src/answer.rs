@@ -168,6 +168,9 @@ pub struct Overview {
     /// What was skipped, such as the pods that nodes did not report, a sentence each. It changes no verdict.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unobserved: Vec<String>,
+    /// The objects of a large cluster that seem sound, and whose turn for a closer look it was not.
+    #[serde(skip)]
+    pub skipped: Vec<Object>,
 }
 
 /// Why there is no answer at all. What the caller may not read is no error, but an unknown step.

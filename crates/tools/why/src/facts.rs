@@ -1,8 +1,9 @@
 //! What has been read so far, and what the checks still want.
 
-use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeSet, HashMap};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use application::items::SMALL_LIST_MAX;
 use application::verdict::{Depth, Observation, Scope, Unfinished, Verdict};
 use application::{Application, Listing};
 use client::Resource;
@@ -14,6 +15,10 @@ use crate::answer::{Absence, AbsentNodes, Error, Object, Options, Step};
 use crate::browser::{Lookup, Outcome, Visit};
 use crate::json::{Json, Read};
 use crate::kinds::{CONFIG_MAP, DEPLOYMENT, EVENT, Kind, POD, SECRET};
+use crate::table::Table;
+
+/// The events of up to this many objects of a namespace are asked for one by one. For more, all events are read once.
+const SINGLE_EVENT_REQUESTS_MAX: usize = 8;
 
 /// A pod's namespace and name.
 pub type PodName = (String, String);
@@ -22,8 +27,12 @@ pub type PodName = (String, String);
 pub enum Request {
     /// A path.
     Get(String),
-    /// All objects in a namespace, or in all; with `true`, only their metadata.
-    List(Resource, Option<String>, bool),
+    /// All objects in a namespace, or in all.
+    List { resource: Resource, namespace: Option<String>, metadata_only: bool },
+    /// The pods of all namespaces on a node.
+    PodsOn(String),
+    /// The events of a namespace about the objects with these UIDs.
+    Events { namespace: String, uids: BTreeSet<String> },
     /// The last lines of a container's log; with `true`, of its previous run.
     Log(PodName, String, bool),
     /// What the node sees of a container.
@@ -51,8 +60,8 @@ pub enum Request {
 #[derive(Debug)]
 pub enum Reply {
     Object(Value),
-    /// Sorted by [`order`].
-    List(Vec<Value>),
+    List(Box<Table>),
+    Events(Vec<Value>),
     /// What a command or a port answered, and whether it succeeded.
     Output(bool, String),
     Report(Box<pod_report::Report>),
@@ -105,19 +114,22 @@ impl<T> Optional<T> for Flow<T> {
     }
 }
 
-/// Events are found by what they are about, other objects by their names.
-pub fn order(object: &Value) -> (&str, &str) {
-    let about = object.text("involvedObject.uid");
-    (object.namespace(), if about.is_empty() { object.name() } else { about })
+/// What bounds the work of an overview in a large cluster.
+#[derive(Clone, Copy)]
+pub struct Bounds {
+    /// From this many pods of a list on, the settled pods that have a twin are left out.
+    pub thinning_start: usize,
+    /// How many settled objects are checked. Each costs about 0.2 ms, and a few requests if the nodes are asked.
+    pub settled_max: usize,
+    /// How many objects are decoded before they are dropped again. Each takes about 20 kB.
+    pub decoded_max: usize,
 }
 
-/// The objects of a namespace, or those of them with one name, in a list that is sorted by [`order`].
-fn range<'a>(sorted: &'a [Value], namespace: &str, name: Option<&str>) -> &'a [Value] {
-    let compare = |object: &Value| {
-        let (own_namespace, own_name) = order(object);
-        (own_namespace, name.map(|_| own_name)).cmp(&(namespace, name))
-    };
-    &sorted[sorted.partition_point(|o| compare(o).is_lt())..sorted.partition_point(|o| compare(o).is_le())]
+impl Bounds {
+    pub const OF_OVERVIEW: Bounds =
+        Bounds { thinning_start: SMALL_LIST_MAX, settled_max: 1000, decoded_max: 2000 };
+    /// The answer to a question counts pods, so it needs all of them.
+    const OF_QUESTION: Bounds = Bounds { thinning_start: usize::MAX, ..Bounds::OF_OVERVIEW };
 }
 
 pub struct Facts {
@@ -127,8 +139,18 @@ pub struct Facts {
     /// True for the checks that servers repeat by themselves. Applications must not notice them, and their readers may
     /// lack the caller's rights.
     pub is_for_others: bool,
+    /// Whether `absent` has the nodes whose kubelets cannot be reached, so that no check needs to try them.
+    pub has_tried_kubelets: bool,
+    pub bounds: Bounds,
+    /// Whether a list has had too many objects to decode all of them.
+    is_large: bool,
     known: HashMap<Request, Reply>,
     wanted: RefCell<BTreeSet<Request>>,
+    /// By the UID of the object that they are about, the newest first.
+    events: HashMap<String, Result<Vec<Value>, Unread>>,
+    /// UIDs, by the namespace of the events.
+    wanted_events: RefCell<BTreeMap<String, BTreeSet<String>>>,
+    should_forget: Cell<bool>,
     /// What the components make of all objects.
     pub scheduler: OnceCell<Option<kube_scheduler::snapshot::Snapshot>>,
     pub routing: OnceCell<ingress::explain::Explanation>,
@@ -136,25 +158,92 @@ pub struct Facts {
 
 impl Facts {
     pub fn new(options: Options) -> Facts {
-        let (absent, known, wanted, scheduler, routing) = Default::default();
         Facts {
             options,
             now: Timestamp::now(),
-            absent,
+            absent: AbsentNodes::new(),
             is_for_others: false,
-            known,
-            wanted,
-            scheduler,
-            routing,
+            has_tried_kubelets: false,
+            bounds: Bounds::OF_QUESTION,
+            is_large: false,
+            known: HashMap::new(),
+            wanted: RefCell::default(),
+            events: HashMap::new(),
+            wanted_events: RefCell::default(),
+            should_forget: Cell::new(false),
+            scheduler: OnceCell::new(),
+            routing: OnceCell::new(),
         }
     }
 
+    pub fn for_overview(options: Options) -> Facts {
+        Facts { bounds: Bounds::OF_OVERVIEW, ..Facts::new(options) }
+    }
+
     pub fn take_wanted(&mut self) -> BTreeSet<Request> {
-        self.wanted.take()
+        let mut wanted = self.wanted.take();
+        for (namespace, uids) in self.wanted_events.take() {
+            if uids.len() > SINGLE_EVENT_REQUESTS_MAX {
+                wanted.insert(Request::Events { namespace, uids });
+            } else {
+                let single = |uid| Request::Events { namespace: namespace.clone(), uids: [uid].into() };
+                wanted.extend(uids.into_iter().map(single));
+            }
+        }
+        wanted
     }
 
     pub fn learn(&mut self, request: Request, reply: Reply) {
+        if let Request::Events { namespace, uids } = request {
+            return self.learn_events(&namespace, uids, reply);
+        }
+        if let Reply::List(table) = &reply {
+            self.is_large |= table.left_out > 0 || table.rows().len() > SMALL_LIST_MAX;
+        }
         self.known.insert(request, reply);
+    }
+
+    fn learn_events(&mut self, namespace: &str, uids: BTreeSet<String>, reply: Reply) {
+        let (start, mut events) = match reply {
+            Reply::Events(events) => (Ok(Vec::new()), events),
+            Reply::Missing => (Ok(Vec::new()), Vec::new()),
+            other => (Err(Unread::new(what(EVENT, namespace), &other)), Vec::new()),
+        };
+        self.events.extend(uids.into_iter().map(|uid| (uid, start.clone())));
+
+        let version = |event: &Value| event.text("metadata.resourceVersion").parse::<u64>().ok();
+        events.order_by_key(|event| std::cmp::Reverse((event_time(event), version(event))));
+        for event in events {
+            if let Some(Ok(own)) = self.events.get_mut(event.text("involvedObject.uid")) {
+                own.push(event);
+            }
+        }
+    }
+
+    /// Asks for [`Facts::forget_if_asked`], which cannot run while a check borrows objects.
+    pub fn ask_to_forget(&self) {
+        self.should_forget.set(true);
+    }
+
+    /// Drops the decoded objects, events, logs and reports, and returns true, if a check has asked for that.
+    pub fn forget_if_asked(&mut self) -> bool {
+        if !self.should_forget.take() {
+            return false;
+        }
+
+        self.events.clear();
+        self.known.retain(|request, reply| {
+            if let Reply::List(table) = reply {
+                table.forget();
+            }
+            !matches!(request, Request::Log(..) | Request::Report(..) | Request::PodsOn(_))
+        });
+        true
+    }
+
+    /// Whether the lists so far have been too long for a check that an overview repeats for many objects to scan them.
+    pub fn is_large(&self) -> bool {
+        self.is_large
     }
 
     pub fn ask(&self, request: Request) -> Flow<&Reply> {
@@ -175,8 +264,8 @@ impl Facts {
     }
 
     fn is_on_absent_node(&self, (namespace, name): &PodName) -> bool {
-        let pods = range(self.listed(POD, namespace).unwrap_or_default(), namespace, Some(name));
-        pods.iter().any(|pod| self.absent.contains_key(pod.text("spec.nodeName")))
+        let pod = self.listed(POD, namespace).and_then(|pods| pods.get(namespace, name));
+        pod.is_some_and(|pod| self.absent.contains_key(pod.text("spec.nodeName")))
     }
 
     /// Whether the caller has found this node's machine to be down.
@@ -271,26 +360,86 @@ impl Facts {
         Ok(group.is_some_and(|group| group.list("resources").iter().any(|r| r["name"] == kind.plural)))
     }
 
-    fn listed(&self, kind: Kind<'_>, namespace: &str) -> Option<&[Value]> {
+    /// A known list that has the objects of `namespace`, and perhaps those of all others.
+    fn listed(&self, kind: Kind<'_>, namespace: &str) -> Option<&Table> {
         [namespace, ""].into_iter().find_map(|scope| match self.known.get(&listing(kind, scope))? {
-            Reply::List(all) if scope == namespace => Some(all.as_slice()),
-            Reply::List(all) => Some(range(all, namespace, None)),
+            Reply::List(table) => Some(&**table),
             _ => None,
         })
     }
 
-    /// The objects of a namespace, or all if it is empty. Of Secrets and ConfigMaps, only the metadata.
-    pub fn list(&self, kind: Kind<'_>, namespace: &str) -> Flow<&[Value]> {
-        if let Some(objects) = self.listed(kind, namespace) {
-            return Ok(objects);
+    /// A table that has the objects of `namespace`, and perhaps those of all others. `None` if there is no such kind.
+    pub fn table(&self, kind: Kind<'_>, namespace: &str) -> Flow<Option<&Table>> {
+        if let Some(table) = self.listed(kind, namespace) {
+            return Ok(Some(table));
         }
         if !self.is_served(kind)? {
-            return Ok(&[]);
+            return Ok(None);
         }
         match self.ask(listing(kind, namespace))? {
-            Reply::List(objects) => Ok(objects),
-            Reply::Missing => Ok(&[]),
+            Reply::List(table) => Ok(Some(table)),
+            Reply::Missing => Ok(None),
             other => Err(unread(what(kind, namespace), other)),
+        }
+    }
+
+    /// The objects of a namespace, or all if it is empty. Of Secrets and ConfigMaps, only the metadata.
+    ///
+    /// This decodes them all. A check that runs for each pod, workload or Service uses an index instead.
+    pub fn list(&self, kind: Kind<'_>, namespace: &str) -> Flow<&[Value]> {
+        Ok(self.table(kind, namespace)?.map(|table| table.all(namespace)).unwrap_or_default())
+    }
+
+    /// The pods, ReplicaSets or Jobs whose controller has this name, whatever its kind.
+    pub fn controlled_by(&self, kind: Kind<'_>, namespace: &str, name: &str) -> Flow<Vec<&Value>> {
+        let Some(table) = self.table(kind, namespace)? else { return Ok(Vec::new()) };
+        Ok(table.controlled_by(namespace, name).iter().map(|position| table.object(*position)).collect())
+    }
+
+    /// The pods, ReplicaSets or Jobs that `owner` controls.
+    pub fn owned(&self, kind: Kind<'_>, owner: &Value) -> Flow<Vec<&Value>> {
+        let mut objects = self.controlled_by(kind, owner.namespace(), owner.name())?;
+        objects.retain(|object| object.is_controlled_by(owner));
+        Ok(objects)
+    }
+
+    /// The pods or EndpointSlices that have all these labels, or the workloads whose pods have. `labels` is a JSON
+    /// object, and selects nothing if it is empty.
+    pub fn labelled(&self, kind: Kind<'_>, namespace: &str, labels: &Value) -> Flow<Vec<&Value>> {
+        let Some(table) = self.table(kind, namespace)? else { return Ok(Vec::new()) };
+        let pairs = labels.as_object().into_iter().flatten();
+        let pairs = pairs.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()));
+
+        let has_all = |object: &&Value| {
+            let templates = [object.at("spec.template"), object.at("spec.jobTemplate.spec.template")];
+            let holder = templates.into_iter().find(|template| !template.is_null()).unwrap_or(object);
+            pairs.clone().all(|(key, value)| holder.labels()[key] == value)
+        };
+        let candidates = table.labelled(namespace, pairs.clone()).iter();
+        Ok(candidates.map(|position| table.object(*position)).filter(has_all).collect())
+    }
+
+    /// The objects of all namespaces that are not settled by their own fields.
+    pub fn unsettled(&self, kind: Kind<'_>) -> Flow<Vec<&Value>> {
+        let Some(table) = self.table(kind, "")? else { return Ok(Vec::new()) };
+        let positions = table.positions("").filter(|position| !table.rows()[*position].is_settled);
+        Ok(positions.map(|position| table.object(position)).collect())
+    }
+
+    /// All pods on a node, even those that an overview has left out.
+    pub fn pods_on(&self, node: &str) -> Flow<&[Value]> {
+        match self.ask(Request::PodsOn(node.to_owned()))? {
+            Reply::List(table) => Ok(table.all("")),
+            Reply::Missing => Ok(&[]),
+            other => Err(unread(what(POD, ""), other)),
+        }
+    }
+
+    /// As [`Facts::get`], but `None` for a settled pod that an overview has left out in favour of its twin.
+    pub fn kept_pod(&self, namespace: &str, name: &str) -> Flow<Option<&Value>> {
+        match self.listed(POD, namespace) {
+            Some(pods) => Ok(pods.get(namespace, name)),
+            None => self.get(POD, namespace, name),
         }
     }
 
@@ -302,13 +451,16 @@ impl Facts {
     /// Asks for several lists at once.
     pub fn prefetch<'k>(&self, kinds: impl IntoIterator<Item = Kind<'k>>, namespace: &str) -> Flow {
         let wanted =
-            kinds.into_iter().filter(|kind| matches!(self.list(*kind, namespace), Err(Stop::Wanted)));
+            kinds.into_iter().filter(|kind| matches!(self.table(*kind, namespace), Err(Stop::Wanted)));
         if wanted.count() > 0 { Err(Stop::Wanted) } else { Ok(()) }
     }
 
     pub fn get(&self, kind: Kind<'_>, namespace: &str, name: &str) -> Flow<Option<&Value>> {
-        if let Some(objects) = self.listed(kind, namespace).filter(|_| !lists_names(kind) && kind != EVENT) {
-            return Ok(range(objects, namespace, Some(name)).first());
+        if let Some(table) = self.listed(kind, namespace).filter(|_| !lists_names(kind)) {
+            let found = table.get(namespace, name);
+            if found.is_some() || table.left_out == 0 {
+                return Ok(found);
+            }
         }
         let path = kind.resource().object_path(Some(namespace).filter(|n| !n.is_empty()), name);
         let Ok(path) = path else { return Ok(None) };
@@ -337,19 +489,23 @@ impl Facts {
     }
 
     /// An object's events, the newest first.
-    pub fn events(&self, object: &Value) -> Flow<Vec<&Value>> {
-        let namespace = if object.namespace().is_empty() { "default" } else { object.namespace() };
-        let all = self.list(EVENT, namespace)?;
-        let mut events: Vec<&Value> = range(all, namespace, Some(object.uid())).iter().collect();
-        let version = |event: &Value| event.text("metadata.resourceVersion").parse::<u64>().ok();
-        events.order_by_key(|event| std::cmp::Reverse((event_time(event), version(event))));
-        Ok(events)
+    pub fn events(&self, object: &Value) -> Flow<&[Value]> {
+        match self.events.get(object.uid()) {
+            Some(Ok(events)) => Ok(events),
+            Some(Err(unread)) => Err(Stop::Unread(unread.clone())),
+            None => {
+                let namespace = if object.namespace().is_empty() { "default" } else { object.namespace() };
+                let mut wanted = self.wanted_events.borrow_mut();
+                wanted.entry(namespace.to_owned()).or_default().insert(object.uid().to_owned());
+                Err(Stop::Wanted)
+            }
+        }
     }
 
     /// The newest event with one of these reasons, if events may be read.
     pub fn event(&self, object: &Value, reasons: &[&str]) -> Flow<Option<&Value>> {
         let events = self.events(object).optional()?.unwrap_or_default();
-        Ok(events.into_iter().find(|event| reasons.contains(&event.text("reason"))))
+        Ok(events.iter().find(|event| reasons.contains(&event.text("reason"))))
     }
 }
 
@@ -366,7 +522,8 @@ fn lists_names(kind: Kind<'_>) -> bool {
 }
 
 fn listing(kind: Kind<'_>, namespace: &str) -> Request {
-    Request::List(kind.resource(), Some(namespace.to_owned()).filter(|n| !n.is_empty()), lists_names(kind))
+    let namespace = Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty());
+    Request::List { resource: kind.resource(), namespace, metadata_only: lists_names(kind) }
 }
 
 fn what(kind: Kind<'_>, namespace: &str) -> String {
@@ -374,10 +531,16 @@ fn what(kind: Kind<'_>, namespace: &str) -> String {
 }
 
 fn unread(what: String, reply: &Reply) -> Stop {
-    let error = match reply {
-        Reply::Forbidden => None,
-        Reply::Failed(error) => Some(error.clone()),
-        _ => Some("no answer in time".to_owned()),
-    };
-    Stop::Unread(Unread { what, error })
+    Stop::Unread(Unread::new(what, reply))
+}
+
+impl Unread {
+    fn new(what: String, reply: &Reply) -> Unread {
+        let error = match reply {
+            Reply::Forbidden => None,
+            Reply::Failed(error) => Some(error.clone()),
+            _ => Some("no answer in time".to_owned()),
+        };
+        Unread { what, error }
+    }
 }

@@ -1,23 +1,28 @@
 //! All requests that answers are made from. They change no object, and all but the `browser`'s go to the API server,
 //! as the caller.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use application::items::{self, Thinning};
 use application::verdict::{Observation, Unfinished, pod_report};
 use client::path::{query_value, segment};
 use client::{ApiError, JsonApi, Resource};
-use erased::Sort;
 use futures::{FutureExt, StreamExt};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::AttachParams;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::answer::Error;
+use crate::answer::{AbsentNodes, Error};
 use crate::browser;
-use crate::facts::{Facts, PodName, Reply, Request, order};
+use crate::facts::{Facts, PodName, Reply, Request};
 use crate::json::{Json, Read};
+use crate::kinds::{EVENT, Kind, POD};
+use crate::settled::is_settled;
+use crate::table::{Row, Table};
 
 const AT_ONCE: usize = 16;
 const READ_WITHIN: Duration = Duration::from_secs(60);
@@ -27,7 +32,13 @@ const PROBE_WITHIN: Duration = Duration::from_secs(10);
 const REFUSED_WITHIN: Duration = Duration::from_secs(2);
 const OUTPUT_MAX: u64 = 4 << 20;
 const LOG_LINES: usize = 40;
-const METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+
+/// What decides which objects of a list are settled, and which pods are left out.
+struct Sieve {
+    absent: AbsentNodes,
+    now: Timestamp,
+    thinning_start: usize,
+}
 
 /// Runs `check`, and gets what it wants, until it has a result.
 pub async fn until_known<T>(
@@ -39,8 +50,18 @@ pub async fn until_known<T>(
         if let Some(result) = check(facts) {
             return Ok(result);
         }
+        if facts.forget_if_asked() {
+            tokio::task::yield_now().await;
+            continue;
+        }
+
+        let sieve = Sieve {
+            absent: facts.absent.clone(),
+            now: facts.now,
+            thinning_start: facts.bounds.thinning_start,
+        };
         let wanted: Vec<_> =
-            facts.take_wanted().into_iter().map(|request| send(client.clone(), request)).collect();
+            facts.take_wanted().into_iter().map(|request| send(client.clone(), request, &sieve)).collect();
         if wanted.is_empty() {
             return Err(Error::Question("a check waits for nothing; this is a bug in Isopod".into()));
         }
@@ -52,12 +73,14 @@ pub async fn until_known<T>(
     }
 }
 
-async fn send(client: kube::Client, request: Request) -> Result<(Request, Reply), Error> {
+async fn send(client: kube::Client, request: Request, sieve: &Sieve) -> Result<(Request, Reply), Error> {
     let api = JsonApi::new(client.clone());
     let is_read = matches!(
         request,
         Request::Get(_)
-            | Request::List(..)
+            | Request::List { .. }
+            | Request::PodsOn(_)
+            | Request::Events { .. }
             | Request::Applications(_)
             | Request::Verdicts(_)
             | Request::Unfinished
@@ -65,9 +88,17 @@ async fn send(client: kube::Client, request: Request) -> Result<(Request, Reply)
     let sending = async {
         match &request {
             Request::Get(path) => api.get(path).await.map(Reply::Object),
-            Request::List(resource, namespace, names) => {
-                list(&api, resource, namespace.as_deref(), *names).await
+            Request::List { resource, namespace, metadata_only } => {
+                let api = if *metadata_only { api.listing_metadata() } else { api.clone() };
+                list(&api, resource, namespace.as_deref(), sieve).await
             }
+            Request::PodsOn(node) => {
+                let selector = query_value(&format!("spec.nodeName={node}"));
+                let pods =
+                    api.list(&format!("{}?fieldSelector={selector}", POD.resource().path(None))).await?;
+                Ok(Reply::List(Table::of_values(POD.version, POD.name, pods).into()))
+            }
+            Request::Events { namespace, uids } => events(&api, namespace, uids).await,
             Request::Applications(namespace) => {
                 Box::pin(application::list(&api, namespace.as_deref())).await.map(Reply::Applications)
             }
@@ -108,32 +139,53 @@ async fn list(
     api: &JsonApi,
     resource: &Resource,
     namespace: Option<&str>,
-    names: bool,
+    sieve: &Sieve,
 ) -> Result<Reply, ApiError> {
     namespace.map(segment).transpose()?;
-    let api = if names { api.accepting(METADATA) } else { api.clone() };
+    let path = resource.path(namespace);
+    // Neither the items of a list nor a list of metadata name the objects' own kind.
     let builtin = apimachinery::resources::find(&resource.group, &resource.version, &resource.plural);
-
-    let mut objects = Vec::new();
-    let mut pages = api.pages(&resource.path(namespace));
-    while let Some(page) = pages.next().await? {
-        for mut item in page {
-            // A list of metadata does not name the objects' own kind.
-            if let Some(builtin) = builtin {
-                item["kind"] = builtin.kind.into();
-            }
-            item["apiVersion"] = resource.api_version().into();
-            // Only the managers' names matter: they show who deploys the object.
-            let managers = item.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut);
-            for entry in managers.into_iter().flatten().filter_map(Value::as_object_mut) {
-                entry.retain(|field, _| field == "manager");
-            }
-            objects.push(item);
-        }
+    let kind =
+        Kind::new(&resource.group, &resource.version, &resource.plural, builtin.map_or("", |info| info.kind));
+    if !kind.is_numerous() {
+        return Ok(Reply::List(
+            Table::of_values(&resource.api_version(), kind.name, api.list(&path).await?).into(),
+        ));
     }
 
-    objects.order_by(|a, b| order(a).cmp(&order(b)));
-    Ok(Reply::List(objects))
+    let (mut rows, mut left_out) = (Vec::new(), 0);
+    let mut thinning = Thinning::starting_at(sieve.thinning_start);
+    items::each(api, &path, &mut |item| {
+        let is_settled = is_settled(kind.name, &item.summary, &sieve.absent, sieve.now);
+        if is_settled && kind == POD && thinning.twin_of(&item.summary, rows.len()).is_some() {
+            left_out += 1;
+        } else {
+            rows.push(Row::new(&item, is_settled));
+        }
+        Ok(())
+    })
+    .await?;
+
+    let mut table = Table::new(&resource.api_version(), kind.name, rows);
+    table.left_out = left_out;
+    Ok(Reply::List(table.into()))
+}
+
+async fn events(api: &JsonApi, namespace: &str, uids: &BTreeSet<String>) -> Result<Reply, ApiError> {
+    let mut path = EVENT.resource().path(Some(&segment(namespace)?));
+    if let Some(uid) = uids.first().filter(|_| uids.len() == 1) {
+        path = format!("{path}?fieldSelector={}", query_value(&format!("involvedObject.uid={uid}")));
+    }
+
+    let mut events = Vec::new();
+    items::each(api, &path, &mut |item| {
+        if uids.contains(&*item.summary.involved_object.uid) {
+            events.push(apimachinery::object::read(&item.compact_json()).map_err(ApiError::Malformed)?);
+        }
+        Ok(())
+    })
+    .await?;
+    Ok(Reply::Events(events))
 }
 
 fn pod_path((namespace, name): &PodName) -> kube::Result<String> {

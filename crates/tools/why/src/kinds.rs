@@ -25,6 +25,11 @@ impl<'a> Kind<'a> {
         Resource::new(self.group, self.version, self.plural)
     }
 
+    /// Whether a cluster may have thousands of its objects, so that they are indexed and decoded only on demand.
+    pub fn is_numerous(&self) -> bool {
+        [POD, NODE, SERVICE, SLICE, CLAIM, VOLUME].contains(self) || WORKLOADS.contains(self)
+    }
+
     /// Whether it exists only where its definition is installed.
     pub fn is_custom(&self) -> bool {
         apimachinery::resources::find(self.group, self.version, self.plural).is_none()
@@ -65,6 +70,9 @@ pub const STORAGE_CLASS: Kind<'_> = Kind::new("storage.k8s.io", "v1", "storagecl
 pub const PRIORITY_CLASS: Kind<'_> = Kind::new("scheduling.k8s.io", "v1", "priorityclasses", "PriorityClass");
 pub const RUNTIME_CLASS: Kind<'_> = Kind::new("node.k8s.io", "v1", "runtimeclasses", "RuntimeClass");
 pub const API_SERVICE: Kind<'_> = Kind::new("apiregistration.k8s.io", "v1", "apiservices", "APIService");
+
+/// The label of an EndpointSlice that names its Service.
+pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 pub const ROLE: Kind<'_> = Kind::new(RBAC, "v1", "roles", "Role");

@@ -15,6 +15,12 @@
 //! causes, and a log never makes a problem. `changes` names the latest changes since the last healthy pod.
 //! `tests/cases.txt` is the table of broken clusters and their healthy twins.
 //!
+//! # Cost
+//!
+//! An overview reads the text of each pod, workload, Service and node once. It decodes and checks the objects that are
+//! not `settled`, and a bounded number of the others, which take `turns`. A `table` finds their relatives by owner and
+//! label. Events are read only for the objects whose checks ask for them.
+//!
 //! # Invariants
 //!
 //! - It changes nothing.
@@ -37,9 +43,12 @@ mod names;
 mod overview;
 mod reports;
 mod secrets;
+mod settled;
+mod table;
 #[cfg(test)]
 mod tests;
 mod text;
+mod turns;
 pub mod words;
 
 pub use answer::{
@@ -50,6 +59,7 @@ pub use checks::silence::is_ignored;
 pub use checks::verdicts::UNFINISHED_RESTORE;
 pub use faults::explain;
 pub use overview::OTHER_NAMESPACES;
+pub use turns::Turns;
 
 use crate::chain::{Chain, needed};
 use crate::facts::{Facts, Flow, Stop};
@@ -146,34 +156,54 @@ pub async fn broken(
     namespace: Option<&str>,
     options: Options,
 ) -> Result<Overview, Error> {
-    survey(client, namespace, Facts::new(options)).await
+    survey(client, namespace, &mut Facts::for_overview(options), &mut Turns::default()).await
 }
 
-/// As [`broken`] of the whole cluster. It does not wait for the `absent` nodes, and lists what follows from the loss of
-/// a machine under that machine.
-pub async fn broken_in_cluster(
+/// The objects of the whole cluster, which are read once for any number of overviews.
+pub struct Cluster(Facts);
+
+impl Cluster {
+    /// `absent` has the nodes whose kubelets the caller has found not to answer. No overview waits for them.
+    pub fn new(absent: &AbsentNodes) -> Cluster {
+        let mut facts = Facts::for_overview(Options::default());
+        facts.absent.clone_from(absent);
+        facts.has_tried_kubelets = true;
+        Cluster(facts)
+    }
+
+    /// As [`broken`] of the whole cluster. It lists what follows from the loss of a machine under that machine.
+    pub async fn overview(
+        &mut self,
+        client: &kube::Client,
+        depth: Depth,
+        turns: &mut Turns,
+    ) -> Result<Overview, Error> {
+        self.0.options.probe = depth != Depth::Objects;
+        self.0.is_for_others = depth != Depth::Connections;
+        survey(client, None, &mut self.0, turns).await
+    }
+}
+
+async fn survey(
     client: &kube::Client,
-    absent: &AbsentNodes,
-    depth: Depth,
+    namespace: Option<&str>,
+    facts: &mut Facts,
+    turns: &mut Turns,
 ) -> Result<Overview, Error> {
-    let mut facts = Facts::new(Options { probe: depth != Depth::Objects });
-    facts.is_for_others = depth != Depth::Connections;
-    facts.absent.clone_from(absent);
-    survey(client, None, facts).await
-}
-
-async fn survey(client: &kube::Client, namespace: Option<&str>, mut facts: Facts) -> Result<Overview, Error> {
-    let mut survey = overview::Survey::default();
+    let mut survey = overview::Survey::with_turns(std::mem::take(turns));
     let fallback = client.default_namespace();
-    let mut overview =
-        fetch::until_known(client, &mut facts, |facts| survey.advance(facts, namespace, fallback)).await?;
+    let overview =
+        fetch::until_known(client, facts, |facts| survey.advance(facts, namespace, fallback)).await;
+    *turns = survey.turns;
+
+    let mut overview = overview?;
     if let Some(name) = namespace.filter(|name| !name.is_empty())
         && matches!(facts.get(kinds::NAMESPACE, "", name), Ok(None))
     {
         return Err(Error::NotFound(Object::new(kinds::NAMESPACE.name, None, name)));
     }
 
-    changes::add(client, &mut facts, overview.problems.iter_mut().map(|problem| &mut problem.step).collect())
+    changes::add(client, facts, overview.problems.iter_mut().map(|problem| &mut problem.step).collect())
         .await;
     Ok(overview)
 }

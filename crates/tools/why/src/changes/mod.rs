@@ -18,7 +18,7 @@ use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::fetch;
 use crate::inputs::{self, data_key};
 use crate::json::{Json, Read};
-use crate::kinds::{CONFIG_MAP, POD, SECRET, SERVICE};
+use crate::kinds::{CONFIG_MAP, POD, REPLICA_SET, SECRET, SERVICE};
 use crate::secrets::is_sensitive;
 use crate::words::{has_word, line, span};
 
@@ -156,8 +156,17 @@ fn reverted_update(facts: &Facts, step: &Step) -> Flow<Option<Entry>> {
 }
 
 fn pods_of<'a>(facts: &'a Facts, workload: &Object) -> Flow<Vec<&'a Value>> {
+    let (namespace, name) = (workload.namespace.as_deref().unwrap_or_default(), workload.name.as_str());
+    let mut candidates = facts.controlled_by(POD, namespace, name)?;
+    candidates.extend(facts.kept_pod(namespace, name)?);
+    for set in facts.controlled_by(REPLICA_SET, namespace, name).optional()?.unwrap_or_default() {
+        candidates.extend(facts.owned(POD, set)?);
+    }
+    candidates.order_by(|a, b| a.name().cmp(b.name()));
+    candidates.dedup_by(|a, b| a.name() == b.name());
+
     let mut pods = vec![];
-    for pod in facts.list(POD, workload.namespace.as_deref().unwrap_or_default())? {
+    for pod in candidates {
         if pod::source(facts, pod)? == *workload {
             pods.push(pod);
         }
@@ -310,8 +319,11 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
         "Service" if !cause.starts_with("missing-") => {
             // If the pods are newer than the change, it may as well be they that changed.
             let own = facts.get(SERVICE, namespace, &object.name).optional()?.flatten();
-            let pods = facts.list(POD, namespace)?;
+            let selected = own.map_or(Ok(Vec::new()), |own| service::selected_pods(facts, own))?;
             suspects.truncate(1);
+            let is_about_selector = matches!(cause, "wrong-selector" | "no-endpoints");
+            let all =
+                if is_about_selector && !suspects.is_empty() { facts.list(POD, namespace)? } else { &[] };
             suspects.retain(|entry| {
                 let was_selected =
                     |pod: &Value| {
@@ -321,17 +333,15 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
                             })
                         })
                     };
-                pods.iter().any(|pod| match cause {
-                    "wrong-selector" | "no-endpoints" => was_selected(pod),
-                    _ => {
-                        own.is_some_and(|own| service::selects(own, pod))
-                            && pod.time("metadata.creationTimestamp") < Some(entry.time)
+                match is_about_selector {
+                    true => all.iter().any(was_selected),
+                    false => {
+                        selected.iter().any(|pod| pod.time("metadata.creationTimestamp") < Some(entry.time))
                     }
-                })
+                }
             });
 
-            let selected = pods.iter().filter(|pod| own.is_some_and(|own| service::selects(own, pod)));
-            if let Some(pod) = selected.max_by_key(|pod| pod.time("metadata.creationTimestamp"))
+            if let Some(pod) = selected.iter().max_by_key(|pod| pod.time("metadata.creationTimestamp"))
                 && suspects.is_empty()
                 && cause == "wrong-target-port"
             {
@@ -596,7 +606,9 @@ mod tests {
         while matches!(blame(&facts, &step), Err(Stop::Wanted)) {
             for request in facts.take_wanted() {
                 let reply = match &request {
-                    Request::List(..) => Reply::List(vec![pod.clone()]),
+                    Request::List { .. } => {
+                        Reply::List(crate::table::Table::of_values("v1", "Pod", vec![pod.clone()]).into())
+                    }
                     _ => Reply::Object(page.clone()),
                 };
                 facts.learn(request, reply);
@@ -635,7 +647,9 @@ mod tests {
             while matches!(blame(&facts, &step), Err(Stop::Wanted)) {
                 for request in facts.take_wanted() {
                     let reply = match &request {
-                        Request::List(..) => Reply::List(vec![pod.clone()]),
+                        Request::List { .. } => {
+                            Reply::List(crate::table::Table::of_values("v1", "Pod", vec![pod.clone()]).into())
+                        }
                         Request::Get(path) if path.contains("login") => Reply::Object(page.clone()),
                         _ => Reply::Missing,
                     };

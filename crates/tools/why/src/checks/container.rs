@@ -287,7 +287,7 @@ impl Container<'_> {
     /// The container's newest event since `start` whose message has this text.
     fn event<'f>(&self, chain: &Chain<'f>, start: Option<Timestamp>, text: &str) -> Flow<Option<&'f Value>> {
         let place = format!("{{{}}}", self.name());
-        let mut events = chain.facts.events(self.pod)?.into_iter();
+        let mut events = chain.facts.events(self.pod)?.iter();
         Ok(events.find(|event| {
             event.text("involvedObject.fieldPath").ends_with(&place)
                 && event.text("message").contains(text)

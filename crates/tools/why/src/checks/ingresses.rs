@@ -311,7 +311,8 @@ pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation
     }
     let addresses: Vec<_> =
         service::addresses(ingress).iter().filter_map(|address| address.parse().ok()).collect();
-    let services = facts.list(SERVICE, "").optional()?.unwrap_or_default().iter();
+    // No Service with an external address counts as settled.
+    let services = facts.unsettled(SERVICE).optional()?.unwrap_or_default().into_iter();
     for rival in services
         .filter(|service| service.has("status.loadBalancer.ingress") || service.has("spec.externalIPs"))
     {
@@ -603,7 +604,7 @@ pub fn backend<'a>(
         let about = format!("Service {} ", service.name());
         let is_refusal =
             |e: &&Value| e["reason"] == "InvalidBackend" && e.text("message").starts_with(&about);
-        let mut refusals = events.into_iter().filter(is_refusal).map(|event| event.text("message"));
+        let mut refusals = events.iter().filter(is_refusal).map(|event| event.text("message"));
         if let Some(message) =
             refusals.next().filter(|message| !message.ends_with(&format!("{about}does not exist")))
         {

@@ -74,8 +74,7 @@ pub fn job(chain: &mut Chain<'_>, job: &Value) -> Flow {
 
 /// The Jobs of a CronJob, the newest first.
 pub fn runs<'a>(facts: &'a Facts, cron: &Value) -> Flow<Vec<&'a Value>> {
-    let mut jobs: Vec<&Value> =
-        facts.list(JOB, cron.namespace())?.iter().filter(|job| job.is_controlled_by(cron)).collect();
+    let mut jobs = facts.owned(JOB, cron)?;
     jobs.order_by_key(|job| Reverse(job.time("metadata.creationTimestamp")));
     Ok(jobs)
 }

@@ -36,6 +36,10 @@ fn kubelet(chain: &mut Chain<'_>, node: &Value) -> Flow {
         return unreachable_kubelet(id, port, failure);
     }
 
+    if chain.facts.has_tried_kubelets {
+        return Ok(());
+    }
+
     let failure = match chain.facts.ask(Request::Kubelet(node.name().to_owned()))? {
         Reply::Output(true, _) => {
             chain.ok(id, "The API server reaches its kubelet");
@@ -152,7 +156,7 @@ fn drain(chain: &mut Chain<'_>, node: &Value) -> Flow {
     let stays = |pod: &Value| {
         pod.controller().is_some_and(|owner| matches!(owner.text("kind"), "DaemonSet" | "Node"))
     };
-    let all = chain.facts.list(POD, "")?.iter();
+    let all = chain.facts.pods_on(node.name())?.iter();
     let pods: Vec<&Value> =
         all.filter(|pod| pod.text("spec.nodeName") == node.name() && !stays(pod)).collect();
     chain.facts.prefetch([BUDGET], "")?;

@@ -108,12 +108,10 @@ pub fn check(chain: &mut Chain<'_>, pod: &Value) -> Flow {
 
 /// Ends the chain if a pod needs a place only because the machine of another replica is down.
 fn replaces_lost_pod(facts: &Facts, pod: &Value) -> Flow {
-    if facts.absent.is_empty() || pod.controller().is_none() {
-        return Ok(());
-    }
+    let Some(controller) = pod.controller().filter(|_| !facts.absent.is_empty()) else { return Ok(()) };
 
-    let replicas =
-        facts.list(POD, pod.namespace())?.iter().filter(|other| other.controller() == pod.controller());
+    let namesakes = facts.controlled_by(POD, pod.namespace(), controller.text("name"))?;
+    let replicas = namesakes.iter().filter(|other| other.controller() == Some(controller));
     let lost = replicas.map(|replica| replica.text("spec.nodeName")).find(|node| facts.is_down(node));
     lost.map_or(Ok(()), |name| node::is_up(facts, name))
 }

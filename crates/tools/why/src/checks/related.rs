@@ -36,9 +36,7 @@ pub fn check(chain: &mut Chain<'_>, object: &Value) -> Flow {
         "Pod" if chain.is_brief && pod::is_interactive(object) => vec![],
         "Service" | "PersistentVolumeClaim" if chain.is_brief => vec![],
         "Pod" => vec![object],
-        "Service" => {
-            facts.list(POD, object.namespace())?.iter().filter(|pod| service::selects(object, pod)).collect()
-        }
+        "Service" => service::selected_pods(facts, object)?,
         "PersistentVolumeClaim" => {
             let all = facts.list(POD, object.namespace())?.iter();
             let users: Vec<&Value> = all

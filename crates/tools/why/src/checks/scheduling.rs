@@ -54,7 +54,7 @@ pub fn check(chain: &mut Chain<'_>, pod: &Value) -> Flow {
     let profile = Profile::default();
     // Other schedulers, and groups of pods, have rules beyond these filters.
     let snapshot = match scheduler == profile.name && !pod.has("spec.schedulingGroup") {
-        true => snapshot(facts),
+        true => snapshot(chain),
         false => Ok(None),
     };
     let snapshot = match snapshot {
@@ -93,8 +93,9 @@ fn encoded(object: &Value) -> Option<Encoded> {
     Some(Encoded::with_value(serde_json::to_vec(object).ok()?.into(), 0, object, vec![]))
 }
 
-/// `None` if an object does not decode.
-fn snapshot(facts: &Facts) -> Flow<Option<&Snapshot>> {
+/// `None` if an object does not decode, or if an overview of a large cluster would filter its nodes for many pods.
+fn snapshot<'a>(chain: &Chain<'a>) -> Flow<Option<&'a Snapshot>> {
+    let facts = chain.facts;
     if let Some(snapshot) = facts.scheduler.get() {
         return Ok(snapshot.as_ref());
     }
@@ -102,11 +103,17 @@ fn snapshot(facts: &Facts) -> Flow<Option<&Snapshot>> {
         Kind::builtin(|info| (info.group, info.version, info.resource) == (group, "v1", plural))
     };
     let kinds = || kube_scheduler::followed_resources().filter_map(|(group, plural)| kind(group, plural));
+    if chain.is_brief && facts.is_large() {
+        return Ok(None);
+    }
+
     facts.prefetch(kinds(), "")?;
-    kinds().try_for_each(|kind| facts.list(kind, "").map(drop))?;
+    kinds().try_for_each(|kind| facts.table(kind, "").map(drop))?;
     let objects = |group: &str, plural: &str| {
-        let all = kind(group, plural).and_then(|kind| facts.list(kind, "").ok()).unwrap_or_default();
-        all.iter().filter_map(encoded).collect()
+        let Some(table) = kind(group, plural).and_then(|kind| facts.table(kind, "").ok()?) else {
+            return vec![];
+        };
+        table.positions("").filter_map(|position| encoded(&table.copy(position))).collect()
     };
     Ok(facts.scheduler.get_or_init(|| kube_scheduler::snapshot_of(objects).ok()).as_ref())
 }

@@ -4,15 +4,15 @@ use std::net::IpAddr;
 
 use apimachinery::selector::LabelSelector;
 use erased::Sort;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::listening::{self, Listening};
 use super::{causes, connection, deletion, pod, policy, verdicts, workload};
 use crate::answer::{Object, Step, Verdict};
 use crate::chain::{Chain, broken, doubt, needed, noting, step, stopped, unknown, waiting};
-use crate::facts::{Flow, Optional, Stop};
+use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::json::{Json, Read};
-use crate::kinds::{CRON_JOB, JOB, POD, SERVICE, SLICE, WORKLOADS};
+use crate::kinds::{CRON_JOB, JOB, POD, SERVICE, SERVICE_NAME_LABEL, SLICE, WORKLOADS};
 use crate::words::{count, list};
 
 /// Pods of this many different controllers are probed.
@@ -34,6 +34,15 @@ pub fn selects(service: &Value, pod: &Value) -> bool {
     service.namespace() == pod.namespace()
         && !selector.requirements().is_empty()
         && selector.matches_map(pod.labels())
+}
+
+/// The pods that a Service selects, even those that have ended.
+pub fn selected_pods<'a>(facts: &'a Facts, service: &Value) -> Flow<Vec<&'a Value>> {
+    facts.labelled(POD, service.namespace(), service.at("spec.selector"))
+}
+
+fn slices<'a>(facts: &'a Facts, service: &Value) -> Flow<Vec<&'a Value>> {
+    facts.labelled(SLICE, service.namespace(), &json!({SERVICE_NAME_LABEL: service.name()}))
 }
 
 pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
@@ -140,9 +149,12 @@ pub fn stands_for_all_ports(port: &Value) -> bool {
 
 /// Whether it is the headless Service under which pods have their names. Its port may be a placeholder.
 fn names_pods(chain: &Chain<'_>, service: &Value) -> Flow<bool> {
-    let pods = chain.facts.list(POD, service.namespace())?;
     Ok(service["spec"]["clusterIP"] == "None"
-        && pods.iter().any(|pod| pod.text("spec.subdomain") == service.name()))
+        && chain
+            .facts
+            .list(POD, service.namespace())?
+            .iter()
+            .any(|pod| pod.text("spec.subdomain") == service.name()))
 }
 
 /// As [`reach`], for a client of a headless Service. It connects to `dialled`, whatever the Service's `port` says.
@@ -264,10 +276,7 @@ pub fn reach<'a>(chain: &mut Chain<'a>, service: &Value, ports: &[&Value]) -> Fl
                     port.text("protocol"),
                     port.int("port")
                 );
-                let slices = facts
-                    .list(SLICE, service.namespace())?
-                    .iter()
-                    .filter(|slice| slice.label("kubernetes.io/service-name") == service.name());
+                let slices = slices(facts, service)?.into_iter();
                 let names: Vec<&str> =
                     slices.flat_map(|slice| slice.list("ports")).map(|own| own.text("name")).collect();
                 let is_misnamed = !names.is_empty() && !names.contains(&port.text("name"));
@@ -332,9 +341,8 @@ fn external_name(chain: &mut Chain<'_>, service: &Value) -> Flow {
 /// The selected pods that take traffic.
 fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>> {
     let (id, selector) = (service.id(), LabelSelector::from_map(service.at("spec.selector")));
-    let all = chain.facts.list(POD, service.namespace())?;
-    let live = || all.iter().filter(|pod| !pod::has_ended(pod));
-    let mut selected: Vec<&Value> = live().filter(|pod| selector.matches_map(pod.labels())).collect();
+    let (ended, mut selected): (Vec<_>, Vec<_>) =
+        selected_pods(chain.facts, service)?.into_iter().partition(|pod| pod::has_ended(pod));
     selected.order_by_key(|pod| pod.is_deleting());
     let is_published = |pod: &Value| service.flag("spec.publishNotReadyAddresses") && pod.has("status.podIP");
     let ready: Vec<&Value> =
@@ -362,12 +370,10 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
     }
     chain.facts.prefetch(WORKLOADS, service.namespace())?;
     for kind in WORKLOADS {
-        let workloads = chain.facts.list(kind, service.namespace()).optional()?.unwrap_or_default().iter();
-        let meant = workloads.filter(|workload| {
-            let owner = if kind == CRON_JOB { workload.at("spec.jobTemplate") } else { *workload };
-            selector.matches_map(owner.at("spec.template.metadata.labels"))
-                && workload.controller().is_none_or(|owner| owner["kind"] != "Deployment")
-        });
+        let workloads = chain.facts.labelled(kind, service.namespace(), service.at("spec.selector"));
+        let meant = workloads.optional()?.into_iter().flatten();
+        let meant =
+            meant.filter(|workload| workload.controller().is_none_or(|owner| owner["kind"] != "Deployment"));
         let Some(workload) = meant.max_by_key(|workload| workload.int("spec.replicas")) else { continue };
         let owner = workload.id();
         chain.ok(id.clone(), format!("{id} selects the pods of {owner}"));
@@ -379,7 +385,7 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
         return waiting(owner.clone(), format!("{owner} has no such pod yet.")).end();
     }
     chain.worst(selected, deletion::check)?;
-    if let Some(ended) = all.iter().find(|pod| selects(service, pod)) {
+    if let Some(ended) = ended.first() {
         pod::check(chain, ended)?;
         return broken(
             "not-running",
@@ -389,21 +395,29 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
         .end();
     }
 
-    let everywhere = chain.facts.list(POD, "").optional()?.unwrap_or_default();
-    let elsewhere =
-        everywhere.iter().find(|pod| selector.matches_map(pod.labels())).filter(|_| live().next().is_none());
-    broken(
+    let step = broken(
         "wrong-selector",
         id.clone(),
         format!("{id} selects no pod: none in its namespace has {selector}."),
     )
-    .with([nearest(chain, &selector, live())?])
-    .with(
-        elsewhere
-            .map(|pod| format!("{} matches, but a Service selects only in its own namespace.", pod.id())),
-    )
-    .fix("Make the selector and the pods' labels agree.")
-    .end()
+    .fix("Make the selector and the pods' labels agree.");
+    if chain.is_brief && chain.facts.is_large() {
+        return step.end();
+    }
+
+    let all = chain.facts.list(POD, service.namespace())?;
+    let live = || all.iter().filter(|pod| !pod::has_ended(pod));
+    let elsewhere = match live().next() {
+        Some(_) => Vec::new(),
+        None => chain.facts.labelled(POD, "", service.at("spec.selector")).optional()?.unwrap_or_default(),
+    };
+    step.with([nearest(chain, &selector, live())?])
+        .with(
+            elsewhere
+                .first()
+                .map(|pod| format!("{} matches, but a Service selects only in its own namespace.", pod.id())),
+        )
+        .end()
 }
 
 /// A line about the pod whose labels come nearest to a selector.
@@ -444,11 +458,7 @@ pub fn nearest<'p>(
 fn endpoints_of<'a>(chain: &Chain<'a>, service: &Value, port: &Value) -> Flow<Vec<Endpoint<'a>>> {
     let (facts, namespace) = (chain.facts, service.namespace());
     let mut endpoints = vec![];
-    for slice in facts
-        .list(SLICE, namespace)?
-        .iter()
-        .filter(|s| s.label("kubernetes.io/service-name") == service.name())
-    {
+    for slice in slices(facts, service)? {
         let own = slice
             .list("ports")
             .iter()
@@ -462,7 +472,7 @@ fn endpoints_of<'a>(chain: &Chain<'a>, service: &Value, port: &Value) -> Flow<Ve
                 continue;
             };
             let pod = match endpoint["targetRef"]["kind"] == "Pod" {
-                true => facts.get(POD, namespace, endpoint.text("targetRef.name")).optional()?.flatten(),
+                true => facts.kept_pod(namespace, endpoint.text("targetRef.name")).optional()?.flatten(),
                 false => None,
             };
             let (hostname, node) = (endpoint.text("hostname"), endpoint.text("nodeName"));

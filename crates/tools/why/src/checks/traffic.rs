@@ -23,10 +23,10 @@ pub fn option<'a>(ingress: &'a Value, name: &str) -> Option<&'a str> {
 }
 
 /// The gravest of the reports that their nodes have not withdrawn. `events` are sorted, the newest first.
-fn standing<'a>(events: &[&'a Value], now: jiff::Timestamp) -> Option<(Cause, &'a Value)> {
+fn standing(events: &[Value], now: jiff::Timestamp) -> Option<(Cause, &Value)> {
     let mut nodes = HashSet::new();
     let mut reports = vec![];
-    for &event in events {
+    for event in events {
         let cause = Cause::from_reason(event.text("reason"));
         // A proxy that has ended withdraws nothing, but it stops repeating itself.
         let is_fresh = event_time(event)
@@ -43,7 +43,7 @@ fn standing<'a>(events: &[&'a Value], now: jiff::Timestamp) -> Option<(Cause, &'
 
 pub fn reported(facts: &Facts, route: &Value) -> Flow<Option<(Cause, Step)>> {
     let events = facts.events(route).optional()?.unwrap_or_default();
-    Ok(standing(&events, facts.now).map(|(cause, event)| {
+    Ok(standing(events, facts.now).map(|(cause, event)| {
         let which = if cause.is_limit() { "Some requests" } else { "Requests" };
         let text = format!("{which} to {} fail: {}.", route.id(), event.text("message"));
         (
@@ -56,7 +56,7 @@ pub fn reported(facts: &Facts, route: &Value) -> Flow<Option<(Cause, Step)>> {
 
 pub fn check(chain: &mut Chain<'_>, route: &Value) -> Flow {
     // Without events, nothing is known of the requests.
-    if let Some((_, event)) = standing(&chain.facts.events(route)?, chain.facts.now) {
+    if let Some((_, event)) = standing(chain.facts.events(route)?, chain.facts.now) {
         involves_lost_machine(chain.facts, route, event)?;
     }
 
@@ -80,8 +80,16 @@ fn involves_lost_machine(facts: &Facts, route: &Value, event: &Value) -> Flow {
     let is_named = |pod: &&Value| {
         pod.list("status.podIPs").iter().any(|address| has_word(event.text("message"), address.text("ip")))
     };
-    let pods = facts.list_widely(POD, route.namespace())?.iter().filter(is_named);
-    let mut nodes = pods.map(|pod| pod.text("spec.nodeName")).chain([event.text("source.host")]);
+    // No pod on a machine that is down counts as settled.
+    let pods = match facts.unsettled(POD).optional()? {
+        Some(pods) => pods,
+        None => facts.list(POD, route.namespace())?.iter().collect(),
+    };
+    let mut nodes = pods
+        .into_iter()
+        .filter(is_named)
+        .map(|pod| pod.text("spec.nodeName"))
+        .chain([event.text("source.host")]);
     nodes.find(|name| facts.is_down(name)).map_or(Ok(()), |name| node::is_up(facts, name))
 }
 
@@ -169,7 +177,11 @@ mod tests {
     fn a_report_stands_until_its_own_node_withdraws_it_or_falls_silent() {
         let event = |node: &str, reason: &str| json!({"reason": reason, "source": {"host": node}, "lastTimestamp": "2030-01-01T00:00:00Z"});
         let cause = |events: &[&Value], minute: u8| {
-            standing(events, format!("2030-01-01T00:0{minute}:00Z").parse().unwrap()).map(|(cause, _)| cause)
+            standing(
+                &events.iter().copied().cloned().collect::<Vec<_>>(),
+                format!("2030-01-01T00:0{minute}:00Z").parse().unwrap(),
+            )
+            .map(|(cause, _)| cause)
         };
         let refused = event("a", "BackendRefused");
 

@@ -27,23 +27,22 @@ fn pod_owners<'a>(facts: &'a Facts, workload: &'a Value) -> Flow<Vec<&'a Value>>
     if workload.kind() != "Deployment" {
         return Ok(vec![workload]);
     }
-    let all = facts.list(REPLICA_SET, workload.namespace())?.iter();
-    let mut sets: Vec<&Value> = all.filter(|set| set.is_controlled_by(workload)).collect();
+    let mut sets = facts.owned(REPLICA_SET, workload)?;
     sets.order_by_key(|set| Reverse(set.annotation("deployment.kubernetes.io/revision").parse::<u64>().ok()));
     Ok(sets)
 }
 
 /// A workload's pods. Those that tell most come first: of the newest revision, and not being deleted.
 pub fn pods<'a>(chain: &Chain<'a>, workload: &Value) -> Flow<Vec<&'a Value>> {
-    let all = chain.facts.list(POD, workload.namespace());
+    let listed = chain.facts.table(POD, workload.namespace());
     let owners = pod_owners(chain.facts, workload)?;
-    let uids: Vec<&str> = owners.iter().map(|owner| owner.uid()).collect();
-    let rank = |pod: &Value| {
-        let owner = pod.controller()?.text("uid");
-        uids.iter().position(|uid| *uid == owner)
-    };
-    let mut pods: Vec<&Value> = all?.iter().filter(|pod| rank(pod).is_some()).collect();
-    pods.order_by_key(|pod| (pod.is_deleting(), rank(pod)));
+    listed?;
+
+    let mut pods = Vec::new();
+    for owner in owners {
+        pods.extend(chain.facts.owned(POD, owner)?);
+    }
+    pods.order_by_key(|pod| pod.is_deleting());
     Ok(pods)
 }
 
@@ -124,6 +123,10 @@ fn replicas(chain: &mut Chain<'_>, workload: &Value) -> Flow {
 
     let mut pods = pods(chain, workload)?;
     evictions(chain, workload, &pods)?;
+    if !chain.is_brief {
+        // The pods are checked one after the other, and their events should come with one request.
+        pods.iter().for_each(|pod| drop(chain.facts.events(pod)));
+    }
     // Pods that have been replaced do not matter, but a StatefulSet's pod is replaced only once it is gone.
     pods.retain(|pod| !(pod::has_ended(pod) && !pod.is_deleting() || is_complete && pod.is_deleting()));
     let counts = match is_rolled_out || updated >= wanted || ready == 0 {

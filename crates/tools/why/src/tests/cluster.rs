@@ -13,10 +13,10 @@ use pod_report::{Query, Report};
 use serde_json::{Value, json};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::facts::{Facts, Reply, Request, pod_name};
+use crate::facts::{Bounds, Facts, Reply, Request, pod_name};
 use crate::json::Json;
 use crate::kinds::{GATEWAY, GATEWAY_CLASS, GRANT, Kind, ROUTES};
-use crate::{Answer, Error, Object, Options, Overview, Question};
+use crate::{Answer, Error, Object, Options, Overview, Question, Turns};
 
 const CUSTOM: [Kind<'_>; 6] = [
     GATEWAY,
@@ -335,9 +335,18 @@ pub async fn ask(client: &kube::Client, namespace: &str, text: &str) -> Result<A
 }
 
 pub async fn overview(client: &kube::Client, namespace: Option<&str>) -> Overview {
-    match crate::survey(client, namespace, facts()).await {
+    bounded_overview(client, namespace, Bounds::OF_OVERVIEW).await
+}
+
+pub async fn bounded_overview(client: &kube::Client, namespace: Option<&str>, bounds: Bounds) -> Overview {
+    let survey = async |namespace| {
+        let mut facts = facts();
+        facts.bounds = bounds;
+        crate::survey(client, namespace, &mut facts, &mut Turns::default()).await
+    };
+    match survey(namespace).await {
         // Some repairs end with the namespace gone.
-        Err(Error::NotFound(_)) => crate::survey(client, None, facts()).await.unwrap(),
+        Err(Error::NotFound(_)) => survey(None).await.unwrap(),
         overview => overview.unwrap(),
     }
 }

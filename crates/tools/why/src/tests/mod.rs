@@ -4,12 +4,14 @@ mod add_ons;
 mod applications;
 mod cluster;
 mod kubelet;
+pub mod work;
 
-use cluster::{Cluster, ask, overview, until};
+use cluster::{Cluster, ask, bounded_overview, overview, until};
 use serde_json::json;
 
 use crate::checks::compose_advice;
-use crate::{Answer, Error, Verdict};
+use crate::facts::Bounds;
+use crate::{Answer, Error, Turns, Verdict};
 
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/cases.txt");
 
@@ -91,13 +93,17 @@ fn assert_fixes_suit_compose(answer: &Answer) {
     }
 }
 
+/// The overview must find the cause, also as in the largest cluster, where no settled object may have its turn.
 /// A cause can vanish for a moment: late progress restarts a Deployment's deadline.
 async fn overview_lists(cluster: &Cluster, namespace: &str, cause: &str) -> Result<(), String> {
-    until(async || match overview(&cluster.admin, Some(namespace)).await {
-        listed if listed.problems.iter().any(|problem| problem.step.cause == Some(cause)) => Ok(()),
-        listed => Err(format!("the overview lacks {cause}:\n{listed}")),
-    })
-    .await
+    for bounds in [Bounds::OF_OVERVIEW, Bounds { thinning_start: 0, settled_max: 0, decoded_max: 1 }] {
+        until(async || match bounded_overview(&cluster.admin, Some(namespace), bounds).await {
+            listed if listed.problems.iter().any(|problem| problem.step.cause == Some(cause)) => Ok(()),
+            listed => Err(format!("the overview lacks {cause}:\n{listed}")),
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 async fn is_clean(cluster: &Cluster, namespace: Option<&str>) -> Result<(), String> {
@@ -304,7 +310,10 @@ async fn a_dead_machine_that_is_still_ready_accounts_for_its_pods_and_for_replic
     let absent = [("a".to_owned(), crate::Absence::Down)].into();
     let expected = "Deployment shop/web, Ingress shop/web, Node a, Service shop/web and 2 pods";
     until(async || {
-        let found = crate::broken_in_cluster(&cluster.admin, &absent, crate::Depth::Reports).await.unwrap();
+        let found = crate::Cluster::new(&absent)
+            .overview(&cluster.admin, crate::Depth::Reports, &mut Turns::default())
+            .await
+            .unwrap();
         match &found.problems[..] {
             [only] if only.step.cause == Some("node-down") && only.affected_text() == expected => Ok(()),
             _ => Err(found.to_string()),

@@ -11,7 +11,7 @@ use crate::checks::listening::{self, Listening};
 use crate::checks::{connection, pod, resolution, service};
 use crate::facts::{Flow, Stop};
 use crate::json::{Json, Read};
-use crate::kinds::{POD, SERVICE};
+use crate::kinds::SERVICE;
 use crate::words::{has_word, says};
 
 /// How many dependencies of dependencies are followed.
@@ -137,8 +137,7 @@ fn follow(subject: &Subject<'_>, address: &Address, target: Option<&Value>) -> F
 
 /// A Service that publishes unready pods, as Compose's do, has endpoints even while none of them runs.
 fn has_running_pod(chain: &mut Chain<'_>, target: &Value) -> Flow {
-    let all = chain.facts.list(POD, target.namespace())?.iter();
-    let pods = all.filter(|pod| service::selects(target, pod) && !pod::has_ended(pod));
+    let pods = service::selected_pods(chain.facts, target)?.into_iter().filter(|pod| !pod::has_ended(pod));
     if pods.clone().any(|pod| listening::running_containers(pod).next().is_some()) {
         return Ok(());
     }
@@ -146,9 +145,8 @@ fn has_running_pod(chain: &mut Chain<'_>, target: &Value) -> Flow {
 }
 
 fn own_service(subject: &Subject<'_>, own: &Value) -> Flow<Option<Step>> {
-    let pods = subject.chain.facts.list(POD, own.namespace())?;
-    let has_endpoint = own.flag("spec.publishNotReadyAddresses")
-        || pods.iter().any(|other| service::selects(own, other) && pod::is_ready(other));
+    let pods = service::selected_pods(subject.chain.facts, own)?;
+    let has_endpoint = own.flag("spec.publishNotReadyAddresses") || pods.into_iter().any(pod::is_ready);
     let text = format!(
         "The pod connects to its own {}, which has names and endpoints only for pods that are ready, and none is.",
         own.id()
