@@ -1,5 +1,7 @@
 //! The limits on evictions from unhealthy zones.
 
+use pod_rules::zones::EvictionRates;
+
 /// When a zone is unhealthy, and how fast its nodes are evicted from then.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct UnhealthyZones {
@@ -16,10 +18,28 @@ pub struct UnhealthyZones {
 
 impl Default for UnhealthyZones {
     fn default() -> UnhealthyZones {
+        let EvictionRates {
+            secondary_node_eviction_rate,
+            unhealthy_zone_threshold,
+            large_cluster_size_threshold,
+            ..
+        } = EvictionRates::default();
         UnhealthyZones {
-            secondary_node_eviction_rate: 0.01,
-            unhealthy_zone_threshold: 0.55,
-            large_cluster_size_threshold: 50,
+            secondary_node_eviction_rate,
+            unhealthy_zone_threshold,
+            large_cluster_size_threshold,
+        }
+    }
+}
+
+impl super::Config {
+    /// The settings that decide how fast pods are evicted from unready nodes.
+    pub fn eviction_rates(&self) -> EvictionRates {
+        EvictionRates {
+            node_eviction_rate: self.node_eviction_rate,
+            secondary_node_eviction_rate: self.unhealthy_zones.secondary_node_eviction_rate,
+            unhealthy_zone_threshold: self.unhealthy_zones.unhealthy_zone_threshold,
+            large_cluster_size_threshold: self.unhealthy_zones.large_cluster_size_threshold,
         }
     }
 }

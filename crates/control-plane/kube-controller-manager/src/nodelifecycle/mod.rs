@@ -62,7 +62,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         leases: ctx.client.informer_selected(Selection::namespace(LEASE_NAMESPACE)),
         queue: ctx.queue("node_lifecycle_controller"),
         health: Mutex::default(),
-        zones: Mutex::new(Zones::new(ctx.config.node_eviction_rate, ctx.config.unhealthy_zones.clone())),
+        zones: Mutex::new(Zones::new(ctx.config.eviction_rates())),
         metrics: Metrics::new(ctx.families()),
         recorder: ctx.client.recorder("node-controller", ""),
         ctx: ctx.clone(),

@@ -3,61 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
+use pod_rules::zones::{self, Census, EvictionRates};
+pub(super) use pod_rules::zones::{Standing, zone_of};
 use tokio::time::Instant;
 
-use super::plan;
-use crate::UnhealthyZones;
-
-/// Fewer nodes than this that are not ready do not make a zone unhealthy, whatever their share is.
-const UNHEALTHY_MIN: usize = 3;
-/// Labels of a node's region and zone, each with its older name.
-const LABELS: [[&str; 2]; 2] = [
-    ["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"],
-    ["topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone"],
-];
-
-/// A node's zone as upstream names it in metrics: region and zone; empty where the node has neither.
-pub(super) fn zone_of(node: &Node) -> String {
-    let labels = node.metadata.labels.as_ref();
-    let label = |names: [&str; 2]| {
-        let value = labels.and_then(|labels| names.iter().find_map(|name| labels.get(*name)));
-        value.map(String::as_str).unwrap_or_default()
-    };
-    match LABELS.map(label) {
-        ["", ""] => String::new(),
-        [region, zone] => format!("{region}:\0:{zone}"),
-    }
-}
-
 #[derive(Debug, Default)]
-pub(super) struct Zone {
-    pub(super) ready: usize,
-    pub(super) not_ready: usize,
+struct Zone {
+    census: Census,
     last_eviction: Option<Instant>,
-}
-
-/// How a node counts for the health of its zone.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Standing {
-    Ready,
-    NotReady,
-    /// By the label `node.kubernetes.io/exclude-disruption`, as for a control plane that is ready while cut off from
-    /// all other nodes.
-    Excluded,
-}
-
-impl Standing {
-    pub(super) fn of(node: &Node) -> Standing {
-        let labels = node.metadata.labels.as_ref();
-        match plan::ready(node) {
-            _ if labels.is_some_and(|l| l.contains_key("node.kubernetes.io/exclude-disruption")) => {
-                Standing::Excluded
-            }
-            "True" => Standing::Ready,
-            _ => Standing::NotReady,
-        }
-    }
 }
 
 /// Whether pods may be evicted from a node.
@@ -79,42 +32,28 @@ pub(super) enum Change {
 }
 
 pub(super) struct Zones {
-    /// Nodes per second in a healthy zone.
-    rate: f32,
-    unhealthy: UnhealthyZones,
+    rates: EvictionRates,
     /// The zone and standing of each node.
     nodes: HashMap<String, (String, Standing)>,
     zones: BTreeMap<String, Zone>,
 }
 
 impl Zones {
-    pub(super) fn new(rate: f32, unhealthy: UnhealthyZones) -> Zones {
-        Zones { rate, unhealthy, nodes: HashMap::new(), zones: BTreeMap::new() }
+    pub(super) fn new(rates: EvictionRates) -> Zones {
+        Zones { rates, nodes: HashMap::new(), zones: BTreeMap::new() }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &Zone)> {
-        self.zones.iter().map(|(name, zone)| (name.as_str(), zone))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, Census)> {
+        self.zones.iter().map(|(name, zone)| (name.as_str(), zone.census))
     }
 
-    /// With no node left there is nowhere to evict pods to, and the fault may be the control plane's own. Where
-    /// every node is excluded, nothing suggests that.
     pub(super) fn may_evict(&self) -> bool {
-        self.zones.values().any(|zone| zone.ready > 0) || self.zones.values().all(|zone| zone.not_ready == 0)
+        zones::may_evict(self.zones.values().map(|zone| zone.census))
     }
 
     /// The interval between node evictions in a zone; `None` if evictions are halted.
     fn interval(&self, zone: &Zone) -> Option<Duration> {
-        let all = zone.ready + zone.not_ready;
-        let share = zone.not_ready as f32 / all.max(1) as f32;
-        let is_unhealthy = zone.ready > 0
-            && zone.not_ready >= UNHEALTHY_MIN
-            && share >= self.unhealthy.unhealthy_zone_threshold;
-        let is_large = all as i64 > i64::from(self.unhealthy.large_cluster_size_threshold);
-        let rate = match (is_unhealthy, is_large) {
-            (false, _) => self.rate,
-            (true, true) => self.unhealthy.secondary_node_eviction_rate,
-            (true, false) => 0.0,
-        };
+        let rate = self.rates.in_zone(zone.census);
         (rate > 0.0 && self.may_evict()).then(|| Duration::try_from_secs_f32(1.0 / rate).ok())?
     }
 
@@ -123,12 +62,7 @@ impl Zones {
     }
 
     fn count(&mut self, zone: &str, standing: Standing, change: isize) {
-        let zone = self.zones.entry(zone.to_owned()).or_default();
-        match standing {
-            Standing::Ready => zone.ready = zone.ready.saturating_add_signed(change),
-            Standing::NotReady => zone.not_ready = zone.not_ready.saturating_add_signed(change),
-            Standing::Excluded => {}
-        }
+        self.zones.entry(zone.to_owned()).or_default().census.count(standing, change);
     }
 
     /// Notes a node's zone and whether it is ready; `None` for a node that is gone.
@@ -170,6 +104,7 @@ impl Zones {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Node;
     use serde_json::json;
 
     use super::*;
@@ -180,7 +115,7 @@ mod tests {
 
     /// `(zone, ready, not ready)`; the nodes that are not ready are named `zone-0`, `zone-1`, …
     fn zones(counts: &[(&str, usize, usize)]) -> Zones {
-        let mut zones = Zones::new(0.1, UnhealthyZones::default());
+        let mut zones = Zones::new(EvictionRates::default());
         for (zone, ready, not_ready) in counts {
             for i in 0..ready + not_ready {
                 zones.set(&format!("{zone}-{i}"), Some(((*zone).to_owned(), standing(i >= *not_ready))));
