@@ -42,6 +42,8 @@ pub struct Config {
     pub components: NodeFlags,
     /// Isopod's version, as the node publishes it.
     pub version: String,
+    /// The settings of a server's controller manager that also limit spares.
+    pub eviction_rates: liveness::EvictionRates,
     /// What the running server or agent assumes of its machine; `None` before its start.
     pub assumed: Option<machine::Assumptions>,
 }

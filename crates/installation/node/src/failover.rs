@@ -21,6 +21,7 @@ pub fn start(
         memory_file: settings.run_dir.join(host::run_dir::SILENT_NODES),
         // Earlier releases purge the kubelet's directory too.
         proven_file: settings.data_dir.join("kubelet/proven-nodes.json"),
+        eviction_rates: settings.eviction_rates,
         verdicts: node.liveness.clone(),
         metrics: kubelet.node_metrics.clone(),
     };

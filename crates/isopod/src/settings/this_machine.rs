@@ -81,7 +81,7 @@ impl ServerFlags {
             cgroup_root: self.cgroup_root.clone(),
             components: self.node.clone(),
             version: crate::release::version(),
-            assumed: None,
+            ..node::Config::default()
         }
     }
 

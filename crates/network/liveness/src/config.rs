@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use metrics::Families;
+use pod_rules::zones::EvictionRates;
 
 use crate::verdicts::Verdicts;
 
@@ -17,6 +18,8 @@ pub struct Config {
     pub memory_file: PathBuf,
     /// Keeps the nodes that have answered through a power cut.
     pub proven_file: PathBuf,
+    /// The node controller's settings. A zone in which it evicts no pods gets no spares either.
+    pub eviction_rates: EvictionRates,
     pub verdicts: Verdicts,
     /// Where to register the metrics.
     pub metrics: Families,
@@ -36,6 +39,7 @@ impl Config {
             dns_port,
             memory_file,
             proven_file,
+            eviction_rates: EvictionRates::default(),
             verdicts: Verdicts::default(),
             metrics: Families::default(),
         }

@@ -5,13 +5,13 @@ use std::net::Shutdown;
 
 use socket2::Socket;
 
-use crate::detector::{Program, Reaction};
+use crate::detector::{NodeId, Program, Reaction};
 
 /// For how many rounds a knock is watched.
 const VALID_ROUNDS: u32 = 12;
 
 struct Knock {
-    node: String,
+    node: NodeId,
     program: Program,
     socket: Socket,
     has_sent_end: bool,
@@ -45,20 +45,18 @@ pub struct Knocks(Vec<Knock>);
 
 impl Knocks {
     /// `socket` has begun to connect, and does not block.
-    pub fn add(&mut self, node: &str, program: Program, socket: Socket) {
-        self.0.push(Knock { node: node.to_owned(), program, socket, has_sent_end: false, age: 0 });
+    pub fn add(&mut self, node: NodeId, program: Program, socket: Socket) {
+        self.0.push(Knock { node, program, socket, has_sent_end: false, age: 0 });
     }
 
-    pub fn take_reactions(&mut self) -> Vec<(String, Reaction)> {
-        let reactions = self
-            .0
-            .iter_mut()
-            .filter_map(|knock| knock.advance().map(|reaction| (knock.node.clone(), reaction)));
+    pub fn take_reactions(&mut self) -> Vec<(NodeId, Reaction)> {
+        let reactions =
+            self.0.iter_mut().filter_map(|knock| knock.advance().map(|reaction| (knock.node, reaction)));
         let (closed, mut ignored): (Vec<_>, Vec<_>) =
             reactions.partition(|(_, reaction)| *reaction == Reaction::Closed);
 
         // One closed knock settles the node's others, whose packets may have been lost.
-        let is_settled = |node: &String| closed.iter().any(|(other, _)| other == node);
+        let is_settled = |node: &NodeId| closed.iter().any(|(other, _)| other == node);
         self.0.retain(|knock| knock.age < VALID_ROUNDS && !is_settled(&knock.node));
         ignored.retain(|(node, _)| !is_settled(node));
         [ignored, closed].concat()

@@ -1,5 +1,6 @@
 //! Runs the detector for a few seconds, for a command that wants to know the state of the pod network now.
 
+use erased::Sort;
 use k8s_openapi::api::core::v1::Node;
 use metrics::Families;
 
@@ -8,8 +9,6 @@ use crate::sockets::Sockets;
 use crate::targets::{self, NodeAddresses};
 
 const ROUNDS_MAX: u32 = 32;
-/// So many nodes get their verdict in time even if all of them fail.
-const NODES_AT_ONCE: usize = 16;
 
 /// The state of the other nodes' pod ranges.
 #[derive(Debug, Default)]
@@ -27,32 +26,31 @@ pub struct Survey {
 /// root, and blocks for up to eight seconds.
 pub fn survey(own: &str, nodes: &[Node]) -> Survey {
     let nodes = Vec::from_iter(nodes.iter().filter_map(NodeAddresses::of));
-    let mut targets = Vec::from_iter(targets::of_peers(own, true, &nodes));
-    targets.retain(|(_, target)| !target.ranges.is_empty());
+    let mut targets = targets::of_peers(own, true, &nodes);
+    targets.retain(|_, target| !target.ranges.is_empty());
     // Without these addresses, the detector leaves the nodes' programs alone.
-    targets.iter_mut().for_each(|(_, target)| target.machine = None);
+    targets.values_mut().for_each(|target| target.machine = None);
+    let skipped_nodes = nodes.len().saturating_sub(targets.len() + 1);
 
-    let mut survey =
-        Survey { skipped_nodes: nodes.len().saturating_sub(targets.len() + 1), ..Survey::default() };
-    let mut rounds = 0..ROUNDS_MAX;
-    for targets in targets.chunks(NODES_AT_ONCE) {
-        let mut detector = Detector::default();
-        detector.set_targets(targets.iter().cloned().collect());
-        let mut sockets = Sockets::new(&Families::default());
-        for _ in rounds.by_ref() {
-            detector.run_round(&mut sockets);
-            if detector.ranges().all(|(_, range)| range.is_reached() || range.fault().is_some()) {
-                break;
-            }
-            std::thread::sleep(ROUND);
+    let mut detector = Detector::new(own, 0);
+    detector.set_targets(targets);
+    let mut sockets = Sockets::new(&Families::default(), None);
+    for _ in 0..ROUNDS_MAX {
+        detector.run_round(&mut sockets);
+        if detector.ranges().all(|(_, range)| range.is_reached() || range.fault().is_some()) {
+            break;
         }
+        std::thread::sleep(ROUND);
+    }
 
-        for (node, range) in detector.ranges() {
-            match range.fault() {
-                Some(fault) => survey.faults.push(fault.describe(own, node, &range.target)),
-                None if range.is_reached() => survey.reached += 1,
-                None => survey.undecided += 1,
-            }
+    let mut survey = Survey { skipped_nodes, ..Survey::default() };
+    let mut ranges: Vec<_> = detector.ranges().collect();
+    ranges.order_by_key(|(node, range)| (*node, range.target.network));
+    for (node, range) in ranges {
+        match range.fault() {
+            Some(fault) => survey.faults.push(fault.describe(own, node, &range.target)),
+            None if range.is_reached() => survey.reached += 1,
+            None => survey.undecided += 1,
         }
     }
     survey

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 
-use client::Client;
+use client::{Client, Projection};
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::Node;
 use metrics::Family;
@@ -12,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::detector::{Detector, ProvenNodes, ROUND, Standing};
+use crate::detector::{Detector, NodeId, ProvenNodes, ROUND, Standing};
 use crate::sockets::Sockets;
 use crate::targets::{self, NodeAddresses};
 use crate::verdicts::{Diagnoses, Names, Verdicts, whole_nodes};
@@ -31,17 +32,19 @@ pub async fn probe(config: Config, client: Client, shutdown: CancellationToken) 
     let proven = watch::Sender::<ProvenNodes>::new(memory::read(&config.proven_file));
     let records = memory::keep_proven(&config.proven_file, proven.subscribe());
 
-    let rounds = run(&config, &client, beating, proven);
-    shutdown.run_until_cancelled(futures::future::join3(rounds, heartbeats, records)).await;
-    Ok(())
+    tokio::select! {
+        outcome = run(&config, &client, beating, proven, &shutdown) => outcome,
+        _ = futures::future::join(heartbeats, records) => Ok(()),
+    }
 }
 
 async fn run(
     config: &Config,
     client: &Client,
-    mut beating: watch::Receiver<Names>,
+    beating: watch::Receiver<Names>,
     proven: watch::Sender<ProvenNodes>,
-) {
+    shutdown: &CancellationToken,
+) -> anyhow::Result<()> {
     // This comes before any wait, so that the Services' first rules avoid these nodes too.
     let mut remembered: BTreeSet<String> = memory::read(&config.memory_file);
     config.verdicts.publish(Names::new(remembered.clone()));
@@ -52,48 +55,110 @@ async fn run(
         move || changed.notify_one()
     };
     let nodes = client.informer::<Node>().project(NodeAddresses::of, wake);
-    client.informer::<Node>().synced().await;
-    while nodes.values().len() < 2 && remembered.is_empty() {
-        changed.notified().await;
-    }
 
-    let mut proven_earlier = proven.borrow().clone();
-    let mut publisher = Publisher::new(config);
-    let mut detector = Detector::new(rand::random(), config.dns_port);
-    let mut sockets = Sockets::new(&config.metrics);
     loop {
-        let targets = targets::of_peers(&config.node_name, config.has_flannel, &nodes.values());
-        tracing::debug!(nodes = targets.len(), "updating the addresses to probe");
-        detector.set_targets(targets);
-        detector.expect_answers(&std::mem::take(&mut proven_earlier));
-        detector.resume_silence(&std::mem::take(&mut remembered));
-
-        if detector.is_alone() {
-            publisher.publish(&detector);
-            sockets = Sockets::new(&config.metrics);
-            changed.notified().await;
-            continue;
+        let has_work = async {
+            client.informer::<Node>().synced().await;
+            while nodes.values().len() < 2 && remembered.is_empty() {
+                changed.notified().await;
+            }
+        };
+        if shutdown.run_until_cancelled(has_work).await.is_none() {
+            return Ok(());
         }
 
-        loop {
+        let rounds = Rounds {
+            config: config.clone(),
+            nodes: nodes.clone(),
+            changed: changed.clone(),
+            beating: beating.clone(),
+            proven: proven.clone(),
+        };
+        rounds.run_in_thread(std::mem::take(&mut remembered), shutdown).await?;
+        if shutdown.run_until_cancelled(changed.notified()).await.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// The inputs and outputs of the rounds.
+struct Rounds {
+    config: Config,
+    nodes: Arc<Projection<NodeAddresses>>,
+    /// Notified when `nodes` changes.
+    changed: Arc<Notify>,
+    beating: watch::Receiver<Names>,
+    proven: watch::Sender<ProvenNodes>,
+}
+
+impl Rounds {
+    /// Returns at `shutdown`, or when no peer is left. A timer of the runtime would wake its workers in each round,
+    /// which costs more than the round itself.
+    async fn run_in_thread(
+        self,
+        remembered: BTreeSet<String>,
+        shutdown: &CancellationToken,
+    ) -> anyhow::Result<()> {
+        let (keep_running, stop) = mpsc::channel();
+        let mut thread = erased::spawn_blocking(move || self.run(&remembered, &stop));
+        if let Some(outcome) = shutdown.run_until_cancelled(&mut thread).await {
+            return Ok(outcome?);
+        }
+
+        drop(keep_running);
+        Ok(thread.await?)
+    }
+
+    /// Blocks until the sender of `stop` is dropped, or no peer is left.
+    fn run(mut self, remembered: &BTreeSet<String>, stop: &mpsc::Receiver<()>) {
+        let mut publisher = Publisher::new(&self.config);
+        let mut sockets = Sockets::new(&self.config.metrics, Some(NodeId::of(&self.config.node_name)));
+        let mut detector = Detector::new(&self.config.node_name, self.config.dns_port);
+        self.update_targets(&mut detector);
+        detector.expect_answers(&self.proven.borrow());
+        detector.resume_silence(remembered);
+
+        while !detector.is_alone() {
+            let mut has_changed = false;
             for _ in 0..ROUNDS_PER_UPDATE {
                 detector.run_round(&mut sockets);
-                publisher.publish(&detector);
+                if detector.take_change() {
+                    publisher.publish(&detector);
+                    has_changed = true;
+                }
+
                 // Not an interval, which would catch up after a pause and leave no time for answers.
-                tokio::time::sleep(ROUND).await;
-            }
-            if beating.has_changed().unwrap_or(false) {
-                beating.borrow_and_update().iter().for_each(|node| detector.note_heartbeats(node));
-            }
-
-            let proven_now = detector.proven_nodes();
-            if *proven.borrow() != proven_now {
-                proven.send_replace(proven_now);
+                if stop.recv_timeout(ROUND) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
             }
 
-            if detector.is_alone() || changed.notified().now_or_never().is_some() {
-                break;
+            if self.beating.has_changed().unwrap_or(false) {
+                self.beating.borrow_and_update().iter().for_each(|node| detector.note_heartbeats(node));
             }
+            if has_changed {
+                self.record_proven(&detector);
+            }
+            if self.changed.notified().now_or_never().is_some() {
+                self.update_targets(&mut detector);
+            }
+        }
+
+        publisher.publish(&detector);
+        self.record_proven(&detector);
+    }
+
+    fn update_targets(&self, detector: &mut Detector) {
+        let targets =
+            targets::of_peers(&self.config.node_name, self.config.has_flannel, &self.nodes.values());
+        tracing::debug!(nodes = targets.len(), "updating the addresses to probe");
+        detector.set_targets(targets);
+    }
+
+    fn record_proven(&self, detector: &Detector) {
+        let proven = detector.proven_nodes();
+        if *self.proven.borrow() != proven {
+            self.proven.send_replace(proven);
         }
     }
 }

@@ -28,6 +28,8 @@ pub struct Target {
     pub kubelet_port: u16,
     /// Its pod ranges, in the IP families that both nodes have.
     pub ranges: Vec<PodRange>,
+    /// Whether its Node is Ready. That only decides when it is probed.
+    pub is_ready: bool,
 }
 
 /// How flannel carries packets between nodes.
@@ -70,6 +72,7 @@ pub struct NodeAddresses {
     has_tunnel: bool,
     ranges: Vec<PodRange>,
     kubelet_port: u16,
+    is_ready: bool,
 }
 
 impl NodeAddresses {
@@ -97,8 +100,14 @@ impl NodeAddresses {
             has_tunnel: matches!(backend, Some(Backend::Vxlan | Backend::Wireguard)),
             ranges: ranges.collect(),
             kubelet_port: port.unwrap_or(KUBELET_PORT),
+            is_ready: is_ready(node),
         })
     }
+}
+
+pub fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn is_remote_unicast(ip: &IpAddr) -> bool {
@@ -123,8 +132,9 @@ pub fn of_peers(own: &str, has_flannel: bool, nodes: &[NodeAddresses]) -> BTreeM
         let ranges = Vec::from_iter(node.ranges.iter().copied().filter(is_shared));
 
         let has_address = tunnel.or(machine).is_some() || !ranges.is_empty();
-        has_address
-            .then(|| (node.name.clone(), Target { tunnel, machine, kubelet_port: node.kubelet_port, ranges }))
+        let target =
+            Target { tunnel, machine, kubelet_port: node.kubelet_port, ranges, is_ready: node.is_ready };
+        has_address.then(|| (node.name.clone(), target))
     };
     nodes.iter().filter(|node| node.name != own.name).filter_map(target).collect()
 }

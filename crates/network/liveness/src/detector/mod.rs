@@ -1,229 +1,179 @@
 //! Chooses the probes of each round, and decides which nodes are silent. Pure.
 //!
-//! A sweep pings the nodes in turn. One that misses a ping is checked in every round, at all its addresses and over TCP
-//! too, until it answers or has failed [`CHECKS_TO_SILENCE`] checks. There is no clock: only probes that were sent
-//! count, so a prober that is starved or paused accuses nobody. A node whose programs `hang` is silent too, and so
-//! is one that has lost its last working pod `range`.
+//! A node _watches_ four peers: the two nearest that answer on each side of the `ring`. A peer that misses a ping is
+//! _checked_ in every round, at all its addresses and over TCP too, until it answers or has failed
+//! [`CHECKS_TO_SILENCE`] checks. There is no clock: only probes that were sent count, so a prober that is starved or
+//! paused accuses nobody. A node whose programs `hang` is silent too, and so is one that has lost its last working pod
+//! `range`.
+//!
+//! Early in these checks, the watcher sends all nodes a _hint_ (`news`). A hint makes its recipient _look_, that is,
+//! check that peer once. So each verdict rests on the node's own probes, unlike in SWIM, where a suspicion that is not
+//! refuted becomes everybody's verdict. A watcher also looks at the nodes behind a suspect, whose watchers may have died
+//! with it.
+//!
+//! The other peers are checked once when they are new, and then by a slow _sweep_, which finds faults between only two
+//! nodes. Checks of a peer that stays silent become rare, until a hint, its Node or its own pings show life.
+//!
+//! # Cost
+//!
+//! An idle round touches only the watched peers. Any round probes a bounded number (`agenda`). The sweep and the tries
+//! of silent peers slow down as the cluster grows, because each may cause an ARP broadcast that all nodes receive.
 
+mod agenda;
 mod hang;
+mod news;
+mod peer;
 mod probes;
 mod range;
+mod ring;
 #[cfg(test)]
 mod simulation;
 mod tally;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use erased::Sort;
 
-use self::hang::Hang;
+use self::agenda::Agenda;
 pub use self::hang::{Program, Reaction};
-pub use self::probes::{Network, Path, Probe};
+use self::news::News;
+use self::peer::{Cause, Errand, Peer, Visit};
+pub use self::probes::{HINTS_PER_PING, Heard, Hint, Network, Path, Probe, Trend};
 use self::range::Range;
-use self::tally::Tally;
+pub use self::ring::NodeId;
+use self::ring::scramble;
 pub use self::tally::{CHECKS_TO_SILENCE, Standing};
 use crate::fault::Fault;
 use crate::targets::{PodRange, Target};
-use crate::verdicts::IpFamily;
 
 /// The least time between two rounds.
 pub const ROUND: Duration = Duration::from_millis(250);
 /// For how many rounds a node stays silent after its Node was deleted. Its pods remain endpoints until they are
 /// collected, which takes 40 seconds and perhaps a change of the controllers' leader.
 const SILENT_AFTER_DELETION: u64 = 360;
-const KNOCKED_PER_ROUND: usize = 4;
-const SWEPT_PER_ROUND: usize = 100;
-const CHECKED_PER_ROUND: usize = 16;
-/// The rounds between two checks of a node that is not under suspicion.
-const ROUTINE_CHECK_EVERY: u64 = 20;
-/// The port of the obsolete discard service. The kernel refuses the handshake, so no application sees it.
-const CLOSED_PORT: u16 = 9;
+/// With two, a cluster of up to five nodes needs no hints, and no single fault hides another.
+const WATCHED_PER_SIDE: usize = 2;
+/// How many further nodes are looked at for each suspect on one side. A run of dead nodes is thus found in few rounds.
+const LOOKS_PER_SUSPECT: usize = 4;
+/// A peer that was checked so few rounds ago is not looked at for standing behind a suspect.
+const FRESH_FOR: u64 = 4;
+/// A watched peer that has not pinged this node for so many rounds sends no hints either.
+const UNHEARD_AFTER: u64 = 40;
+/// How many peers the sweep pings in each round while hints cannot be relied on.
+const SWEPT_WITHOUT_HINTS: usize = 4;
+/// The most rounds between two tries of a troubled peer, in a small cluster.
+const PAUSE_MAX: u64 = 240;
+/// The least rounds between two looks at all unreachable peers.
+const RECALL_EVERY: u64 = 40;
 
 /// The nodes whose hosts have answered, each with the addresses that it had then.
 pub type ProvenNodes = BTreeMap<String, Vec<IpAddr>>;
 
-#[derive(Default)]
-struct Peer {
-    name: String,
-    target: Target,
-    /// Every answer counts here, because it shows that the kernel runs.
-    host: Tally,
-    ranges: Vec<Range>,
-    hang: Hang,
-    last_check: Option<u64>,
-    has_pinged_machine: bool,
-    /// The round in which its Node was deleted.
-    deleted: Option<u64>,
-}
-
-impl Peer {
-    /// Keeps what is known of the addresses that stay.
-    fn set_target(&mut self, target: Target) {
-        if (self.target.tunnel, self.target.machine) != (target.tunnel, target.machine)
-            || self.deleted.is_some()
-        {
-            *self = Peer { name: std::mem::take(&mut self.name), ..Peer::default() };
-        }
-
-        self.ranges.retain(|range| target.ranges.contains(&range.target));
-        for new in target.ranges.iter().filter(|range| !self.target.ranges.contains(range)) {
-            self.ranges.push(Range::new(*new));
-            self.last_check = None;
-        }
-        self.target = target;
-    }
-
-    fn host_addresses(&self) -> impl Iterator<Item = (Path, IpAddr)> + use<> {
-        let tunnel = self.target.tunnel.map(|ip| (Path::Input(IpFamily::of(ip)), ip));
-        tunnel.into_iter().chain(self.target.machine.map(|ip| (Path::Machine, ip)))
-    }
-
-    fn host_ips(&self) -> Vec<IpAddr> {
-        self.host_addresses().map(|(_, ip)| ip).collect()
-    }
-
-    fn note_answer(&mut self, path: Path, round: u64) {
-        self.host.note_answer(round);
-        for range in self.ranges.iter_mut().filter(|range| Some(range.target.family()) == path.family()) {
-            range.note_answer(path, round);
-        }
-    }
-
-    fn judge(&mut self, round: u64) {
-        self.hang.judge(round);
-        self.host.judge(round);
-
-        // A machine that boots answers before its pod network does. At another site, that cannot be seen.
-        let may_be_booting = self.host.standing == Standing::Silent
-            && (self.host.answers > 1 || self.target.machine.is_none());
-        self.ranges.iter_mut().for_each(|range| range.judge(round, may_be_booting));
-    }
-
-    fn has_lost_pod_network(&self) -> bool {
-        self.ranges.iter().any(Range::is_lost)
-            && self.ranges.iter().all(|range| range.is_lost() || range.fault() == Some(Fault::Unreachable))
-    }
-
-    /// The standing of the kernel, the programs and the pod network together.
-    fn verdict(&self) -> Standing {
-        if self.hang.is_certain() || self.has_lost_pod_network() {
-            Standing::Silent
-        } else {
-            self.host.standing
-        }
-    }
-
-    /// The number of failed checks, if a verdict may be about to change.
-    fn doubt(&self) -> Option<u32> {
-        self.ranges.iter().filter_map(Range::doubt).chain(self.host.doubt()).max()
-    }
-
-    fn is_due(&self, round: u64) -> bool {
-        self.doubt().is_some() || self.last_check.is_none_or(|last| round - last >= ROUTINE_CHECK_EVERY)
-    }
-
-    /// Checks that have begun come first, so that many suspects at once do not delay all verdicts.
-    fn order_of_checks(&self) -> (Reverse<Option<u32>>, Option<u64>) {
-        (Reverse(self.doubt()), self.last_check)
-    }
-
-    /// The addresses of a silent host take turns, to show which of them returns first.
-    fn ping(&mut self, network: &mut impl Network) {
-        let prefers_machine = self.host.standing == Standing::Silent && !self.has_pinged_machine;
-        let address =
-            if prefers_machine { self.host_addresses().last() } else { self.host_addresses().next() };
-        if let Some((path, ip)) = address {
-            self.has_pinged_machine = path == Path::Machine;
-            self.host.awaits_answer |= network.send(&self.name, path, Probe::Ping(ip));
-        }
-    }
-
-    fn check(&mut self, round: u64, network: &mut impl Network) {
-        let needs_tcp = self.host.awaits_answer || self.host.standing != Standing::Answering;
-        let mut sent_both_kinds = false;
-        for (path, ip) in self.host_addresses() {
-            let kubelet = SocketAddr::new(ip, self.target.kubelet_port);
-            let sent_ping = network.send(&self.name, path, Probe::Ping(ip));
-            let sent_tcp = needs_tcp && network.send(&self.name, path, Probe::Connect(kubelet));
-            sent_both_kinds |= sent_ping && sent_tcp;
-        }
-
-        // This gets past rules that drop all ICMP and the kubelet's port.
-        if let Some((path, ip)) = self.host_addresses().next().filter(|_| needs_tcp) {
-            network.send(&self.name, path, Probe::Connect(SocketAddr::new(ip, CLOSED_PORT)));
-        }
-
-        for range in &mut self.ranges {
-            range.check(&self.name, needs_tcp, network);
-        }
-        self.host.note_check(sent_both_kinds);
-        self.last_check = Some(round);
-    }
-
-    fn knock(&mut self, round: u64, dns_port: u16, network: &mut impl Network) {
-        let Some(ip) = self.target.machine else { return };
-        for &program in self.hang.begin_knocks(round) {
-            let port = if program == Program::Dns { dns_port } else { self.target.kubelet_port };
-            network.knock(&self.name, program, SocketAddr::new(ip, port));
-        }
-    }
-}
-
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Detector {
-    /// Sorted by name.
-    peers: Vec<Peer>,
-    round: u64,
-    next_in_sweep: usize,
+    own: NodeId,
     dns_port: u16,
+    round: u64,
+    /// In the order of the ring, beginning after this node.
+    peers: Vec<Peer>,
+    by_address: HashMap<IpAddr, NodeId>,
+    /// The silent nodes whose Nodes were deleted, each with the round of the deletion.
+    deleted: BTreeMap<String, u64>,
+
+    agenda: Agenda,
+    news: News,
+    /// The indices of the watched peers.
+    watched: Vec<usize>,
+    /// The indices of the peers to judge in this round, or else in the next.
+    touched: Vec<usize>,
+    troubled_peers: usize,
+    /// These count the peers of the sweep, around the ring.
+    sweep_checks: usize,
+    sweep_pings: usize,
+    last_recall: Option<u64>,
+    /// Whether other peers may have to be watched.
+    is_watch_outdated: bool,
+    has_changed: bool,
 }
 
 impl Detector {
-    /// With a random `offset`, nodes that start together do not all ping the same peers at once.
-    pub fn new(offset: u16, dns_port: u16) -> Detector {
-        Detector { next_in_sweep: offset.into(), dns_port, ..Detector::default() }
+    /// The detector of the node named `own`.
+    pub fn new(own: &str, dns_port: u16) -> Detector {
+        let own = NodeId::of(own);
+        Detector {
+            own,
+            dns_port,
+            agenda: Agenda::new(own),
+            news: News::new(own.0 as u16),
+            ..Detector::default()
+        }
     }
 
     pub fn set_targets(&mut self, targets: BTreeMap<String, Target>) {
-        let mut known = BTreeMap::from_iter(self.peers.drain(..).map(|peer| (peer.name.clone(), peer)));
+        let mut known: HashMap<NodeId, Peer> = self.peers.drain(..).map(|peer| (peer.id, peer)).collect();
+        self.deleted.retain(|name, _| !targets.contains_key(name));
         for (name, target) in targets {
-            let mut peer = known.remove(&name).unwrap_or_else(|| Peer { name, ..Peer::default() });
+            let id = NodeId::of(&name);
+            let mut peer = known.remove(&id).unwrap_or_else(|| Peer::new(id, name));
             peer.set_target(target);
             self.peers.push(peer);
         }
 
         // A deleted node gets no probes, because its addresses may pass to another machine.
-        for (name, peer) in known.into_iter().filter(|(_, peer)| peer.verdict() == Standing::Silent) {
-            let mut deleted = Peer { name, deleted: peer.deleted.or(Some(self.round)), ..Peer::default() };
-            deleted.host.standing = Standing::Silent;
-            self.peers.push(deleted);
+        for peer in known.into_values() {
+            self.agenda.reschedule(peer.id, peer.slot, None);
+            if peer.verdict() == Standing::Silent {
+                self.deleted.insert(peer.name, self.round);
+            }
         }
-        self.peers.order_by(|a, b| a.name.cmp(&b.name));
+
+        // Of two names with one hash, one is not probed, so that neither gets the other's answers.
+        let own = self.own;
+        self.peers.order_by_key(|peer| own.distance_to(peer.id));
+        self.peers.dedup_by_key(|peer| peer.id);
+
+        let count = self.peers.len();
+        self.by_address.clear();
+        for (index, peer) in self.peers.iter_mut().enumerate() {
+            peer.is_adjacent = index.min(count - 1 - index) < WATCHED_PER_SIDE;
+            self.by_address.extend(peer.host_addresses().map(|(_, ip)| (ip, peer.id)));
+        }
+        self.watched = (0..count).filter(|index| self.peers[*index].watched_since.is_some()).collect();
+        self.troubled_peers = self.peers.iter().filter(|peer| peer.summary.is_troubled).count();
+        self.touched = (0..count).collect();
+        self.is_watch_outdated = true;
+        self.has_changed = true;
     }
 
     /// Whether rounds have nothing to do.
     pub fn is_alone(&self) -> bool {
-        self.peers.is_empty()
+        self.peers.is_empty() && self.deleted.is_empty()
     }
 
-    fn peer(&mut self, node: &str) -> Option<&mut Peer> {
-        let index = self.peers.binary_search_by(|peer| peer.name.as_str().cmp(node)).ok()?;
+    fn index_of(&self, node: NodeId) -> Option<usize> {
+        let own = self.own;
+        self.peers.binary_search_by_key(&own.distance_to(node), |peer| own.distance_to(peer.id)).ok()
+    }
+
+    /// Returns the peer, and has it judged.
+    fn touch(&mut self, node: NodeId) -> Option<&mut Peer> {
+        let index = self.index_of(node)?;
+        self.touched.push(index);
         Some(&mut self.peers[index])
     }
 
     /// What [`Detector::expect_answers`] needs after a reboot.
     pub fn proven_nodes(&self) -> ProvenNodes {
-        let is_proven = |peer: &&Peer| peer.host.standing != Standing::Unproven && peer.deleted.is_none();
-        self.peers.iter().filter(is_proven).map(|peer| (peer.name.clone(), peer.host_ips())).collect()
+        let proven = self.peers.iter().filter(|peer| peer.host.standing != Standing::Unproven);
+        proven.map(|peer| (peer.name.clone(), peer.host_ips())).collect()
     }
 
     /// Lets nodes fall silent that answered an earlier process at their present addresses.
     pub fn expect_answers(&mut self, proven: &ProvenNodes) {
-        for peer in &mut self.peers {
-            if proven.get(&peer.name).is_some_and(|ips| *ips == peer.host_ips()) {
+        for (name, ips) in proven {
+            if let Some(peer) = self.touch(NodeId::of(name)).filter(|peer| *ips == peer.host_ips()) {
                 peer.host.standing = Standing::Answering;
             }
         }
@@ -231,7 +181,7 @@ impl Detector {
 
     /// Takes over what the previous process has [avoided](Detector::avoided).
     pub fn resume_silence(&mut self, avoided: &BTreeSet<String>) {
-        for peer in &mut self.peers {
+        for (index, peer) in self.peers.iter_mut().enumerate() {
             for range in &mut peer.ranges {
                 if avoided.contains(&range.target.family().of_node(&peer.name)) {
                     range.resume_loss();
@@ -240,76 +190,265 @@ impl Detector {
             if avoided.contains(&peer.name) {
                 peer.host.standing = Standing::Silent;
             }
+            self.touched.push(index);
         }
     }
 
     /// Takes note that a silent node's kubelet runs. The node stays silent only if it has lost its pod network.
     pub fn note_heartbeats(&mut self, node: &str) {
-        let Some(peer) = self.peer(node) else { return };
-        peer.hang = Hang::default();
+        let Some(peer) = self.touch(NodeId::of(node)) else { return };
+        peer.hang = Default::default();
         if !peer.has_lost_pod_network() {
-            peer.host = Tally::default();
+            peer.host = Default::default();
         }
+        peer.note_trend(Trend::Recovering);
     }
 
     /// Reads the answers, judges the nodes, and sends the next probes.
     pub fn run_round(&mut self, network: &mut impl Network) {
         self.round += 1;
         let round = self.round;
-        self.peers.retain(|peer| peer.deleted.is_none_or(|since| round - since < SILENT_AFTER_DELETION));
+        let expired = self.deleted.extract_if(.., |_, since| round - *since >= SILENT_AFTER_DELETION);
+        self.has_changed |= expired.count() > 0;
 
-        for (name, path) in network.take_answers() {
-            if let Some(peer) = self.peer(&name) {
-                peer.note_answer(path, round);
-            }
+        let has_answers = self.read_answers(network);
+        let has_pings = self.read_pings(network);
+        self.judge_touched(has_answers || has_pings);
+
+        if std::mem::take(&mut self.is_watch_outdated) {
+            self.choose_watched();
         }
-        for (name, reaction) in network.take_reactions() {
-            if let Some(peer) = self.peer(&name) {
+        self.sweep();
+        self.visit_due(network);
+        self.send_hints(network);
+    }
+
+    /// Returns whether anything has arrived.
+    fn read_answers(&mut self, network: &mut impl Network) -> bool {
+        let round = self.round;
+        let answers = network.take_answers();
+        let mut has_found_return = false;
+        for &(node, path) in &answers {
+            let Some(peer) = self.touch(node) else { continue };
+            let is_retried = peer.summary.is_troubled && peer.cause == Cause::OwnInitiative;
+            let unreachable = if is_retried { peer.unreachable_parts() } else { 0 };
+            peer.note_answer(path, round);
+            has_found_return |= unreachable > 0 && peer.unreachable_parts() < unreachable;
+        }
+        if has_found_return {
+            self.recall_unreachable();
+        }
+
+        let reactions = network.take_reactions();
+        for &(node, reaction) in &reactions {
+            if let Some(peer) = self.touch(node) {
                 peer.hang.note(reaction, round);
             }
         }
-        self.peers.iter_mut().for_each(|peer| peer.judge(round));
+        !answers.is_empty() || !reactions.is_empty()
+    }
 
-        let mut due = Vec::from_iter(self.peers.iter_mut().filter(|peer| peer.is_due(round)));
-        due.order_by_key(|peer| peer.order_of_checks());
-        for peer in due.into_iter().take(CHECKED_PER_ROUND) {
-            peer.check(round, network);
+    /// Looks at all unreachable peers. One has returned unannounced, so a partition may have ended.
+    fn recall_unreachable(&mut self) {
+        if self.last_recall.is_some_and(|last| self.round - last < RECALL_EVERY) {
+            return;
         }
 
-        let is_due = |peer: &&mut Peer| {
-            peer.target.machine.is_some()
-                && peer.host.standing == Standing::Answering
-                && peer.hang.is_due(round)
-        };
-        let mut due = Vec::from_iter(self.peers.iter_mut().filter(is_due));
-        due.order_by_key(|peer| peer.hang.order_of_knocks(round));
-        for peer in due.into_iter().take(KNOCKED_PER_ROUND) {
-            peer.knock(round, self.dns_port, network);
+        self.last_recall = Some(self.round);
+        for (index, peer) in
+            self.peers.iter_mut().enumerate().filter(|(_, peer)| peer.unreachable_parts() > 0)
+        {
+            peer.request(Errand::Look, Cause::OwnInitiative);
+            self.touched.push(index);
+        }
+    }
+
+    /// Reads the pings of other nodes, and returns whether there were any. Anybody can forge them, so they only change
+    /// when probes are sent.
+    fn read_pings(&mut self, network: &mut impl Network) -> bool {
+        let pings = network.take_pings();
+        for ping in &pings {
+            let sender = match ping {
+                Heard::Prober { sender, .. } => Some(*sender),
+                Heard::Other { source } => self.by_address.get(source).copied(),
+            };
+            let Some(index) = sender.and_then(|sender| self.index_of(sender)) else { continue };
+            if self.peers[index].note_sign_of_life() {
+                self.touched.push(index);
+            }
+
+            let Heard::Prober { hints, .. } = ping else { continue };
+            self.peers[index].hang.note_ping(self.round);
+            for hint in hints {
+                if let Some(peer) = self.touch(hint.node) {
+                    peer.note_trend(hint.trend);
+                }
+            }
+        }
+        !pings.is_empty()
+    }
+
+    fn judge_touched(&mut self, hears_others: bool) {
+        let mut touched = std::mem::take(&mut self.touched);
+        touched.sort_unstable();
+        touched.dedup();
+
+        for index in touched {
+            let peer = &mut self.peers[index];
+            peer.judge(self.round);
+            let is_suspect = peer.is_suspect(self.round);
+            self.is_watch_outdated |= std::mem::replace(&mut peer.was_suspect, is_suspect) || is_suspect;
+            if let Some(hint) = peer.take_news(self.round, hears_others) {
+                self.news.add(hint);
+            }
+
+            self.update_summary(index);
+            self.schedule(index);
+        }
+    }
+
+    fn update_summary(&mut self, index: usize) {
+        let peer = &mut self.peers[index];
+        let summary = peer.summarize();
+        if summary != peer.summary {
+            self.troubled_peers += usize::from(summary.is_troubled);
+            self.troubled_peers -= usize::from(peer.summary.is_troubled);
+            peer.summary = summary;
+            self.is_watch_outdated = true;
+            self.has_changed = true;
+        }
+    }
+
+    fn schedule(&mut self, index: usize) {
+        let peer = &mut self.peers[index];
+        let slot = peer.next_slot(self.round);
+        if slot != peer.slot {
+            self.agenda.reschedule(peer.id, peer.slot, slot);
+            peer.slot = slot;
+        }
+    }
+
+    fn request(&mut self, index: usize, errand: Errand) {
+        self.peers[index].request(errand, Cause::OwnInitiative);
+        self.schedule(index);
+    }
+
+    fn choose_watched(&mut self) {
+        let count = self.peers.len();
+        let mut watched = self.walk_side(0..count);
+        watched.extend(self.walk_side((0..count).rev()));
+
+        let before = std::mem::replace(&mut self.watched, watched.clone());
+        for index in before.into_iter().chain(watched) {
+            let since = self.peers[index].watched_since.unwrap_or(self.round);
+            self.peers[index].watched_since = self.watched.contains(&index).then_some(since);
+            self.schedule(index);
+        }
+    }
+
+    /// Returns the peers to watch on one `side`, which begins with the nearest. If suspects come before them, it also
+    /// asks for looks at the peers behind the suspects.
+    fn walk_side(&mut self, side: impl Iterator<Item = usize>) -> Vec<usize> {
+        let round = self.round;
+        let mut suspects = 0;
+        let mut answering = Vec::new();
+        for index in side {
+            let peer = &mut self.peers[index];
+            if peer.is_suspect(round) {
+                if answering.len() < WATCHED_PER_SIDE {
+                    peer.cause = Cause::OwnInitiative;
+                    suspects += 1;
+                }
+            } else if peer.verdict() == Standing::Answering {
+                answering.push(index);
+                if answering.len() >= WATCHED_PER_SIDE.max(suspects * LOOKS_PER_SUSPECT) {
+                    break;
+                }
+            }
         }
 
-        for _ in 0..self.peers.len().min(SWEPT_PER_ROUND) {
-            self.next_in_sweep = (self.next_in_sweep + 1) % self.peers.len();
-            let peer = &mut self.peers[self.next_in_sweep];
-            if peer.last_check != Some(round) {
-                peer.ping(network);
+        for &index in answering.iter().take(suspects * LOOKS_PER_SUSPECT) {
+            if !self.peers[index].was_checked_since(round.saturating_sub(FRESH_FOR)) {
+                self.request(index, Errand::Look);
+            }
+        }
+        answering.truncate(WATCHED_PER_SIDE);
+        answering
+    }
+
+    /// Whether a watched peer fails to watch this node in return. Its Isopod may be stopped or of release 0.6.0, or a
+    /// firewall may drop pings. Deaths elsewhere may then cause no hint.
+    fn lacks_hints(&self) -> bool {
+        self.watched.iter().any(|index| {
+            let peer = &self.peers[*index];
+            peer.watched_since.max(peer.hang.last_ping).is_some_and(|last| self.round - last >= UNHEARD_AFTER)
+        })
+    }
+
+    /// Probes the healthy peers in turn. Where hints work, the whole cluster makes one such check in each round.
+    fn sweep(&mut self) {
+        let count = self.peers.len();
+        if count <= 2 * WATCHED_PER_SIDE {
+            return;
+        }
+
+        let lacks_hints = self.lacks_hints();
+        if lacks_hints || self.own.0.wrapping_add(self.round).is_multiple_of(count as u64) {
+            self.sweep_checks += 1;
+            self.sweep_peer(self.sweep_checks % count, Errand::Check);
+        }
+        for _ in 0..if lacks_hints { SWEPT_WITHOUT_HINTS } else { 0 } {
+            self.sweep_pings += 1;
+            self.sweep_peer(self.sweep_pings % count, Errand::Ping);
+        }
+    }
+
+    fn sweep_peer(&mut self, index: usize, errand: Errand) {
+        if self.peers[index].slot.is_none() {
+            self.request(index, errand);
+        }
+    }
+
+    fn visit_due(&mut self, network: &mut impl Network) {
+        // The whole cluster then makes about one try in each round.
+        let pause_max = PAUSE_MAX.max(self.peers.len() as u64 * self.troubled_peers as u64);
+        let noise = scramble(self.own.0 ^ self.round);
+        let visit = Visit { round: self.round, dns_port: self.dns_port, pause_max, noise };
+
+        for node in self.agenda.take_due(self.round) {
+            let Some(index) = self.index_of(node) else { continue };
+            self.peers[index].slot = None;
+            self.peers[index].visit(&visit, network);
+            self.update_summary(index);
+            self.touched.push(index);
+        }
+    }
+
+    fn send_hints(&mut self, network: &mut impl Network) {
+        let (hints, recipients) = self.news.take_round(self.peers.len());
+        for peer in recipients.into_iter().map(|index| &self.peers[index]) {
+            if peer.host.standing == Standing::Answering
+                && let Some((_, ip)) = peer.host_addresses().next()
+            {
+                network.tell(peer.id, ip, &hints);
             }
         }
     }
 
-    /// The names of the nodes with this standing, sorted.
+    /// Whether the results below may have changed since the last call. Computing them visits all peers.
+    pub fn take_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    /// The names of the nodes with this standing.
     pub fn nodes(&self, standing: Standing) -> impl Iterator<Item = &String> {
-        self.peers.iter().filter(move |peer| peer.verdict() == standing).map(|peer| &peer.name)
+        let peers = self.peers.iter().filter(move |peer| peer.verdict() == standing);
+        peers.map(|peer| &peer.name).chain(self.deleted.keys().filter(move |_| standing == Standing::Silent))
     }
 
     /// The silent nodes that answer again, and only have to keep that up to get traffic.
     pub fn returning(&self) -> BTreeSet<String> {
-        let is_returning = |peer: &&Peer| {
-            peer.verdict() == Standing::Silent
-                && !peer.hang.is_certain()
-                && (peer.host.standing != Standing::Silent || peer.host.answers > 0)
-                && peer.ranges.iter().all(|range| range.fault().is_none())
-        };
-        self.peers.iter().filter(is_returning).map(|peer| peer.name.clone()).collect()
+        self.peers.iter().filter(|peer| peer.is_returning()).map(|peer| peer.name.clone()).collect()
     }
 
     /// The pod ranges of all nodes, each with the name of its node.

@@ -3,7 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::hang::{Program, Reaction};
+use super::ring::NodeId;
 use crate::verdicts::IpFamily;
+
+/// So many hints fit into a ping that no tunnel has to fragment.
+pub const HINTS_PER_PING: usize = 96;
 
 /// How far a probe has to get to be answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,15 +40,43 @@ pub enum Probe {
     Connect(SocketAddr),
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trend {
+    Failing,
+    Recovering,
+}
+
+/// One node's claim about another. It proves nothing: its recipient only looks for itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hint {
+    pub node: NodeId,
+    pub trend: Trend,
+}
+
+/// A ping that this node has received.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Heard {
+    /// From a prober that sends and understands hints.
+    Prober { sender: NodeId, hints: Vec<Hint> },
+    /// From any other program, such as the prober of release 0.6.0.
+    Other { source: IpAddr },
+}
+
 pub trait Network {
     /// Returns whether the probe has left this process.
-    fn send(&mut self, node: &str, path: Path, probe: Probe) -> bool;
+    fn send(&mut self, node: NodeId, path: Path, probe: Probe) -> bool;
 
     /// The probes that were answered since the last call.
-    fn take_answers(&mut self) -> Vec<(String, Path)>;
+    fn take_answers(&mut self) -> Vec<(NodeId, Path)>;
 
-    fn knock(&mut self, node: &str, program: Program, address: SocketAddr);
+    /// Sends hints in a ping whose answer does not matter.
+    fn tell(&mut self, node: NodeId, ip: IpAddr, hints: &[Hint]);
+
+    /// The pings that have arrived. Call it after [`Network::take_answers`].
+    fn take_pings(&mut self) -> Vec<Heard>;
+
+    fn knock(&mut self, node: NodeId, program: Program, address: SocketAddr);
 
     /// What has become of the knocks that got through. Call it once in each round.
-    fn take_reactions(&mut self) -> Vec<(String, Reaction)>;
+    fn take_reactions(&mut self) -> Vec<(NodeId, Reaction)>;
 }

@@ -9,6 +9,7 @@
 use std::net::SocketAddr;
 
 use super::probes::{Network, Path, Probe};
+use super::ring::NodeId;
 use super::tally::{Standing, Tally};
 use crate::fault::Fault;
 use crate::gateway::{ARRIVAL_PORT, FORWARDING_PORT};
@@ -17,6 +18,7 @@ use crate::targets::PodRange;
 /// These outlast flannel's repair of a firewall that was reloaded.
 const CHECKS_TO_FAULT: u32 = 12;
 
+#[derive(Clone)]
 pub struct Range {
     pub target: PodRange,
     tally: Tally,
@@ -51,7 +53,7 @@ impl Range {
     }
 
     /// While all is well, this sends a single probe.
-    pub fn check(&mut self, node: &str, is_host_suspected: bool, network: &mut impl Network) {
+    pub fn check(&mut self, node: NodeId, is_host_suspected: bool, network: &mut impl Network) {
         let family = self.target.family();
         let gateway = self.target.gateway;
         let connect = |port| Probe::Connect(SocketAddr::new(gateway, port));
@@ -94,7 +96,7 @@ impl Range {
     /// returns slowly, which gives the kubelet time to report.
     pub fn judge(&mut self, round: u64, may_be_booting: bool) {
         self.tally.judge(round);
-        if may_be_booting && self.tally.standing == Standing::Silent && self.tally.answers == 0 {
+        if may_be_booting && self.tally.is_mute() {
             self.tally.returns_slowly = true;
         }
     }
@@ -116,6 +118,15 @@ impl Range {
         self.is_proven && self.tally.standing == Standing::Silent
     }
 
+    pub fn is_suspect(&self) -> bool {
+        self.tally.is_suspect()
+    }
+
+    /// Whether the range used to work, and now fails in a way that is worth a hint.
+    pub fn is_failing(&self) -> bool {
+        self.is_proven && (self.tally.is_failing() || self.fault().is_some())
+    }
+
     /// Whether it answers, and further checks would show no more.
     pub fn is_reached(&self) -> bool {
         self.fault().is_none()
@@ -124,7 +135,7 @@ impl Range {
 
     /// What is wrong, even if the range has never worked.
     pub fn fault(&self) -> Option<Fault> {
-        if self.tally.standing == Standing::Silent && self.tally.answers == 0 {
+        if self.tally.is_mute() {
             Some(Fault::Unreachable)
         } else if self.checks_without_answer > CHECKS_TO_FAULT {
             Some(if self.tally.failed_checks > 0 { Fault::Unreachable } else { Fault::NotSent })

@@ -1,6 +1,9 @@
 //! Counts the checks and answers of a host or a pod range, and derives its standing. Pure.
 
-pub const CHECKS_TO_SILENCE: u32 = 8;
+/// Together with the missed ping before them, these checks take two seconds.
+pub const CHECKS_TO_SILENCE: u32 = 7;
+/// After so many failed checks, the other nodes get a hint. With one, each brief delay would make them all look.
+const CHECKS_TO_HINT: u32 = 2;
 /// In how many rounds a silent node must answer before it gets traffic again.
 const ANSWERS_TO_RETURN: u32 = 3;
 /// The same after a reboot, or if it fell silent within [`RELAPSE_WITHIN`] rounds of its last return, as with a loose
@@ -17,7 +20,7 @@ pub enum Standing {
     Silent,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Tally {
     pub standing: Standing,
     pub awaits_answer: bool,
@@ -64,6 +67,21 @@ impl Tally {
             self.standing = Standing::Silent;
             self.answers = 0;
         }
+    }
+
+    /// Whether it counts as answering, but has failed a whole check.
+    pub fn is_suspect(&self) -> bool {
+        self.standing == Standing::Answering && self.failed_checks > 0
+    }
+
+    /// Whether it used to answer, and has failed enough checks for a hint.
+    pub fn is_failing(&self) -> bool {
+        self.standing != Standing::Unproven && self.failed_checks >= CHECKS_TO_HINT
+    }
+
+    /// Whether it is silent, and has not begun to return.
+    pub fn is_mute(&self) -> bool {
+        self.standing == Standing::Silent && self.answers == 0
     }
 
     /// The number of failed checks, if the standing may be about to change.

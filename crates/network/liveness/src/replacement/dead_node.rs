@@ -1,5 +1,7 @@
 //! The writes for a dead node. Several servers make them at once, so each has a precondition.
 
+use std::collections::BTreeSet;
+
 use client::{Client, EventRecorder, reference};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -7,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use kube::api::{ListParams, Patch, PatchParams};
 use metrics::Family;
+use pod_rules::zones::zone_of;
 use serde_json::{Value, json};
 
 use super::stateless::{self, Owners, UNREACHABLE, controller};
@@ -30,6 +33,8 @@ pub struct DeadNode<'a> {
     pub skips_ready_pods: bool,
     /// The servers that get no answer from it.
     pub witnesses: String,
+    /// The zones in which Kubernetes suspends evictions at present.
+    pub halted_zones: &'a BTreeSet<String>,
 }
 
 impl DeadNode<'_> {
@@ -49,12 +54,16 @@ impl DeadNode<'_> {
             return Ok(false);
         }
 
-        // The node controller's taint keeps the spares off the node, and obeys its limits for unhealthy zones.
+        // The node controller's taint keeps the spares off the node, and comes at its rate for the zone.
         if !stateless::taints(&node)
             .iter()
             .any(|taint| taint.key == UNREACHABLE && taint.effect == "NoExecute")
         {
             tracing::debug!(node = self.name, "waiting for the node controller to taint the dead node");
+            return Ok(false);
+        }
+        if self.halted_zones.contains(&zone_of(&node)) {
+            tracing::debug!(node = self.name, "requesting no spares while most of the node's zone is down");
             return Ok(false);
         }
 

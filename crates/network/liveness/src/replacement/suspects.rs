@@ -3,133 +3,220 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use erased::Sort;
 use k8s_openapi::api::coordination::v1::Lease;
 
 use crate::report::Report;
 
 /// The least time between two reads of a suspect's Lease.
 pub const READ_EVERY: Duration = Duration::from_secs(1);
-/// A Lease is late after this many reads beyond its renewal interval. Reads are counted in place of time, because no
-/// kubelet can renew while the API is away.
-const EXTRA_READS: i32 = 5;
+/// A Lease is late after this many steps beyond its renewal interval. Steps in which Leases could be read are counted in
+/// place of time, because no kubelet can renew while the API is unavailable.
+const EXTRA_STEPS: i64 = 5;
 const DEFAULT_LEASE_SECONDS: i32 = 40;
 /// Nodes that fall silent within this time of each other point to a fault of the network.
 const TOGETHER: Duration = Duration::from_secs(60);
-/// So many reads after a Lease became late, the node controller's default grace period is over too.
-const READS_TO_END_OF_GRACE: i32 = 40;
+/// So many steps after a Lease became late, the node controller's default grace period is over too.
+const STEPS_TO_END_OF_GRACE: i64 = 40;
 /// So many passes over a dead node's pods follow each other at once.
 const FIRST_PASSES: u32 = 3;
 /// Passes go on, because a kubelet that gets through for a moment cancels the requests for spares.
-const READS_PER_LATER_PASS: i32 = 10;
-/// Bounds the reads of a step. Kubernetes' own timers apply to further nodes.
-const CANDIDATES_MAX: usize = 16;
-/// By then, Kubernetes' own timers are about to act.
+const STEPS_PER_LATER_PASS: i64 = 10;
+/// Bounds the requests of a step. Further nodes take turns.
+const TURNS_PER_STEP: usize = 32;
+/// So long after a node's pods were first visited, its taint is about to evict them.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(300);
+/// A node can wait long for its taint, or only have lost its pod network. After this silence, it gets fewer turns.
+const SLOW_DOWN_AFTER: Duration = Duration::from_secs(300);
+const SLOW_TURN_EVERY: Duration = Duration::from_secs(10);
 /// Stands for the version of a Lease that was deleted with its Node.
 pub const DELETED: &str = "deleted";
 
+/// What a read of a node's Lease has found.
+#[derive(Clone, Debug)]
+pub enum Heartbeat {
+    Lease {
+        version: String,
+        duration_seconds: i32,
+    },
+    /// A node without a Lease is never late.
+    NoLease,
+    /// A deleted Node has no heartbeat to wait for.
+    NodeDeleted,
+}
+
+impl Heartbeat {
+    pub fn of(Lease { metadata, spec }: Lease) -> Heartbeat {
+        Heartbeat::Lease {
+            version: metadata.resource_version.unwrap_or_default(),
+            duration_seconds: spec
+                .and_then(|spec| spec.lease_duration_seconds)
+                .unwrap_or(DEFAULT_LEASE_SECONDS),
+        }
+    }
+}
+
+/// What is known of a suspect since its last heartbeat. Times are numbers of steps.
+struct Absence {
+    lease_version: String,
+    late_at: i64,
+    /// When the Lease was last seen to be unchanged.
+    read_at: i64,
+    /// How often the node's pods were visited.
+    passes: u32,
+    last_pass_at: i64,
+    first_pass: Option<Instant>,
+}
+
+impl Absence {
+    /// For how many steps the Lease is known to be late. Negative while it is not.
+    fn lateness(&self) -> i64 {
+        self.read_at - self.late_at
+    }
+}
+
 struct Suspect {
     silent_since: Instant,
-    lease_version: String,
-    reads_until_late: i32,
-    /// How often its pods were visited since its last heartbeat.
-    passes: u32,
+    last_turn: Option<Instant>,
+    /// `None` until its Lease has been read.
+    absence: Option<Absence>,
 }
 
 impl Suspect {
-    fn new(silent_since: Instant) -> Suspect {
-        Suspect { silent_since, lease_version: String::new(), reads_until_late: i32::MAX, passes: 0 }
+    /// Whether its pods may yet get spares.
+    fn is_candidate(&self, now: Instant) -> bool {
+        let first_pass = self.absence.as_ref().and_then(|absence| absence.first_pass);
+        first_pass.is_none_or(|first| now - first < GIVE_UP_AFTER)
+    }
+
+    fn wants_turn(&self, now: Instant) -> bool {
+        let is_resting = now - self.silent_since >= SLOW_DOWN_AFTER
+            && self.last_turn.is_some_and(|last| now - last < SLOW_TURN_EVERY);
+        self.is_candidate(now) && !is_resting
     }
 }
 
 /// The nodes that are silent for this server.
 #[derive(Default)]
-pub struct Suspects(BTreeMap<String, Suspect>);
+pub struct Suspects {
+    nodes: BTreeMap<String, Suspect>,
+    /// The number of steps in which Leases could be read.
+    steps: i64,
+}
 
 impl Suspects {
     pub fn follow(&mut self, silent: &BTreeSet<String>, now: Instant) {
-        self.0.retain(|name, _| silent.contains(name));
+        self.nodes.retain(|name, _| silent.contains(name));
         for name in silent {
-            self.0.entry(name.clone()).or_insert_with(|| Suspect::new(now));
+            self.nodes.entry(name.clone()).or_insert(Suspect {
+                silent_since: now,
+                last_turn: None,
+                absence: None,
+            });
         }
     }
 
-    /// The nodes whose pods may yet get spares.
-    pub fn candidates(&self, now: Instant) -> Vec<String> {
-        self.0
-            .iter()
-            .filter(|(_, suspect)| now - suspect.silent_since < GIVE_UP_AFTER)
-            .take(CANDIDATES_MAX)
-            .map(|(name, _)| name.clone())
-            .collect()
+    /// Whether the pods of any node may yet get spares.
+    pub fn has_candidates(&self, now: Instant) -> bool {
+        self.nodes.values().any(|suspect| suspect.is_candidate(now))
     }
 
-    /// A node without a Lease is never late.
-    pub fn note_lease(&mut self, node: &str, lease: Option<Lease>) {
-        let Some(suspect) = self.0.get_mut(node) else { return };
-        let Lease { metadata, spec } = lease.unwrap_or_default();
-        if metadata.resource_version.as_ref() == Some(&suspect.lease_version) {
-            suspect.reads_until_late -= 1;
-            return;
+    /// The nodes to handle in this step: the candidates that have waited longest.
+    pub fn take_turns(&mut self, now: Instant) -> Vec<String> {
+        let mut waiting: Vec<_> =
+            self.nodes.iter_mut().filter(|(_, suspect)| suspect.wants_turn(now)).collect();
+        waiting.order_by_key(|(_, suspect)| suspect.last_turn);
+
+        let mut turns = Vec::new();
+        for (name, suspect) in waiting.into_iter().take(TURNS_PER_STEP) {
+            suspect.last_turn = Some(now);
+            turns.push(name.clone());
         }
-
-        // A kubelet renews its Lease four times within the duration.
-        let seconds = spec.and_then(|spec| spec.lease_duration_seconds).unwrap_or(DEFAULT_LEASE_SECONDS);
-        suspect.reads_until_late = seconds / 4 + EXTRA_READS;
-        suspect.passes = 0;
-        suspect.lease_version = metadata.resource_version.unwrap_or_default();
+        turns
     }
 
-    /// A deleted Node has no heartbeat to wait for.
-    pub fn note_deleted(&mut self, node: &str) {
-        if let Some(suspect) = self.0.get_mut(node) {
-            suspect.reads_until_late = (suspect.reads_until_late - 1).min(0);
-            suspect.lease_version = DELETED.to_owned();
+    /// Takes the successful reads of one step.
+    pub fn note_heartbeats(&mut self, reads: &[(&str, Heartbeat)]) {
+        self.steps += i64::from(!reads.is_empty());
+        let step = self.steps;
+
+        for (node, heartbeat) in reads {
+            let Some(suspect) = self.nodes.get_mut(*node) else { continue };
+            let (version, steps_to_late) = match heartbeat {
+                // A kubelet renews its Lease four times within the duration.
+                Heartbeat::Lease { version, duration_seconds } => {
+                    (version.as_str(), i64::from(duration_seconds / 4) + EXTRA_STEPS)
+                }
+                Heartbeat::NodeDeleted => (DELETED, 0),
+                Heartbeat::NoLease => {
+                    suspect.absence = None;
+                    continue;
+                }
+            };
+
+            suspect.absence.take_if(|absence| absence.lease_version != version);
+            let absence = suspect.absence.get_or_insert_with(|| Absence {
+                lease_version: version.to_owned(),
+                late_at: step + steps_to_late,
+                read_at: step,
+                passes: 0,
+                last_pass_at: step,
+                first_pass: None,
+            });
+            absence.read_at = step;
         }
     }
 
     /// No heartbeat can reach a server whose own link is down, so none is late. The count begins again with the link.
     pub fn note_link_down(&mut self) {
-        for suspect in self.0.values_mut() {
-            *suspect = Suspect::new(suspect.silent_since);
+        self.nodes.values_mut().for_each(|suspect| suspect.absence = None);
+    }
+
+    pub fn note_pass(&mut self, node: &str, now: Instant) {
+        if let Some(absence) = self.nodes.get_mut(node).and_then(|suspect| suspect.absence.as_mut()) {
+            absence.passes += 1;
+            absence.last_pass_at = self.steps;
+            absence.first_pass.get_or_insert(now);
         }
     }
 
-    pub fn note_pass(&mut self, node: &str) {
-        if let Some(suspect) = self.0.get_mut(node) {
-            suspect.passes += 1;
-        }
+    fn absence(&self, node: &str) -> Option<&Absence> {
+        self.nodes.get(node)?.absence.as_ref()
     }
 
     pub fn is_in_first_passes(&self, node: &str) -> bool {
-        self.0.get(node).is_some_and(|suspect| suspect.passes < FIRST_PASSES)
+        self.absence(node).is_none_or(|absence| absence.passes < FIRST_PASSES)
     }
 
     /// Whether the node's Lease is late, and it is time for a pass over its pods.
     pub fn is_due(&self, node: &str) -> bool {
-        self.0.get(node).is_some_and(|suspect| {
-            suspect.reads_until_late <= 0
-                && (suspect.passes < FIRST_PASSES || suspect.reads_until_late % READS_PER_LATER_PASS == 0)
+        self.absence(node).is_some_and(|absence| {
+            absence.lateness() >= 0
+                && (absence.passes < FIRST_PASSES
+                    || self.steps - absence.last_pass_at >= STEPS_PER_LATER_PASS)
         })
     }
 
     /// Whether the node vanished together with another, and Kubernetes' own timers would still count it as ready.
     pub fn needs_second_witness(&self, node: &str) -> bool {
-        let Some(suspect) = self.0.get(node) else { return false };
-        let since = suspect.silent_since;
-        let is_close = |other: Instant| since.max(other) - since.min(other) < TOGETHER;
+        let Some(Suspect { silent_since: since, absence: Some(absence), .. }) = self.nodes.get(node) else {
+            return false;
+        };
+        let is_close = |other: Instant| other.max(*since) - other.min(*since) < TOGETHER;
 
-        suspect.lease_version != DELETED
-            && suspect.reads_until_late > -READS_TO_END_OF_GRACE
-            && self.0.iter().any(|(name, other)| name != node && is_close(other.silent_since))
+        absence.lease_version != DELETED
+            && absence.lateness() < STEPS_TO_END_OF_GRACE
+            && self.nodes.iter().any(|(name, other)| name != node && is_close(other.silent_since))
     }
 
     pub fn report(&self, server: &str) -> Report {
-        let late = self.0.iter().filter(|(_, suspect)| suspect.reads_until_late <= 0);
+        let absences =
+            self.nodes.iter().filter_map(|(name, suspect)| Some((name, suspect.absence.as_ref()?)));
+        let late = absences.filter(|(_, absence)| absence.lateness() >= 0);
         Report {
             server: server.to_owned(),
-            silent: self.0.keys().cloned().collect(),
-            late: late.map(|(name, suspect)| (name.clone(), suspect.lease_version.clone())).collect(),
+            silent: self.nodes.keys().cloned().collect(),
+            late: late.map(|(name, absence)| (name.clone(), absence.lease_version.clone())).collect(),
             ..Report::default()
         }
     }
@@ -163,10 +250,15 @@ mod tests {
         text.split_whitespace().map(String::from).collect()
     }
 
-    fn is_late_after(suspects: &mut Suspects, reads: u32, version: Option<&str>) -> bool {
+    fn lease(version: &str) -> Heartbeat {
         let mut lease = Lease::default();
-        lease.metadata.resource_version = version.map(String::from);
-        (0..reads).for_each(|_| suspects.note_lease("a", version.map(|_| lease.clone())));
+        lease.metadata.resource_version = Some(version.into());
+        Heartbeat::of(lease)
+    }
+
+    fn is_late_after(suspects: &mut Suspects, reads: u32, version: Option<&str>) -> bool {
+        (0..reads)
+            .for_each(|_| suspects.note_heartbeats(&[("a", version.map_or(Heartbeat::NoLease, lease))]));
         suspects.report("s1").late.contains_key("a")
     }
 
@@ -199,23 +291,48 @@ mod tests {
         let mut suspects = Suspects::default();
         suspects.follow(&names("a"), Instant::now());
 
-        suspects.note_deleted("a");
+        suspects.note_heartbeats(&[("a", Heartbeat::NodeDeleted)]);
         assert_eq!(suspects.report("s1").late["a"], "deleted");
         assert!(!is_late_after(&mut suspects, 1, None));
     }
 
     #[test]
-    fn nodes_that_vanish_together_are_candidates_until_upstreams_timers_act() {
-        for (seconds_apart, candidates) in [(0, "a b"), (61, "a b"), (400, "a")] {
-            let start = Instant::now();
-            let now = start + Duration::from_secs(seconds_apart);
-            let mut suspects = Suspects::default();
-            suspects.follow(&names("b"), start);
-            suspects.follow(&names("a b"), now);
+    fn each_of_many_dead_nodes_is_handled_soon_after_its_taint_until_the_taint_evicts() {
+        let start = Instant::now();
+        let at = |second: u64| start + Duration::from_secs(second);
+        let mut suspects = Suspects::default();
+        suspects.follow(&(0..100).map(|number| number.to_string()).collect(), start);
 
-            assert_eq!(suspects.candidates(now).join(" "), candidates);
-            assert!(is_late_after(&mut suspects, 20, Some("1")));
+        // The node controller taints one node in ten seconds.
+        let tainted_at = |node: &str| 20 + 10 * node.parse::<u64>().unwrap();
+        let mut delays = BTreeMap::new();
+        for second in 0..1400 {
+            let turns = suspects.take_turns(at(second));
+            assert!(turns.len() <= TURNS_PER_STEP);
+            suspects
+                .note_heartbeats(&turns.iter().map(|node| (node.as_str(), lease("1"))).collect::<Vec<_>>());
+
+            for node in turns {
+                if suspects.is_due(&node) && second >= tainted_at(&node) {
+                    suspects.note_pass(&node, at(second));
+                    delays.entry(node.clone()).or_insert(second - tainted_at(&node));
+                }
+            }
         }
+
+        assert_eq!(delays.len(), 100);
+        assert!(delays.values().all(|seconds| *seconds <= 10), "{delays:?}");
+        assert!(!suspects.has_candidates(at(1400)));
+    }
+
+    #[test]
+    fn steps_without_a_successful_read_make_no_lease_late() {
+        let mut suspects = Suspects::default();
+        suspects.follow(&names("a"), Instant::now());
+
+        assert!(!is_late_after(&mut suspects, 1, Some("1")));
+        (0..100).for_each(|_| suspects.note_heartbeats(&[]));
+        assert!(!is_late_after(&mut suspects, 14, Some("1")));
     }
 
     #[test]
@@ -256,11 +373,11 @@ mod tests {
             for read in 0..40 {
                 is_late_after(&mut suspects, 1, Some(version));
                 if suspects.is_due("a") {
-                    suspects.note_pass("a");
+                    suspects.note_pass("a", Instant::now());
                     passes.push(read);
                 }
             }
-            assert_eq!(passes, [15, 16, 17, 25, 35]);
+            assert_eq!(passes, [15, 16, 17, 27, 37]);
         }
     }
 

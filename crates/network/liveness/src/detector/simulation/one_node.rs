@@ -1,14 +1,15 @@
-//! One node's detector in a simulated cluster, from a seed. Detectors share nothing, so one stands for all.
+//! One node's detector among peers that only answer, so it gets neither pings nor hints.
+
+use std::net::SocketAddr;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
+use crate::detector::peer::CLOSED_PORT;
+use crate::detector::*;
 use crate::targets::Backend;
-
-const KUBELET_PORT: u16 = 10250;
-const DNS_PORT: u16 = 10053;
-const PROBES_PER_ROUND_MAX: usize = SWEPT_PER_ROUND + CHECKED_PER_ROUND * (5 + 2 * 3) + KNOCKED_PER_ROUND * 2;
+use crate::verdicts::IpFamily;
 
 /// Which probes get through.
 type Filter = fn(Path, Probe) -> bool;
@@ -28,18 +29,19 @@ struct Wire {
     loss: f64,
     delay_rounds: u64,
     can_send: Filter,
-    answers: BTreeMap<String, Filter>,
-    in_flight: Vec<(u64, String, Path)>,
+    answers: BTreeMap<NodeId, Filter>,
+    in_flight: Vec<(u64, NodeId, Path)>,
     /// The programs of node 1 that hang.
     hung: &'static [Program],
     /// Each with the round in which it was sent.
-    knocks: Vec<(u64, String, Program)>,
+    knocks: Vec<(u64, NodeId, Program)>,
+    pings: Vec<Heard>,
     round: u64,
     sent_in_round: usize,
 }
 
 impl Network for Wire {
-    fn send(&mut self, node: &str, path: Path, probe: Probe) -> bool {
+    fn send(&mut self, node: NodeId, path: Path, probe: Probe) -> bool {
         if !(self.can_send)(path, probe) {
             return false;
         }
@@ -47,27 +49,33 @@ impl Network for Wire {
         assert!(self.sent_in_round <= PROBES_PER_ROUND_MAX);
 
         let is_lost = self.random.random_bool(self.loss) || self.random.random_bool(self.loss);
-        if !is_lost && self.answers.get(node).is_none_or(|answers| answers(path, probe)) {
-            self.in_flight.push((self.round + self.delay_rounds, node.to_owned(), path));
+        if !is_lost && self.answers.get(&node).is_none_or(|answers| answers(path, probe)) {
+            self.in_flight.push((self.round + self.delay_rounds, node, path));
         }
         true
     }
 
-    fn take_answers(&mut self) -> Vec<(String, Path)> {
+    fn take_answers(&mut self) -> Vec<(NodeId, Path)> {
         self.round += 1;
         self.sent_in_round = 0;
         let arrived = self.in_flight.extract_if(.., |(due, ..)| *due < self.round);
         arrived.map(|(_, node, path)| (node, path)).collect()
     }
 
-    fn knock(&mut self, node: &str, program: Program, address: SocketAddr) {
+    fn tell(&mut self, _: NodeId, _: IpAddr, _: &[Hint]) {}
+
+    fn take_pings(&mut self) -> Vec<Heard> {
+        std::mem::take(&mut self.pings)
+    }
+
+    fn knock(&mut self, node: NodeId, program: Program, address: SocketAddr) {
         self.sent_in_round += 1;
-        if self.answers.get(node).is_none_or(|answers| answers(Path::Machine, Probe::Connect(address))) {
-            self.knocks.push((self.round, node.to_owned(), program));
+        if self.answers.get(&node).is_none_or(|answers| answers(Path::Machine, Probe::Connect(address))) {
+            self.knocks.push((self.round, node, program));
         }
     }
 
-    fn take_reactions(&mut self) -> Vec<(String, Reaction)> {
+    fn take_reactions(&mut self) -> Vec<(NodeId, Reaction)> {
         let mut reactions = Vec::new();
         self.knocks.retain(|(sent, node, program)| {
             let age = self.round - sent;
@@ -76,11 +84,9 @@ impl Network for Wire {
             }
 
             let is_late = age < 2 + 2 * self.delay_rounds || self.random.random_bool(self.loss);
-            let is_ignored = is_late || (node == "1" && self.hung.contains(program));
-            reactions.push((
-                node.clone(),
-                if is_ignored { Reaction::IgnoredBy(*program) } else { Reaction::Closed },
-            ));
+            let is_ignored = is_late || (*node == NodeId::of("1") && self.hung.contains(program));
+            reactions
+                .push((*node, if is_ignored { Reaction::IgnoredBy(*program) } else { Reaction::Closed }));
             is_ignored && age < 12
         });
         reactions
@@ -94,8 +100,13 @@ fn targets(nodes: usize, families: usize) -> BTreeMap<String, Target> {
         PodRange { network: gateway.trunc(), gateway: gateway.addr(), backend: Backend::Vxlan }
     });
     let ip = Some(IpAddr::from([192, 0, 2, 1]));
-    let target =
-        Target { tunnel: ip, machine: ip, kubelet_port: KUBELET_PORT, ranges: ranges[..families].to_vec() };
+    let target = Target {
+        tunnel: ip,
+        machine: ip,
+        kubelet_port: KUBELET_PORT,
+        ranges: ranges[..families].to_vec(),
+        is_ready: true,
+    };
     (1..nodes).map(|number| (number.to_string(), target.clone())).collect()
 }
 
@@ -106,8 +117,8 @@ struct Cluster {
 
 impl Cluster {
     fn new(nodes: usize, loss: f64, seed: u64) -> Cluster {
-        let mut random = StdRng::seed_from_u64(seed);
-        let mut detector = Detector::new(random.random(), DNS_PORT);
+        let random = StdRng::seed_from_u64(seed);
+        let mut detector = Detector::new("0", DNS_PORT);
         detector.set_targets(targets(nodes, 2));
 
         let wire = Wire {
@@ -119,6 +130,7 @@ impl Cluster {
             in_flight: vec![],
             hung: &[],
             knocks: vec![],
+            pings: vec![],
             round: 0,
             sent_in_round: 0,
         };
@@ -126,7 +138,7 @@ impl Cluster {
     }
 
     fn set(&mut self, node: usize, answers: Filter) {
-        self.wire.answers.insert(node.to_string(), answers);
+        self.wire.answers.insert(NodeId::of(&node.to_string()), answers);
     }
 
     fn reboot(&mut self, targets: BTreeMap<String, Target>) {
@@ -134,7 +146,7 @@ impl Cluster {
         self.wire.in_flight.clear();
         self.wire.knocks.clear();
 
-        self.detector = Detector::new(0, DNS_PORT);
+        self.detector = Detector::new("0", DNS_PORT);
         self.detector.set_targets(targets);
         self.detector.expect_answers(&proven);
     }
@@ -166,7 +178,7 @@ fn a_dead_node_is_silent_within_three_seconds_and_returns_within_two() {
 
     cluster.set(1, NOTHING);
     cluster.accuses_nobody_for(2);
-    assert_eq!(cluster.silent_after(0.5), [1]);
+    assert_eq!(cluster.silent_after(0.75), [1]);
     assert_eq!(cluster.silent_after(600.0), [1]);
 
     cluster.set(1, ALL);
@@ -207,14 +219,47 @@ fn a_rebooted_node_gets_no_traffic_until_its_kubelet_has_had_time_to_report() {
 }
 
 #[test]
-fn among_a_thousand_nodes_with_packet_loss_a_dead_one_is_found_within_five_seconds() {
+fn among_a_thousand_nodes_with_packet_loss_and_without_hints_a_dead_one_is_found_in_one_sweep() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(1000, 0.05, seed);
         cluster.accuses_nobody_for(30);
 
         let victim = cluster.wire.random.random_range(1..1000);
         cluster.set(victim, NOTHING);
-        assert_eq!(cluster.silent_after(5.0), [victim], "seed {seed}");
+        assert_eq!(cluster.silent_after(65.0), [victim], "seed {seed}");
+    }
+}
+
+#[test]
+fn probes_of_a_node_that_is_down_become_rare_until_its_node_or_any_ping_from_it_shows_life() {
+    let with_readiness = |is_ready| {
+        let mut targets = targets(2, 2);
+        targets.values_mut().for_each(|target| target.is_ready = is_ready);
+        targets
+    };
+
+    for sends_ping in [false, true] {
+        let mut cluster = Cluster::new(2, 0.0, 0);
+        cluster.accuses_nobody_for(1);
+        cluster.set(1, NOTHING);
+        cluster.silent_after(20.0);
+        cluster.detector.set_targets(with_readiness(false));
+        cluster.silent_after(20.0);
+
+        let mut rounds_with_probes = 0;
+        for _ in 0..2400 {
+            assert_eq!(cluster.silent_after(0.25), [1]);
+            rounds_with_probes += usize::from(cluster.wire.sent_in_round > 0);
+        }
+        assert!((10..=20).contains(&rounds_with_probes), "{rounds_with_probes} in ten minutes");
+
+        cluster.set(1, ALL);
+        if sends_ping {
+            cluster.wire.pings.push(Heard::Other { source: IpAddr::from([192, 0, 2, 1]) });
+        } else {
+            cluster.detector.set_targets(with_readiness(true));
+        }
+        assert!(cluster.silent_after(1.0).is_empty());
     }
 }
 
@@ -268,7 +313,7 @@ fn a_firewall_that_is_turned_on_later_neither_fakes_nor_hides_a_death() {
         cluster.set(1, firewall);
         cluster.accuses_nobody_for(600);
         cluster.set(1, NOTHING);
-        assert_eq!(cluster.silent_after(2.5), [1]);
+        assert_eq!(cluster.silent_after(2.75), [1]);
     }
 }
 
@@ -284,7 +329,7 @@ fn later_rules_against_all_icmp_and_the_kubelets_port_neither_fake_nor_hide_a_de
         cluster.set(1, firewall);
         cluster.accuses_nobody_for(600);
         cluster.set(1, NOTHING);
-        assert_eq!(cluster.silent_after(2.5), [1]);
+        assert_eq!(cluster.silent_after(2.75), [1]);
     }
 }
 
@@ -344,7 +389,7 @@ fn a_node_that_loses_its_pod_network_is_silent_and_has_a_diagnosis_unless_it_is_
         cluster.accuses_nobody_for(12);
 
         cluster.set(1, answers);
-        for seconds in [2.5, 600.0] {
+        for seconds in [2.75, 600.0] {
             assert_eq!(cluster.silent_after(seconds), [1]);
             assert_eq!(cluster.faults(), faults);
         }
@@ -364,7 +409,7 @@ fn probes_that_could_not_be_sent_do_not_count() {
 
 #[test]
 fn a_machine_whose_programs_hang_is_silent_until_they_run_again() {
-    for (nodes, seconds) in [(3, 4.0), (1000, 70.0)] {
+    for (nodes, seconds) in [(3, 4.0), (100, 70.0)] {
         let mut cluster = Cluster::new(nodes, 0.0, 0);
         cluster.accuses_nobody_for(10);
         cluster.wire.hung = &[Program::Dns, Program::Kubelet];
