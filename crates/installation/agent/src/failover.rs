@@ -7,7 +7,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -15,6 +15,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use kube::client::Body;
 use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How long a request, or the question whether a server is ready, may stay unanswered.
@@ -44,6 +45,10 @@ impl Choice {
 
     fn is_due(&self) -> bool {
         self.checked.lock().get_or_insert_with(Instant::now).elapsed() > TRUSTED_FOR
+    }
+
+    fn was_checked_within(&self, time: Duration) -> bool {
+        self.checked.lock().is_some_and(|checked| checked.elapsed() < time)
     }
 
     /// Checks the server in the background, unless that is under way.
@@ -83,6 +88,11 @@ fn works(status: http::StatusCode) -> bool {
     !status.is_server_error() && status != http::StatusCode::UNAUTHORIZED
 }
 
+/// Whether a request is an informer's list or watch, which a busy server makes wait.
+fn may_be_queued(uri: &http::Uri) -> bool {
+    uri.query().is_some_and(|query| query.starts_with("watch=") || query.starts_with("limit="))
+}
+
 async fn is_ready(client: kube::Client) -> bool {
     // Servers of earlier releases call themselves ready without a quorum, so an object that all may read is read too.
     for path in ["/readyz", "/api/v1/namespaces/kube-public/configmaps/cluster-info"] {
@@ -115,9 +125,13 @@ impl tower_service::Service<http::Request<Body>> for Service {
         let (choice, clients) = (self.choice.clone(), self.clients.read().clone());
         Box::pin(async move {
             let (position, left) = choice.position(&clients);
+            let may_be_queued = may_be_queued(request.uri());
             let give_up = async {
                 while tokio::time::timeout(PATIENCE, left.cancelled()).await.is_err() {
-                    choice.doubt(&clients);
+                    // Queued requests share their checks, which would otherwise add to the server's load.
+                    if !(may_be_queued && choice.was_checked_within(PATIENCE)) {
+                        choice.doubt(&clients);
+                    }
                 }
             };
             let outcome = tokio::select! {
@@ -136,7 +150,7 @@ impl tower_service::Service<http::Request<Body>> for Service {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-    use std::sync::atomic::{AtomicU16, Ordering};
+    use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
     use hyper::body::Frame;
 
@@ -189,5 +203,34 @@ mod tests {
             tokio::time::timeout(Duration::from_secs(60), left.cancelled()).await.unwrap();
             assert_eq!(get().await.unwrap(), "ready");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watches_that_a_ready_server_makes_wait_share_their_checks() {
+        let checks = Arc::new(AtomicU32::new(0));
+        let counted = checks.clone();
+        let answer = move |request: http::Request<Body>| {
+            counted.fetch_add(u32::from(request.uri() == "/readyz"), Ordering::SeqCst);
+            async move {
+                if request.uri().query().is_some() {
+                    std::future::pending::<()>().await;
+                }
+                http::Response::builder().body(Body::empty())
+            }
+        };
+        let busy = ("busy".to_owned(), kube::Client::new(tower::service_fn(answer), "default"));
+        let clients = vec![busy, server("other", Arc::new(AtomicU16::new(200)))];
+        let service = Service { choice: Arc::default(), clients: Arc::new(RwLock::new(Arc::new(clients))) };
+        let client = kube::Client::new(service, "default");
+
+        for _ in 0..10 {
+            let (client, watch) = (client.clone(), http::Request::get("/?watch=true").body(Body::empty()));
+            tokio::spawn(async move { client.send(watch.unwrap()).await.is_ok() });
+            tokio::time::sleep(PATIENCE / 10).await;
+        }
+        tokio::time::sleep(10 * PATIENCE).await;
+
+        let checks = checks.load(Ordering::SeqCst);
+        assert!((9..=11).contains(&checks), "{checks} checks");
     }
 }
