@@ -253,7 +253,9 @@ impl Reflector {
     async fn list(&self, wanted: Next, events: &mpsc::Sender<SourceEvent>) -> Result<u64, Failure> {
         let mut items = Vec::new();
         let mut token: Option<String> = None;
-        let limit = PAGE.to_string();
+
+        // Later pages would come from the store, and all nodes list again together after a restart of the server.
+        let limit = if matches!(wanted, Next::ListSince(_)) { "0".to_owned() } else { PAGE.to_string() };
         loop {
             let since;
             let mut parameters = vec![("limit", limit.as_str())];
@@ -429,7 +431,7 @@ mod tests {
         use Answer::{List, PageThatContinues, Status, Unreachable};
         let first_list = "limit=500&resourceVersion=0";
         let watch = "watch=true&resourceVersion=7";
-        let cached_list = "limit=500&resourceVersion=7&resourceVersionMatch=NotOlderThan";
+        let cached_list = "limit=0&resourceVersion=7&resourceVersionMatch=NotOlderThan";
         let consistent_list = "limit=500";
 
         for (name, answers, want) in [
