@@ -93,16 +93,11 @@ fn may_be_queued(uri: &http::Uri) -> bool {
     uri.query().is_some_and(|query| query.starts_with("watch=") || query.starts_with("limit="))
 }
 
+/// Whether a server has a quorum, and accepts this client. Flow control never makes this request wait.
 async fn is_ready(client: kube::Client) -> bool {
-    // Servers of earlier releases call themselves ready without a quorum, so an object that all may read is read too.
-    for path in ["/readyz", "/api/v1/namespaces/kube-public/configmaps/cluster-info"] {
-        let Ok(request) = http::Request::get(path).body(Body::empty()) else { return false };
-        let answer = tokio::time::timeout(PATIENCE, client.send(request)).await;
-        if !answer.is_ok_and(|answer| answer.is_ok_and(|response| works(response.status()))) {
-            return false;
-        }
-    }
-    true
+    let Ok(request) = http::Request::get("/readyz").body(Body::empty()) else { return false };
+    let answer = tokio::time::timeout(PATIENCE, client.send(request)).await;
+    answer.is_ok_and(|answer| answer.is_ok_and(|response| works(response.status())))
 }
 
 /// Sends each request to the chosen server.
