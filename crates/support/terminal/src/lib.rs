@@ -24,4 +24,4 @@ pub use format::{Format, Output};
 pub use plan::{Consent, Plan, Steps, WithoutTerminal};
 pub use progress::Progress;
 pub use streams::{check_written, message, write, write_bytes, write_note};
-pub use text::{count, printable, size, table};
+pub use text::{count, names, names_that_fit, printable, size, table};

@@ -3,6 +3,8 @@
 use std::fmt::Display;
 
 const COLUMN_GAP: u16 = 3;
+/// How many characters a list of names may take.
+const NAMES_WIDTH: usize = 80;
 
 /// Makes text fit in one line, so that it cannot pass for another row of a table or a list.
 ///
@@ -44,6 +46,26 @@ pub fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
+/// Names on one line, such as `a, b and 23 more`. Use it for every list that grows with the cluster, unless the user
+/// is asked to confirm each item.
+pub fn names(names: impl IntoIterator<Item = impl Display>) -> String {
+    let names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();
+    match names.split_at(names_that_fit(&names)) {
+        (all, []) => all.join(", "),
+        (shown, others) => format!("{} and {} more", shown.join(", "), others.len()),
+    }
+}
+
+/// How many of the first names fit on a line. The first one always does.
+pub fn names_that_fit(names: &[String]) -> usize {
+    let mut width = 0;
+    let fitting = names.iter().enumerate().take_while(|(position, name)| {
+        width += name.chars().count() + ", ".len();
+        *position == 0 || width <= NAMES_WIDTH
+    });
+    fitting.count()
+}
+
 /// Aligns the columns as kubectl does. Each row takes exactly one line, and the last has no line break.
 pub fn table(rows: impl IntoIterator<Item = impl IntoIterator<Item = impl Display>>) -> String {
     let mut table = comfy_table::Table::new();
@@ -72,6 +94,16 @@ mod tests {
     #[test]
     fn a_cell_cannot_add_a_row_or_command_the_terminal() {
         assert_eq!(table([["a\nb\x1b[2J", "c"]]), r"a\nb\u001b[2J   c");
+    }
+
+    #[test]
+    fn a_list_of_names_takes_one_line_and_counts_the_rest() {
+        assert_eq!(names([""; 0]), "");
+        assert_eq!(names(["a", "b"]), "a, b");
+        assert_eq!(names(["x".repeat(200), "b".into()]), format!("{} and 1 more", "x".repeat(200)));
+
+        let many = names((1000..6000).map(|number| format!("node-{number}")));
+        assert!(many.starts_with("node-1000, ") && many.ends_with("node-1006 and 4993 more"), "{many}");
     }
 
     #[test]

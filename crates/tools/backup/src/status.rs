@@ -326,7 +326,7 @@ impl Status {
 
         // A backup of the first format has no inventory.
         (!self.inconsistent.is_empty())
-            .then(|| format!("latest backup is not consistent: {}", self.inconsistent.join(", ")))
+            .then(|| format!("latest backup is not consistent: {}", terminal::names(&self.inconsistent)))
     }
 
     /// The places that [`Subject::Coverage`] is about.

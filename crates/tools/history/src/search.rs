@@ -213,7 +213,7 @@ impl<'a> Search<'a> {
                     encrypted.map(|kind| qualified(&kind.resource, &kind.group)).collect();
                 names.remove("secrets");
                 if !names.is_empty() {
-                    self.warnings.insert(format!("{ENCRYPTED}: {}", Vec::from_iter(names).join(", ")));
+                    self.warnings.insert(format!("{ENCRYPTED}: {}", terminal::names(names)));
                 }
             }
             Some(kind) if self.is_encrypted(kind) => self.warnings.extend([ENCRYPTED.to_owned()]),

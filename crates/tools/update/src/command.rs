@@ -129,9 +129,10 @@ impl Arguments {
         }
 
         if !unchecked.is_empty() {
-            failures.push(format!("images of {} could not be checked", unchecked.join(", ")));
+            failures.push(format!("images of {} could not be checked", terminal::names(&unchecked)));
             if !self.consent.dry_run {
-                notices::post(&context.api, "could not check for updates", &unchecked.join(", ")).await;
+                notices::post(&context.api, "could not check for updates", &terminal::names(&unchecked))
+                    .await;
             }
         }
         self.list(context).await?;

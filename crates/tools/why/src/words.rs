@@ -16,13 +16,13 @@ pub fn count(number: impl TryInto<i64>, noun: &str) -> String {
     }
 }
 
-/// `a, b and c`, without repetitions.
+/// `a, b and c`, without repetitions: [`terminal::names`] as a part of a sentence.
 pub fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let mut seen = std::collections::HashSet::new();
     let mut items: Vec<String> =
         items.into_iter().map(|item| item.to_string()).filter(|item| seen.insert(item.clone())).collect();
     if items.len() > NAMED_MAX + 1 {
-        let more = items.split_off(NAMED_MAX).len();
+        let more = items.split_off(NAMED_MAX.min(terminal::names_that_fit(&items))).len();
         items.push(format!("{more} more"));
     }
     match items.split_last() {

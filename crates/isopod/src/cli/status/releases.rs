@@ -75,7 +75,7 @@ pub fn lines(releases: &[Release]) -> Vec<String> {
 
     let describe = |Release { running, machines }: &Release| {
         let trial = running.installed.as_ref().map(|installed| format!(" on trial in place of {installed}"));
-        format!("{}{}: {}", running.version, trial.unwrap_or_default(), machines.join(", "))
+        format!("{}{}: {}", running.version, trial.unwrap_or_default(), terminal::names(machines))
     };
     let advice = match has_trial {
         true => "backups wait during a trial, which ends by itself unless isopod upgrade is running",

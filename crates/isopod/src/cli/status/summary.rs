@@ -9,8 +9,6 @@ use membership::members::Server;
 use mounts::Space;
 use terminal::size;
 
-const NAMES_SHOWN: usize = 8;
-
 /// Such as `4 running, 1 stopped`. `None` for a caller who may not list the applications, such as an agent.
 pub async fn applications(client: &kube::Client) -> Option<String> {
     // The list of problems has already requested their pages.
@@ -58,11 +56,7 @@ pub fn version(reported: &str) -> String {
 
 /// The names of machines on one line, or `None` if there are none.
 pub fn names(names: &[&str]) -> Option<String> {
-    match names.len() {
-        0 => None,
-        count if count <= NAMES_SHOWN => Some(names.join(", ")),
-        count => Some(format!("{} and {} more", names[..NAMES_SHOWN].join(", "), count - NAMES_SHOWN)),
-    }
+    (!names.is_empty()).then(|| terminal::names(names))
 }
 
 #[cfg(test)]

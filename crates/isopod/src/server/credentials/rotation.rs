@@ -19,9 +19,6 @@ use rcgen::KeyPair;
 use super::{Key, Operator};
 use crate::server::node_token;
 
-/// How many nodes a refusal names.
-const NODES_SHOWN: usize = 10;
-
 pub async fn rotate(operator: &Operator, keys: &[Key]) -> Result<String> {
     let (mut change, mut lines) = (begin(operator, keys).await?, Vec::new());
     for key in keys {
@@ -168,14 +165,13 @@ async fn check_nodes(operator: &Operator, change: &Change<'_>) -> Result<()> {
     let mut servers: Vec<&str> = change.servers().iter().map(|state| state.server.name.as_str()).collect();
     servers.push(&running.node_name);
     let present = key_id(&change.files()?.require(&Authority::Cluster.certificate_file())?);
-    let mut late = dependents(&nodes.items, &servers, &present);
+    let late = dependents(&nodes.items, &servers, &present);
     let count = late.len();
-    late.truncate(NODES_SHOWN);
     ensure!(
         count == 0,
         "{count} of the nodes may still depend on an earlier CA: {}. Running agents get new certificates within two minutes \
          of a rotation. With --force, these nodes must join again",
-        late.join(", ")
+        terminal::names(&late)
     );
     Ok(())
 }

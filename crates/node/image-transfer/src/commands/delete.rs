@@ -31,8 +31,11 @@ impl Plan for Deletions {
     fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for Deletion { name, nodes, used_by } in &self.images {
-            let place =
-                if nodes.is_empty() { "the list of loaded images".to_owned() } else { nodes.join(", ") };
+            let place = if nodes.is_empty() {
+                "the list of loaded images".to_owned()
+            } else {
+                terminal::names(nodes)
+            };
             lines.push(format!("  - Delete {name} from {place}."));
             lines.extend(
                 used_by.iter().map(|user| format!("    {user} uses it, and will need it from a registry.")),

@@ -35,7 +35,7 @@ pub fn instructions(context: &Context<'_>, for_servers: bool, token: &str) -> Op
         command =
             command!(..command, "--set", format!("default-local-storage-path={}", volumes_dir.display()));
     }
-    (!names.is_empty()).then(|| format!("Now run this on {}:\n  {command}", names.join(", ")))
+    (!names.is_empty()).then(|| format!("Now run this on {}:\n  {command}", terminal::names(names.iter())))
 }
 
 /// Old servers that kept their quorum would go on as a second cluster, with the same volumes and addresses.

@@ -56,7 +56,7 @@ pub async fn wait(context: &Context<'_>, since: Timestamp) -> Result<()> {
 
 fn describe(missing: &Result<Vec<Object>>) -> String {
     match missing {
-        Ok(objects) => objects.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+        Ok(objects) => terminal::names(objects),
         Err(error) => format!("the API ({error:#}; see isopod logs)"),
     }
 }

@@ -124,7 +124,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
     plan.values.offer_ways_back(restore.check);
     plan.values.restart(restore.api, restore.check).wait()?;
     execute::check_files(restore, plan)?;
-    say!("restored the values of {}", names.join(", "));
+    say!("restored the values of {}", terminal::names(names));
     Ok(())
 }
 

@@ -311,7 +311,7 @@ pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: C
     let plan = survey().await?;
     let check = async |_: &()| {
         let left: Vec<String> = survey().await?.removed().collect();
-        ensure!(left.is_empty(), "these were created meanwhile: {}", left.join(", "));
+        ensure!(left.is_empty(), "these were created meanwhile: {}", terminal::names(&left));
         Ok(())
     };
     consent
