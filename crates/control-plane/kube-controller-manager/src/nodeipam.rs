@@ -1,6 +1,6 @@
 //! node-ipam-controller: allocates each node a pod CIDR from the cluster CIDR.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -157,6 +157,8 @@ struct Controller {
     ctx: Context,
     nodes: Informer<Node>,
     ranges: Mutex<Vec<Range>>,
+    /// The nodes without a subnet. They are tried again as soon as a node is deleted, and not only after their backoff.
+    waiting: Mutex<BTreeSet<String>>,
     recorder: EventRecorder,
 }
 
@@ -178,6 +180,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let controller = Arc::new(Controller {
         nodes: ctx.client.informer(),
         ranges: Mutex::new(ranges),
+        waiting: Mutex::default(),
         recorder: ctx.client.recorder("cidrAllocator", ""),
         ctx: ctx.clone(),
     });
@@ -186,12 +189,18 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&controller.nodes, move |delta| match delta {
         Delta::Deleted(node) => {
             c.ranges.lock().iter_mut().for_each(|r| r.node_deleted(node.name()));
+            let mut waiting = c.waiting.lock();
+            waiting.remove(node.name());
+            waiting.iter().for_each(|name| q.add(name.clone()));
         }
         _ => {
             let Some(node) = c.nodes.decode_shared(delta.object()) else { return };
             let has = pod_cidrs(&node);
             if has.is_empty() {
+                c.waiting.lock().insert(delta.object().name().to_owned());
                 q.add(delta.object().name().to_owned());
+            } else {
+                c.waiting.lock().remove(delta.object().name());
             }
             let mut ranges = c.ranges.lock();
             for cidr in has {
