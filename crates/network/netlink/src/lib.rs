@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod conntrack;
+pub mod neighbour_tables;
 pub mod nft_sets;
 pub mod pod_ports;
 pub mod route;

@@ -11,6 +11,7 @@ mod local_volumes;
 mod log_options;
 mod log_query;
 mod metrics;
+mod neighbour_tables;
 mod past_usage;
 pub mod pods_api;
 mod rates;
@@ -242,6 +243,7 @@ async fn handle(deps: &Arc<Dependencies>, route: Route, request: Request<Incomin
         Route::RestoreVolume(name) => local_volumes::restore(deps, name).await,
         Route::EraseDeletedVolume(name) => local_volumes::erase(deps, name).await,
         Route::Evidence => past_usage::serve(deps, request.uri().query().unwrap_or_default()).await,
+        Route::NeighbourTables => neighbour_tables::serve().await,
         Route::CopyVolumes => volume_copies::serve(deps, request),
         Route::LoadedImages => match config.image_source.clone() {
             Some(source) => Ok(source.serve(request).await.map(full)),

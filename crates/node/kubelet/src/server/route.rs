@@ -26,6 +26,7 @@ pub enum Route {
     ContainerLogs(PodName, String),
     Report(PodName, String),
     Evidence,
+    NeighbourTables,
     Exec(PodName, String),
     Attach(PodName, String),
     Run(PodName, String),
@@ -139,6 +140,7 @@ impl Route {
                 (STREAM, Route::PortForward(pod(namespace, name, uid)))
             }
             ["evidence"] => (GET, Route::Evidence),
+            ["neighbourTables"] => (GET, Route::NeighbourTables),
             ["localVolumes"] => (GET, Route::ListVolumes),
             ["localVolumes", name, "restore"] => (&["create"], Route::RestoreVolume(name.into())),
             ["localVolumes", name, "trash"] => (&["delete"], Route::EraseDeletedVolume(name.into())),
