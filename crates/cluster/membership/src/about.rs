@@ -4,6 +4,7 @@ use data_dir::Marker;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::capacity::Capacity;
 use crate::expiries::Expiry;
 use crate::tasks::Task;
 use crate::{Config, Settings};
@@ -30,6 +31,7 @@ pub struct About {
     pub tasks: Vec<Task>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expiries: Vec<Expiry>,
+    pub capacity: Capacity,
 }
 
 impl About {
@@ -49,6 +51,7 @@ impl About {
             names: config.extra_names.clone(),
             tasks: config.tasks.list(),
             expiries: config.expiries.list(),
+            capacity: config.capacity.read(),
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
+use crate::capacity::Gauge;
 use crate::expiries::Expiries;
 use crate::tasks::Tasks;
 
@@ -57,6 +58,8 @@ pub struct Config {
     pub tasks: Tasks,
     /// What this server reports as about to expire.
     pub expiries: Expiries,
+    /// What this server reports of its limits.
+    pub capacity: Gauge,
     pub progress: Progress,
 }
 
@@ -107,6 +110,7 @@ impl Config {
             last_snapshot: Arc::new(|| None),
             tasks: Tasks::new("a".into()),
             expiries: Expiries::default(),
+            capacity: Gauge::default(),
             progress: Progress { step: drop },
         }
     }

@@ -14,6 +14,7 @@
 //! - A store is moved aside, never deleted.
 
 pub mod about;
+pub mod capacity;
 pub mod claims;
 mod config;
 pub mod discovery;

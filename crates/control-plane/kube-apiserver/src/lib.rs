@@ -272,6 +272,12 @@ impl Handle {
         }));
     }
 
+    /// A function that counts the clients' open connections. It does not keep the server alive.
+    pub fn connection_counter(&self) -> impl Fn() -> u64 + Send + Sync + use<> {
+        let server = Arc::downgrade(&self.server);
+        move || server.upgrade().map_or(0, |server| server.metrics.connections())
+    }
+
     /// Adds metrics that are collected at each request for `/metrics`.
     pub fn add_metrics(&self, source: server::MetricSource) {
         self.server.metric_sources.write().push(source);

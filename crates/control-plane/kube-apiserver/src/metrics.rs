@@ -122,6 +122,10 @@ impl Metrics {
         }
     }
 
+    pub fn connections(&self) -> u64 {
+        self.connections.load(Ordering::Relaxed).try_into().unwrap_or_default()
+    }
+
     pub fn render_connections(&self, out: &mut String, limit: usize) {
         FamilyWriter::new(out, "isopod_apiserver_connections", "gauge", "Open connections of clients.")
             .sample(&[], self.connections.load(Ordering::Relaxed));

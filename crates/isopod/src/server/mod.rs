@@ -9,6 +9,7 @@ mod api_vip;
 pub mod apiserver;
 mod approver;
 mod backups;
+mod capacity;
 pub mod cluster_flags;
 mod cluster_info;
 mod cluster_tasks;

@@ -206,6 +206,7 @@ impl Server<'_> {
         handle.accept_tunnels();
         routes::serve_ping(&handle);
         super::expiries::serve(&handle, &self.config);
+        super::capacity::serve(&handle, &self.config, self.opened.external.clone());
 
         let member = &self.opened.member;
         if let Some(engine) = self.opened.engine.clone() {

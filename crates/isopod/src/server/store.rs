@@ -33,6 +33,8 @@ pub struct Opened {
     pub member: Option<Arc<Member>>,
     /// Set if the store is embedded.
     pub engine: Option<Engine>,
+    /// Set if the store is an external etcd.
+    pub external: Option<etcd::remote::Remote>,
     data_dir: PathBuf,
     /// The store's background tasks.
     work: TaskTracker,
@@ -50,12 +52,21 @@ pub async fn open(
     let (work, shutdown) = (TaskTracker::new(), CancellationToken::new());
     let opened = |store: Arc<dyn Store>, member, engine, work: TaskTracker, shutdown| {
         work.close();
-        anyhow::Ok(Opened { store, member, engine, data_dir: config.data_dir.clone(), work, shutdown })
+        anyhow::Ok(Opened {
+            store,
+            member,
+            engine,
+            external: None,
+            data_dir: config.data_dir.clone(),
+            work,
+            shutdown,
+        })
     };
     if let Datastore::External(options) = datastore {
         let remote = etcd::remote::Remote::connect(options.clone()).await?;
         datastore_id::claim(&remote, &config.data_dir).await?;
-        return opened(Arc::new(remote), None, None, work, shutdown);
+        let external = Some(remote.clone());
+        return Ok(Opened { external, ..opened(Arc::new(remote), None, None, work, shutdown)? });
     }
     if matches!(datastore, Datastore::Replicated) {
         let data_dir = &config.data_dir;

@@ -132,7 +132,26 @@ fn request_progress(requests: &mpsc::Sender<api::WatchRequest>) {
     let _ = requests.try_send(api::WatchRequest { request_union: Some(progress) });
 }
 
+/// How full an etcd is, in bytes.
+pub struct Quota {
+    pub size: u64,
+    /// etcd's default if it does not say, as before version 3.6.
+    pub limit: u64,
+    /// Whether it has raised the alarm `NOSPACE`.
+    pub is_exceeded: bool,
+}
+
 impl Remote {
+    pub async fn quota(&self) -> Result<Quota, Error> {
+        let status: api::StatusResponse =
+            self.read("/etcdserverpb.Maintenance/Status", api::StatusRequest {}).await?;
+        Ok(Quota {
+            size: status.db_size.max(0) as u64,
+            limit: if status.db_size_quota > 0 { status.db_size_quota as u64 } else { 2 << 30 },
+            is_exceeded: status.errors.iter().any(|error| error.contains("NOSPACE")),
+        })
+    }
+
     /// Connects, and learns the server's version.
     pub async fn connect(options: Options) -> anyhow::Result<Remote> {
         let members = Arc::new(Members::new(endpoints(&options)?));

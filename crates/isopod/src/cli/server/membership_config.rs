@@ -41,6 +41,7 @@ pub fn membership_config_at(flags: &ServerFlags, address: IpAddr) -> Result<Conf
         last_snapshot: Arc::new(last_snapshot),
         tasks: membership::tasks::Tasks::new(flags.node_name()?),
         expiries: Default::default(),
+        capacity: Default::default(),
         progress: Progress { step: progress::step },
     })
 }
