@@ -92,11 +92,13 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
 }
 
 async fn observe(api: &JsonApi, namespace: Option<&str>) -> Result<Observation, client::ApiError> {
-    match Observation::make(api, &Scope::new(namespace, Depth::Pages)).await {
+    let scope =
+        Scope { absent_nodes: health::down_nodes(api.kube()).await, ..Scope::new(namespace, Depth::Pages) };
+    match Observation::make(api, &scope).await {
         Err(error) if namespace.is_none() && error.code() == Some(403) => {
             let own = api.kube().default_namespace();
             note!("isopod: you may not list all namespaces, so this is only {own}");
-            Observation::make(api, &Scope::new(Some(own), Depth::Pages)).await
+            Observation::make(api, &Scope { namespace: Some(own.to_owned()), ..scope }).await
         }
         answer => answer,
     }

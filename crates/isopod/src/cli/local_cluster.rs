@@ -279,6 +279,25 @@ fn check_joins(has_controller_manager: bool, existing: Option<u8>, wanted: Optio
     Ok(())
 }
 
+/// Warns if the nodes may fill a neighbour table, which all network namespaces share: each node that talks to all
+/// others takes an entry for each of them.
+fn warn_of_neighbour_tables(plan: &Plan) {
+    let needed = u32::from(plan.nodes).pow(2);
+    for table in netlink::neighbour_tables::read().unwrap_or_default() {
+        if needed > table.limit / 10 * 9 && (!table.is_ipv6 || plan.has_ipv6()) {
+            terminal::note!(
+                "isopod: warning: {} nodes on one kernel can need {needed} entries of its neighbour table, and their \
+                 pods more. It holds {}, and then drops packets. To enlarge it, run: sysctl -w \
+                 net.{}.neigh.default.gc_thresh3={}",
+                plan.nodes,
+                table.limit,
+                if table.is_ipv6 { "ipv6" } else { "ipv4" },
+                (needed * 4).next_power_of_two()
+            );
+        }
+    }
+}
+
 /// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start. Returns a
 /// description of the pods that do not run, if there are any.
 pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Option<String>> {
@@ -325,6 +344,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
         ),
         (None, nodes) => Plan::new(node, nodes.unwrap_or(1))?,
     };
+    warn_of_neighbour_tables(&plan);
     plan.save()?;
     for node_data in plan.data_dirs() {
         for path in shared_registries::link(&plan.data_dir, &node_data).context("share the registries")? {

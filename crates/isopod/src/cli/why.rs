@@ -87,7 +87,7 @@ async fn answer(installation: Result<Installation>, flags: &Flags) -> Result<Opt
             if let Some(outage) = health::store_outage(&client).await {
                 return flags.print_outage(outage).map(|()| None);
             }
-            let mut answer = why::ask(&client, &question, options).await?;
+            let mut answer = health::ask(&client, &question, options).await?;
             for cause in health::causes_of_waiting(&client, answer.verdict).await {
                 answer.verdict = cause.verdict;
                 answer.steps.push(cause);

@@ -43,7 +43,7 @@ pub async fn answer(
             }
             "why" => {
                 let question = why::Question::Object(why::Object::new(text("kind"), namespace, text("name")));
-                Ok(reply::value(&json!(why::ask(cluster, &question, WHY).await.map_err(of_why)?)))
+                Ok(reply::value(&json!(health::ask(cluster, &question, WHY).await.map_err(of_why)?)))
             }
             "history" => history(cluster, query).await,
             "evidence" => kept(cluster, query).await,

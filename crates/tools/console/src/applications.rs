@@ -44,8 +44,9 @@ pub async fn list(cluster: &kube::Client, namespace: Option<&str>) -> Result<Val
 
 /// The verdict on each application. It requests their pages, so the browser asks less often than for the list.
 pub async fn verdicts(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, ApiError> {
-    let observation =
-        Observation::make(&JsonApi::new(cluster.clone()), &Scope::new(namespace, Depth::Pages)).await?;
+    let scope =
+        Scope { absent_nodes: health::down_nodes(cluster).await, ..Scope::new(namespace, Depth::Pages) };
+    let observation = Observation::make(&JsonApi::new(cluster.clone()), &scope).await?;
     Ok(observation.verdicts().map(|(application, verdict)| verdict_row(application, verdict)).collect())
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::objects::{self, Unread, amount, key, key_of};
 
-const PARALLEL_NODES: usize = 16;
+const PARALLEL_NODES: usize = 64;
 const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Nodes that have not answered by then count as not measured.
 const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,13 +33,18 @@ fn core(plural: &str) -> Resource {
 
 async fn reports(cluster: &kube::Client, count_files: bool) -> Result<Reports, client::ApiError> {
     let nodes = objects::get(cluster, core("nodes").path(None)).await?.unwrap_or_default();
+    let down = health::down_nodes(cluster).await;
     let mut requests = Vec::new();
-    for node in nodes.list("items") {
-        requests.push(report(cluster.clone(), node.text("metadata.name").to_owned(), count_files));
+    for name in
+        nodes.list("items").iter().map(|node| node.text("metadata.name")).filter(|name| !down.contains(*name))
+    {
+        requests.push(report(cluster.clone(), name.to_owned(), count_files));
     }
 
     let answers = stream::iter(requests).buffer_unordered(PARALLEL_NODES);
-    Ok(answers.take_until(tokio::time::sleep(ALL_NODES_TIMEOUT)).collect().await)
+    let mut reports: Reports = answers.take_until(tokio::time::sleep(ALL_NODES_TIMEOUT)).collect().await;
+    reports.extend(down.into_iter().map(|name| (name, Report::default())));
+    Ok(reports)
 }
 
 async fn report(cluster: kube::Client, node: String, count_files: bool) -> (String, Report) {

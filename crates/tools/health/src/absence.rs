@@ -39,8 +39,30 @@ pub async fn absent_nodes(client: &kube::Client) -> AbsentNodes {
     call_roll(&api, &nodes, &mut Turns::default()).await.absent
 }
 
+/// The nodes that are known to be down, to which a command should send no request. Only the silent nodes are asked,
+/// and only until their Leases are late.
+pub async fn down_nodes(client: &kube::Client) -> BTreeSet<String> {
+    let api = JsonApi::new(client.clone()).with_timeout(ANSWER_TIMEOUT);
+    let nodes = Node::list(&api).await.unwrap_or_default();
+    ask_kubelets(&api, &nodes, &mut Turns::default(), Whom::Silent).await.absent.into_keys().collect()
+}
+
 /// Asks the kubelets whose turn it is, except on the nodes that are known to be down.
 pub async fn call_roll(api: &JsonApi, nodes: &[Node], turns: &mut Turns) -> RollCall {
+    ask_kubelets(api, nodes, turns, Whom::All).await
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Whom {
+    All,
+    Silent,
+}
+
+async fn ask_kubelets(api: &JsonApi, nodes: &[Node], turns: &mut Turns, whom: Whom) -> RollCall {
+    if nodes.is_empty() {
+        return RollCall::default();
+    }
+
     let api = &api.with_timeout(ANSWER_TIMEOUT);
     // The check of nodes reports a list that cannot be read.
     let reports = silence_reports(api).await.unwrap_or_default();
@@ -52,7 +74,9 @@ pub async fn call_roll(api: &JsonApi, nodes: &[Node], turns: &mut Turns) -> Roll
     let mut absent: AbsentNodes = down.iter().map(|node| (node.name().to_owned(), Absence::Down)).collect();
 
     turns.suspect(others.iter().filter(|node| is_silent(node)).map(|node| node.id()));
-    let callable = others.into_iter().filter(|node| node.has_kubelet()).map(|node| (node.id(), node));
+    let callable =
+        others.into_iter().filter(|node| node.has_kubelet() && (whom == Whom::All || is_silent(node)));
+    let callable = callable.map(|node| (node.id(), node));
     let (due, unasked) = turns.take(callable.collect(), ASKED_MAX);
 
     // The silent nodes are asked all at once, so they take no other node's place and delay the check only once.

@@ -1,8 +1,11 @@
-//! Makes one problem of a fault that several checks notice, such as a lost machine.
+//! Makes one problem of a fault that several checks notice, such as a lost machine, or that many nodes share.
 
-use why::{Problem, Step};
+use std::collections::BTreeSet;
 
-use crate::findings::Findings;
+use jiff::Timestamp;
+use why::{Problem, Step, Verdict};
+
+use crate::findings::{Findings, NoticeGroup};
 
 /// The causes of the problems of which `effect` may be only another sign, each with the name that its object must have.
 fn origins(effect: &Step) -> Vec<(&'static str, Option<&str>)> {
@@ -46,5 +49,34 @@ pub fn fold(findings: &mut Findings) {
         };
         findings.notices.problems.retain(|key, _| !key.starts_with(&prefix));
         findings.notices.undecided.push(prefix);
+    }
+}
+
+/// Turns the same problem of many nodes into one, and says which notices belong together.
+pub fn merge_nodes(findings: &mut Findings) {
+    for group in why::merge_nodes(&mut findings.problems, Timestamp::now()) {
+        let (step, number) = (&group.problem.step, group.members.len());
+        let Some(cause) = step.cause.filter(|_| step.verdict > Verdict::Waiting) else { continue };
+        findings.folded.extend(std::iter::repeat_n(cause, number - 1));
+
+        let single = &findings.notices.problems;
+        let keys = group.members.iter().flat_map(|Step { object, .. }| {
+            [format!("object/{object}/{cause}/"), format!("node/{}/{cause}/", object.name)]
+        });
+        let keys: BTreeSet<String> = keys.filter(|key| single.contains_key(key)).collect();
+        let Some(example) = keys.first().map(|key| &single[key]) else { continue };
+
+        // Only the single notice of another cause is known to quote nothing.
+        let text = match group.is_outage() {
+            true => format!(
+                "{} Check the network, switch or power supply that they share. Affects {}.",
+                step.text,
+                group.problem.affected_text()
+            ),
+            false => {
+                format!("{number} nodes have the same problem: {}. For example: {example}", group.names())
+            }
+        };
+        findings.notices.groups.push(NoticeGroup { keys, text });
     }
 }

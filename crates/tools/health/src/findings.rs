@@ -17,6 +17,16 @@ pub struct Notices {
     pub problems: BTreeMap<String, String>,
     /// Problems whose keys begin with one of these could not be ruled out.
     pub undecided: Vec<String>,
+    /// The sets of `problems` that have one cause, and are worth one message.
+    pub groups: Vec<NoticeGroup>,
+}
+
+/// The same problem on several nodes.
+#[derive(Debug)]
+pub struct NoticeGroup {
+    /// The keys of the single problems.
+    pub keys: BTreeSet<String>,
+    pub text: String,
 }
 
 #[derive(Default)]

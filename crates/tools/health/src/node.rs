@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use application::items;
 use application::verdict::{IGNORE, ignores};
 use client::{ApiError, JsonApi};
+use ipnet::IpNet;
 use membership::version::SERVER_LABEL;
 use serde::Deserialize;
 use why::Object;
@@ -13,6 +14,7 @@ use why::Object;
 #[serde(default)]
 pub struct Node {
     metadata: Metadata,
+    spec: Spec,
     status: Status,
 }
 
@@ -22,6 +24,13 @@ struct Metadata {
     name: String,
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    #[serde(rename = "podCIDRs")]
+    pod_cidrs: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -57,6 +66,8 @@ struct Endpoint {
 #[serde(default, rename_all = "camelCase")]
 struct Info {
     kubelet_version: String,
+    #[serde(rename = "bootID")]
+    boot_id: String,
 }
 
 impl Node {
@@ -102,6 +113,18 @@ impl Node {
     /// False for a Node that a test has made up.
     pub fn has_kubelet(&self) -> bool {
         self.status.daemon_endpoints.kubelet_endpoint.port != 0
+    }
+
+    pub fn pod_ranges(&self) -> impl Iterator<Item = IpNet> {
+        self.spec.pod_cidrs.iter().filter_map(|range| range.parse().ok())
+    }
+
+    /// Identifies the running kernel, which nodes in namespaces or containers of one machine share.
+    pub fn kernel(&self) -> &str {
+        match self.status.node_info.boot_id.as_str() {
+            "" => self.name(),
+            id => id,
+        }
     }
 
     pub fn kubelet_version(&self) -> &str {

@@ -16,18 +16,26 @@ use why::{Object, Step, Verdict};
 use crate::absence::{RollCall, silence_reports};
 use crate::disks;
 use crate::findings::Findings;
+use crate::limits::{self, Limit, neighbour_prefix};
 use crate::node::Node;
 
-const NODES_AT_ONCE: usize = 16;
+const NODES_AT_ONCE: usize = 32;
 /// For all nodes together.
-const DISKS_TIMEOUT: Duration = Duration::from_secs(45);
+const KUBELETS_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The kubelets' lists of their local volumes, by node.
 pub type Listings = BTreeMap<String, Value>;
 /// By their names.
 type ReadyNodes<'a> = BTreeMap<&'a str, &'a Node>;
 
-pub async fn check(api: &JsonApi, nodes: &[Node], roll: &RollCall) -> (Findings, Listings) {
+/// What the kubelets have said beyond their problems.
+#[derive(Default)]
+pub struct Answers {
+    pub listings: Listings,
+    pub limits: Vec<Limit>,
+}
+
+pub async fn check(api: &JsonApi, nodes: &[Node], roll: &RollCall) -> (Findings, Answers) {
     let mut findings = Findings::default();
     let mut ready = ReadyNodes::new();
     for node in nodes {
@@ -36,12 +44,16 @@ pub async fn check(api: &JsonApi, nodes: &[Node], roll: &RollCall) -> (Findings,
             ready.insert(name, node);
             crate::own_faults::check(api, node, &mut findings).await;
         } else {
-            findings.notices.undecided.extend([format!("disk/{name}/"), format!("node/{name}/")]);
+            findings.notices.undecided.extend([
+                format!("disk/{name}/"),
+                format!("node/{name}/"),
+                neighbour_prefix(name),
+            ]);
         }
     }
 
     if ready.is_empty() {
-        return (findings, Listings::new());
+        return (findings, Answers::default());
     }
 
     if let Some(version) = findings.read("versions", "node/", api.get("/version").await) {
@@ -54,8 +66,8 @@ pub async fn check(api: &JsonApi, nodes: &[Node], roll: &RollCall) -> (Findings,
 
     ready.retain(|name, node| node.has_kubelet() && !roll.unasked.contains(*name));
     add_unasked(&roll.unasked, &mut findings);
-    let listings = check_disks(api, &ready, &mut findings).await;
-    (findings, listings)
+    let answers = ask_kubelets(api, &ready, &mut findings).await;
+    (findings, answers)
 }
 
 fn add_unasked(unasked: &BTreeSet<String>, findings: &mut Findings) {
@@ -68,7 +80,11 @@ fn add_unasked(unasked: &BTreeSet<String>, findings: &mut Findings) {
         count(unasked.len(), "node")
     ));
     for name in unasked {
-        let prefixes = [format!("disk/{name}/"), format!("object/Node {name}/kubelet-unreachable/")];
+        let prefixes = [
+            format!("disk/{name}/"),
+            format!("object/Node {name}/kubelet-unreachable/"),
+            neighbour_prefix(name),
+        ];
         findings.notices.undecided.extend(prefixes);
     }
 }
@@ -120,24 +136,40 @@ fn add_pod_network(reports: &[Report], ready: &ReadyNodes<'_>, findings: &mut Fi
     }
 }
 
-async fn check_disks(api: &JsonApi, ready: &ReadyNodes<'_>, findings: &mut Findings) -> Listings {
-    let api = api.with_deadline(Instant::now() + DISKS_TIMEOUT);
+/// Checks the disks and the neighbour tables.
+async fn ask_kubelets(api: &JsonApi, ready: &ReadyNodes<'_>, findings: &mut Findings) -> Answers {
+    let api = &api.with_deadline(Instant::now() + KUBELETS_TIMEOUT);
     let mut checks = Vec::new();
-    for (name, node) in ready {
-        let api = &api;
-        checks.push(async move { (name.to_string(), disks::check(api, node).await) });
+    for (position, &node) in ready.values().enumerate() {
+        checks.push(async move {
+            (position, tokio::join!(disks::check(api, node), limits::ask_for_neighbours(api, node.name())))
+        });
     }
-
     let checked: BTreeMap<_, _> =
         futures::stream::iter(checks).buffer_unordered(NODES_AT_ONCE).collect().await;
-    let mut listings = Listings::new();
-    for (name, (of_node, listing)) in checked {
-        findings.merge(of_node);
+
+    let (mut listings, mut tables, mut unknown) = (Listings::new(), Vec::new(), Vec::new());
+    for (&node, ((of_disks, listing), neighbours)) in ready.values().zip(checked.into_values()) {
+        findings.merge(of_disks);
+        match neighbours {
+            Ok(own) => tables.push((node, own)),
+            Err(_) => {
+                findings.notices.undecided.push(neighbour_prefix(node.name()));
+                // The check of disks reports a kubelet that gives no answer at all.
+                unknown.extend((!listing.is_null()).then_some(node.name()));
+            }
+        }
         if !listing.list("volumes").is_empty() {
-            listings.insert(name, listing);
+            listings.insert(node.name().to_owned(), listing);
         }
     }
-    listings
+
+    if !unknown.is_empty() {
+        findings
+            .unobserved
+            .push(format!("The neighbour tables of {} could not be read.", terminal::names(unknown)));
+    }
+    Answers { listings, limits: limits::neighbour_tables(&tables) }
 }
 
 #[cfg(test)]

@@ -6,13 +6,14 @@ use crate::findings::{Findings, Notices};
 
 /// The causes whose sentence is made of names and numbers. Others may quote a container's last words, a command with
 /// the values of Secrets in it, or an event of the confined proxy.
-const QUOTABLE_CAUSES: [&str; 10] = [
+const QUOTABLE_CAUSES: [&str; 11] = [
     "certificate-chain",
     "certificate-expired",
     "certificate-expiring",
     "crash",
     "missing-claim",
     "missing-service",
+    why::NO_POD_RANGE,
     "node-down",
     "out-of-memory",
     "unschedulable",
@@ -90,6 +91,7 @@ mod tests {
                 way_back: None,
                 deployer: None,
                 dependent: None,
+                since: None,
             };
             Problem { step, affected: vec![object] }
         };

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use client::{JsonApi, unless_absent};
 use jiff::{SignedDuration, Timestamp};
+use membership::capacity::{self, Capacity};
 use membership::expiries::{self, Expiry};
 use membership::members::{self, Server};
 use membership::tasks::{self, Task};
@@ -13,6 +14,7 @@ use why::{Object, Step, Verdict};
 
 use crate::expiries::PREFIX;
 use crate::findings::{Findings, cluster};
+use crate::limits;
 
 const CERTIFICATE_NOTICE: SignedDuration = SignedDuration::from_hours(14 * 24);
 /// A server that is behind, and applies nothing for this long, has stalled.
@@ -25,19 +27,21 @@ pub struct Checked {
     pub installs_charts: bool,
     /// `None` if the servers could not be read.
     pub expiries: Option<Vec<Expiry>>,
+    pub capacities: Vec<Capacity>,
 }
 
 pub async fn check(api: &JsonApi) -> Checked {
     let mut findings = Findings::default();
     let answer = unless_absent(api.get_as::<Vec<Server>>(members::PATH).await);
     let Some(servers) = findings.read("servers", "server/", answer).map(Option::unwrap_or_default) else {
-        findings.notices.undecided.push(PREFIX.into());
-        return Checked { findings, installs_charts: true, expiries: None };
+        findings.notices.undecided.extend([PREFIX.into(), limits::PREFIX.into()]);
+        return Checked { findings, installs_charts: true, expiries: None, capacities: Vec::new() };
     };
     let mut expiring = Vec::from_iter(servers.iter().flat_map(|server| server.about.expiries.clone()));
     if servers.iter().any(|server| !server.answers) {
         findings.notices.undecided.push(PREFIX.into());
     }
+    let mut capacities: Vec<_> = servers.iter().map(|server| server.about.capacity.clone()).collect();
 
     // With an external datastore, a server knows only of itself.
     if servers.is_empty() {
@@ -45,6 +49,11 @@ pub async fn check(api: &JsonApi) -> Checked {
         findings.tasks = findings.read("background tasks", "server/", answer).flatten().unwrap_or_default();
         let answer = unless_absent(api.get_as::<Vec<Expiry>>(expiries::PATH).await);
         expiring = findings.read("credentials", PREFIX, answer).flatten().unwrap_or_default();
+        // The role of a monitor that was made for 0.6.0 does not allow this request.
+        let answer = unless_absent(api.get_as::<Capacity>(capacity::PATH).await);
+        if !answer.as_ref().is_err_and(|error| error.code() == Some(403)) {
+            capacities.extend(findings.read("limits of the server", limits::PREFIX, answer).flatten());
+        }
     }
 
     if let Some(step) = lost_quorum(&servers) {
@@ -57,7 +66,7 @@ pub async fn check(api: &JsonApi) -> Checked {
 
     let mut disabled = servers.iter().filter_map(|server| server.about.settings.get("disable"));
     let installs_charts = !disabled.any(|parts| parts.split(',').any(|part| part == "helm-controller"));
-    Checked { findings, installs_charts, expiries: Some(expiring) }
+    Checked { findings, installs_charts, expiries: Some(expiring), capacities }
 }
 
 /// A server that has never started has no name.

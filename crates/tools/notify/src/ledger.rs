@@ -1,6 +1,6 @@
 //! Since when each problem is known, and whether it has been posted. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use health::Notices;
@@ -27,6 +27,10 @@ struct Entry {
     absent_since: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reminded_at: Option<Timestamp>,
+    /// For a problem of several nodes: the keys of the single problems that it stands for. Version 0.6.0 ignores
+    /// them, and posts the single problems.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    members: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -70,7 +74,23 @@ fn namespace(key: &str) -> Option<&str> {
     (!name.is_empty() && kind != "object/Node").then_some(namespace)
 }
 
+fn is_undecided(notices: &Notices, key: &str) -> bool {
+    notices.undecided.iter().any(|start| key.starts_with(start.as_str()))
+}
+
 impl Entry {
+    fn new(text: &str, since: Timestamp) -> Entry {
+        let text = shortened(text);
+        Entry {
+            text,
+            since,
+            stage: Stage::New,
+            absent_since: None,
+            reminded_at: None,
+            members: BTreeSet::new(),
+        }
+    }
+
     /// A pod in a crash loop looks sound now and then, so a short absence is no end.
     fn has_ended(&self, now: Timestamp, delay: Duration) -> bool {
         self.absent_since.is_some_and(|since| elapsed(since, now) >= delay / 5 * 2)
@@ -78,11 +98,11 @@ impl Entry {
 }
 
 impl Ledger {
-    pub fn observe(&mut self, notices: Notices, now: Timestamp, delay: Duration) {
+    pub fn observe(&mut self, mut notices: Notices, now: Timestamp, delay: Duration) {
+        self.replace_members(&mut notices, now);
         for (key, entry) in &mut self.0 {
             let text = notices.problems.get(key);
-            let is_undecided = entry.stage != Stage::New
-                && notices.undecided.iter().any(|start| key.starts_with(start.as_str()));
+            let is_undecided = entry.stage != Stage::New && is_undecided(&notices, key);
             entry.absent_since =
                 if text.is_some() || is_undecided { None } else { entry.absent_since.or(Some(now)) };
 
@@ -99,15 +119,40 @@ impl Ledger {
 
         for (key, text) in notices.problems {
             if self.has_room_for(&key) {
-                let entry = Entry {
-                    text: shortened(&text),
-                    since: now,
-                    stage: Stage::New,
-                    absent_since: None,
-                    reminded_at: None,
-                };
-                self.0.entry(key).or_insert(entry);
+                self.0.entry(key).or_insert_with(|| Entry::new(&text, now));
             }
+        }
+    }
+
+    /// Replaces the problems that belong to a group by that group's entry. The entry stays the same while nodes join
+    /// and leave the group, and lasts until the last member's problem ends.
+    fn replace_members(&mut self, notices: &mut Notices, now: Timestamp) {
+        let mut texts = BTreeMap::new();
+        for (number, group) in std::mem::take(&mut notices.groups).into_iter().enumerate() {
+            let known = self.0.iter().find(|(_, entry)| !entry.members.is_disjoint(&group.keys));
+            let key =
+                known.map_or_else(|| format!("nodes/{}-{number}/", now.as_second()), |(key, _)| key.clone());
+            if known.is_some() || self.has_room_for(&key) {
+                let entry = self.0.entry(key.clone()).or_insert_with(|| Entry::new(&group.text, now));
+                entry.members.extend(group.keys);
+                texts.insert(key, group.text);
+            }
+        }
+
+        for (key, entry) in self.0.iter_mut().filter(|(_, entry)| !entry.members.is_empty()) {
+            let is_open =
+                |member: &&String| notices.problems.contains_key(*member) || is_undecided(notices, member);
+            let open: BTreeSet<String> = entry.members.iter().filter(is_open).cloned().collect();
+            if open.is_empty() {
+                continue;
+            }
+
+            let mut single: Vec<String> =
+                open.iter().filter_map(|member| notices.problems.remove(member)).collect();
+            notices.problems.extend(texts.remove(key).or(single.pop()).map(|text| (key.clone(), text)));
+            // A member that was posted before it joined the group has not ended.
+            notices.undecided.extend(open.iter().chain([key]).cloned());
+            entry.members = open;
         }
     }
 
@@ -224,9 +269,52 @@ mod tests {
             let problems = many.chain([key.to_owned()]).map(|key| (key, String::new())).collect();
 
             let mut ledger = Ledger::default();
-            ledger.observe(Notices { problems, undecided: vec![] }, Timestamp::UNIX_EPOCH, DELAY);
+            ledger.observe(Notices { problems, ..Notices::default() }, Timestamp::UNIX_EPOCH, DELAY);
             assert!(ledger.0.contains_key(key), "{key}");
         }
+    }
+
+    /// The posted lines, each with its minute. The `down` nodes of a minute are a group if there are three of them,
+    /// and the node 99 is down from the minute `late` on, for a reason of its own.
+    fn posts_about_nodes(down: &[usize], late: usize) -> Vec<String> {
+        let key = |node: usize| format!("object/Node n{node}/node-down/");
+        let (mut stored, mut posts) = ("{}".to_owned(), Vec::new());
+        for (minute, number) in down.iter().copied().enumerate() {
+            let mut notices = Notices::default();
+            let nodes = (0..number).chain((minute >= late).then_some(99));
+            notices.problems.extend(nodes.map(|node| (key(node), format!("n{node}"))));
+            if number >= 3 {
+                let keys = (0..number).map(key).collect();
+                notices.groups.push(health::NoticeGroup { keys, text: format!("{number} nodes") });
+            }
+
+            let now = Timestamp::from_second(minute as i64 * 60).unwrap();
+            let mut ledger: Ledger = serde_json::from_str(&stored).unwrap();
+            ledger.observe(notices, now, DELAY);
+            let news = ledger.news(now, DELAY);
+            let sign = |news: &News| if news.has_ended { '-' } else { '+' };
+            posts.extend(news.iter().map(|news| format!("{minute}: {}{}", sign(news), news.text)));
+            ledger.posted(&news);
+            stored = serde_json::to_string(&ledger).unwrap();
+        }
+        posts
+    }
+
+    #[test]
+    fn a_group_is_posted_once_however_its_size_changes() {
+        let sizes = [2, 9, 25, 25, 24, 25, 25, 30, 12, 3, 2, 2, 2, 2, 2, 2, 2, 1, 0, 0, 0, 0];
+        assert_eq!(posts_about_nodes(&sizes, usize::MAX), ["6: +25 nodes", "20: -25 nodes"]);
+    }
+
+    #[test]
+    fn a_group_neither_hides_another_dead_node_nor_ends_a_member_that_was_posted_before() {
+        assert_eq!(posts_about_nodes(&[5; 14], 7), ["5: +5 nodes", "12: +n99"]);
+
+        let sizes = [1, 1, 1, 1, 1, 1, 4, 4, 4, 4, 4, 4, 0, 0, 0];
+        assert_eq!(
+            posts_about_nodes(&sizes, usize::MAX),
+            ["5: +n0", "11: +4 nodes", "14: -4 nodes", "14: -n0"]
+        );
     }
 
     #[test]

@@ -111,7 +111,10 @@ impl KnownProblems {
         let is_known = |object: &Object| self.keys.contains(&key(object, step.cause));
         let lasting = Vec::from_iter(affected.iter().filter(|object| object.kind != "Pod"));
 
-        is_known(&step.object)
+        // The problem of several nodes is about the first of them, and affects the others.
+        let mut nodes = affected.iter().filter(|object| step.object.kind == "Node" && object.kind == "Node");
+
+        is_known(&step.object) && nodes.all(is_known)
             || step.object.namespace.is_some() && !lasting.is_empty() && lasting.into_iter().all(is_known)
     }
 

@@ -124,6 +124,9 @@ pub struct Step {
     /// The workload that is set to connect to `object`. Its settings may be what is wrong.
     #[serde(skip)]
     pub dependent: Option<Box<Object>>,
+    /// When a node that is down stopped reporting, if its condition shows that already.
+    #[serde(skip)]
+    pub since: Option<jiff::Timestamp>,
 }
 
 /// The Compose project, Helm release or controller that an object comes from.

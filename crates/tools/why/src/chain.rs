@@ -26,6 +26,7 @@ pub fn step(verdict: Verdict, object: Object, text: impl AsRef<str>) -> Step {
         way_back: None,
         deployer: None,
         dependent: None,
+        since: None,
     }
 }
 

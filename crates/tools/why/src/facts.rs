@@ -136,6 +136,10 @@ pub struct Facts {
     pub options: Options,
     pub now: Timestamp,
     pub absent: AbsentNodes,
+    /// The nodes whose pods get no requests, because they would not answer.
+    pub avoided: BTreeSet<String>,
+    /// The reply to a connection to such a pod. A timeout would count as a finding about the pod.
+    node_is_down: Reply,
     /// True for the checks that servers repeat by themselves. Applications must not notice them, and their readers may
     /// lack the caller's rights.
     pub is_for_others: bool,
@@ -162,6 +166,8 @@ impl Facts {
             options,
             now: Timestamp::now(),
             absent: AbsentNodes::new(),
+            avoided: BTreeSet::new(),
+            node_is_down: Reply::Failed("its node does not answer".into()),
             is_for_others: false,
             has_tried_kubelets: false,
             bounds: Bounds::OF_QUESTION,
@@ -251,8 +257,13 @@ impl Facts {
             Request::Exec(..) | Request::Forward(..) | Request::Proxy(..) if self.is_for_others => {
                 return Ok(&Reply::Forbidden);
             }
-            Request::Log(pod, ..) | Request::Report(pod, ..) if self.is_on_absent_node(pod) => {
+            Request::Log(pod, ..) | Request::Report(pod, ..) if self.is_avoided(pod) => {
                 return Ok(&Reply::TimedOut);
+            }
+            Request::Exec(pod, ..) | Request::Forward(pod, ..) | Request::Proxy(pod, ..)
+                if self.is_avoided(pod) =>
+            {
+                return Ok(&self.node_is_down);
             }
             _ => {}
         }
@@ -263,9 +274,16 @@ impl Facts {
         })
     }
 
-    fn is_on_absent_node(&self, (namespace, name): &PodName) -> bool {
-        let pod = self.listed(POD, namespace).and_then(|pods| pods.get(namespace, name));
-        pod.is_some_and(|pod| self.absent.contains_key(pod.text("spec.nodeName")))
+    fn is_avoided(&self, (namespace, name): &PodName) -> bool {
+        let single = || match self
+            .known
+            .get(&Request::Get(POD.resource().object_path(Some(namespace), name).ok()?))?
+        {
+            Reply::Object(pod) => Some(pod),
+            _ => None,
+        };
+        let pod = self.listed(POD, namespace).and_then(|pods| pods.get(namespace, name)).or_else(single);
+        pod.is_some_and(|pod| self.avoided.contains(pod.text("spec.nodeName")))
     }
 
     /// Whether the caller has found this node's machine to be down.
@@ -307,7 +325,7 @@ impl Facts {
             namespace: Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty()),
             application: name.map(str::to_owned),
             depth: if self.requests_pages() { Depth::Pages } else { Depth::Objects },
-            absent_nodes: self.absent.keys().cloned().collect(),
+            absent_nodes: self.avoided.clone(),
         };
         match self.ask(Request::Verdicts(scope))? {
             Reply::Verdicts(observation) => Ok(observation),

@@ -48,6 +48,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod text;
+mod together;
 mod turns;
 pub mod words;
 
@@ -55,11 +56,15 @@ pub use answer::{
     Absence, AbsentNodes, Answer, DeployedBy, Depth, Error, Object, Options, Overview, Problem, Question,
     Step, Verdict,
 };
+pub use checks::node::{MORE_POD_RANGES, NO_POD_RANGE};
 pub use checks::silence::is_ignored;
 pub use checks::verdicts::UNFINISHED_RESTORE;
 pub use faults::explain;
 pub use overview::OTHER_NAMESPACES;
+pub use together::{Group, merge_nodes};
 pub use turns::Turns;
+
+use std::collections::BTreeSet;
 
 use crate::chain::{Chain, needed};
 use crate::facts::{Facts, Flow, Stop};
@@ -68,6 +73,18 @@ use crate::names::Meanings;
 /// Follows the chain from the subject of the question to its first broken link.
 pub async fn ask(client: &kube::Client, question: &Question, options: Options) -> Result<Answer, Error> {
     answer(client, question, Facts::new(options)).await
+}
+
+/// As [`ask`], but a request to a pod on one of the `down` nodes fails at once.
+pub async fn ask_avoiding(
+    client: &kube::Client,
+    question: &Question,
+    options: Options,
+    down: &BTreeSet<String>,
+) -> Result<Answer, Error> {
+    let mut facts = Facts::new(options);
+    facts.avoided.clone_from(down);
+    answer(client, question, facts).await
 }
 
 async fn answer(client: &kube::Client, question: &Question, mut facts: Facts) -> Result<Answer, Error> {
@@ -150,13 +167,16 @@ fn follow_all(chain: &mut Chain<'_>, meanings: &Meanings<'_>, survey: &mut overv
 /// Everything that is broken in one namespace, or in the whole cluster, grouped by cause. A caller who may not list the
 /// pods of all namespaces gets the client's default namespace instead of the cluster.
 ///
-/// It lists every kind that it needs once: call it every few seconds at most.
+/// It lists every kind that it needs once: call it every few seconds at most. It sends no request to the `down` nodes.
 pub async fn broken(
     client: &kube::Client,
     namespace: Option<&str>,
     options: Options,
+    down: &BTreeSet<String>,
 ) -> Result<Overview, Error> {
-    survey(client, namespace, &mut Facts::for_overview(options), &mut Turns::default()).await
+    let mut facts = Facts::for_overview(options);
+    facts.avoided.clone_from(down);
+    survey(client, namespace, &mut facts, &mut Turns::default()).await
 }
 
 /// The objects of the whole cluster, which are read once for any number of overviews.
@@ -167,6 +187,7 @@ impl Cluster {
     pub fn new(absent: &AbsentNodes) -> Cluster {
         let mut facts = Facts::for_overview(Options::default());
         facts.absent.clone_from(absent);
+        facts.avoided = absent.keys().cloned().collect();
         facts.has_tried_kubelets = true;
         Cluster(facts)
     }

@@ -17,6 +17,7 @@ use crate::kinds::*;
 use crate::reports::NOT_OBSERVED;
 use crate::settled::{self, Choice, Subject};
 use crate::table::Table;
+use crate::together::merge_nodes;
 use crate::turns::Turns;
 use crate::words::{count, list};
 
@@ -312,7 +313,8 @@ impl Survey {
 
     /// The answer for a namespace: a step for each of its problems.
     pub fn namespace(&mut self, chain: &mut Chain<'_>, namespace: &Value) -> Flow {
-        let overview = self.advance(chain.facts, Some(namespace.name()), "").ok_or(Stop::Wanted)?;
+        let mut overview = self.advance(chain.facts, Some(namespace.name()), "").ok_or(Stop::Wanted)?;
+        merge_nodes(&mut overview.problems, chain.facts.now);
         chain.steps.extend(overview.problems.iter().map(Problem::as_step));
         if !overview.unread.is_empty() {
             let text = format!("Not checked, as you cannot read them: {}.", list(&overview.unread));

@@ -14,6 +14,14 @@ use crate::json::{Json, Read};
 /// Positions of rows, in rising order, by a key.
 type Index = HashMap<String, Vec<usize>>;
 
+#[cfg(test)]
+thread_local! {
+    /// How often an object has been decoded.
+    pub static DECODINGS: Cell<usize> = const { Cell::new(0) };
+    /// How often an object has been handed to a check.
+    pub static VISITS: Cell<usize> = const { Cell::new(0) };
+}
+
 /// The kind and name of the object that controls another one.
 #[derive(Debug)]
 pub struct Controller {
@@ -117,7 +125,7 @@ impl Table {
 
     pub fn object(&self, position: usize) -> &Value {
         #[cfg(test)]
-        crate::tests::work::count_visits(1);
+        VISITS.set(VISITS.get() + 1);
         self.rows[position].decoded.get_or_init(|| {
             self.decoded.set(self.decoded.get() + 1);
             self.copy(position)
@@ -129,7 +137,7 @@ impl Table {
         let row = &self.rows[position];
         row.decoded.get().cloned().unwrap_or_else(|| {
             #[cfg(test)]
-            crate::tests::work::count_decoding();
+            DECODINGS.set(DECODINGS.get() + 1);
             // The reader of the list has checked the syntax.
             normalize(
                 apimachinery::object::read(&row.json).unwrap_or_default(),
@@ -148,7 +156,7 @@ impl Table {
     pub fn all(&self, namespace: &str) -> &[Value] {
         let Some(slice) = self.slices.get(namespace) else { return &[] };
         #[cfg(test)]
-        crate::tests::work::count_visits(self.positions(namespace).len());
+        VISITS.set(VISITS.get() + self.positions(namespace).len());
         slice.get_or_init(|| self.positions(namespace).map(|position| self.copy(position)).collect())
     }
 

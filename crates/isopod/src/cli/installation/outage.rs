@@ -38,6 +38,7 @@ impl Outage {
             evidence: self.evidence,
             changed: None,
             dependent: None,
+            since: None,
             fix: Some(self.fix),
             way_back: None,
             deployer: None,

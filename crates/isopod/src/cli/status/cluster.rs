@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use application::items::{self, Item};
+use client::JsonApi;
+use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use membership::members::Server;
@@ -17,6 +19,8 @@ use crate::cli::installation::Local;
 use crate::cli::node_check::{self, Finding};
 use crate::cli::{backup, secrets_encrypt, volume};
 
+/// Without `--verbose`, more nodes than this are named on one line, and more findings about the network are counted.
+const DETAILS_MAX: usize = 5;
 const SERVICE_WITHIN: Duration = Duration::from_secs(2);
 /// The problems that can also make the trial pod or the probes fail.
 const CAUSES_OF_FAILED_TRIALS: [&str; 5] =
@@ -50,7 +54,7 @@ struct NodeStatus {
     findings: Vec<Finding>,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct PodCounts {
     total: usize,
     running: usize,
@@ -67,7 +71,7 @@ impl Cluster {
         let record = local.first().record.as_ref();
         let own_name = local.first().name.as_deref();
         let nodes = readable_nodes(&client, own_name).await?;
-        let pods = readable_pods(&client, own_name).await?;
+        let pods = count_pods(&client, own_name).await?;
 
         // The nodes of --nodes are in namespaces of their own.
         let is_own = |node: &Node| node.metadata.name.as_deref() == own_name;
@@ -104,12 +108,10 @@ impl Cluster {
         let runtime = record.and_then(|record| node_check::runtime_report(record, &own_node.run_dir));
 
         let describe = |node: &Node| NodeStatus::of(node, trial.take_if(|_| is_own(node)), server_version);
-        let is_running =
-            |pod: &&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running");
         Ok(Cluster {
             applications,
             nodes: nodes.iter().map(describe).collect(),
-            pods: PodCounts { total: pods.len(), running: pods.iter().filter(is_running).count() },
+            pods,
             runtime: runtime
                 .map(|report| [vec![report.summary], report.warnings].concat())
                 .unwrap_or_default(),
@@ -140,13 +142,31 @@ impl Cluster {
         self.nodes.iter().map(|node| node.name.as_str()).collect()
     }
 
-    pub fn print(&self, is_verbose: bool) {
-        for NodeStatus { name, ready, findings } in &self.nodes {
-            if is_verbose || !ready || !findings.iter().all(Finding::has_passed) {
-                print_section("node", [format!("{name} {}", if *ready { "Ready" } else { "NotReady" })]);
+    fn print_nodes(&self, is_verbose: bool) {
+        for (is_ready, state) in [(false, "NotReady"), (true, "Ready")] {
+            let is_notable = |node: &&NodeStatus| {
+                node.ready == is_ready
+                    && (is_verbose || !is_ready || !node.findings.iter().all(Finding::has_passed))
+            };
+            let nodes: Vec<&NodeStatus> = self.nodes.iter().filter(is_notable).collect();
+            if nodes.len() > DETAILS_MAX && !is_verbose {
+                let names = terminal::names(nodes.iter().map(|node| &node.name));
+                print_section(
+                    "node",
+                    [format!("{names} {state}"), "--verbose has the findings of each".to_owned()],
+                );
+                continue;
+            }
+
+            for NodeStatus { name, findings, .. } in nodes {
+                print_section("node", [format!("{name} {state}")]);
                 print_details(findings);
             }
         }
+    }
+
+    pub fn print(&self, is_verbose: bool) {
+        self.print_nodes(is_verbose);
         print_section("releases", releases::lines(&self.releases));
 
         if is_verbose {
@@ -156,7 +176,10 @@ impl Cluster {
             print_section("runtime", &self.runtime);
         }
         if is_verbose || !self.network.iter().all(Finding::has_passed) {
-            print_section("network", &self.network);
+            let shown = if is_verbose { usize::MAX } else { DETAILS_MAX };
+            let hidden = self.network.len().saturating_sub(shown);
+            let more = (hidden > 0).then(|| format!("and {hidden} more with --verbose"));
+            print_section("network", self.network.iter().take(shown).map(ToString::to_string).chain(more));
         }
 
         print_section(
@@ -203,15 +226,24 @@ async fn readable_nodes(client: &kube::Client, own: Option<&str>) -> Result<Vec<
     }
 }
 
-/// All pods, or on an agent those of its node.
-async fn readable_pods(client: &kube::Client, own: Option<&str>) -> Result<Vec<Pod>> {
-    let pods = kube::Api::<Pod>::all(client.clone());
-    match (pods.list(&ListParams::default()).await, own) {
-        (Err(kube::Error::Api(status)), Some(own)) if status.code == 403 => {
-            Ok(pods.list(&ListParams::default().fields(&format!("spec.nodeName={own}"))).await?.items)
+/// Counts all pods, or on an agent those of its node.
+async fn count_pods(client: &kube::Client, own: Option<&str>) -> Result<PodCounts> {
+    let api = JsonApi::new(client.clone());
+    let mut counts = PodCounts::default();
+    let mut count = |pod: Item<'_>| {
+        counts.total += 1;
+        counts.running += usize::from(&*pod.summary.status.phase == "Running");
+        Ok(())
+    };
+
+    match (items::each(&api, "/api/v1/pods", &mut count).await, own) {
+        (Err(error), Some(own)) if error.code() == Some(403) => {
+            let selector = client::path::query_value(&format!("spec.nodeName={own}"));
+            items::each(&api, &format!("/api/v1/pods?fieldSelector={selector}"), &mut count).await?;
         }
-        (listed, _) => Ok(listed?.items),
+        (listed, _) => listed?,
     }
+    Ok(counts)
 }
 
 #[cfg(test)]

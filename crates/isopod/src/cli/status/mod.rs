@@ -200,7 +200,7 @@ impl Status {
         self.broken = Some(broken);
 
         let problems = report.problems().count();
-        let unread = report.overview.unread.join(", ");
+        let unread = terminal::names(&report.overview.unread);
         self.health = Some(report);
         self.error = outcome.as_ref().err().map(|error| format!("{error:#}"));
         flags.output.print(&self, String::new)?;
@@ -294,7 +294,8 @@ impl Status {
         control_plane.members = members.context("the API server does not list the servers")?;
 
         let cluster = self.cluster.insert(cluster.context("the checks of nodes and pods did not end")??);
-        cluster.redundancy = Redundancy::read(local, &client, &control_plane.members).await;
+        cluster.redundancy =
+            Redundancy::read(local, &client, &control_plane.members, cluster.node_names().len()).await;
         cluster.read_releases(&client, &control_plane.members).await;
         Ok(())
     }

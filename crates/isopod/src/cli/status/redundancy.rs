@@ -8,6 +8,9 @@ use serde::Serialize;
 use crate::cli::impact::{READ_WITHIN, read_facts};
 use crate::cli::installation::Local;
 
+/// The answer for all machines needs every pod, and compares each machine with all others.
+const NODES_MAX: usize = 256;
+
 #[derive(Serialize)]
 pub struct Redundancy {
     /// On an agent, only itself.
@@ -17,7 +20,18 @@ pub struct Redundancy {
 
 impl Redundancy {
     /// `None` for a cluster of one machine.
-    pub async fn read(local: &Local, client: &kube::Client, members: &[Server]) -> Option<Redundancy> {
+    pub async fn read(
+        local: &Local,
+        client: &kube::Client,
+        members: &[Server],
+        nodes: usize,
+    ) -> Option<Redundancy> {
+        if nodes > NODES_MAX {
+            let unknown =
+                format!("what would stop with each machine, in a cluster of more than {NODES_MAX} nodes");
+            return Some(Redundancy { machines: Vec::new(), unknown: vec![unknown] });
+        }
+
         // An empty list may be a failure to read it.
         let servers = (!members.is_empty()).then(|| members.to_vec());
         let agent = local.first().name.as_deref().filter(|_| local.is_worker());

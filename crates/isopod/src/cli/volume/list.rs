@@ -85,14 +85,16 @@ pub async fn run(api: &JsonApi, only: Option<&str>, output: Output) -> Result<()
     let mut names: Vec<String> = volumes.iter().filter_map(|volume| volume.node.clone()).collect();
     names.sort();
     names.dedup();
+    let mut failures = Vec::new();
     for (node, answer) in nodes::list_all(&api.with_timeout(LIST_TIMEOUT), names, "?usage=true").await {
         let on_node = volumes.iter_mut().filter(|volume| volume.is_on(&node));
         match answer {
             Ok(listing) => on_node.for_each(|volume| volume.read_usage(&listing)),
-            Err(error) => {
-                note!("isopod: warning: the usage of the volumes on node {node} is not known: {error}")
-            }
+            Err(error) => failures.push((node.clone(), error)),
         }
+    }
+    for (nodes, error) in nodes::describe_failures(&failures) {
+        note!("isopod: warning: the usage of the volumes on {nodes} is not known: {error}");
     }
 
     output.print_list(&volumes, || {

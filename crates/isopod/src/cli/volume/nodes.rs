@@ -1,5 +1,6 @@
 //! Asks kubelets about their `local-path` directories, through the API server.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -66,15 +67,33 @@ pub async fn list(api: &JsonApi, node: &str, query: &str) -> Result<Listing, Api
     api.get_as(&format!("{}{query}", path(node)?)).await
 }
 
-/// Each node with its answer.
+/// Each node with its answer, in the order of their names. A node that is known to be down is not asked, unless it is
+/// the only one.
 pub async fn list_all(
     api: &JsonApi,
     nodes: Vec<String>,
     query: &str,
 ) -> Vec<(String, Result<Listing, ApiError>)> {
+    let down = &if nodes.len() > 1 { health::down_nodes(api.kube()).await } else { BTreeSet::new() };
     let ask = |node: String| async move {
-        let answer = list(api, &node, query).await;
+        let answer = match down.contains(&node) {
+            true => Err(ApiError::Refused { code: 503, message: "the node is down".to_owned() }),
+            false => list(api, &node, query).await,
+        };
         (node, answer)
     };
-    futures::stream::iter(nodes).map(ask).buffered(PARALLEL_REQUESTS).collect().await
+
+    let answers = futures::stream::iter(nodes).map(ask).buffer_unordered(PARALLEL_REQUESTS);
+    answers.collect::<BTreeMap<_, _>>().await.into_iter().collect()
+}
+
+/// A phrase for each node that gave no listing, such as `node a`, with the reason. Many nodes get one phrase together.
+pub fn describe_failures(failures: &[(String, ApiError)]) -> Vec<(String, &ApiError)> {
+    match failures {
+        [(_, first), _, _, _, ..] => {
+            let names = terminal::names(failures.iter().map(|(node, _)| node));
+            vec![(format!("{} nodes ({names})", failures.len()), first)]
+        }
+        few => few.iter().map(|(node, error)| (format!("node {node}"), error)).collect(),
+    }
 }

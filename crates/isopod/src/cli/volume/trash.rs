@@ -211,11 +211,16 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
     let api = JsonApi::new(installation.client().await?);
     let Contents { mut volumes, failures, without_trash } =
         read(&api, flags.node.as_deref(), LIST_TIMEOUT).await?;
-    for node in without_trash {
-        note!("isopod: node {node} has no trash for deleted volumes; upgrade Isopod on that node");
+    match &without_trash[..] {
+        [] => {}
+        [node] => note!("isopod: node {node} has no trash for deleted volumes; upgrade Isopod on that node"),
+        all => note!(
+            "isopod: the nodes {} have no trash for deleted volumes; upgrade Isopod there",
+            terminal::names(all)
+        ),
     }
-    for (node, error) in &failures {
-        note!("isopod: failed to read the trash of node {node}: {error}");
+    for (nodes, error) in nodes::describe_failures(&failures) {
+        note!("isopod: failed to read the trash of {nodes}: {error}");
     }
 
     let is_empty = volumes.is_empty() && failures.is_empty();
@@ -297,11 +302,10 @@ pub async fn summary(client: &kube::Client) -> Option<String> {
         parts.push(format!("{} (isopod trash list)", total(&volumes)));
     }
     if !without_trash.is_empty() {
-        parts.push(format!("none on {} until upgraded", without_trash.join(", ")));
+        parts.push(format!("none on {} until upgraded", terminal::names(&without_trash)));
     }
     if !failures.is_empty() {
-        let nodes: Vec<&str> = failures.iter().map(|(node, _)| node.as_str()).collect();
-        parts.push(format!("not known for {}", nodes.join(", ")));
+        parts.push(format!("not known for {}", terminal::names(failures.iter().map(|(node, _)| node))));
     }
     Some(if parts.is_empty() { NOTHING.to_owned() } else { parts.join("; ") })
 }

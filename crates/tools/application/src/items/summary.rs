@@ -77,6 +77,8 @@ pub struct Spec<'a> {
     #[serde(rename = "type")]
     pub service_type: Text<'a>,
     pub publish_not_ready_addresses: bool,
+    #[serde(rename = "clusterIPs")]
+    pub cluster_ips: Option<Vec<Text<'a>>>,
     #[serde(rename = "externalIPs")]
     pub external_ips: Option<IgnoredAny>,
     ports: Option<Vec<IgnoredAny>>,

@@ -269,7 +269,7 @@ fn the_notes_of_a_big_cluster_are_short_and_begin_with_the_worst() {
     let lines =
         notes(&Vec::from_iter(facts.machines().into_iter().map(|machine| facts.impact_of(machine))), NOW);
     assert_eq!(lines[0], "If z stops:");
-    assert!(lines[3].ends_with("and 15 more."), "{lines:#?}");
+    assert!(lines[3].ends_with("and 16 more."), "{lines:#?}");
     assert_eq!(lines[8..], ["isopod status -o json lists 48 more machines."]);
 }
 

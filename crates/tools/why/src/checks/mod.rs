@@ -18,7 +18,7 @@ mod ingresses;
 mod jobs;
 mod listening;
 pub mod lost_volume;
-mod node;
+pub mod node;
 mod past;
 pub mod pod;
 mod policy;

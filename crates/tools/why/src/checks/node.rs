@@ -4,12 +4,18 @@ use kube_apiserver::registry::budgets::{self, Charge, Refusal, Standing};
 use serde_json::Value;
 
 use super::{deletion, lost_volume, pod};
-use crate::answer::{Absence, Object, Verdict};
+use crate::answer::{Absence, Object, Step, Verdict};
 use crate::chain::{Chain, broken, if_broken, noting, step, waiting};
 use crate::facts::{Facts, Flow, Optional, Reply, Request, Stop};
 use crate::json::{Json, Read};
 use crate::kinds::{BUDGET, NODE, POD};
 use crate::words::{count, list, span};
+
+/// The cause for a node that gets no pod range, because all are in use.
+pub const NO_POD_RANGE: &str = "no-pod-range";
+/// The advice for a cluster that is short of pod ranges.
+pub const MORE_POD_RANGES: &str = "Delete the Nodes of machines that are gone. --cluster-cidr cannot change, so more \
+                                   nodes need a new cluster with a larger one, such as 10.128.0.0/11.";
 
 pub fn check(chain: &mut Chain<'_>, node: &Value) -> Flow {
     let (facts, id) = (chain.facts, node.id());
@@ -78,13 +84,18 @@ pub fn is_up(facts: &Facts, name: &str) -> Flow {
         None => facts.is_down(name).then(|| "does not answer".to_owned()),
     };
     if let Some(silence) = silence {
-        return broken("node-down", id.clone(), format!("{id} {silence}."))
-            .fix(format!(
-                "Start the machine, or see isopod logs there. If it is gone for good: {}",
-                lost_volume::removal(node)
-            ))
-            .end();
+        return Step {
+            since: silent_since(node),
+            ..broken("node-down", id.clone(), format!("{id} {silence}."))
+        }
+        .fix(format!(
+            "Start the machine, or see isopod logs there. If it is gone for good: {}",
+            lost_volume::removal(node)
+        ))
+        .end();
     }
+
+    has_pod_range(facts, node)?;
     let fault = node.condition("Ready", "False").or(node.condition("NetworkUnavailable", "True"));
     match fault {
         Some(fault) => broken("node-not-ready", id.clone(), format!("{id} is not ready."))
@@ -96,6 +107,29 @@ pub fn is_up(facts: &Facts, name: &str) -> Flow {
         }
         None => Ok(()),
     }
+}
+
+/// When the node's condition began to say that it has stopped reporting.
+pub fn silent_since(node: &Value) -> Option<jiff::Timestamp> {
+    node.condition("Ready", "Unknown")?.time("lastTransitionTime")
+}
+
+/// Ends the chain if a node is not ready, and the controller has found no pod range for it.
+fn has_pod_range(facts: &Facts, node: &Value) -> Flow {
+    let works =
+        node.condition("Ready", "True").is_some() && node.condition("NetworkUnavailable", "True").is_none();
+    if works || node.has("spec.podCIDR") || facts.event(node, &["CIDRNotAvailable"])?.is_none() {
+        return Ok(());
+    }
+
+    let id = node.id();
+    broken(
+        NO_POD_RANGE,
+        id.clone(),
+        format!("{id} cannot run pods: the cluster has no pod range left for it."),
+    )
+    .fix(MORE_POD_RANGES)
+    .end()
 }
 
 /// Ends the chain if a node has stopped reporting its status, but still renews its Lease. Its machine runs then, and

@@ -4,7 +4,9 @@ mod add_ons;
 mod applications;
 mod cluster;
 mod kubelet;
-pub mod work;
+mod work;
+
+use std::collections::BTreeSet;
 
 use cluster::{Cluster, ask, bounded_overview, overview, until};
 use serde_json::json;
@@ -153,7 +155,8 @@ async fn what_the_node_reports_names_or_rules_out_a_cause() {
 #[tokio::test]
 async fn a_namespace_that_does_not_exist_is_not_ok() {
     let cluster = Cluster::start().await;
-    let overview = crate::broken(&cluster.admin, Some("absent"), crate::Options::default()).await;
+    let overview =
+        crate::broken(&cluster.admin, Some("absent"), crate::Options::default(), &Default::default()).await;
     assert!(matches!(overview, Err(Error::NotFound(_))), "{overview:?}");
 }
 
@@ -340,6 +343,25 @@ async fn a_node_that_renews_its_lease_is_not_taken_for_a_machine_that_is_off() {
 }
 
 #[tokio::test]
+async fn a_node_for_which_no_pod_range_is_left_says_so() {
+    let cluster = Cluster::start().await;
+    cluster
+        .run("default", "put Node/b {}\nstatus Node/b {conditions: [{type: Ready, status: 'False'}]}")
+        .await;
+    let cause = async || ask(&cluster.admin, "default", "node/b").await.unwrap().steps.last().unwrap().cause;
+    assert_eq!(cause().await, Some("node-not-ready"));
+
+    let node = client::JsonApi::new(cluster.admin.clone()).get("/api/v1/nodes/b").await.unwrap();
+    let about = json!({"kind": "Node", "name": "b", "uid": node["metadata"]["uid"]});
+    let event = json!({"reason": "CIDRNotAvailable", "involvedObject": about});
+    cluster.run("default", &format!("put Event/b {event}")).await;
+    assert_eq!(cause().await, Some(crate::NO_POD_RANGE));
+
+    cluster.run("default", "put Node/b {spec: {podCIDR: 10.244.0.0/24}}").await;
+    assert_eq!(cause().await, Some("node-not-ready"));
+}
+
+#[tokio::test]
 async fn an_ingress_is_broken_when_no_node_runs_the_proxy() {
     let cluster = Cluster::start().await;
     cluster.add_namespace("shop").await;
@@ -376,9 +398,9 @@ fn what_workloads_write_cannot_steer_a_terminal() {
 }
 
 /// Compiles only if callers can spawn the futures.
-fn _are_send(client: &kube::Client, question: &crate::Question) -> impl Send {
+fn _are_send(client: &kube::Client, question: &crate::Question, down: &BTreeSet<String>) -> impl Send {
     (
         crate::ask(client, question, crate::Options::default()),
-        crate::broken(client, None, crate::Options::default()),
+        crate::broken(client, None, crate::Options::default(), down),
     )
 }

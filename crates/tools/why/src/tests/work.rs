@@ -1,6 +1,5 @@
 //! Counts the work of an overview in clusters of two sizes, with the shape of upstream's load test.
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,24 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::{Value, json};
 
 use crate::facts::{Bounds, Facts};
+use crate::table::{DECODINGS, VISITS};
 use crate::{Options, Overview, Turns};
 
 const REPLICAS: usize = 5;
 const BOUNDS: Bounds = Bounds { thinning_start: 50, settled_max: 30, decoded_max: 100 };
-
-thread_local! {
-    static DECODINGS: Cell<usize> = const { Cell::new(0) };
-    static VISITS: Cell<usize> = const { Cell::new(0) };
-}
-
-pub fn count_decoding() {
-    DECODINGS.set(DECODINGS.get() + 1);
-}
-
-/// Counts the objects that are handed to a check.
-pub fn count_visits(objects: usize) {
-    VISITS.set(VISITS.get() + objects);
-}
 
 #[derive(Debug)]
 struct Work {
