@@ -14,6 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
 
+use crate::blocking;
 use crate::selector_index::{label_key, required_labels};
 use crate::store::{Extract, Store};
 use crate::{Resource, Selection, SourceEvent};
@@ -29,6 +30,9 @@ const LABEL_INDEX: &str = "label";
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// How many events a follower may lag behind, before it gets the whole list again instead.
 pub(crate) const FOLLOWER_LAG_MAX: usize = 512;
+
+/// A pass over this many objects takes too long for a thread that others need.
+const MANY_OBJECTS: usize = 2000;
 
 /// One change, as subscribers get it.
 #[derive(Clone, Debug)]
@@ -190,7 +194,9 @@ impl RawInformer {
     /// Adds an index unless one of that name is there.
     pub fn add_index(&self, name: &'static str, extract: Extract) {
         if name != NAMESPACE_INDEX {
-            self.shared.state.write().objects.add_index(name, extract);
+            blocking::run(self.len() >= MANY_OBJECTS, || {
+                self.shared.state.write().objects.add_index(name, extract)
+            });
         }
     }
 
@@ -297,24 +303,28 @@ impl RawInformer {
     /// Calls `f` with every change in order, beginning with what is there as `Added`. `f` runs in the informer's
     /// task: it may read informers and enqueue, and must neither block nor subscribe to this informer.
     pub fn subscribe(&self, f: impl Fn(&Delta) + Send + Sync + 'static) {
-        let mut subscribers = self.shared.subscribers.lock();
-        for object in self.list(None) {
-            f(&Delta::Added(object));
-        }
-        subscribers.push(Arc::new(f));
+        self.add_subscriber(Arc::new(f));
+    }
+
+    fn add_subscriber(&self, subscriber: Subscriber) {
+        let mut subscribers = blocking::lock(&self.shared.subscribers);
+        blocking::run(self.len() >= MANY_OBJECTS, || {
+            self.list(None).into_iter().for_each(|object| subscriber(&Delta::Added(object)));
+        });
+        subscribers.push(subscriber);
         self.shared.decoded.lock().take();
     }
 
     /// The current objects as one event, and a receiver of all later events. Unlike a subscriber, it can be dropped.
     pub(crate) fn follow(&self) -> (SourceEvent, broadcast::Receiver<SourceEvent>) {
-        let _no_change = self.shared.subscribers.lock();
+        let _no_change = blocking::lock(&self.shared.subscribers);
         let list = SourceEvent::Replace { items: self.list(None), resource_version: self.revision() };
         let mut followers = self.shared.followers.lock();
         (list, followers.get_or_insert_with(|| broadcast::Sender::new(FOLLOWER_LAG_MAX)).subscribe())
     }
 
     pub(crate) fn apply(&self, event: SourceEvent) {
-        let subscribers = self.shared.subscribers.lock();
+        let subscribers = blocking::lock(&self.shared.subscribers);
         if let Some(followers) = &*self.shared.followers.lock() {
             // This fails only while there is no follower.
             let _ = followers.send(event.clone());
@@ -346,8 +356,10 @@ impl RawInformer {
                 }
             }
             SourceEvent::Replace { items, resource_version } => {
-                let deltas = self.shared.state.write().replace(items, resource_version);
-                deltas.into_iter().for_each(notify);
+                blocking::run(items.len() >= MANY_OBJECTS, || {
+                    let deltas = self.shared.state.write().replace(items, resource_version);
+                    deltas.into_iter().for_each(notify);
+                });
                 self.shared.synced.send_if_modified(|s| !std::mem::replace(s, true));
             }
             SourceEvent::Bookmark(revision) => advance(revision),
@@ -616,5 +628,27 @@ mod tests {
         let items = vec![object("a", "x", "u", 2), object("a", "y", "u", 3)];
         informer.apply(SourceEvent::Replace { items, resource_version: 4 });
         assert_eq!(*found.lock(), vec![(4, "a/x a/y".to_owned()); 3]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_subscriber_works_through_a_long_list() {
+        let informer = RawInformer::new(Resource::of::<k8s_openapi::api::core::v1::Pod>(), Selection::all());
+        let pod = |number: usize| {
+            let body = serde_json::json!({"metadata": {"name": format!("p{number}")}}).to_string();
+            Arc::new(Encoded::new(body.into(), 1, |_| vec![]).unwrap())
+        };
+
+        // The subscriber goes on only when a task that it has started has run.
+        informer.subscribe(|delta| {
+            if delta.object().name() == "p0" {
+                let (ran, has_run) = std::sync::mpsc::channel();
+                tokio::spawn(async move { ran.send(()) });
+                has_run.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+            }
+        });
+        let list = SourceEvent::Replace { items: (0..MANY_OBJECTS).map(pod).collect(), resource_version: 1 };
+        let fed = informer.clone();
+        tokio::spawn(async move { fed.apply(list) }).await.unwrap();
+        assert!(informer.has_synced());
     }
 }

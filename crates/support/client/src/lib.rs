@@ -22,6 +22,7 @@
 mod alone;
 mod any_version;
 mod api;
+pub mod blocking;
 mod cert_reload;
 mod client;
 mod connection;

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use client::blocking::{self, is_multi_threaded};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::{Shared, State};
 use crate::pod::Pod;
@@ -21,16 +21,8 @@ pub(crate) struct StateLock(Mutex<State>);
 impl StateLock {
     /// During a long wait, another thread takes over the tasks of this one.
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
-        match self.0.try_lock_for(LONG_HOLD) {
-            Some(state) => state,
-            None if is_multi_threaded() => tokio::task::block_in_place(|| self.0.lock()),
-            None => self.0.lock(),
-        }
+        blocking::lock(&self.0)
     }
-}
-
-fn is_multi_threaded() -> bool {
-    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
 impl Shared {
