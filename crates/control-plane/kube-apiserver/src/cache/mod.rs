@@ -9,6 +9,7 @@
 
 pub mod collection;
 pub mod events;
+mod mailbox;
 pub mod resource;
 pub(crate) mod ring;
 mod subscribers;

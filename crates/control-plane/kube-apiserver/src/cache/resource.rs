@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use apimachinery::object::{Attributes, Encoded};
@@ -12,10 +12,11 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use serde_json::Value;
 use storage::{Event, KeyValue};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use super::collection::{Collection, Filter};
 use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
+use super::mailbox;
 use super::ring::Ring;
 pub use super::subscribers::Matches;
 use super::subscribers::{Subscriber, Subscribers};
@@ -36,6 +37,10 @@ pub trait Decoder: Send + Sync {
     fn is_native(&self, stored: &[u8]) -> bool;
     /// Returns the converted and defaulted object, and its JSON.
     fn decode(&self, stored: &Bytes) -> Result<(Value, Bytes), ParseError>;
+    /// A quicker [`Decoder::decode`] for a value that decoding would not change. The object lacks its managed fields.
+    fn decode_if_current(&self, _stored: &[u8]) -> Option<Value> {
+        None
+    }
 }
 
 /// Why stored bytes are not an object.
@@ -244,7 +249,10 @@ impl ResourceCache {
     /// Parses stored bytes into what the cache holds.
     pub fn encoded(&self, kv: &KeyValue) -> Result<Arc<Encoded>, ParseError> {
         let Some(decoder) = &self.kind.decoder else { return self.verbatim(kv) };
-        let (object, body) = decoder.decode(&kv.value)?;
+        let (object, body) = match decoder.decode_if_current(&kv.value) {
+            Some(object) => (object, kv.value.clone()),
+            None => decoder.decode(&kv.value)?,
+        };
         Ok(Arc::new(Encoded::with_value(body, kv.mod_revision as u64, &object, (self.kind.fields)(&object))))
     }
 
@@ -504,17 +512,16 @@ impl ResourceCache {
                 missed = WatchBatch::new(&frames, |event| event.kind_for(accept));
             }
         }
-        let (sender, receiver) = mpsc::unbounded_channel();
-        let waiting: Arc<AtomicUsize> = Arc::default();
+        let (sender, receiver) = mailbox::new();
         let id = state.next_subscriber;
         state.next_subscriber += 1;
         if !state.closed {
             let namespace = prefix.strip_suffix('/').map(|namespace| ("metadata.namespace", namespace));
             let required = required.or(namespace).map(|(field, value)| (field.to_owned(), value.to_owned()));
-            state.subscribers.add(id, Subscriber { matches, required, sender, waiting: waiting.clone() });
+            state.subscribers.add(id, Subscriber { matches, required, sender });
         }
         let cache = self.clone();
-        Ok(Watcher { id, cache, initial, revision: current, batch: missed, seen: 0, receiver, waiting })
+        Ok(Watcher { id, cache, initial, revision: current, batch: missed, seen: 0, receiver })
     }
 }
 
@@ -574,8 +581,7 @@ pub struct Watcher {
     /// The batch it reads, and how many of its events it has taken.
     batch: Option<WatchBatch>,
     seen: usize,
-    receiver: mpsc::UnboundedReceiver<WatchBatch>,
-    waiting: Arc<AtomicUsize>,
+    receiver: mailbox::Receiver,
 }
 
 impl Watcher {
@@ -584,7 +590,7 @@ impl Watcher {
         if self.unseen() == 0 {
             // Sleeping, it holds nothing.
             self.batch = None;
-            let batch = self.receiver.recv().await?;
+            let batch = self.receiver.receive().await?;
             self.take(batch);
         }
         self.see()
@@ -594,20 +600,19 @@ impl Watcher {
     pub fn ready(&mut self) -> Option<Next<'_>> {
         if self.unseen() == 0 {
             self.batch = None;
-            let batch = self.receiver.try_recv().ok()?;
+            let batch = self.receiver.try_receive()?;
             self.take(batch);
         }
         self.see()
     }
 
     fn take(&mut self, batch: WatchBatch) {
-        self.waiting.fetch_sub(batch.events(), Ordering::AcqRel);
         (self.batch, self.seen) = (Some(batch), 0);
     }
 
     fn see(&mut self) -> Option<Next<'_>> {
         self.seen += 1;
-        let waiting = self.unseen() + self.waiting.load(Ordering::Relaxed);
+        let waiting = self.unseen() + self.receiver.waiting_events();
         let (kind, frame) = self.batch.as_ref()?.get(self.seen - 1)?;
         Some(Next { kind, frame, waiting })
     }
@@ -639,6 +644,8 @@ impl Drop for Watcher {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicUsize;
+
     use super::*;
 
     fn put(revision: i64) -> Incoming {

@@ -3,15 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use apimachinery::object::Attributes;
-use tokio::sync::mpsc;
 
 use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
-
-/// Events a watcher may lag behind before it is cut off.
-const WATCHER_LAG_MAX: usize = 4096;
+use super::mailbox;
 
 /// Decides which objects a watcher sees.
 pub type Matches = Arc<dyn Fn(&Attributes) -> bool + Send + Sync>;
@@ -20,9 +16,7 @@ pub(super) struct Subscriber {
     pub matches: Option<Matches>,
     /// A field, and its value in every object that `matches` accepts.
     pub required: Option<(String, String)>,
-    pub sender: mpsc::UnboundedSender<WatchBatch>,
-    /// Events that are on their way to it: at most [`WATCHER_LAG_MAX`].
-    pub waiting: Arc<AtomicUsize>,
+    pub sender: mailbox::Sender,
 }
 
 impl Subscriber {
@@ -31,12 +25,6 @@ impl Subscriber {
             None => Some(event.kind),
             Some(matches) => event.kind_for(|attributes| matches(attributes)),
         }
-    }
-
-    /// False when it has ended, or lags so much that it is cut off: then its channel ends after what it holds.
-    fn send(&self, batch: WatchBatch) -> bool {
-        let waiting = self.waiting.fetch_add(batch.events(), Ordering::AcqRel);
-        (waiting == 0 || waiting + batch.events() <= WATCHER_LAG_MAX) && self.sender.send(batch).is_ok()
     }
 }
 
@@ -87,7 +75,7 @@ impl Subscribers {
             };
 
             notified += u32::from(seen.is_some());
-            if seen.is_some_and(|seen| !subscriber.send(seen)) {
+            if seen.is_some_and(|seen| !subscriber.sender.send(seen)) {
                 ended.push(*id);
             }
         };

@@ -178,7 +178,8 @@ async fn requests(
         return http1::serve_until(stream, options, shutdown.cancelled_owned(), answer).await;
     }
 
-    let service = service_fn(move |request| answer(request).map(Ok::<_, Infallible>));
+    // A stream keeps the room of this future for as long as it is open, which for a watch is long after the answer.
+    let service = service_fn(move |request| Box::pin(answer(request)).map(Ok::<_, Infallible>));
     let queue = CallQueue::default();
     let ended = gathered(Gather::new(stream), |stream| async move {
         let connection =

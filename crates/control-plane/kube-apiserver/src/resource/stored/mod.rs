@@ -6,7 +6,7 @@ mod retired;
 mod tests;
 
 use api::strategy::Rules;
-use apimachinery::codec::partial::{write_fields, write_json};
+use apimachinery::codec::partial::{self, Mask, write_fields, write_json};
 use apimachinery::codec::{self, Strictness, protobuf};
 use apimachinery::object::in_order;
 use apimachinery::resources::{ResourceInfo, api_version};
@@ -69,6 +69,14 @@ impl BuiltInDecoder {
         protobuf::decode(stored, self.schema_in(&envelope.api_version)?).map_err(ParseError::Decode)
     }
 
+    fn normalize(&self, object: &mut Value) {
+        meta::clear(object, "resourceVersion");
+        if let Some(schema) = self.schema {
+            apimachinery::defaults::apply(object, schema);
+        }
+        self.rules.defaults(object);
+    }
+
     fn convert(&self, mut object: Value) -> Result<Value, ParseError> {
         let stored_in = object["apiVersion"].as_str().unwrap_or(&self.api_version).to_owned();
         if stored_in == self.api_version {
@@ -97,11 +105,7 @@ impl Decoder for BuiltInDecoder {
 
     fn decode(&self, stored: &Bytes) -> Result<(Value, Bytes), ParseError> {
         let mut object = self.convert(self.parse(stored)?)?;
-        meta::clear(&mut object, "resourceVersion");
-        if let Some(schema) = self.schema {
-            apimachinery::defaults::apply(&mut object, schema);
-        }
-        self.rules.defaults(&mut object);
+        self.normalize(&mut object);
 
         let fields = object.as_object().ok_or(ParseError::NotAnObject)?;
         let mut json = Vec::with_capacity(stored.len());
@@ -112,5 +116,26 @@ impl Decoder for BuiltInDecoder {
         // Most objects are unchanged, and go on sharing their bytes with the store.
         let body = if json == stored[..] { stored.clone() } else { Bytes::copy_from_slice(&json) };
         Ok((object, body))
+    }
+
+    /// Managed fields have no defaults, and would take half of the time of a large cluster's start.
+    fn decode_if_current(&self, stored: &[u8]) -> Option<Value> {
+        const MANAGED: &str = "managedFields";
+        const UNREAD: Mask = Mask(&[("metadata", Mask(&[(MANAGED, Mask::ALL)]))]);
+        fn metadata(object: &mut Value) -> Option<&mut serde_json::Map<String, Value>> {
+            object.get_mut("metadata")?.as_object_mut()
+        }
+        if !self.is_native(stored) {
+            return None;
+        }
+
+        let (mut object, undecoded) = partial::decode(stored, UNREAD)?;
+        let placeholder = metadata(&mut object)?.remove_entry(MANAGED);
+        self.normalize(&mut object);
+
+        metadata(&mut object)?.extend(placeholder);
+        let is_current = undecoded.encode(&object) == stored;
+        metadata(&mut object)?.remove(MANAGED);
+        is_current.then_some(object)
     }
 }

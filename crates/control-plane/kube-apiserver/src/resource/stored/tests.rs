@@ -113,3 +113,21 @@ fn devices_and_requests_of_v1beta1_keep_their_properties() {
         assert_eq!(slice["spec"]["devices"][0]["attributes"]["cores"]["int"], 2);
     }
 }
+
+#[test]
+fn only_an_object_that_decoding_would_not_change_takes_the_quick_way() {
+    let decoder = decoder("", "services");
+    let managed = json!([{"manager": "m", "operation": "Update", "fieldsV1": {"f:spec": {"f:ports": {}}}}]);
+
+    for metadata in [json!({"name": "a"}), json!({"name": "a", "managedFields": managed})] {
+        let spec = json!({"ports": [{"port": 80}]});
+        let without_defaults =
+            format!(r#"{{"kind":"Service","apiVersion":"v1","metadata":{metadata},"spec":{spec}}}"#);
+        assert_eq!(decoder.decode_if_current(without_defaults.as_bytes()), None);
+
+        let (mut object, current) = decoder.decode(&without_defaults.into()).unwrap();
+        object["metadata"].as_object_mut().unwrap().remove("managedFields");
+        assert_eq!(decoder.decode_if_current(&current), Some(object));
+        assert_eq!(decoder.decode_if_current(&current[..current.len() - 1]), None);
+    }
+}
