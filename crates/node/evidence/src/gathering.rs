@@ -1,6 +1,7 @@
 //! A server's answer, from those of the nodes.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use client::{ApiError, JsonApi};
@@ -29,7 +30,11 @@ enum Gap {
 
 /// Asks the nodes through `admin`, so the caller must have authorized the query. The answer names the nodes that
 /// are missing only if `may_list_nodes`.
-pub async fn gather(admin: &JsonApi, nodes: Vec<Node>, query: &Query, may_list_nodes: bool) -> Evidence {
+pub async fn gather(admin: &JsonApi, mut nodes: Vec<Node>, query: &Query, may_list_nodes: bool) -> Evidence {
+    // The time may not suffice for all nodes of a large cluster, so each query asks them in another order.
+    let order = RandomState::new();
+    nodes.sort_by_cached_key(|node| order.hash_one(&node.name));
+
     let deadline = Instant::now() + ANSWER_WITHIN;
     let requests =
         nodes.into_iter().map(|node| async move { (ask(admin, &node, query, deadline).await, node.name) });
