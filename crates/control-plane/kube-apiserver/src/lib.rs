@@ -17,7 +17,9 @@
 //! - `bootstrap` creates the default objects, and `bootstrap/keep.rs` restores them.
 //! - `security` builds authentication, authorization and admission from the configuration, and `reload` takes new
 //!   certificates and CAs while the server runs.
-//! - `flow_control` is API Priority and Fairness, `audit` records requests, and `encryption` wraps the store.
+//! - `flow_control` is API Priority and Fairness, and its `bulk` makes lists and new watches give way to other requests.
+//! - `audit` records requests, and `encryption` wraps the store.
+//! - `census` follows which values the objects of a resource hold, without scanning them again.
 //! - `proxy` forwards to kubelets, through a node's tunnel if it has one. `resource_metrics` serves
 //!   `metrics.k8s.io` from their statistics.
 //! - `outbound` calls token issuers and the webhooks that kubeconfigs configure. `service_reference` finds the
