@@ -193,7 +193,8 @@ impl RawInformer {
 
     /// Adds an index unless one of that name is there.
     pub fn add_index(&self, name: &'static str, extract: Extract) {
-        if name != NAMESPACE_INDEX {
+        let exists = name == NAMESPACE_INDEX || self.shared.state.read().objects.index(name).is_some();
+        if !exists {
             blocking::run(self.len() >= MANY_OBJECTS, || {
                 self.shared.state.write().objects.add_index(name, extract)
             });
