@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backends::{Backend, targets};
 use crate::claim::{HAND_OVER_WITHIN, Place};
-use crate::controller::load_balancers;
+use crate::controller::{indexed_services, load_balancers};
 use crate::frames::Mac;
 use crate::hand_over::{self, HandOvers};
 use crate::interfaces::{Interface, interfaces, leading_to, peer};
@@ -92,7 +92,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let changed = Arc::new(Notify::new());
     let (services, slices, nodes): (Informer<Service>, Informer<EndpointSlice>, Informer<Node>) =
-        (client.informer(), client.informer(), client.informer());
+        (indexed_services(&client), client.informer(), client.informer());
     for informer in [services.raw(), slices.raw()] {
         let wake = changed.clone();
         informer.subscribe(move |_| wake.notify_one());

@@ -133,16 +133,25 @@ pub async fn release(client: &Client, shutdown: &CancellationToken) -> anyhow::R
 }
 
 fn informers(client: &Client) -> (Informer<Service>, Informer<EndpointSlice>, Informer<Node>) {
-    (client.informer(), client.informer(), client.informer())
+    (indexed_services(client), client.informer(), client.informer())
+}
+
+const INDEX: &str = "load-balancer";
+
+/// The informer of Services, with the index that [`load_balancers`] needs.
+pub fn indexed_services(client: &Client) -> Informer<Service> {
+    let services: Informer<Service> = client.informer();
+    services.add_index(INDEX, |service| {
+        let is_named =
+            [TYPE, FINALIZER].iter().any(|text| memmem::find(&service.body, text.as_bytes()).is_some());
+        is_named.then(String::new).into_iter().collect()
+    });
+    services
 }
 
 /// The services that are load balancers or were. They are few: only those are decoded.
 pub fn load_balancers(services: &Informer<Service>) -> Vec<Service> {
-    let all = services.list(None);
-    let named = all
-        .iter()
-        .filter(|o| [TYPE, FINALIZER].iter().any(|t| memmem::find(&o.body, t.as_bytes()).is_some()));
-    named.filter_map(|o| services.decode(o)).collect()
+    services.by_index(INDEX, "").iter().filter_map(|service| services.decode(service)).collect()
 }
 
 fn has_finalizer(service: &Service) -> bool {
