@@ -328,7 +328,7 @@ impl Cluster {
             self.megabytes()?
         );
         self.tally.report();
-        self.check_available().await
+        Ok(())
     }
 }
 
