@@ -19,7 +19,6 @@ use crate::config::Config;
 use crate::discovery::documents::Documents;
 use crate::encryption::Encrypted;
 use crate::flow_control::FlowControl;
-use crate::flow_control::bulk::Gate;
 use crate::http::browsers::Browsers;
 use crate::http::streaming::{self, StreamingHandler};
 use crate::interfaces::{Decision, RequestInfo};
@@ -85,7 +84,6 @@ pub struct Server {
     pub reading: Arc<Semaphore>,
     pub writing: Arc<Semaphore>,
     pub flow_control: Arc<FlowControl>,
-    pub(crate) bulk_gate: Gate,
     /// The timeout of requests other than watches and streams.
     pub request_timeout: Duration,
     pub audit: Option<Arc<Audit>>,
@@ -133,7 +131,6 @@ impl Server {
             reading: Arc::new(Semaphore::new(config.flow_control.reading_max as usize)),
             writing: Arc::new(Semaphore::new(config.flow_control.writing_max as usize)),
             flow_control,
-            bulk_gate: Gate::default(),
             request_timeout: config.request_timeout,
             audit,
             encrypted,

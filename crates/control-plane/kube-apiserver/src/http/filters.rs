@@ -330,7 +330,7 @@ async fn answer(
     let is_bulk = matches!(call.info.verb.as_str(), "list" | "watch");
     let bulk_permit = permit.take_if(|permit| is_bulk && !permit.is_exempt());
     if bulk_permit.is_some() {
-        server.bulk_gate.pass().await;
+        bulk::give_way().await;
     }
     let _at_work = (!long).then(|| {
         let reads = matches!(call.info.verb.as_str(), "get" | "list" | "watch" | "head");
@@ -368,7 +368,7 @@ async fn answer(
     };
 
     match bulk_permit {
-        Some(permit) => Ok(bulk::hold_while_sending(response?, permit, &server.bulk_gate)),
+        Some(permit) => Ok(bulk::hold_while_sending(response?, permit)),
         None => response,
     }
 }
