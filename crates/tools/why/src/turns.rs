@@ -19,12 +19,15 @@ pub struct Turns {
 impl Default for Turns {
     /// Begins anywhere, so that a command that is run again looks at other objects.
     fn default() -> Turns {
-        let start = RandomState::new().hash_one(()) as usize / 2;
-        Turns { suspects: HashSet::new(), next: [start; 2] }
+        Turns::starting_at(RandomState::new().hash_one(()) as usize / 2)
     }
 }
 
 impl Turns {
+    pub(crate) fn starting_at(position: usize) -> Turns {
+        Turns { suspects: HashSet::new(), next: [position; 2] }
+    }
+
     /// Keeps these objects from waiting for a whole round.
     pub fn suspect(&mut self, objects: impl IntoIterator<Item = Object>) {
         self.suspects.extend(objects);
@@ -66,7 +69,7 @@ mod tests {
     #[test]
     fn everybody_gets_a_turn_within_one_round_however_many_are_suspects() {
         for (count, broken) in [(0, 0), (7, 3), (10, 0), (95, 0), (95, 4), (95, 60), (95, 95)] {
-            let mut turns = Turns::default();
+            let mut turns = Turns::starting_at(93);
             turns.suspect((0..broken).map(node));
 
             let mut seen = HashSet::new();

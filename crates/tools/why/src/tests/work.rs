@@ -81,7 +81,7 @@ fn lists(deployments: usize, broken: usize) -> HashMap<&'static str, Vec<Value>>
     lists
 }
 
-async fn measure(deployments: usize, broken: usize, turns: &mut Turns) -> (Overview, Work) {
+async fn measure(deployments: usize, broken: usize) -> (Overview, Work) {
     let lists = lists(deployments, broken).into_iter();
     let lists: HashMap<_, _> =
         lists.map(|(resource, items)| (resource, json!({"items": items}).to_string())).collect();
@@ -96,6 +96,8 @@ async fn measure(deployments: usize, broken: usize, turns: &mut Turns) -> (Overv
 
     let mut facts = Facts::new(Options::default());
     facts.bounds = BOUNDS;
+    // The number of requests depends on the kinds of the objects whose turn it is, so all runs begin at the same place.
+    let turns = &mut Turns::starting_at(0);
     let overview =
         crate::survey(&kube::Client::new(service, "default"), None, &mut facts, turns).await.unwrap();
     let work = Work {
@@ -108,8 +110,8 @@ async fn measure(deployments: usize, broken: usize, turns: &mut Turns) -> (Overv
 
 #[tokio::test]
 async fn sound_objects_add_no_work_beyond_reading_their_text() {
-    let (_, small) = measure(100, 2, &mut Turns::default()).await;
-    let (overview, large) = measure(1000, 2, &mut Turns::default()).await;
+    let (_, small) = measure(100, 2).await;
+    let (overview, large) = measure(1000, 2).await;
 
     let affected: Vec<_> = overview.problems.iter().map(crate::Problem::affected_text).collect();
     assert_eq!(
@@ -130,8 +132,8 @@ async fn sound_objects_add_no_work_beyond_reading_their_text() {
 
 #[tokio::test]
 async fn the_work_on_broken_objects_grows_no_faster_than_their_number() {
-    let (_, small) = measure(30, 30, &mut Turns::default()).await;
-    let (overview, large) = measure(300, 300, &mut Turns::default()).await;
+    let (_, small) = measure(30, 30).await;
+    let (overview, large) = measure(300, 300).await;
 
     assert_eq!(overview.problems.len(), 300);
     assert!(overview.problems.iter().all(|problem| problem.affected.len() == REPLICAS + 2), "{overview}");
