@@ -49,7 +49,7 @@ pub struct Job {
     pub command: Vec<String>,
     /// When it was last written.
     pub time: Timestamp,
-    /// False until just before its first change. So long, it can be cancelled.
+    /// False until just before the job's first change. While this is false, the job can be cancelled.
     pub has_changed: bool,
     /// The name of the backup that the files come from.
     pub source: Option<String>,
@@ -64,6 +64,52 @@ pub struct Job {
     /// A sentence about what the replaced files need before they return.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caveat: Option<String>,
+    /// The ID of the entry that this job is a step of. A job without one is an entry: a whole change, as users see it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub part_of: Option<String>,
+    /// Whether the entry's command has work left, even if all places are finished.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_open: bool,
+    /// Whether the job ended before its first change, and so is a change of nothing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_cancelled: bool,
+    /// When the entry was opened. Version 0.6.0 recorded only `time`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub began: Option<Timestamp>,
+    /// What the entry changes. Version 0.6.0 recorded only places and values.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub scopes: BTreeSet<Scope>,
+    /// The name of the change that this entry takes back. That is an entry's ID, if the journal has the change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takes_back: Option<String>,
+    /// The plan and progress of an update, which the crate `update` defines. The kind of such an entry is `Step`,
+    /// because version 0.6.0 cannot read an entry of a kind that it does not know.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<serde_json::Value>,
+}
+
+/// A part of the cluster that an entry changes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Scope {
+    Cluster,
+    Namespace(String),
+    Application { namespace: String, name: String },
+}
+
+impl Scope {
+    pub fn of(application: &Application) -> Scope {
+        Scope::Application { namespace: application.namespace.clone(), name: application.name.clone() }
+    }
+
+    /// Whether everything in `other` is in this scope too.
+    pub fn contains(&self, other: &Scope) -> bool {
+        match (self, other) {
+            (Scope::Cluster, _) => true,
+            (Scope::Namespace(own), Scope::Application { namespace, .. }) => own == namespace,
+            _ => self == other,
+        }
+    }
 }
 
 /// A volume or host path that a job writes to.
@@ -170,12 +216,12 @@ impl Job {
     }
 
     pub fn is_finished(&self) -> bool {
-        self.unfinished_places().next().is_none()
+        !self.is_open && self.unfinished_places().next().is_none()
     }
 
     /// Whether ending it now would leave everything as it was before.
     pub fn can_be_cancelled(&self) -> bool {
-        !self.has_changed && !self.is_finished()
+        !self.has_changed && self.unfinished_places().next().is_some()
     }
 
     /// Whether it is a restore of the application. That is not so if the application only reads some of its files.

@@ -405,7 +405,7 @@ mod tests {
 
     fn interrupted(has_changed: bool) -> Journal {
         let backup = Some(ReplacedBackup { name: "before".into(), ..ReplacedBackup::default() });
-        Journal { jobs: vec![Job { id: "first".into(), has_changed, backup, ..job("one", &["a", "b"]) }] }
+        Journal::from(vec![Job { id: "first".into(), has_changed, backup, ..job("one", &["a", "b"]) }])
     }
 
     #[test]

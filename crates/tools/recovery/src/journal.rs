@@ -16,12 +16,20 @@ const FINISHED_BYTES_MAX: usize = 128 << 10;
 pub struct Journal {
     /// The oldest first.
     pub jobs: Vec<Job>,
+    /// The jobs as they were read or last saved. Only differences from these are written, so other commands' jobs stay.
+    known: Vec<Job>,
+}
+
+impl From<Vec<Job>> for Journal {
+    fn from(jobs: Vec<Job>) -> Journal {
+        Journal { known: jobs.clone(), jobs }
+    }
 }
 
 impl Journal {
     pub fn load(api: &Connection) -> Result<Journal> {
         let jobs = jobs::read(api).wait();
-        Ok(Journal { jobs: jobs.with_context(|| format!("read the ConfigMap kube-system/{CONFIG_MAP}"))? })
+        Ok(jobs.with_context(|| format!("read the ConfigMap kube-system/{CONFIG_MAP}"))?.into())
     }
 
     /// The job that has begun to write to the volume or host path with this key, and has not released it.
@@ -79,10 +87,16 @@ impl Journal {
             self.drop_old_jobs(Timestamp::now());
         }
 
-        let changes = self.changes_from(&jobs::stored_in(&stored));
+        if has_earlier_jobs {
+            let stored = jobs::stored_in(&stored);
+            self.known.retain(|job| stored.iter().any(|other| other.id == job.id));
+        }
+
+        let changes = self.changes_from(&self.known);
         if !changes.is_empty() {
             records::store(api, CONFIG_MAP, changes.into())?;
         }
+        self.known.clone_from(&self.jobs);
 
         if has_earlier_jobs {
             let mut status: Map<String, Value> =
@@ -136,7 +150,7 @@ mod tests {
     #[test]
     fn only_finished_jobs_leave_the_journal_by_age_or_for_room() {
         let mut journal =
-            Journal { jobs: vec![job("open", false, 90), job("old", true, 31), job("new", true, 1)] };
+            Journal::from(vec![job("open", false, 90), job("old", true, 31), job("new", true, 1)]);
         journal.drop_old_jobs(Timestamp::now());
         assert_eq!(journal.jobs.iter().map(|job| &job.id).collect::<Vec<_>>(), ["open", "new"]);
 

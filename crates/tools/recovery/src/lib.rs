@@ -20,6 +20,7 @@
 pub mod bring_back;
 pub mod claims;
 pub mod connection;
+pub mod entry;
 pub mod error;
 pub mod executor;
 pub mod helm;

@@ -296,7 +296,7 @@ mod tests {
         {
             let held = ["/srv".to_owned(), host.path.clone()].into();
             let place = Place { key, was_empty, held, ..Place::default() };
-            let mut journal = Journal { jobs: vec![Job { places: vec![place], ..Job::default() }] };
+            let mut journal = Journal::from(vec![Job { places: vec![place], ..Job::default() }]);
 
             let released = abandon(&mut journal, &host).len();
             assert_eq!([released, journal.unfinished_places().count()], released_and_left);
