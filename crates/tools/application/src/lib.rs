@@ -44,6 +44,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 pub mod update_lease;
+pub mod updates;
 pub mod verdict;
 mod workload;
 
