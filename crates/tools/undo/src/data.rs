@@ -113,7 +113,13 @@ pub fn roll_back_update(
     revert: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let backups = config.backups.as_ref().context("only root on a server can restore the data")?;
-    let handover = Handover { check, command: command(application), while_stopped: revert, has_begun: false };
+    let handover = Handover {
+        check,
+        command: command(application),
+        part_of: None,
+        while_stopped: revert,
+        has_begun: false,
+    };
 
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;

@@ -254,6 +254,7 @@ impl Update<'_> {
 
         let command = ["update", "-n", &journal.namespace, &journal.application].map(str::to_owned).into();
         let handover = Handover {
+            part_of: None,
             check,
             command,
             while_stopped: &while_stopped,

@@ -289,6 +289,8 @@ pub struct Handover<'a> {
     pub check: &'a Check,
     /// What follows `isopod` in that command, which also continues it.
     pub command: Vec<String>,
+    /// The ID of the caller's open entry in the journal. The rollback's jobs are steps of that entry.
+    pub part_of: Option<String>,
     /// Runs when the pods that use the files have ended. No others start until the files are restored.
     pub while_stopped: &'a dyn Fn() -> Result<()>,
     /// Whether that has run in an earlier attempt. If that one has also released the files, they stay as they are.
@@ -378,6 +380,7 @@ fn work<'a>(
         Purpose::Handover(handover) => {
             work.job.kind = Kind::Step;
             work.job.command.clone_from(&handover.command);
+            work.job.part_of.clone_from(&handover.part_of);
             work.job.caveat = Some(UPDATED_FILES.to_owned());
         }
         Purpose::WayBack(job) => {
