@@ -79,6 +79,10 @@ pub struct Job {
     /// What the entry changes. Version 0.6.0 recorded only places and values.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub scopes: BTreeSet<Scope>,
+    /// What a restore's entry brings back, such as `the namespace shop` or the claim `shop/data`. A later restore that
+    /// has all of these subjects continues the entry.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub subjects: BTreeSet<String>,
     /// The name of the change that this entry takes back. That is an entry's ID, if the journal has the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takes_back: Option<String>,
@@ -259,6 +263,13 @@ impl Job {
     /// Whether `isopod trash restore` takes it back by its ID. Versions up to 0.5.0 recorded too little for that.
     pub fn is_taken_back_by_id(&self) -> bool {
         self.backup.is_some() || self.keeps_on_nodes && !self.is_finished() && !self.command.is_empty()
+    }
+
+    /// The command that ends an unfinished restore without doing the rest of its work.
+    pub fn way_to_abandon(&self) -> Option<String> {
+        let entry = self.part_of.as_ref().unwrap_or(&self.id);
+        let is_restore = self.command.starts_with(&["backup".to_owned(), "restore".to_owned()]);
+        is_restore.then(|| advice::isopod(command!("backup abandon", entry)))
     }
 
     /// The command that brings back the files that it has replaced.

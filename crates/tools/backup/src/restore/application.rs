@@ -15,10 +15,11 @@ use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use super::flags::claim_name;
+use super::latest;
 use super::request::{ChosenFiles, Request};
 use super::rollback::{self, Handover, Purpose};
-use super::source::{Restore, Source, read_objects};
-use super::{checked, in_running_cluster, latest, with_catalog};
+use super::running_cluster::{with_health_check, with_lock};
+use super::source::{Restore, Source, read_objects, with_catalog};
 use crate::application_data::{ApplicationData, find_application, is_among, read_applications};
 use crate::catalog::{Backup, Catalog, LATEST};
 use crate::config::Config;
@@ -290,9 +291,9 @@ impl Rollback<'_> {
 
             if let Some(handover) = handover {
                 allow_static_claims(&source, files, &mut request);
-                return in_running_cluster(config, api, handover.check, source, &request, act);
+                return with_lock(config, api, handover.check, source, &request, act);
             }
-            checked(config, api, source, &request, Some(&data.application), act)
+            with_health_check(config, api, source, &request, Some(&data.application), act)
         })
     }
 }

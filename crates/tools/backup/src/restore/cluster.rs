@@ -1,5 +1,6 @@
 //! Restores a whole cluster on one machine: first the server's state, and once that runs, the volumes of lost nodes.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -31,9 +32,10 @@ use volume_copy::{HostPathState, awaited};
 use super::pins::Pins;
 use super::plan::{self, Plan, host_paths};
 use super::request::Request;
+use super::sequence::{self, Arrivals};
 use super::source::{Restore, Source};
 use super::versions::Versions;
-use super::{execute, hooks, images, mounted, survey};
+use super::{entry, execute, hooks, images, survey};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::Config;
 use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
@@ -62,11 +64,17 @@ pub trait Machine {
     fn connect(&self) -> Result<Connection>;
 }
 
-/// A restore whose snapshot is in place. It keeps what a repeated command must not forget.
+/// The marker file of a restore whose snapshot is in place.
+///
+/// The journal is the restore's record while the API server runs. This file has only what is needed without one: between
+/// the snapshot and the first start, and whenever the server is stopped again before the restore has ended. It tells a
+/// repeated command to start that server and not to replace it, and a replacing one which holds to end. So it is written
+/// once, and removed just before the entry is closed.
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Unfinished {
     pub backup: String,
+    /// The `--keep-node` of the first command. Later ones are in the entry, where version 0.6.0 added them here.
     kept_nodes: Vec<String>,
     /// The machine held this very cluster before, so other nodes that do not answer are probably only stopped.
     keeps_all_nodes: bool,
@@ -311,24 +319,49 @@ pub fn start_and_finish(
     let versions = Versions::of(&source.pods().context(UNFINISHED)?);
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         let lock = &Lock::take(api, config.server())?;
-        source.conclude(restore_files(&Restore { config, api, lock, check, source, request }, machine))
+        let request = &Request { keep_node: kept_nodes(config, api, request)?, ..request.clone() };
+        let restore = Restore { config, api, lock, entry: &RefCell::default(), check, source, request };
+        source.conclude(restore_files(&restore, machine))
     });
 
     versions.report(api, request);
     outcome
 }
 
+fn marker(config: &Config) -> Result<Unfinished> {
+    unfinished(config)?.context("another command has finished the restore")
+}
+
+/// The nodes that any attempt at this restore has named with `--keep-node`.
+fn kept_nodes(config: &Config, api: &Connection, request: &Request) -> Result<Vec<String>> {
+    let mut nodes = marker(config)?.kept_nodes;
+    nodes.extend_from_slice(&request.keep_node);
+
+    let journal = Journal::load(api)?;
+    for attempt in entry::interrupted(&journal.jobs, &[entry::CLUSTER.to_owned()].into()) {
+        let flags = attempt.command.windows(2).filter(|pair| pair[0] == "--keep-node");
+        nodes.extend(flags.map(|pair| pair[1].clone()));
+    }
+
+    nodes.sort();
+    nodes.dedup();
+    Ok(nodes)
+}
+
 fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
     let Restore { api, lock, source, .. } = *restore;
     restore.recall(source.workloads().context(UNFINISHED)?.iter().map(|workload| &workload.object));
 
+    executor::clean_up(api, lock).context(UNFINISHED)?;
+
     let finish = || {
-        executor::clean_up(api, lock)?;
+        // The snapshot was this restore's first change.
+        restore.begin_changes()?;
         let plan = plan_volumes(restore, &machine.name())?;
         carry_out(restore, &machine.name(), &plan)?;
         record(restore).map(|()| plan)
     };
-    let plan = finish().context(UNFINISHED)?;
+    let plan = restore.in_entry(restore.extent(true), finish).context(UNFINISHED)?;
 
     source.index.not_covered.iter().for_each(|line| say!("not in the backup: {line}"));
     let is_whole = execute::check_files(restore, &plan).with_context(|| {
@@ -396,8 +429,7 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
 }
 
 fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
-    let Restore { config, api, source, request, .. } = *restore;
-    let mut before = hooks::Before::read(api)?;
+    let Restore { config, api, source, .. } = *restore;
     let own = api.node(&config.node_name)?.unwrap_or_default();
     for lost in &plan.removed_nodes {
         let Some(node) = api.node(lost)? else { continue };
@@ -408,8 +440,24 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     }
 
     let pins = pin_images(restore, plan)?;
-    let postponed = execute::begin(restore, plan)?;
-    release_occupied_paths(config, api, plan)?;
+    let pods = source.pods()?;
+    sequence::run(restore, cluster, plan, &pods, |earlier_pods| {
+        release_occupied_paths(config, api, plan)?;
+        let mut arrivals = give_up_lost_nodes(restore, plan, &pods, earlier_pods)?;
+        pins.apply(&mut arrivals.objects, &[]);
+        Ok(arrivals)
+    })
+    .map(drop)
+}
+
+/// Removes the lost nodes with their pods. Returns the saved `pods` that must be created again on other nodes.
+fn give_up_lost_nodes<'a>(
+    restore: &Restore<'_>,
+    plan: &Plan,
+    pods: &'a [Pod],
+    earlier_pods: &[Pod],
+) -> Result<Arrivals<'a>> {
+    let Restore { config, api, source, request, .. } = *restore;
     for lost in &plan.removed_nodes {
         api.delete_named::<Node>(None, lost).wait()?;
         say!("removed node {lost}, which does not answer");
@@ -423,24 +471,16 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     }
 
     // The hooks of pods that an earlier run has replaced do not run again.
-    let pods = source.pods()?;
-    let present: Vec<String> = before.pods.iter().map(|live| live.uid().to_owned()).collect();
-    let returns = |pod: &Pod| is_stranded(pod) && present.iter().any(|live| live == pod.uid());
-    hooks::run_init(restore, target, &hooks::due(&pods, &[], returns));
+    let stranded = pods.iter().filter(|pod| is_stranded(pod));
+    let is_present = |pod: &&Pod| earlier_pods.iter().any(|live| live.uid() == pod.uid());
+    let returning: Vec<&Pod> = stranded.clone().filter(is_present).collect();
+    hooks::run_init(restore, target, &hooks::due(pods, &[], |pod| returning.contains(&pod)));
     for pod in api.list_all::<Pod>().wait()?.iter().filter(|pod| is_stranded(pod)) {
         delete_pod(api, pod, Some(0))?;
     }
 
-    let mut restored = execute::mend_volumes(restore, plan, &pods)?;
-    let due = hooks::due(&pods, &restored, returns);
-    let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
-    let mut stranded = Vec::from_iter(stranded.map(serde_json::Value::from));
-    pins.apply(&mut stranded, &[]);
-    request.tolerate(rebind::recreate(api, stranded)).inspect_err(|_| hooks::warn_of_skipped(&due))?;
-    execute::finish(restore, plan, postponed)?;
-    mounted::restore(restore, cluster, &plan.mounted, &pods, &mut restored, &mut before)?;
-    hooks::run_post(restore, &hooks::due(&pods, &restored, returns), &restored, &before);
-    Ok(())
+    let objects = stranded.map(|pod| rebind::unassigned(pod.clone()).into()).collect();
+    Ok(Arrivals { objects, pods: returning, ..Arrivals::default() })
 }
 
 /// Keeps the namespaces that get the backup's files on its images. Their pods are still waiting for those files.
@@ -491,15 +531,13 @@ fn shares_address(node: &Node, other: &Node) -> bool {
 fn sort_nodes(config: &Config, api: &Connection, request: &Request) -> Result<(Vec<String>, Vec<String>)> {
     let own = api.node(&config.node_name)?.unwrap_or_default();
 
-    let mut marker = unfinished(config)?.context("another command has finished the restore")?;
-    marker.kept_nodes.extend(request.keep_node.iter().cloned());
-    marker.save(config)?;
+    let keeps_all_nodes = marker(config)?.keeps_all_nodes;
 
     let mut others = api.list_all::<Node>().wait()?;
     others.retain(|node| node.name() != config.node_name);
     let doubtful = others
         .iter()
-        .filter(|node| !marker.keeps_all_nodes && !marker.kept_nodes.iter().any(|kept| kept == node.name()));
+        .filter(|node| !keeps_all_nodes && !request.keep_node.iter().any(|kept| kept == node.name()));
     // This machine would answer for the one whose address it has taken.
     let (mut lost, asked): (Vec<&Node>, Vec<&Node>) = doubtful.partition(|node| shares_address(node, &own));
     lost.extend(silent_nodes(asked, NODE_PATIENCE, |node| api.kubelet_answers(node))?);

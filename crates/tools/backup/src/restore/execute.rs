@@ -1,4 +1,4 @@
-//! Shows a plan, carries it out, and checks the outcome. The user may have taken long to confirm it, so each step checks
+//! Shows a plan, takes its first and last steps for `sequence`, and checks the outcome. The user may have taken long to confirm it, so each step checks
 //! what it relies on.
 
 use std::collections::BTreeSet;
@@ -10,21 +10,19 @@ use application::advice;
 use recovery::executor::Stop;
 use recovery::holds;
 use recovery::projects;
-use recovery::rebind::{self, Journal, patch_volume};
 use recovery::recreate::outcome;
 use recovery::roots::{HostPath, Root};
 use recovery::say;
-use recovery::typed::{PersistentVolume, Pod};
+use recovery::typed::Pod;
 use recovery::volumes::Volume;
 use recovery::wait::{Wait, wait_until};
-use serde_json::json;
 use terminal::{Consent, WithoutTerminal, command};
 
 use super::in_place::{self, Target};
 use super::plan::{Plan, Transfer};
 use super::project_folders::MissingFolders;
 use super::source::{Restore, VolumeCopy};
-use super::{lost_volumes, occupied, survey};
+use super::{occupied, survey};
 use crate::files::Selection;
 
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -116,6 +114,9 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
         if found.is_admitted && !must_wait { targets.push(target) } else { postponed.push(target) }
     }
 
+    if !plan.steps().is_empty() {
+        restore.begin_changes()?;
+    }
     restore.write_values(&plan.values)?;
     source.ways_back.borrow_mut().extend(plan.next_step.clone());
 
@@ -151,30 +152,6 @@ fn declare_again(restore: &Restore<'_>, saved: &HostPath) -> Result<()> {
     let mut namespaces = entries.flat_map(|entry| &entry.namespaces);
     namespaces
         .try_for_each(|scope| projects::declare_project_file(&restore.config.data_dir, scope, &saved.path))
-}
-
-/// Gives the claims that exist their files. Returns the volumes that have got the backup's.
-pub fn mend_volumes(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Vec<Volume>> {
-    let api = restore.api;
-    if !plan.moved_volumes.is_empty() {
-        Journal { volumes: plan.moved_volumes.clone(), ..Journal::default() }.save(api, restore.lock)?;
-        rebind::complete(api, restore.lock)?;
-    }
-
-    for volume in &plan.reservations {
-        let live: PersistentVolume = api.get_object(None, volume.name()).wait()?;
-        ensure!(
-            live.spec().claim_ref == volume.spec().claim_ref,
-            "the volume {} has changed meanwhile",
-            volume.name()
-        );
-
-        let metadata = json!({"resourceVersion": live.metadata.resource_version});
-        let spec = json!({"claimRef": {"uid": null, "resourceVersion": null}});
-        patch_volume(api, volume.name(), json!({"metadata": metadata, "spec": spec}))?;
-    }
-
-    lost_volumes::execute(restore, &plan.lost_volumes, stored_pods)
 }
 
 /// The steps that need the workloads to exist.

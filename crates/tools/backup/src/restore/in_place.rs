@@ -177,11 +177,10 @@ pub fn work<'a>(
     selection: &Selection,
     stop: Stop,
 ) -> Work<'a> {
-    let command = ["backup".to_owned(), "restore".to_owned()];
-    let command = command.into_iter().chain(restore.request.arguments(&restore.source.backup.name)).collect();
     let roots = targets.iter().map(|target| &target.root).collect();
 
-    let mut work = Work::new(Kind::Restore, command, roots, stop);
+    let mut work = Work::new(Kind::Restore, restore.command(), roots, stop);
+    work.job.part_of = restore.entry_id();
     work.job.places.iter_mut().for_each(|place| place.paths.clone_from(&selection.paths));
     work.job.source = Some(restore.source.backup.name.clone());
     work.job.values = restore.source.replaced_values.borrow().clone();

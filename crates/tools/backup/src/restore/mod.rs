@@ -1,13 +1,17 @@
 //! `isopod backup restore`.
 //!
-//! The `flags` become a `request`, whose subject chooses the planner. `survey` gathers facts, `plan` decides, and `execute` shows the plan, asks, acts and checks. A node creates a volume
-//! only if it has none of that name, and only when all of its files have arrived. `volume_copy::occupant` decides
-//! whether the files in a place stay. `in_place` replaces them, once `keeping` has saved them for the [`WayBack`]. Each
-//! restore does whatever is still to be done, so that it can be repeated.
+//! The `flags` become a `request`, whose subject chooses the planner. `survey` gathers facts, `plan` decides, and
+//! `sequence` carries the plan out, with the steps in `execute`, `mending` and `mounted`. A `rollback` changes only the
+//! files of places that exist. Both work within one `entry` of the journal.
+//!
+//! A node creates a volume only if it has none of that name, and only when all of its files have arrived.
+//! `volume_copy::occupant` decides whether the files in a place stay. `in_place` replaces them, once `keeping` has saved
+//! them for the [`WayBack`]. Each restore does whatever is still to be done, so that it can be repeated.
 
 mod application;
 mod awaited_workloads;
 mod cluster;
+mod entry;
 mod execute;
 mod flags;
 mod hooks;
@@ -17,6 +21,7 @@ mod isolation;
 mod keeping;
 mod latest;
 mod lost_volumes;
+mod mending;
 mod mounted;
 mod namespace;
 mod occupied;
@@ -26,13 +31,14 @@ mod plan;
 mod project_folders;
 mod request;
 mod rollback;
+mod running_cluster;
+mod sequence;
 mod source;
 mod survey;
 mod versions;
 mod way_back;
 
 use ::application::advice;
-use ::application::check::Check;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use flags::Flags;
@@ -46,16 +52,10 @@ pub use self::application::{roll_back, roll_back_application};
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
 use crate::lineage::Lineage;
-use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
-use crate::status::Status;
 use recovery::connection::Connection;
-use recovery::executor;
-use recovery::lock::Lock;
-use recovery::typed::PersistentVolume;
-use recovery::volumes::Volume;
-use recovery::wait::Wait;
-use source::Source;
+use running_cluster::with_chosen_backup;
+use source::{Source, with_catalog};
 
 /// Without a running server, restores the whole cluster and starts it. In a running cluster, restores a namespace or the
 /// volumes that are lost.
@@ -76,26 +76,28 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
                 rollback::extract(&source, cluster, directory, request, files)
             })
         }
-        Subject::Files(files) => into_running_cluster(config, machine, request, |restore| {
-            rollback::run(restore, cluster, files, Purpose::Restore)
-        }),
-        Subject::Values(_) | Subject::Namespace => {
-            into_running_cluster(config, machine, request, |restore| namespace::restore(restore, cluster))
-        }
-        Subject::LostVolumes => into_running_cluster(config, machine, request, |restore| {
-            lost_volumes::restore_all(restore, cluster)
-        }),
+        Subject::Files(files) => with_chosen_backup(
+            config,
+            || machine.connect(),
+            request,
+            |restore| rollback::run(restore, cluster, files, Purpose::Restore),
+        ),
+        Subject::Values(_) | Subject::Namespace => with_chosen_backup(
+            config,
+            || machine.connect(),
+            request,
+            |restore| namespace::restore(restore, cluster),
+        ),
+        Subject::LostVolumes => with_chosen_backup(
+            config,
+            || machine.connect(),
+            request,
+            |restore| lost_volumes::restore_all(restore, cluster),
+        ),
         Subject::WholeCluster { .. } => {
             with_catalog(config, |restic, catalog| whole_cluster(config, machine, restic, catalog, request))
         }
     }
-}
-
-/// No backup is deleted during the `work`.
-fn with_catalog(config: &Config, work: impl FnOnce(&Restic, &Catalog) -> Result<()>) -> Result<()> {
-    let restic = Restic::new(config)?;
-    let _reading = RepositoryUse::read(config)?;
-    work(&restic, &Catalog::read(&restic)?)
 }
 
 fn whole_cluster(
@@ -135,52 +137,6 @@ fn whole_cluster(
     cluster::start_and_finish(config, machine, &source, request)
 }
 
-/// Chooses the backup for a restore that names no application.
-fn into_running_cluster(
-    config: &Config,
-    machine: &dyn Machine,
-    request: &Request,
-    act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
-) -> Result<()> {
-    with_catalog(config, |restic, catalog| {
-        let api = machine.connect()?;
-        let own_cluster = Lineage::load(&api)?;
-        let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
-        let source = latest::open(restic, catalog, Some(&own_cluster), request, has_all)?;
-        let backup = source.backup;
-        ensure!(
-            request.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
-            "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
-             this cluster: {}, then repeat the command with --force",
-            backup.name,
-            advice::isopod("down")
-        );
-
-        checked(config, &api, source, request, None, act)
-    })
-}
-
-/// Ends a restore through the check of the applications. The one that is `required` must answer, even if no pod stops.
-fn checked(
-    config: &Config,
-    api: &Connection,
-    source: Source<'_>,
-    request: &Request,
-    required: Option<&str>,
-    act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
-) -> Result<()> {
-    let versions = versions::Versions::read(&source, request)?;
-    let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
-        if let Some((namespace, name)) = request.scope().zip(required) {
-            check.require(namespace, name);
-        }
-        in_running_cluster(config, api, check, source, request, act)
-    });
-
-    versions.report(api, request);
-    outcome
-}
-
 /// The name of the newest backup with the files of all these claims.
 pub fn find_backup_of_claims(
     config: &Config,
@@ -190,50 +146,4 @@ pub fn find_backup_of_claims(
 ) -> Result<Option<String>> {
     let catalog = Catalog::read(&Restic::new(config)?)?;
     Ok(latest::with_claims(&catalog, &Lineage::load(api)?, namespace, claims))
-}
-
-/// Does what precedes and follows every restore into a running cluster.
-fn in_running_cluster(
-    config: &Config,
-    api: &Connection,
-    check: &Check,
-    mut source: Source<'_>,
-    request: &Request,
-    act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
-) -> Result<()> {
-    let repository = source.restic.location();
-    if request.backup == crate::catalog::LATEST
-        && let Some(last) = Status::load(api)?.last_backup_missing_from(&repository, source.catalog)
-    {
-        terminal::note!(
-            "warning: the cluster's last backup, of {}, is not in {repository} on this machine, so this restores an \
-             older one. If another server has a directory of that name, restore there",
-            last.strftime("%Y-%m-%d %H:%M UTC")
-        );
-    }
-
-    let lock = Lock::reserve(api, config.server())?;
-    if !request.consent.dry_run {
-        if let Some(namespace) = request.scope() {
-            check.cover(namespace).wait()?;
-        }
-        executor::clean_up(api, &lock)?;
-    }
-    if request.is_copy() {
-        source.add_paths_as_volumes();
-    }
-    source.add_origins(
-        source.catalog,
-        api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect(),
-    )?;
-
-    let outcome = act(&source::Restore { config, api, lock: &lock, check, source: &source, request });
-
-    if lock.is_taken()
-        && !request.consent.dry_run
-        && let Err(error) = Status::record_restore(api)
-    {
-        terminal::note!("warning: failed to postpone a backup that may be due: {error:#}");
-    }
-    source.conclude(outcome)
 }

@@ -212,6 +212,7 @@ fn replace_claims(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> 
         return Ok(());
     }
 
+    restore.begin_changes()?;
     let pods = holds::users_of(api, &Vec::from_iter(&roots))?;
     rebind::Journal { claims: new_claims, ..rebind::Journal::for_pods(api, &pods)? }.save(api, lock)?;
     rebind::complete(api, lock)

@@ -22,8 +22,9 @@ use super::in_place::{self, Target};
 use super::pins::Pins;
 use super::plan::{self, Plan, Stored, Transfer};
 use super::request::Subject;
+use super::sequence::{self, Arrivals, Counts};
 use super::source::{Restore, Source};
-use super::{awaited_workloads, execute, hooks, images, isolation, mounted, survey};
+use super::{execute, hooks, images, isolation, mounted, survey};
 use crate::files::Selection;
 
 pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
@@ -70,7 +71,12 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         return Ok(());
     }
 
-    let (created, replaced) = carry_out(restore, cluster, &plan, &refills, &stored)?;
+    refills.iter().try_for_each(|target| target.verify(&in_place::everything(), request))?;
+    let Counts { created, replaced } =
+        sequence::run(restore, cluster, &plan, &stored.pods, |earlier_pods| {
+            prepare(restore, &plan, &refills, &stored, earlier_pods)
+        })?;
+
     let is_whole = execute::check_files(restore, &plan)?;
     let has_storage = plan.restores_storage() || source.has_written_mounts.get();
     if created == 0 && replaced == 0 && !has_storage {
@@ -110,19 +116,26 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
     if !execute::approve(restore.request.consent, cluster, plan)? {
         return Ok(());
     }
+
+    restore.in_entry(restore.extent(!plan.values.is_empty()), || {
+        if plan.values.is_empty() {
+            return Ok(());
+        }
+
+        // It has no places, but lets an undo know what to take back.
+        let mut work = in_place::work(restore, &[], &Selection::default(), Stop::NoPods);
+        work.job.values = plan.values.in_journal();
+        in_place::run(restore, work, &[], &Selection::default(), &|| Ok(()))?;
+
+        execute::begin(restore, plan)?;
+        plan.values.offer_ways_back(restore.check);
+        Ok(plan.values.restart(restore.api, restore.check).wait()?)
+    })?;
     if plan.values.is_empty() {
         say!("nothing was changed, because the values are the saved ones already");
         return Ok(());
     }
 
-    // It has no places, but lets an undo know what to take back.
-    let mut work = in_place::work(restore, &[], &Selection::default(), Stop::NoPods);
-    work.job.values = plan.values.in_journal();
-    in_place::run(restore, work, &[], &Selection::default(), &|| Ok(()))?;
-
-    execute::begin(restore, plan)?;
-    plan.values.offer_ways_back(restore.check);
-    plan.values.restart(restore.api, restore.check).wait()?;
     execute::check_files(restore, plan)?;
     say!("restored the values of {}", terminal::names(names));
     Ok(())
@@ -179,105 +192,61 @@ fn conclusion(scope: &str, has_storage: bool, created: usize, replaced: usize, i
     )
 }
 
-/// Returns how many objects it has created, and how many have got other values.
-fn carry_out(
+/// Writes the files of the claims that are new or were created again, and readies the objects that follow them.
+fn prepare<'a>(
     restore: &Restore<'_>,
-    cluster: &str,
     plan: &Plan,
     refills: &[Target<'_>],
-    stored: &Stored,
-) -> Result<(usize, usize)> {
+    stored: &'a Stored,
+    earlier_pods: &[Pod],
+) -> Result<Arrivals<'a>> {
     let api = restore.api;
     let pods = &stored.pods;
-    refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
-
-    let backup = plan.needs_saved_images.then_some(restore.source.backup.name.as_str());
-    awaited_workloads::set(api, &stored.name, backup)?;
-    let postponed = execute::begin(restore, plan)?;
 
     let refilled: Vec<Volume> = plan.refills.iter().map(|(_, volume)| volume.clone()).collect();
     let restarting = hooks::due(pods, &refilled, |_| false);
     if restarting.iter().any(|pod| hooks::init_pod(pod).is_some()) {
         prepare_workloads(restore, &plan.objects, &restarting, &[])?;
     }
-    let earlier_pods = api.list_all::<Pod>().wait()?;
     in_place::write(restore, refills, &in_place::everything(), Stop::AllPods)?;
 
+    let mut volumes =
+        create_volumes(restore, plan, pods).inspect_err(|_| hooks::warn_of_skipped(&restarting))?;
+    let mut objects = plan.objects.clone();
+    objects.extend(volumes.iter().map(|placed| placed.json().clone()));
+
+    let mut absent = Vec::new();
+    for pod in pods.iter().filter(|pod| claims_of(pod).next().is_none()) {
+        if !earlier_pods.iter().any(|live| hooks::succeeds(live, pod)) && !has_controller(api, pod)? {
+            absent.push(pod);
+        }
+    }
+    let mut returning = hooks::due(pods, &volumes, |pod| absent.contains(&pod));
+    returning.retain(|pod| !restarting.contains(pod));
+    prepare_workloads(restore, &objects, &returning, &plan.new_volumes)?;
+
+    let created = pin_images(restore, plan, &mut objects, pods)?;
+    volumes.extend_from_slice(&refilled);
+    Ok(Arrivals { objects, created, volumes, refilled, pods: absent })
+}
+
+/// Sends the files of the new volumes to their nodes. Returns the PersistentVolumes to create for them.
+fn create_volumes(restore: &Restore<'_>, plan: &Plan, pods: &[Pod]) -> Result<Vec<Volume>> {
     // Otherwise the provisioner could give such a claim an empty volume meanwhile.
     for claim in &plan.waiting_claims {
         let patch = json!({"spec": {"volumeName": claim.volume_name()}});
-        patch_claim(api, claim.key(), patch).with_context(|| {
+        patch_claim(restore.api, claim.key(), patch).with_context(|| {
             format!("cannot choose the volume of the claim {}. Repeat the command", claim.name())
         })?;
     }
 
-    let mut objects = plan.objects.clone();
-    let mut restored: Vec<Volume> = Vec::new();
+    let mut placed = Vec::new();
     for transfer @ Transfer { volume, node, .. } in &plan.new_volumes {
         let Some(copy) = execute::copy_for(restore, transfer) else { continue };
-        let sent = restore.send(copy, volume, node, &volume.new_directory(""));
-        restored.extend(sent.inspect_err(|_| hooks::warn_of_skipped(&restarting))?);
+        placed.extend(restore.send(copy, volume, node, &volume.new_directory(""))?);
         rebind::warn_of_obstacles(volume, pods, node);
     }
-    objects.extend(restored.iter().map(|placed| placed.json().clone()));
-
-    let mut before = hooks::Before::read(api)?;
-    before.pods = earlier_pods;
-    before.recreated.clone_from(&refilled);
-
-    let mut absent = Vec::new();
-    for pod in pods.iter().filter(|pod| {
-        claims_of(pod).next().is_none() && !before.pods.iter().any(|live| hooks::succeeds(live, pod))
-    }) {
-        if !has_controller(api, pod)? {
-            absent.push(pod.name());
-        }
-    }
-    let returns = |pod: &Pod| absent.contains(&pod.name());
-    let mut returning = hooks::due(pods, &restored, returns);
-    returning.retain(|pod| !restarting.contains(pod));
-    prepare_workloads(restore, &objects, &returning, &plan.new_volumes)?;
-    let credentials = pin_images(restore, plan, &mut objects, pods)?;
-    restored.extend(refilled);
-    restored.extend(execute::mend_volumes(restore, plan, pods)?);
-
-    let due = hooks::due(pods, &restored, returns);
-    let created =
-        credentials + rebind::recreate(api, objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
-    awaited_workloads::set(api, &stored.name, None)?;
-
-    execute::finish(restore, plan, postponed)?;
-    images::restore_for_pending(restore)?;
-    mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
-    let replaced_later = restore_values_of_mounts(restore, cluster, plan, pods, &before.recreated)?;
-    hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
-    plan.values.restart(api, restore.check).wait()?;
-    Ok((created, plan.values.replaced() + replaced_later))
-}
-
-/// Only its mount shows whether a CSI or NFS volume gets the saved files, so its Secrets need a plan of their own.
-/// Returns how many have got other values.
-fn restore_values_of_mounts(
-    restore: &Restore<'_>,
-    cluster: &str,
-    plan: &Plan,
-    pods: &[Pod],
-    written: &[Volume],
-) -> Result<usize> {
-    let claims =
-        Vec::from_iter(written.iter().filter(|volume| volume.needs_mount()).map(|volume| volume.claim()));
-    let api = restore.api;
-    let live = Live::read(api, claims.iter().map(|(scope, _)| *scope).collect()).wait()?;
-
-    let addition = plan.for_values_of_claims(&claims, pods, &live);
-    if addition.values.replaced() == 0 || !execute::approve(restore.request.consent, cluster, &addition)? {
-        return Ok(0);
-    }
-
-    execute::begin(restore, &addition)?;
-    addition.values.restart(api, restore.check).wait()?;
-    addition.values.check(api).wait()?;
-    Ok(addition.values.replaced())
+    Ok(placed)
 }
 
 /// Whether the controller of a stored pod exists. Then the restore does not bring that pod back.

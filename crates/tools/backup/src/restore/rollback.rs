@@ -335,29 +335,58 @@ pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: 
     plan.add_effects(restore, &targets, &values)?;
     if !request.consent.approve(cluster, &plan)? {
         restore.advise_on_values(&values);
-        return Ok(());
+        if request.consent.dry_run {
+            return Ok(());
+        }
+        return in_own_entry(restore, &targets, purpose, false, || Ok(()));
     }
 
-    restore.lock.check()?;
     let stop = if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods };
     if stop == Stop::AllPods {
         targets.iter().try_for_each(|target| target.verify(selection, request))?;
     }
 
-    let mut work = work(restore, chosen, &targets, selection, stop, purpose);
-    work.job.values = values.in_journal();
-    let while_stopped = || {
-        restore.write_values(&values)?;
-        if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
-    };
-    in_place::run(restore, work, &targets, selection, &while_stopped)?;
-    drop(holders);
+    let is_handover = matches!(purpose, Purpose::Handover(_));
+    in_own_entry(restore, &targets, purpose, true, || {
+        restore.lock.check()?;
+        let mut work = work(restore, chosen, &targets, selection, stop, purpose);
+        work.job.values = values.in_journal();
+        let while_stopped = || {
+            // The executor does not count a job that stops no pods as a change.
+            if !values.is_empty() {
+                restore.begin_changes()?;
+            }
+            restore.write_values(&values)?;
+            if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
+        };
+        in_place::run(restore, work, &targets, selection, &while_stopped)?;
+        restore.begin_changes()?;
+        drop(holders);
 
-    if !matches!(purpose, Purpose::Handover(_)) {
-        values.restart(api, restore.check).wait()?;
+        if !is_handover {
+            values.restart(api, restore.check).wait()?;
+        }
+        Ok(())
+    })?;
+
+    if !is_handover {
         values.check(api).wait()?;
     }
     Ok(())
+}
+
+/// Runs `work` in the restore's entry of the journal, unless the rollback is a part of another command.
+fn in_own_entry(
+    restore: &Restore<'_>,
+    targets: &[Target<'_>],
+    purpose: Purpose<'_>,
+    has_work: bool,
+    work: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    if !matches!(purpose, Purpose::Restore) {
+        return work();
+    }
+    restore.in_entry(restore.extent_of_roots(targets.iter().map(|target| &target.root), has_work)?, work)
 }
 
 fn work<'a>(

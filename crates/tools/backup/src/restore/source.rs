@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use application::check::{Check, ReadyResource};
 use application::jobs::ReplacedValues;
 use recovery::connection::Connection;
+use recovery::entry::Entry;
 use recovery::lock::{Lock, TransferLock};
 use recovery::object;
 use recovery::roots::{HostPath, name_on_node};
@@ -27,6 +28,7 @@ use crate::cluster_archive;
 use crate::config::Config;
 use crate::files::Files;
 use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedPath, SavedVolume};
+use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 
 /// On a PersistentVolume: the backup and the volume that it was made from.
@@ -298,6 +300,13 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Opens the repository for `work`, during which no backup is deleted.
+pub fn with_catalog(config: &Config, work: impl FnOnce(&Restic, &Catalog) -> Result<()>) -> Result<()> {
+    let restic = Restic::new(config)?;
+    let _reading = RepositoryUse::read(config)?;
+    work(&restic, &Catalog::read(&restic)?)
+}
+
 pub fn read_objects(restic: &Restic, backup: &Backup, wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
     let objects = cluster_archive::read_objects(restic.read(backup.snapshot(CLUSTER_FILE)?)?, wanted);
     objects.with_context(|| format!("cannot read the objects of backup {}", backup.name))
@@ -364,6 +373,8 @@ pub struct Restore<'a> {
     pub config: &'a Config,
     pub api: &'a Connection,
     pub lock: &'a Lock,
+    /// The journal's entry, during [`Restore::in_entry`].
+    pub entry: &'a RefCell<Option<Entry>>,
     pub check: &'a Check,
     pub source: &'a Source<'a>,
     pub request: &'a Request,

@@ -16,7 +16,8 @@ use terminal::{Consent, Steps, WithoutTerminal};
 
 use super::request::{ChosenFiles, Request};
 use super::rollback::{self, Purpose};
-use super::source::Source;
+use super::running_cluster::with_lock;
+use super::source::{Source, with_catalog};
 use crate::config::Config;
 
 /// The request to take back a job.
@@ -70,7 +71,7 @@ impl WayBack<'_> {
         };
         let request = request.with_data_dirs(config)?;
 
-        super::with_catalog(config, |restic, catalog| {
+        with_catalog(config, |restic, catalog| {
             let backup = catalog
                 .select(name, None)
                 .context("cannot find the replaced files. Is the same disk connected?")?;
@@ -84,14 +85,9 @@ impl WayBack<'_> {
             let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
             let application = label.map(|(_, name)| name.to_owned());
             let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
-            super::in_running_cluster(
-                config,
-                self.api,
-                check,
-                source,
-                &request.with_files(files),
-                |restore| rollback::run(restore, self.cluster, files, Purpose::WayBack(job)),
-            )
+            with_lock(config, self.api, check, source, &request.with_files(files), |restore| {
+                rollback::run(restore, self.cluster, files, Purpose::WayBack(job))
+            })
         })
     }
 

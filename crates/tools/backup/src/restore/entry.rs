@@ -1,0 +1,203 @@
+//! The journal entry of a restore, which is open from before the restore's first change until after its last.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use application::jobs::{Job, Kind, Scope};
+use recovery::entry::Entry;
+use recovery::journal::Journal;
+use recovery::roots::Root;
+
+use super::request::Subject;
+use super::source::Restore;
+use crate::application_data::read_applications;
+
+/// The subject of a whole cluster's restore. A restore of lost volumes has it too, because that is all that is left to do
+/// once the restored cluster runs.
+pub const CLUSTER: &str = "the cluster";
+
+/// What a restore changes.
+pub struct Extent {
+    /// See [`Job::subjects`].
+    pub subjects: BTreeSet<String>,
+    pub scopes: BTreeSet<Scope>,
+    /// False if the plan has nothing to do. The restore then opens no new entry, but closes an interrupted one.
+    pub has_work: bool,
+}
+
+impl Restore<'_> {
+    /// All that the request names.
+    pub fn extent(&self, has_work: bool) -> Extent {
+        let Some(namespace) = self.request.scope() else {
+            return Extent { subjects: [CLUSTER.into()].into(), scopes: [Scope::Cluster].into(), has_work };
+        };
+
+        let subjects = match &self.request.subject {
+            Subject::Values(names) => names.iter().map(|name| format!("{name} in {namespace}")).collect(),
+            _ => [format!("the namespace {namespace}")].into(),
+        };
+        Extent { subjects, scopes: [Scope::Namespace(namespace.into())].into(), has_work }
+    }
+
+    /// Only these volumes and host paths, and the applications that use them.
+    pub fn extent_of_roots<'r>(
+        &self,
+        roots: impl Iterator<Item = &'r Root>,
+        has_work: bool,
+    ) -> Result<Extent> {
+        let listing = read_applications(self.api)?;
+        let mut extent = Extent { subjects: BTreeSet::new(), scopes: BTreeSet::new(), has_work };
+
+        for place in roots.map(Root::in_journal) {
+            let users = listing.applications.iter().filter(|application| place.belongs_to(application));
+            let scopes: BTreeSet<Scope> = users.map(Scope::of).collect();
+            extent.scopes.extend(if scopes.is_empty() { self.extent(has_work).scopes } else { scopes });
+            extent.subjects.insert(place.label);
+        }
+        Ok(extent)
+    }
+
+    /// What follows `isopod` in the command that continues this restore.
+    pub fn command(&self) -> Vec<String> {
+        let arguments = self.request.arguments(&self.source.backup.name);
+        ["backup", "restore"].map(str::to_owned).into_iter().chain(arguments).collect()
+    }
+
+    /// Runs `work` with the restore's entry open. Within another call, `work` is a part of that call's entry.
+    ///
+    /// If `work` fails after a change, the entry stays open.
+    pub fn in_entry<T>(&self, extent: Extent, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        if self.entry_id().is_some() {
+            return work();
+        }
+
+        let journal = Journal::load(self.api)?;
+        let interrupted = interrupted(&journal.jobs, &extent.subjects).next_back().cloned();
+        if interrupted.is_none() && !extent.has_work {
+            return work();
+        }
+
+        let job = Job {
+            kind: Kind::Restore,
+            command: self.command(),
+            source: Some(self.source.backup.name.clone()),
+            subjects: extent.subjects,
+            scopes: extent.scopes,
+            is_cancelled: false,
+            ..interrupted.unwrap_or_default()
+        };
+        self.entry.replace(Some(Entry::open(self.api, job)?));
+
+        let outcome = work();
+        let Some(entry) = self.entry.take() else { return outcome };
+        match outcome {
+            Ok(value) => self.close(entry).map(|()| value),
+            Err(error) => {
+                if let Err(also) = self.close_if_unchanged(entry) {
+                    terminal::note!("warning: failed to record the end of the restore: {also:#}");
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// The ID of the open entry, which the executor's jobs are steps of.
+    pub fn entry_id(&self) -> Option<String> {
+        self.entry.borrow().as_ref().map(|entry| entry.job().id.clone())
+    }
+
+    /// Must precede a change that the executor does not record. The entry cannot be cancelled afterwards.
+    pub fn begin_changes(&self) -> Result<()> {
+        self.lock.check()?;
+        match self.entry.borrow_mut().as_mut() {
+            Some(entry) if !entry.job().has_changed => entry.record(|job| job.has_changed = true),
+            _ => Ok(()),
+        }
+    }
+
+    /// Also closes the other interrupted entries whose work this restore has done.
+    fn close(&self, entry: Entry) -> Result<()> {
+        let own = entry.job();
+        let mut journal = Journal::load(self.api)?;
+        let others = interrupted(&journal.jobs, &own.subjects).filter(|job| job.id != own.id);
+        let done: Vec<String> = others.map(|job| job.id.clone()).collect();
+
+        if !done.is_empty() {
+            journal.jobs.iter_mut().filter(|job| done.contains(&job.id)).for_each(|job| job.is_open = false);
+            journal.save(self.api)?;
+        }
+        entry.close()
+    }
+
+    fn close_if_unchanged(&self, entry: Entry) -> Result<()> {
+        let own = entry.job();
+        let journal = Journal::load(self.api)?;
+        if !own.has_changed && !steps(&journal.jobs, own).any(|step| step.has_changed) {
+            return entry.close();
+        }
+
+        if let Some(command) = own.way_to_abandon() {
+            terminal::note!(
+                "note: the restore counts as unfinished until you repeat it, with this backup or another. To give it \
+                 up instead, run: {command}"
+            );
+        }
+        Ok(())
+    }
+}
+
+pub fn steps<'a>(jobs: &'a [Job], entry: &'a Job) -> impl Iterator<Item = &'a Job> {
+    jobs.iter().filter(|job| job.part_of.as_ref() == Some(&entry.id))
+}
+
+/// The unfinished entries that a restore of `subjects` completes, whatever its backup and flags. The oldest is first.
+pub fn interrupted<'a>(
+    jobs: &'a [Job],
+    subjects: &'a BTreeSet<String>,
+) -> impl DoubleEndedIterator<Item = &'a Job> {
+    let entries = jobs.iter().filter(|job| !job.subjects.is_empty() && job.subjects.is_subset(subjects));
+    entries.filter(|entry| !entry.is_finished() || steps(jobs, entry).any(|step| !step.is_finished()))
+}
+
+#[cfg(test)]
+mod tests {
+    use application::jobs::Place;
+
+    use super::*;
+
+    fn subjects(names: &[&str]) -> BTreeSet<String> {
+        names.iter().map(|name| name.to_string()).collect()
+    }
+
+    fn continued(jobs: &[Job], names: &[&str]) -> Vec<String> {
+        interrupted(jobs, &subjects(names)).map(|job| job.id.clone()).collect()
+    }
+
+    #[test]
+    fn a_restore_continues_only_the_entries_whose_work_it_does_in_full() {
+        let entry = |id: &str, names: &[&str], is_open| Job {
+            id: id.into(),
+            subjects: subjects(names),
+            is_open,
+            ..Job::default()
+        };
+        let jobs = [
+            entry("closed", &["shop/a"], false),
+            entry("one", &["shop/a"], true),
+            entry("both", &["shop/a", "shop/b"], true),
+            entry("update", &[], true),
+        ];
+
+        assert_eq!(continued(&jobs, &["shop/a"]), ["one"]);
+        assert_eq!(continued(&jobs, &["shop/a", "shop/b"]), ["one", "both"]);
+        assert!(continued(&jobs, &["shop/b", "the namespace shop"]).is_empty());
+    }
+
+    #[test]
+    fn a_closed_entry_is_continued_while_one_of_its_steps_is_unfinished() {
+        let entry = Job { id: "first".into(), subjects: subjects(&["the cluster"]), ..Job::default() };
+        let step = Job { part_of: Some("first".into()), places: vec![Place::default()], ..Job::default() };
+
+        assert_eq!(continued(&[entry, step], &["the cluster"]), ["first"]);
+    }
+}

@@ -1,0 +1,138 @@
+//! Gives the claims that exist a volume with files again, because their Node was deleted, or lacks their directory.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use erased::Sort;
+use recovery::connection::Connection;
+use recovery::local_volumes::{ListedDirectory, LocalVolumes};
+use recovery::pods::delete_pod;
+use recovery::rebind::{self, Journal, patch_volume};
+use recovery::say;
+use recovery::typed::{PersistentVolume, Pod};
+use recovery::volumes::{LEFT_BEHIND, Volume};
+use recovery::wait::Wait;
+use serde_json::json;
+
+use super::plan::{self, Origin, Plan, Transfer};
+use super::source::Restore;
+use super::{execute, hooks, images};
+
+/// Gives the claims that exist their files. Returns the volumes that have got the backup's.
+///
+/// `stored_pods` are those of the backup: a pod without a controller is deleted with its Node.
+pub fn run(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Vec<Volume>> {
+    let api = restore.api;
+    if !plan.moved_volumes.is_empty() {
+        Journal { volumes: plan.moved_volumes.clone(), ..Journal::default() }.save(api, restore.lock)?;
+        rebind::complete(api, restore.lock)?;
+    }
+
+    for volume in &plan.reservations {
+        let live: PersistentVolume = api.get_object(None, volume.name()).wait()?;
+        ensure!(
+            live.spec().claim_ref == volume.spec().claim_ref,
+            "the volume {} has changed meanwhile",
+            volume.name()
+        );
+
+        let metadata = json!({"resourceVersion": live.metadata.resource_version});
+        let spec = json!({"claimRef": {"uid": null, "resourceVersion": null}});
+        patch_volume(api, volume.name(), json!({"metadata": metadata, "spec": spec}))?;
+    }
+
+    let mut restored = Vec::new();
+    for transfer in &plan.lost_volumes {
+        mend(restore, transfer, stored_pods, &mut restored)
+            .inspect_err(|_| hooks::warn_of_skipped(&hooks::due(stored_pods, &restored, |_| false)))?;
+    }
+    Ok(restored)
+}
+
+fn mend(
+    restore: &Restore<'_>,
+    transfer: &Transfer,
+    stored_pods: &[Pod],
+    restored: &mut Vec<Volume>,
+) -> Result<()> {
+    let api = restore.api;
+    let Transfer { volume, origin, node } = transfer;
+    let stays = node.name() == volume.node();
+
+    let stored = restore.source.workloads()?.iter().map(|workload| &workload.pod);
+    images::restore(restore, node.name(), stored.filter(|pod| pod.namespace() == volume.claim().0));
+
+    let placed = match origin {
+        Origin::Trash => {
+            LocalVolumes::restore(api, node.name(), volume.directory()).wait()?;
+            say!("took {volume} from the trash of {}, whose files are newer than the backup", volume.node());
+            return Ok(());
+        }
+        Origin::Directory(path) => {
+            say!("{volume} gets the directory {path}, which {} has already", node.name());
+            return point_to(restore, transfer, volume.placed(node, Path::new(path)), stored_pods);
+        }
+        Origin::Empty => Some(create_empty(api, transfer)?),
+        Origin::Backup(saved) => {
+            // The init hook of a pod with several volumes runs before the first of them returns.
+            let mut returning = hooks::due(stored_pods, std::slice::from_ref(volume), |_| false);
+            returning.retain(|pod| !restored.iter().any(|earlier| earlier.is_used_by(pod)));
+            hooks::run_init(restore, node.name(), &returning);
+
+            let copy = execute::copy_for(restore, transfer).context("the backup lacks a volume")?;
+            let directory =
+                if stays { volume.directory().to_owned() } else { plan::directory_for(volume, saved) };
+            restore.send(copy, volume, node, &directory)?.inspect(|_| restored.push(volume.clone()))
+        }
+    };
+
+    let Some(mut placed) = placed.filter(|_| !stays) else { return Ok(()) };
+    ensure!(api.node(volume.node())?.is_none(), "node {} has come back, and keeps {volume}", volume.node());
+    placed.0.annotate(LEFT_BEHIND, Some(&format!("{}:{}", volume.node(), volume.path())));
+    say!("if {} still has its disk, newer files of {volume} stay there in {}", volume.node(), volume.path());
+    point_to(restore, transfer, placed, stored_pods)
+}
+
+fn create_empty(api: &Connection, transfer: &Transfer) -> Result<Volume> {
+    let Transfer { volume, node, .. } = transfer;
+    let mut route =
+        format!("{}?size={}", LocalVolumes::route(node.name(), volume.directory())?, volume.capacity());
+    if let Some(root) = volume.annotation(recovery::roots::NODE_PATH) {
+        route += &format!("&nodePath={}", client::path::query_value(root));
+    }
+
+    let created: ListedDirectory = api.request(http::Method::PUT, &route, None).wait()?;
+    let path = Path::new(&created.path);
+    ensure!(
+        path.ends_with(volume.directory()),
+        "node {} has made another directory than that of {volume}",
+        node.name()
+    );
+    say!("{volume} starts empty, because it opts out of backups");
+    Ok(volume.placed(node, path))
+}
+
+/// Replaces the PersistentVolume, and the pods that wait for it on its former node.
+fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_pods: &[Pod]) -> Result<()> {
+    let Restore { api, lock, .. } = *restore;
+    let volume = &transfer.volume;
+    let is_node_gone = api.node(volume.node())?.is_none();
+
+    let mut stranded = api.list_all::<Pod>().wait()?;
+    stranded.retain(|pod| volume.is_used_by(pod) && pod.is_on(volume.node()));
+    let known = stranded.iter().chain(stored_pods.iter().filter(|_| is_node_gone));
+    let mut pods: Vec<Pod> =
+        known.filter(|pod| volume.is_used_by(pod) && pod.controller().is_none()).cloned().collect();
+    pods.order_by(|a, b| a.name().cmp(b.name()));
+    pods.dedup_by(|a, b| a.name() == b.name());
+
+    // Without a node, no kubelet will confirm their end.
+    stranded.iter().try_for_each(|pod| delete_pod(api, pod, is_node_gone.then_some(0)))?;
+    Journal { volumes: vec![placed], pods, ..Journal::default() }.save(api, lock)?;
+    rebind::complete(api, lock)?;
+
+    let unpinned: Vec<Pod> =
+        stored_pods.iter().filter(|pod| !recovery::projects::is_service(pod)).cloned().collect();
+    rebind::warn_of_obstacles(volume, &unpinned, &transfer.node);
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! What surrounds every restore into a running cluster: the choice of its backup, the check of the applications, and
+//! the lock. Each function here calls the next.
+
+use std::cell::RefCell;
+
+use anyhow::{Result, ensure};
+use application::advice;
+use application::check::Check;
+use recovery::connection::Connection;
+use recovery::executor;
+use recovery::lock::Lock;
+use recovery::typed::PersistentVolume;
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
+
+use super::request::Request;
+use super::source::{Restore, Source, with_catalog};
+use super::{latest, versions};
+use crate::config::Config;
+use crate::lineage::Lineage;
+use crate::status::Status;
+
+/// Chooses the backup for a restore that names no application.
+pub fn with_chosen_backup(
+    config: &Config,
+    connect: impl FnOnce() -> Result<Connection>,
+    request: &Request,
+    act: impl FnOnce(&Restore<'_>) -> Result<()>,
+) -> Result<()> {
+    with_catalog(config, |restic, catalog| {
+        let api = connect()?;
+        let own_cluster = Lineage::load(&api)?;
+        let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
+        let source = latest::open(restic, catalog, Some(&own_cluster), request, has_all)?;
+        let backup = source.backup;
+        ensure!(
+            request.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
+            "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
+             this cluster: {}, then repeat the command with --force",
+            backup.name,
+            advice::isopod("down")
+        );
+
+        with_health_check(config, &api, source, request, None, act)
+    })
+}
+
+/// Ends a restore through the check of the applications. The one that is `required` must answer, even if no pod stops.
+pub fn with_health_check(
+    config: &Config,
+    api: &Connection,
+    source: Source<'_>,
+    request: &Request,
+    required: Option<&str>,
+    act: impl FnOnce(&Restore<'_>) -> Result<()>,
+) -> Result<()> {
+    let versions = versions::Versions::read(&source, request)?;
+    let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
+        if let Some((namespace, name)) = request.scope().zip(required) {
+            check.require(namespace, name);
+        }
+        with_lock(config, api, check, source, request, act)
+    });
+
+    versions.report(api, request);
+    outcome
+}
+
+/// Runs `act` with the lock, after cleaning up what interrupted commands have left.
+pub fn with_lock(
+    config: &Config,
+    api: &Connection,
+    check: &Check,
+    mut source: Source<'_>,
+    request: &Request,
+    act: impl FnOnce(&Restore<'_>) -> Result<()>,
+) -> Result<()> {
+    let repository = source.restic.location();
+    if request.backup == crate::catalog::LATEST
+        && let Some(last) = Status::load(api)?.last_backup_missing_from(&repository, source.catalog)
+    {
+        terminal::note!(
+            "warning: the cluster's last backup, of {}, is not in {repository} on this machine, so this restores an \
+             older one. If another server has a directory of that name, restore there",
+            last.strftime("%Y-%m-%d %H:%M UTC")
+        );
+    }
+
+    let lock = Lock::reserve(api, config.server())?;
+    if !request.consent.dry_run {
+        if let Some(namespace) = request.scope() {
+            check.cover(namespace).wait()?;
+        }
+        executor::clean_up(api, &lock)?;
+    }
+    if request.is_copy() {
+        source.add_paths_as_volumes();
+    }
+    source.add_origins(
+        source.catalog,
+        api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect(),
+    )?;
+
+    let entry = &RefCell::default();
+    let outcome = act(&Restore { config, api, lock: &lock, entry, check, source: &source, request });
+
+    if lock.is_taken()
+        && !request.consent.dry_run
+        && let Err(error) = Status::record_restore(api)
+    {
+        terminal::note!("warning: failed to postpone a backup that may be due: {error:#}");
+    }
+    source.conclude(outcome)
+}

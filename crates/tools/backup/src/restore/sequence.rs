@@ -1,0 +1,109 @@
+//! The one sequence that carries out a [`Plan`]: for a namespace or its copy, for lost volumes, and for a whole cluster.
+//!
+//! Every step can be repeated, so the same command continues a restore that was interrupted anywhere.
+
+use anyhow::Result;
+use recovery::rebind;
+use recovery::typed::Pod;
+use recovery::values::Live;
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
+use serde_json::Value;
+
+use super::plan::Plan;
+use super::source::Restore;
+use super::{awaited_workloads, execute, hooks, images, mending, mounted};
+
+/// What a kind of restore brings back besides host paths, values and the volumes of existing claims.
+#[derive(Default)]
+pub struct Arrivals<'a> {
+    /// The objects to create, unless they exist, once all volumes on nodes have their files.
+    pub objects: Vec<Value>,
+    /// How many objects have been created already.
+    pub created: usize,
+    /// The volumes that have got the backup's files already.
+    pub volumes: Vec<Volume>,
+    /// The volumes among them whose claims had been created again, and had other files.
+    pub refilled: Vec<Volume>,
+    /// The saved pods that return, whose hooks are due even if they have no claims.
+    pub pods: Vec<&'a Pod>,
+}
+
+/// How many objects a restore has changed.
+pub struct Counts {
+    pub created: usize,
+    /// The Secrets and ConfigMaps that have got other values.
+    pub replaced: usize,
+}
+
+/// Carries out a plan that the user has approved, as one entry of the journal.
+///
+/// `pods` are the saved ones. `prepare` gets the live pods from before the restore, and makes the changes that only its
+/// kind of restore has.
+pub fn run<'a>(
+    restore: &Restore<'_>,
+    cluster: &str,
+    plan: &Plan,
+    pods: &'a [Pod],
+    prepare: impl FnOnce(&[Pod]) -> Result<Arrivals<'a>>,
+) -> Result<Counts> {
+    let Restore { api, request, .. } = *restore;
+    // Only its mount shows whether a CSI or NFS volume needs files.
+    let has_work = !plan.steps().is_empty() || !plan.mounted.is_empty();
+
+    restore.in_entry(restore.extent(has_work), || {
+        let mut before = hooks::Before::read(api)?;
+        let backup = plan.needs_saved_images.then_some(restore.source.backup.name.as_str());
+        request.scope().map_or(Ok(()), |scope| awaited_workloads::set(api, scope, backup))?;
+        let postponed = execute::begin(restore, plan)?;
+
+        let Arrivals { objects, created, volumes: mut restored, refilled, pods: returning } =
+            prepare(&before.pods)?;
+        let returns = |pod: &Pod| returning.contains(&pod);
+        before.recreated = refilled;
+        restored.extend(mending::run(restore, plan, pods)?);
+
+        // A whole cluster has its objects already. These are only the pods of lost nodes, which `--partial` can spare.
+        let recreated = match rebind::recreate(api, objects) {
+            outcome if request.is_whole_cluster() => request.tolerate(outcome).map(Option::unwrap_or_default),
+            outcome => outcome,
+        };
+        let recreated =
+            recreated.inspect_err(|_| hooks::warn_of_skipped(&hooks::due(pods, &restored, returns)))?;
+        request.scope().map_or(Ok(()), |scope| awaited_workloads::set(api, scope, None))?;
+
+        execute::finish(restore, plan, postponed)?;
+        images::restore_for_pending(restore)?;
+        mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
+        let replaced_later = restore_values_of_mounts(restore, cluster, plan, pods, &before.recreated)?;
+
+        hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
+        plan.values.restart(api, restore.check).wait()?;
+        Ok(Counts { created: created + recreated, replaced: plan.values.replaced() + replaced_later })
+    })
+}
+
+/// Only its mount shows whether a CSI or NFS volume gets the saved files, so its Secrets need a plan of their own.
+/// Returns how many have got other values.
+fn restore_values_of_mounts(
+    restore: &Restore<'_>,
+    cluster: &str,
+    plan: &Plan,
+    pods: &[Pod],
+    written: &[Volume],
+) -> Result<usize> {
+    let claims =
+        Vec::from_iter(written.iter().filter(|volume| volume.needs_mount()).map(|volume| volume.claim()));
+    let api = restore.api;
+    let live = Live::read(api, claims.iter().map(|(scope, _)| *scope).collect()).wait()?;
+
+    let addition = plan.for_values_of_claims(&claims, pods, &live);
+    if addition.values.replaced() == 0 || !execute::approve(restore.request.consent, cluster, &addition)? {
+        return Ok(0);
+    }
+
+    execute::begin(restore, &addition)?;
+    addition.values.restart(api, restore.check).wait()?;
+    addition.values.check(api).wait()?;
+    Ok(addition.values.replaced())
+}
