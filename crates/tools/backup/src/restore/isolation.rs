@@ -1,5 +1,7 @@
 //! Rewrites the copy of a namespace so that it neither reaches nor displaces the original. Pure.
 
+use application::CONTROLLER_KINDS;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use recovery::object::{Id, is_custom, kind, name, remove};
 use recovery::workloads::{POD_SPECS, pod_template};
 use serde_json::{Value, json};
@@ -7,6 +9,38 @@ use serde_json::{Value, json};
 /// The NetworkPolicy that keeps a copy's connections within its namespace.
 pub const POLICY: &str = "isopod-isolated-copy";
 pub const NETWORK_POLICY: (&str, &str) = ("networking.k8s.io", "NetworkPolicy");
+
+/// The port of each node's DNS server. Other enforcers than Isopod's see a query as going there, and not to port 53.
+const NODE_DNS_PORT: u16 = 10053;
+/// The groups and kinds that deploy, or change what is deployed, besides [`CONTROLLER_KINDS`].
+const OTHER_DEPLOYERS: [(&str, &str); 7] = [
+    ("argoproj.io", "ApplicationSet"),
+    ("fleet.cattle.io", "GitRepo"),
+    ("fluxcd.controlplane.io", "FluxInstance"),
+    ("fluxcd.controlplane.io", "ResourceSet"),
+    ("image.toolkit.fluxcd.io", "ImageUpdateAutomation"),
+    ("kappctrl.k14s.io", "App"),
+    ("packaging.carvel.dev", "PackageInstall"),
+];
+
+/// Removes the deployers from a copy, which has the deployed objects already. Returns a sentence for each.
+///
+/// This applies even without isolation. A deployer's manifests may name the original namespace, and its controller
+/// then deletes the original's objects and claims together with the copy.
+pub fn omit_deployers(objects: &mut Vec<Value>) -> Vec<String> {
+    let omitted = objects.extract_if(.., |object| is_deployer(object));
+    omitted
+        .map(|object| {
+            format!("{} is not copied, because it could change or delete the original", Id::of(&object))
+        })
+        .collect()
+}
+
+fn is_deployer(object: &Value) -> bool {
+    let well_known =
+        CONTROLLER_KINDS.map(|(version, kind)| (version.split('/').next().unwrap_or_default(), kind));
+    well_known.contains(&kind(object)) || OTHER_DEPLOYERS.contains(&kind(object))
+}
 
 /// Returns sentences about what differs from the original.
 pub fn isolate(objects: &mut Vec<Value>, namespace: &str) -> Vec<String> {
@@ -25,21 +59,47 @@ pub fn isolate(objects: &mut Vec<Value>, namespace: &str) -> Vec<String> {
 
     let dns = json!({"to": [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}],
         "ports": [{"port": 53, "protocol": "UDP"}, {"port": 53, "protocol": "TCP"}]});
+    // This rule names no addresses, because nodes come and go, and Cilium matches no node by its address.
+    let node_dns = json!({"ports": [{"port": NODE_DNS_PORT, "protocol": "UDP"}, {"port": NODE_DNS_PORT, "protocol": "TCP"}]});
     objects.push(json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"namespace": namespace, "name": POLICY},
-        "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"podSelector": {}}]}, dns]}}));
+        "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"podSelector": {}}]}, dns, node_dns]}}));
     notes.push(format!(
         "networkpolicy/{POLICY} isolates the copy, unless network policies are disabled. For a copy without limits, use --no-isolation"
     ));
     notes
 }
 
-/// Leaves the copy only the API server's port on its node. The Ingress proxy there would lead to the original.
-pub fn limit_own_node(objects: &mut [Value], api_port: Option<i32>) {
-    let ports = api_port.map(|port| port.to_string()).unwrap_or_default();
+/// Lets an isolated copy reach the API servers, which `slices` of the Service `kubernetes` list.
+///
+/// Isopod's enforcer also lets pods reach their own node, where the Ingress proxy would lead to the original. An
+/// annotation limits that to the API servers' port.
+pub fn allow_api_servers(objects: &mut [Value], slices: &[EndpointSlice]) {
+    let mut ports: Vec<i32> =
+        slices.iter().flat_map(|slice| slice.ports.iter().flatten()).filter_map(|port| port.port).collect();
+    ports.dedup();
+
+    let mut peers = Vec::new();
+    for endpoint in slices.iter().flat_map(|slice| slice.endpoints.iter().flatten()) {
+        for address in &endpoint.addresses {
+            let bits = if address.contains(':') { 128 } else { 32 };
+            peers.push(json!({"ipBlock": {"cidr": format!("{address}/{bits}")}}));
+        }
+    }
+
     for policy in objects.iter_mut().filter(|object| kind(object) == NETWORK_POLICY && name(object) == POLICY)
     {
-        policy["metadata"]["annotations"]["isopod.io/own-node-ports"] = ports.as_str().into();
+        let listed: Vec<String> = ports.iter().map(i32::to_string).collect();
+        policy["metadata"]["annotations"]["isopod.io/own-node-ports"] = listed.join(",").into();
+
+        // An empty list of peers or ports would allow all.
+        if let Some(rules) = policy["spec"]["egress"].as_array_mut()
+            && !peers.is_empty()
+            && !ports.is_empty()
+        {
+            let ports: Value = ports.iter().map(|port| json!({"port": port, "protocol": "TCP"})).collect();
+            rules.push(json!({"to": peers, "ports": ports}));
+        }
     }
 }
 
@@ -127,6 +187,59 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_copy_has_no_deployer_of_any_version_but_keeps_other_custom_resources() {
+        let mut objects = [
+            "kustomize.toolkit.fluxcd.io/v1 Kustomization a",
+            "helm.toolkit.fluxcd.io/v2beta2 HelmRelease b",
+            "argoproj.io/v1alpha1 Application c",
+            "argoproj.io/v1alpha1 ApplicationSet d",
+            "helm.cattle.io/v1 HelmChart e",
+            "argoproj.io/v1alpha1 Rollout kept",
+            "app.k8s.io/v1beta1 Application kept",
+        ]
+        .map(|title| recovery::testing::object(title, json!({})))
+        .to_vec();
+
+        let notes = omit_deployers(&mut objects);
+
+        assert_eq!(objects.iter().map(name).collect::<Vec<_>>(), ["kept", "kept"]);
+        assert!(notes.len() == 5 && notes[0].starts_with("kustomization/a is not copied"), "{notes:?}");
+    }
+
+    #[test]
+    fn ordinary_rules_let_a_copy_reach_the_nodes_dns_and_the_api_servers() {
+        let servers = json!({"addressType": "IPv4", "ports": [{"port": 6443}],
+            "endpoints": [{"addresses": ["192.0.2.1"]}, {"addresses": ["2001:db8::1"]}]});
+        let mut objects = Vec::new();
+
+        isolate(&mut objects, "copy");
+        allow_api_servers(&mut objects, &[serde_json::from_value(servers).unwrap()]);
+
+        let rules = objects[0]["spec"]["egress"].as_array().unwrap();
+        assert_eq!(
+            rules[2..],
+            [
+                json!({"ports": [{"port": 10053, "protocol": "UDP"}, {"port": 10053, "protocol": "TCP"}]}),
+                json!({"to": [{"ipBlock": {"cidr": "192.0.2.1/32"}}, {"ipBlock": {"cidr": "2001:db8::1/128"}}],
+                    "ports": [{"port": 6443, "protocol": "TCP"}]})
+            ]
+        );
+        assert_eq!(objects[0]["metadata"]["annotations"]["isopod.io/own-node-ports"], "6443");
+    }
+
+    #[test]
+    fn an_api_without_addresses_opens_nothing() {
+        let servers = json!({"addressType": "IPv4", "ports": [{"port": 443}], "endpoints": []});
+        let mut objects = Vec::new();
+
+        isolate(&mut objects, "copy");
+        let before = objects[0]["spec"].clone();
+        allow_api_servers(&mut objects, &[serde_json::from_value(servers).unwrap()]);
+
+        assert_eq!(objects[0]["spec"], before);
+    }
+
+    #[test]
     fn a_copy_has_no_way_out_and_no_priority_ports_hosts_or_schedules() {
         let object = |version: &str, kind: &str, spec: Value| json!({"apiVersion": version, "kind": kind, "spec": spec});
         let mut objects = vec![
@@ -143,10 +256,8 @@ mod tests {
         ];
 
         isolate(&mut objects, "copy");
-        limit_own_node(&mut objects, Some(6443));
         let policy = objects.pop().unwrap();
         assert_eq!(name(&policy), POLICY);
-        assert_eq!(policy["metadata"]["annotations"]["isopod.io/own-node-ports"], "6443");
         assert_eq!(
             objects.iter().map(|object| object["spec"].clone()).collect::<Value>(),
             json!([{"containers": [{"ports": [{"containerPort": 80}]}]}, {"type": "ClusterIP"}, {"suspend": true}, {}])

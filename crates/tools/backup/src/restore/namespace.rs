@@ -1,8 +1,7 @@
 //! Restores what a namespace lacks, or makes a copy of it.
 
 use anyhow::{Context, Result, anyhow, ensure};
-use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use recovery::connection::Connection;
 use recovery::executor::Stop;
 use recovery::journal::Journal;
@@ -44,7 +43,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     }
     let mut stored = Stored::new(objects, from, &contents, request)?;
     if request.is_isolated() {
-        isolation::limit_own_node(&mut stored.objects, api_port(restore.api)?);
+        isolation::allow_api_servers(&mut stored.objects, &api_endpoints(restore.api)?);
     }
 
     let live = Live::read(restore.api, [stored.name.as_str()].into()).wait()?;
@@ -88,13 +87,9 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     Ok(())
 }
 
-/// The port on which the API server listens.
-fn api_port(api: &Connection) -> Result<Option<i32>> {
-    let service = api.find_object::<Service>(Some("default"), "kubernetes").wait()?;
-    Ok(match service.and_then(|service| service.spec?.ports?.into_iter().next()?.target_port) {
-        Some(IntOrString::Int(port)) => Some(port),
-        _ => None,
-    })
+/// The addresses and the port on which the API servers listen.
+fn api_endpoints(api: &Connection) -> Result<Vec<EndpointSlice>> {
+    Ok(api.find_object(Some("default"), "kubernetes").wait()?.into_iter().collect())
 }
 
 fn explain_absence(source: &Source<'_>, scope: &str) -> anyhow::Error {

@@ -49,6 +49,9 @@ impl Stored {
         }
         let mut pods = Pod::among(&objects)?;
         let mut objects = recovery::recreate::select(objects).objects;
+        if request.is_copy() {
+            notes.extend(isolation::omit_deployers(&mut objects));
+        }
         if request.is_isolated() {
             notes.extend(isolation::isolate(&mut objects, into));
             pods.retain(|pod| isolation::reason_to_omit(pod.json()).is_none());
