@@ -313,7 +313,14 @@ impl<'a> Run<'a> {
     }
 
     fn open_repository(&self, status: &Status, options: &CreateOptions) -> Result<Catalog> {
-        if let Some(snapshots) = self.restic.snapshots()? {
+        let location = self.restic.location();
+        let may_create = options.init || !status.has_used(&location);
+        let (snapshots, doubt) = match self.restic.snapshots() {
+            Err(error) if may_create && self.restic.may_be_missing(&error) => (None, Some(error)),
+            snapshots => (snapshots?, None),
+        };
+
+        if let Some(snapshots) = snapshots {
             self.restic.remove_stale_locks()?;
             let catalog = Catalog::of(snapshots);
             if catalog.has_interrupted_upload(&self.backup.lineage.cluster)
@@ -324,18 +331,20 @@ impl<'a> Run<'a> {
             return Ok(catalog);
         }
 
-        let location = self.restic.location();
         let elsewhere = if self.restic.is_local() {
             ", or is on another server. All servers need the same one"
         } else {
             ""
         };
         ensure!(
-            options.init || !status.has_used(&location),
+            may_create,
             "the repository {location} has disappeared{elsewhere}. Mount its disk, or start a new one: {}",
             advice::isopod("backup create --init")
         );
-        self.restic.init()?;
+        self.restic.init().map_err(|error| match doubt {
+            Some(doubt) => anyhow::anyhow!("{doubt:#}; and {error:#}"),
+            None => error,
+        })?;
         say!("created the repository {location}. Keep a copy of its password on another machine");
         Ok(Catalog(Vec::new()))
     }

@@ -1,5 +1,6 @@
 //! Calls the program restic, 0.14 or later. Each of our restic snapshots holds one file or one tree.
 
+mod host_name;
 mod locks;
 mod memory;
 mod prune;
@@ -21,6 +22,7 @@ use mounts::Space;
 use serde::Deserialize;
 use serde_json::Value;
 
+use self::host_name::HostName;
 pub use self::memory::is_memory_scarce;
 use self::retries::Retries;
 pub use self::watchdog::Watched;
@@ -34,6 +36,7 @@ const OLDEST: Version = (0, 14);
 const HAS_NO_SCAN: Version = (0, 15);
 const HAS_REPAIR: Version = (0, 16);
 const HAS_FEATURES: Version = (0, 17);
+const REPORTS_MISSING_REPOSITORY: Version = (0, 17);
 /// Restic reads nothing while it uploads several packs, and a node waits only so long for that. Below this many bytes
 /// per second, packs get the smallest size, in MiB.
 const SLOW_UPLOAD: u64 = 1_000_000;
@@ -90,6 +93,7 @@ pub struct Restic {
     upload_limit: UploadLimit,
     version: OnceLock<Version>,
     can_omit_device: OnceLock<bool>,
+    host_name: OnceLock<Option<HostName>>,
     /// Whether this command has reached the repository. From then on, restic may wait for the end of an outage.
     was_reached: AtomicBool,
     /// Lasts only for one command, since an older cache would hide damage of the repository.
@@ -132,6 +136,7 @@ impl Restic {
             state_dir: std::path::absolute(config.data_dir.join(data_dir::BACKUP_STATE))?,
             upload_limit: flags.backup_upload_limit.unwrap_or_default(),
             can_omit_device: OnceLock::new(),
+            host_name: OnceLock::new(),
             version: OnceLock::new(),
             was_reached: AtomicBool::new(false),
             cache: OnceLock::new(),
@@ -233,6 +238,11 @@ impl Restic {
             Err(error) if means_no_repository(&error.to_string()) => Ok(None),
             Err(error) => Err(error).context(format!("cannot open the repository {}", self.location())),
         }
+    }
+
+    /// Whether this error of [`Restic::snapshots`] may mean that there is no repository, so that creating one is worth a try.
+    pub fn may_be_missing(&self, error: &anyhow::Error) -> bool {
+        self.version().is_ok_and(|version| may_mean_no_repository(&format!("{error:#}"), version))
     }
 
     pub fn init(&self) -> Result<()> {
@@ -509,7 +519,15 @@ impl Restic {
         } else {
             command.arg("--no-cache");
         }
+
+        if let Some(name) = self.host_name() {
+            name.apply_to(&mut command);
+        }
         command
+    }
+
+    fn host_name(&self) -> Option<&HostName> {
+        self.host_name.get_or_init(|| HostName::own(&self.state_dir)).as_ref()
     }
 
     fn cache(&self) -> Option<&Scratch> {
@@ -612,6 +630,19 @@ fn means_no_repository(error: &str) -> bool {
         && ["no such file", "does not exist"].iter().any(|text| error.contains(text))
 }
 
+/// Releases before 0.17 report a missing repository in each back end's own words, so any failure to open its
+/// configuration may mean that. A refusal does not: those releases would write over a configuration that they may not read.
+fn may_mean_no_repository(error: &str, version: Version) -> bool {
+    const REFUSALS: [&str; 5] = ["401", "403", "denied", "forbidden", "unauthorized"];
+
+    let error = error.to_lowercase();
+    let Some((_, cause)) = error.split_once("unable to open config file") else { return false };
+    // The repository's location follows, and may have any words.
+    let cause = cause.split("is there a repository").next().unwrap_or_default();
+    let mut words = cause.split(|character: char| !character.is_alphanumeric());
+    version < REPORTS_MISSING_REPOSITORY && !words.any(|word| REFUSALS.contains(&word))
+}
+
 fn in_restics_syntax(location: &str, endpoint: Option<&str>) -> String {
     match location.split_once("://") {
         // Restic would take the bucket for a host.
@@ -648,6 +679,7 @@ pub mod tests {
             state_dir: directory.into(),
             upload_limit: UploadLimit::default(),
             can_omit_device: OnceLock::new(),
+            host_name: OnceLock::new(),
             version: OnceLock::new(),
             was_reached: AtomicBool::new(false),
             cache: OnceLock::new(),
@@ -702,6 +734,21 @@ pub mod tests {
         std::fs::write(&restic.password_file, "wrong").unwrap();
         assert!(format!("{:#}", restic.snapshots().unwrap_err()).contains("wrong password"));
         assert!(restic.save("whole", &[], write).unwrap_err().is::<WriteFailed>());
+    }
+
+    #[test]
+    fn an_older_restic_may_report_a_missing_repository_in_any_words_but_those_of_a_refusal() {
+        for (cause, version, expected) in [
+            ("Stat: b2_download_file_by_name: 404: ", (0, 16), true),
+            ("conn.Object: Object Not Found", (0, 14), true),
+            ("Stat: Access Denied.", (0, 14), false),
+            ("Stat: b2_download_file_by_name: 401: ", (0, 16), false),
+            ("Stat: unexpected HTTP response (500)", (0, 17), false),
+        ] {
+            let error = format!("unable to open config file: {cause}; Is there a repository at b2:site-403");
+            assert_eq!(may_mean_no_repository(&error, version), expected, "{cause}");
+        }
+        assert!(!may_mean_no_repository("wrong password or no key found", (0, 14)));
     }
 
     #[test]

@@ -1,6 +1,11 @@
 //! Restic's own locks in the repository: waiting for live ones, and removing stale ones.
+//!
+//! A lock is stale if it has expired, or if Isopod's own restic on this machine has left it and has ended. The lock's
+//! [`HostName`] shows whose it is. Any other restic may still be writing, and would lose its data to a prune.
 
+use std::io;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -8,13 +13,18 @@ use jiff::{SignedDuration, Timestamp};
 use recovery::say;
 use serde::Deserialize;
 
-use super::Restic;
+use super::host_name::{HostName, without_other_processes};
+use super::{Restic, spawn};
 
 /// How long to wait for another cluster's `prune`. That is less than a node waits for its server.
 const EXCLUSIVE_LOCK_WAIT: Duration = Duration::from_secs(15 * 60);
 /// Another cluster's backup can take hours, and holds up only the deletion of old backups.
 const SHARED_LOCK_WAIT: Duration = Duration::from_secs(60);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// When restic takes any lock for stale. A running restic renews its lock every five minutes.
+const LOCK_EXPIRY: SignedDuration = SignedDuration::from_mins(30);
+/// The unit of the times in `/proc/PID/stat`.
+const MILLISECONDS_PER_TICK: i64 = 10;
 
 /// A lock in the repository.
 #[derive(Deserialize)]
@@ -24,17 +34,50 @@ struct RepositoryLock {
 }
 
 impl Restic {
-    /// Removes the locks of processes that have ended, and no others.
+    /// Removes the stale locks, and no others.
     pub fn remove_stale_locks(&self) -> Result<()> {
-        if self.may_have_locks() && !self.list_locks()?.is_empty() {
-            self.remove_own_locks_before(boot_time()?)?;
-            self.run(&["unlock"])?;
+        if self.may_have_locks() {
+            self.remove_locks_that_are_stale(first_process_start()?)?;
         }
         Ok(())
     }
 
-    fn list_locks(&self) -> Result<String> {
-        self.run(&["list", "--no-lock", "locks"])
+    /// `boot` is a time since which all processes of this PID namespace have started.
+    fn remove_locks_that_are_stale(&self, boot: Timestamp) -> Result<()> {
+        let locks = self.read_locks()?;
+        let has_expired = |lock: &RepositoryLock| Timestamp::now().duration_since(lock.time) > LOCK_EXPIRY;
+
+        let Some(own) = self.host_name() else {
+            // Under the machine's name, restic would also remove the live locks of a namesake.
+            if !locks.is_empty() && locks.iter().all(has_expired) {
+                self.run_once(&["unlock"])?;
+            }
+            return Ok(());
+        };
+
+        // Restic removes the expired locks, and those of its own host name whose process ID it finds unused.
+        for lock in &locks {
+            let mut unlock = self.command(&["unlock"]);
+            match HostName::parse(&lock.hostname) {
+                _ if has_expired(lock) => {}
+                Some(name) if name.processes == own.processes => name.apply_to(&mut unlock),
+                Some(name) if name.installation == own.installation && lock.time < boot => {
+                    // A reboot has given out the process IDs anew.
+                    unlock = without_other_processes(&unlock);
+                    name.apply_to(&mut unlock);
+                }
+                _ => continue,
+            }
+            io::copy(&mut spawn(unlock, Stdio::null())?, &mut io::sink())?;
+        }
+        Ok(())
+    }
+
+    /// Leaves out the locks that cannot be read, such as one that has just been released.
+    fn read_locks(&self) -> Result<Vec<RepositoryLock>> {
+        let ids = self.run_once(&["list", "--no-lock", "locks"])?;
+        let texts = ids.lines().filter_map(|id| self.run_once(&["cat", "--no-lock", "lock", id]).ok());
+        Ok(texts.filter_map(|text| serde_json::from_str(&text).ok()).collect())
     }
 
     fn may_have_locks(&self) -> bool {
@@ -69,59 +112,92 @@ impl Restic {
                 return outcome;
             }
             std::thread::sleep(LOCK_RETRY_INTERVAL);
-            self.run_once(&["unlock"])?;
+            self.remove_stale_locks()?;
         }
-    }
-
-    /// Restic takes a lock for live if any process has its process ID, and a reboot gives those out anew.
-    fn remove_own_locks_before(&self, boot: Timestamp) -> Result<()> {
-        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").context("read the host name")?;
-        let is_stale = |id: &str| {
-            let lock = self.run(&["cat", "--no-lock", "lock", id]).unwrap_or_default();
-            serde_json::from_str::<RepositoryLock>(&lock)
-                .is_ok_and(|lock| lock.hostname == hostname.trim() && lock.time < boot)
-        };
-
-        // Restic cannot remove a single lock, so there must be no other, and no new one.
-        let locks = self.list_locks()?;
-        if !locks.is_empty() && locks.lines().all(is_stale) && self.list_locks()? == locks {
-            self.run(&["unlock", "--remove-all"])?;
-        }
-        Ok(())
     }
 }
 
-fn boot_time() -> Result<Timestamp> {
-    let uptime = std::fs::read_to_string("/proc/uptime").context("read /proc/uptime")?;
-    let seconds = uptime.split('.').next().unwrap_or_default().parse().context("read /proc/uptime")?;
-    Ok(Timestamp::now() - SignedDuration::from_secs(seconds))
+/// When process 1 started, or up to a second later. That is the machine's boot, or the start of Isopod's container.
+fn first_process_start() -> Result<Timestamp> {
+    let system = std::fs::read_to_string("/proc/stat").context("read /proc/stat")?;
+    let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<i64>().ok());
+    // The kernel rounds it down.
+    let boot = Timestamp::from_second(boot.context("/proc/stat has no boot time")? + 1)?;
+
+    // The start is the 20th field after the program's name. The process may be hidden from other users.
+    let process = std::fs::read_to_string("/proc/1/stat").unwrap_or_default();
+    let ticks =
+        process.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19)?.parse::<i64>().ok());
+    Ok(boot + SignedDuration::from_millis(ticks.unwrap_or(0) * MILLISECONDS_PER_TICK))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::process::Stdio;
-
     use super::*;
+    use crate::restic::Watched;
     use crate::restic::tests::restic;
 
-    #[test]
-    fn a_lock_from_before_the_boot_is_removed_although_its_process_id_is_in_use() {
-        if !prerequisites::program("restic") {
-            return;
+    /// A repository, and this installation's restic for it.
+    fn repository() -> Option<(tempfile::TempDir, Restic)> {
+        if !prerequisites::root() || !prerequisites::program("restic") {
+            return None;
         }
         let directory = tempfile::tempdir().unwrap();
         let restic = restic(directory.path().join("repository").to_str().unwrap(), directory.path());
         std::fs::write(&restic.password_file, "right").unwrap();
         restic.init().unwrap();
+        Some((directory, restic))
+    }
 
-        let is_locked = || restic.run(&["list", "--no-lock", "locks"]).map(|locks| !locks.is_empty());
-        let _holder = restic.start_backup("file", &[], Stdio::piped()).unwrap();
-        recovery::wait::wait_until("restic has its lock", std::time::Duration::from_secs(300), is_locked)
+    fn is_locked(restic: &Restic) -> bool {
+        let files = std::fs::read_dir(Path::new(&restic.location).join("locks")).unwrap();
+        files.flatten().any(|file| !file.file_name().to_string_lossy().contains("-tmp-"))
+    }
+
+    /// Starts a restic that holds a lock until it is dropped, and leaves that behind. `None` is the machine's name.
+    fn lock_as(own: &Restic, name: Option<HostName>) -> Watched {
+        let other = Restic { host_name: name.into(), ..restic(&own.location, &own.state_dir) };
+        let holder = other.start_backup("file", &[], Stdio::piped()).unwrap();
+        recovery::wait::wait_until("restic has its lock", Duration::from_secs(300), || Ok(is_locked(own)))
             .unwrap();
+        holder
+    }
 
-        restic.remove_own_locks_before(boot_time().unwrap()).unwrap();
-        assert!(is_locked().unwrap());
-        restic.remove_own_locks_before(Timestamp::MAX).unwrap();
-        assert!(!is_locked().unwrap());
+    #[test]
+    fn an_own_lock_is_removed_once_its_process_has_ended() {
+        let Some((_directory, restic)) = repository() else { return };
+
+        let holder = lock_as(&restic, restic.host_name().cloned());
+        restic.remove_stale_locks().unwrap();
+        assert!(is_locked(&restic));
+
+        drop(holder);
+        restic.remove_stale_locks().unwrap();
+        assert!(!is_locked(&restic));
+    }
+
+    #[test]
+    fn a_namesakes_lock_stays_although_its_process_id_is_unused_here() {
+        let Some((_directory, own)) = repository() else { return };
+        drop(lock_as(&own, None));
+        let without_root = Restic { host_name: None.into(), ..restic(&own.location, &own.state_dir) };
+
+        own.remove_locks_that_are_stale(Timestamp::MAX).unwrap();
+        without_root.remove_locks_that_are_stale(Timestamp::MAX).unwrap();
+
+        assert!(is_locked(&own));
+    }
+
+    #[test]
+    fn a_lock_from_before_the_boot_is_removed_although_its_process_id_is_in_use() {
+        let Some((_directory, restic)) = repository() else { return };
+        let earlier = HostName::new("earlier", &restic.host_name().unwrap().installation, "00000000");
+        let _holder = lock_as(&restic, Some(earlier));
+
+        restic.remove_stale_locks().unwrap();
+        assert!(is_locked(&restic));
+
+        restic.remove_locks_that_are_stale(Timestamp::MAX).unwrap();
+        assert!(!is_locked(&restic));
     }
 }
