@@ -22,7 +22,7 @@ use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
 use crate::inventory::admission::{self, Admission};
-use crate::inventory::{self, Inventory, Objects, Place, Rule, State, exclusions, inner_disks};
+use crate::inventory::{self, Inventory, Objects, Place, Rule, State, exclusions, inclusions, inner_disks};
 use crate::restic::{WriteFailed, is_repository_full};
 use crate::status::Status;
 
@@ -82,8 +82,11 @@ impl<'a> Run<'a> {
         self.down_nodes = DownNodes::among(&objects.nodes);
         objects.try_templates(self.api);
         let mut inventory = Inventory::of(&objects, &status.inventory);
+        let mut of_other_applications = Vec::new();
         match self.application {
-            Some(data) => inventory.0.retain(|place| data.includes(place)),
+            Some(data) => {
+                of_other_applications.extend(inventory.0.extract_if(.., |place| !data.includes(place)))
+            }
             None => self.index.not_covered.extend(inventory.refused_paths(&objects)),
         }
 
@@ -129,9 +132,14 @@ impl<'a> Run<'a> {
             places.push(place);
         }
 
+        let namespace = self.application.map(|data| data.namespace.as_str());
+        let mut warnings =
+            inclusions::warnings(&[&places[..], &of_other_applications].concat(), &objects, namespace);
         if self.application.is_none() {
-            exclusions::warnings(&places, &objects).iter().for_each(|warning| say!("warning: {warning}"));
+            warnings.extend(exclusions::warnings(&places, &objects));
         }
+        warnings.iter().for_each(|warning| say!("warning: {warning}"));
+
         let excluded =
             wanted.iter().map(|place| (place.key.clone(), exclusions::within(place, &objects))).collect();
         self.save_groups(

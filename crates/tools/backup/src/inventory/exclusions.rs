@@ -10,6 +10,7 @@ use recovery::typed::Pod;
 use recovery::volumes::{has_opted_out, host_mounts, writable_on_network};
 use volume_copy::exclusions::{Exclusions, Pattern};
 
+use super::path_lists::listed;
 use super::{EXCLUDE, Objects, Place};
 
 /// For one annotation. Patterns are compared with each other and with every file, while the cluster's backup waits.
@@ -17,12 +18,7 @@ const ENTRIES_MAX: usize = 100;
 
 /// The entries that count. A backup saves what the later ones name, and warns of them.
 fn entries(owner: &ObjectMeta) -> impl Iterator<Item = &str> {
-    all_entries(owner).take(ENTRIES_MAX)
-}
-
-fn all_entries(owner: &ObjectMeta) -> impl Iterator<Item = &str> {
-    let list = recovery::typed::annotation(owner, EXCLUDE).unwrap_or_default();
-    list.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty())
+    listed(owner, EXCLUDE).take(ENTRIES_MAX)
 }
 
 /// An entry of a pod or a namespace. In a Compose project, it may be relative to the project's directory.
@@ -125,7 +121,7 @@ pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
                 warn(entry, label, why);
             }
         }
-        if let Some(entry) = all_entries(owner).nth(ENTRIES_MAX) {
+        if let Some(entry) = listed(owner, EXCLUDE).nth(ENTRIES_MAX) {
             warn(entry, label, &surplus);
         }
     }
@@ -145,7 +141,7 @@ pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
                     warn(entry, &label, why);
                 }
             }
-            if let Some(entry) = all_entries(owner).nth(ENTRIES_MAX) {
+            if let Some(entry) = listed(owner, EXCLUDE).nth(ENTRIES_MAX) {
                 warn(entry, &label, &surplus);
             }
         }

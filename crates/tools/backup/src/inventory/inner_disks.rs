@@ -9,8 +9,9 @@ use recovery::roots::{HostPath, Root};
 use recovery::system_paths::is_system;
 use volume_copy::HostPathState;
 
-use super::places::{EXCLUDED, listed};
-use super::{Entry, INCLUDE, Objects, Place, Rule, State, is_excluded};
+use super::inclusions::included;
+use super::places::EXCLUDED;
+use super::{Entry, Objects, Place, Rule, State, is_excluded};
 
 /// Whether `path` is within `directory`, and not the same.
 pub fn is_below(path: &str, directory: &str) -> bool {
@@ -69,7 +70,7 @@ fn rule_of(path: &str, outer: &Place, objects: &Objects) -> Rule {
 
         if is_excluded(&owners, path) {
             Rule::Exclude(EXCLUDED.into())
-        } else if listed(&owners, INCLUDE).any(|chosen| chosen == Path::new(path)) {
+        } else if included(&owners).any(|chosen| chosen == Path::new(path)) {
             Rule::Requested
         } else {
             Rule::Save

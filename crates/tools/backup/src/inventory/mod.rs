@@ -5,7 +5,9 @@
 
 pub mod admission;
 pub mod exclusions;
+pub mod inclusions;
 pub mod inner_disks;
+mod path_lists;
 mod places;
 #[cfg(test)]
 mod tests;
@@ -30,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use volume_copy::exclusions::Exclusions;
 
 pub use exclusions::is_excluded;
-pub use places::{EXCLUDE, INCLUDE};
+pub use path_lists::{EXCLUDE, INCLUDE};
 
 /// The objects from which an inventory is made.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::projects::{self, Project};
 use recovery::roots::{HostPath, Root};
-use recovery::system_paths::{is_chosen_by, is_interface, is_system};
+use recovery::system_paths::{is_interface, is_system};
 use recovery::typed::{Namespace, Node, PersistentVolume, Pod};
 use recovery::volumes::{
     HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, normalized,
@@ -15,12 +15,9 @@ use recovery::volumes::{
 };
 use recovery::workloads::Workload;
 
-use super::{Entry, Objects, Place, PodRefusal, Rule, State, is_excluded};
+use super::inclusions::is_included;
+use super::{EXCLUDE, Entry, Objects, Place, PodRefusal, Rule, State, is_excluded};
 
-/// On a namespace or a pod: paths, separated by commas, whose mounts are saved.
-pub const INCLUDE: &str = "isopod.io/backup-include";
-/// Likewise, for the mounts and the parts of them that are not. On a claim: parts of its volume.
-pub const EXCLUDE: &str = "isopod.io/backup-exclude";
 pub(super) const EXCLUDED: &str = "its owner excludes it";
 const SYSTEM: &str = "it is in a system directory";
 /// Begins the problem of a path that only a refused template names. Isopod 0.4.0 has stored it with a host.
@@ -337,13 +334,4 @@ fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Pr
     } else {
         Some(Rule::Uncovered("a pod writes to this host path".into()))
     }
-}
-
-pub(super) fn listed<'a>(owners: &'a [&ObjectMeta], annotation: &'a str) -> impl Iterator<Item = &'a Path> {
-    let lists = owners.iter().filter_map(move |owner| recovery::typed::annotation(owner, annotation));
-    lists.flat_map(|list| list.split(',')).map(str::trim).filter(|path| !path.is_empty()).map(Path::new)
-}
-
-fn is_included(owners: &[&ObjectMeta], path: &str) -> bool {
-    listed(owners, INCLUDE).any(|chosen| is_chosen_by(path, chosen))
 }

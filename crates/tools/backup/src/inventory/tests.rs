@@ -398,3 +398,39 @@ fn a_pod_cannot_exclude_what_another_wants_saved() {
     let (parts, said) = excluded_parts(&Objects { namespaces, pods, ..Objects::default() });
     assert_eq!((&*parts, said.len()), ("cache", 1));
 }
+
+#[test]
+fn included_paths_are_separated_by_commas_or_lines() {
+    let namespaces = shop(json!({INCLUDE: "/photos\n/music, /films,\n"}));
+    let pods = vec![pod(&["/photos:ro", "/music:ro", "/films:ro"], Value::Null)];
+    let objects = Objects { namespaces, pods, ..Objects::default() };
+
+    assert_eq!(verdicts(&objects, &[]), ["save n:/films", "save n:/music", "save n:/photos"]);
+}
+
+#[test]
+fn an_included_path_that_selects_nothing_is_a_warning() {
+    for (entry, expected) in [
+        ("/srv/photos/", None),
+        ("/srv", None),
+        ("/etc/app", None),
+        ("/etc", Some("exact path")),
+        ("/srv/fotos", Some("no mounted host path")),
+        ("/srv/photos /etc/app", Some("no mounted host path")),
+        ("/srv/photos/2026", Some("a part of the mount /srv/photos")),
+        ("./photos", Some("not an absolute path")),
+    ] {
+        let mut user = pod(&["/srv/photos:ro", "/etc/app:ro"], Value::Null);
+        user.annotate(INCLUDE, Some(entry));
+        let objects =
+            Objects { namespaces: shop(json!({INCLUDE: entry})), pods: vec![user], ..Objects::default() };
+        let places = Inventory::of(&objects, &[]).0;
+
+        for only in [None, Some("shop")] {
+            let said = inclusions::warnings(&places, &objects, only);
+            assert_eq!(said.len(), if expected.is_some() { 2 } else { 0 }, "{entry}: {said:?}");
+            assert!(said.iter().all(|warning| warning.contains(expected.unwrap())), "{entry}: {said:?}");
+        }
+        assert!(inclusions::warnings(&places, &objects, Some("other")).is_empty());
+    }
+}
