@@ -131,6 +131,9 @@ impl Files<'_> {
         selection
             .spare_lookalikes(&mut wanted, &mut present, &mut tops, |pair| target.may_be_sqlite(pair))?;
         spare_excluded(&self.spared_of(&listing, destination, selection, purpose)?, &wanted, &mut present)?;
+        if purpose == Purpose::Write {
+            replace_linked_files(&wanted, &mut present);
+        }
         let comparison = Comparison {
             wanted: &wanted,
             present: &present,
@@ -297,5 +300,17 @@ impl Files<'_> {
             )),
             None => Box::new(ArchivedContents::new(selected, || self.archive().map_err(io::Error::other))),
         })
+    }
+}
+
+/// Marks the `present` files that have several names and other metadata as having another content, so that a restore
+/// writes them anew. Setting a mode, owner or time in place would also change a name outside the restored files.
+fn replace_linked_files(wanted: &Listing, present: &mut Listing) {
+    for file in present.records.iter_mut().filter(|file| file.is_linked) {
+        let saved = wanted.position(file.path()).map(|position| &wanted.records[position]);
+        if let Some(saved) = saved.filter(|saved| saved.entry != file.entry) {
+            file.checksum = None;
+            file.version = !saved.version;
+        }
     }
 }

@@ -568,6 +568,22 @@ fn a_connection_that_breaks_leaves_no_snapshot_and_is_not_blamed_on_the_reposito
 }
 
 #[test]
+fn restoring_a_mode_spares_a_hard_link_outside_the_volume_and_keeps_those_inside() {
+    let Some(setup) = Setup::with("mkdir d; cd d; echo a >film; echo b >one; ln one two; chmod 644 film one")
+    else {
+        return;
+    };
+    let saved = setup.save();
+    let before = setup.describe("v/d");
+    setup.shell("ln v/d/film outside; ln v/d/one third; chmod 600 outside third");
+
+    setup.restore(&saved, "v", &[], true).unwrap();
+
+    assert_eq!(setup.describe("v/d"), before);
+    assert_eq!(setup.shell("stat -c %a outside third"), "600\n600");
+}
+
+#[test]
 fn only_changed_files_are_measured_and_an_upload_fails_only_if_it_really_does_not_fit() {
     let Some(mut setup) = Setup::with("head -c 12M /dev/zero >compressible") else { return };
     enter_mount_namespace();
