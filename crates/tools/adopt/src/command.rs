@@ -11,7 +11,7 @@ use crate::steps::context::{Context, Facts};
 use crate::steps::{Step, machines, moving, store};
 use crate::{files, plan};
 
-type Journal = crate::journal::Journal<Facts, Step>;
+type Checklist = crate::journal::Checklist<Facts, Step>;
 
 const LOCK: &str = "/run/isopod-adopt.lock";
 const WRITES_SHOWN_MAX: usize = 200;
@@ -20,7 +20,7 @@ const HOW_TO_GO_ON: &str = "Go on with isopod adopt, or go back with isopod adop
 /// Takes the cluster over, or resumes doing so.
 pub async fn adopt(config: &Config, host: &dyn Host) -> Result<()> {
     let _lock = lock(config)?;
-    let mut journal = match Journal::open(&config.work_dir())? {
+    let mut journal = match Checklist::open(&config.work_dir())? {
         Some(journal) => {
             ensure!(!journal.is_reverting, "a revert has begun. Finish it with isopod adopt --revert");
             if !journal.remaining().is_empty() && !config.consent.is_json() {
@@ -42,7 +42,7 @@ pub async fn adopt(config: &Config, host: &dyn Host) -> Result<()> {
             files::create_parent(&config.work_dir())?;
             kubelet::files::make_private(&config.work_dir())?;
             data_dir::sync(&config.data_dir)?;
-            Journal::create(&config.work_dir(), plan.facts, plan.steps)?
+            Checklist::create(&config.work_dir(), plan.facts, plan.steps)?
         }
     };
 
@@ -56,7 +56,7 @@ pub async fn adopt(config: &Config, host: &dyn Host) -> Result<()> {
 /// Gives the machine back to the old cluster, or resumes doing so.
 pub async fn revert(config: &Config, host: &dyn Host) -> Result<()> {
     let _lock = lock(config)?;
-    let journal = Journal::open(&config.work_dir())?.with_context(|| {
+    let journal = Checklist::open(&config.work_dir())?.with_context(|| {
         format!("there is nothing to revert: {} has no adopted cluster", config.data_dir.display())
     })?;
     let context = Context { config, host, facts: journal.facts.clone() };
@@ -82,7 +82,7 @@ pub async fn revert(config: &Config, host: &dyn Host) -> Result<()> {
 pub fn check_may_start(data_dir: &Path) -> Result<()> {
     // A damaged journal must not keep a cluster down that has run since.
     let has_run = data_dir.join(data_dir::MACHINE).exists();
-    let journal = match Journal::open(&work_dir(data_dir)) {
+    let journal = match Checklist::open(&work_dir(data_dir)) {
         Err(_) if has_run || !work_dir(data_dir).exists() => None,
         journal => journal?,
     };
@@ -130,7 +130,7 @@ fn print_command_for_workers(context: &Context<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn offer_revert(context: &Context<'_>, mut journal: Journal, error: anyhow::Error) -> Result<()> {
+async fn offer_revert(context: &Context<'_>, mut journal: Checklist, error: anyhow::Error) -> Result<()> {
     let Context { config, facts, .. } = context;
     let is_preparation =
         |step: &Step| matches!(step, Step::ExportImages { .. } | Step::Write { .. } | Step::Copy { .. });
@@ -177,7 +177,7 @@ impl terminal::Plan for Revert {
     }
 }
 
-async fn plan_revert(context: &Context<'_>, journal: &Journal) -> Result<Revert> {
+async fn plan_revert(context: &Context<'_>, journal: &Checklist) -> Result<Revert> {
     let losses = if journal.is_reverting {
         vec!["A revert has begun, and goes on.".into()]
     } else if journal.begun().contains(&Step::Start) {
@@ -188,7 +188,7 @@ async fn plan_revert(context: &Context<'_>, journal: &Journal) -> Result<Revert>
     Ok(Revert { to: context.facts.old.kind.to_string(), losses })
 }
 
-async fn losses(context: &Context<'_>, journal: &Journal) -> Result<Vec<String>> {
+async fn losses(context: &Context<'_>, journal: &Checklist) -> Result<Vec<String>> {
     let facts = &context.facts;
     let mut lines = Vec::new();
     if facts.join.is_some() {
@@ -230,7 +230,7 @@ async fn losses(context: &Context<'_>, journal: &Journal) -> Result<Vec<String>>
     Ok(lines)
 }
 
-async fn go_back(context: &Context<'_>, mut journal: Journal) -> Result<()> {
+async fn go_back(context: &Context<'_>, mut journal: Checklist) -> Result<()> {
     let Context { config, facts, .. } = context;
     journal.revert(context).await.context("the revert has not finished; run isopod adopt --revert again")?;
 

@@ -21,7 +21,7 @@ pub trait Executor<Step> {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Journal<Facts, Step> {
+pub struct Checklist<Facts, Step> {
     #[serde(skip)]
     file: PathBuf,
     format: u32,
@@ -32,10 +32,10 @@ pub struct Journal<Facts, Step> {
     pub is_reverting: bool,
 }
 
-impl<Facts: Serialize + DeserializeOwned, Step: Serialize + DeserializeOwned> Journal<Facts, Step> {
+impl<Facts: Serialize + DeserializeOwned, Step: Serialize + DeserializeOwned> Checklist<Facts, Step> {
     pub fn create(directory: &Path, facts: Facts, steps: Vec<Step>) -> Result<Self> {
         let file = directory.join(FILE);
-        let journal = Journal { file, format: FORMAT, facts, steps, position: 0, is_reverting: false };
+        let journal = Checklist { file, format: FORMAT, facts, steps, position: 0, is_reverting: false };
         journal.save()?;
         Ok(journal)
     }
@@ -47,7 +47,7 @@ impl<Facts: Serialize + DeserializeOwned, Step: Serialize + DeserializeOwned> Jo
         let unreadable = || format!("{} is damaged, or from a later release of Isopod", file.display());
         let journal: Self = serde_json::from_str(&text).with_context(unreadable)?;
         ensure!(journal.format == FORMAT && journal.position <= journal.steps.len(), unreadable());
-        Ok(Some(Journal { file, ..journal }))
+        Ok(Some(Checklist { file, ..journal }))
     }
 
     fn save(&self) -> Result<()> {

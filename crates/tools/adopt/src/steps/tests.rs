@@ -9,7 +9,7 @@ use super::*;
 use crate::config::Config;
 use crate::testing::{TestHost, machine};
 
-type Journal = crate::journal::Journal<context::Facts, Step>;
+type Checklist = crate::journal::Checklist<context::Facts, Step>;
 
 const OLD_FILES: [(&str, &str); 5] = [
     ("k3s/registries.yaml", "mirrors"),
@@ -54,8 +54,8 @@ impl Trial {
         Trial { root, config, old_runs: true.into(), isopod_runs: false.into(), lifetime: 0.into() }
     }
 
-    fn journal(&self) -> Journal {
-        Journal::open(&self.config.work_dir()).unwrap().unwrap()
+    fn journal(&self) -> Checklist {
+        Checklist::open(&self.config.work_dir()).unwrap().unwrap()
     }
 
     fn context(&self) -> Context<'_> {
@@ -168,7 +168,7 @@ fn the_released_record_of_a_replaced_encryption_is_read() {
         r#""proxies""#,
         r#""replacedEncryption": "/k3s/server/cred/encryption-config.json", "proxies""#,
     );
-    let journal: Journal = serde_json::from_str(&stored).unwrap();
+    let journal: Checklist = serde_json::from_str(&stored).unwrap();
     assert_eq!(journal.facts.replaced_encryption, Some("/k3s/server/cred/encryption-config.json".into()));
 }
 
