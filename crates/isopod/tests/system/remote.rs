@@ -193,7 +193,9 @@ fn a_pod_returns_after_an_interrupted_move(site: &Site<'_>) {
     let release = r#"kubectl patch pod notes --type merge -p '{"metadata": {"finalizers": null}}'"#;
     site.on_server(release);
 
-    site.eventually("! kubectl -n kube-system get configmap isopod-volume-move");
+    site.eventually(
+        r#"! kubectl -n kube-system get configmap isopod-journal -o json | grep 'isOpen\\":true'"#,
+    );
     assert_eq!(site.eventually("kubectl exec notes -- cat /data/note"), "kept\n");
     site.on_server(release);
 }

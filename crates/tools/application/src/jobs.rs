@@ -79,7 +79,7 @@ pub struct Job {
     /// What the entry changes. Version 0.6.0 recorded only places and values.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub scopes: BTreeSet<Scope>,
-    /// What a restore's entry brings back, such as `the namespace shop` or the claim `shop/data`. A later restore that
+    /// What the entry restores or moves, such as `the namespace shop` or the claim `shop/data`. A later restore that
     /// has all of these subjects continues the entry.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub subjects: BTreeSet<String>,
@@ -90,6 +90,16 @@ pub struct Job {
     /// because version 0.6.0 cannot read an entry of a kind that it does not know.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<serde_json::Value>,
+    /// The volumes, claims and pods that this step replaces, which the module `recovery::rebind` defines.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebinding: Option<Signed>,
+}
+
+/// A text with a server's signature, in base64.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Signed {
+    pub text: String,
+    pub signature: String,
 }
 
 /// A part of the cluster that an entry changes.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
+use application::jobs::{self, Scope};
 use application::{Application, Data, Listing, Storage};
 use recovery::connection::Connection;
 use recovery::roots::Root;
@@ -190,6 +191,13 @@ pub fn find_application<'a>(
         .retain(|application| namespace.is_none_or(|namespace| namespace == application.namespace));
     narrowed.find(name)?;
     anyhow::bail!("found no application {name}")
+}
+
+/// The scopes of a change to a place: the applications that use the place, or else its `namespace`.
+pub fn scopes_of(listing: &Listing, place: &jobs::Place, namespace: &str) -> Vec<Scope> {
+    let users = listing.applications.iter().filter(|application| place.belongs_to(application));
+    let scopes: Vec<Scope> = users.map(Scope::of).collect();
+    if scopes.is_empty() { vec![Scope::Namespace(namespace.into())] } else { scopes }
 }
 
 #[cfg(test)]

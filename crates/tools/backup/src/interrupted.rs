@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
 use recovery::executor;
 use recovery::lock::Lock;
-use recovery::rebind::{JOURNAL, Journal};
+use recovery::rebind::{EARLIER_CONFIG_MAP, Rebinding};
 use tokio::sync::Notify;
 
 use crate::config::Config;
@@ -28,7 +28,7 @@ pub async fn watch(client: &Client, command: impl Fn() -> Command) -> Result<()>
 
 async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Result<()> {
     let changed = Arc::new(Notify::new());
-    let [rebinding, journal] = [JOURNAL, jobs::CONFIG_MAP].map(|name| {
+    let [rebinding, journal] = [EARLIER_CONFIG_MAP, jobs::CONFIG_MAP].map(|name| {
         let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={name}"));
         let informer = client.informer_selected::<ConfigMap>(selection);
         let notify = changed.clone();
@@ -71,10 +71,10 @@ async fn run(command: Command) -> Result<()> {
 pub fn complete(config: &Config, api: &Connection) -> Result<()> {
     ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");
     let lock = Lock::reserve(api, config.server())?;
-    let journal = Journal::load(api, &lock)?.unwrap_or_default();
+    let rebindings = Rebinding::load(api, &lock)?;
 
-    // A restored snapshot can bring back an outdated journal, and only the nodes know where the files are by now.
-    for volume in &journal.volumes {
+    // A restored snapshot can bring back an outdated rebinding, and only the nodes know where the files are by now.
+    for volume in rebindings.iter().flat_map(|rebinding| &rebinding.volumes) {
         let connection = api.connect(volume.node()).with_context(|| format!("look for {volume}"))?;
         let is_there = volume_copy::client::exists(connection, Path::new(volume.path()))?;
         ensure!(

@@ -6,14 +6,14 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
 use application::check::{Check, Promise};
-use application::jobs::Kind;
+use application::jobs::{Job, Kind};
 use recovery::connection::Connection;
+use recovery::entry::Entry;
 use recovery::executor::{self, Executor, Stop, Work};
-use recovery::journal;
+use recovery::journal::Journal;
 use recovery::lock::{Lock, TransferLock};
 use recovery::projects::{self, is_service};
-use recovery::rebind::{self, Journal, find_claim, users};
-use recovery::records;
+use recovery::rebind::{self, Rebinding, find_claim, users};
 use recovery::roots::{Root, name_on_node};
 use recovery::say;
 use recovery::typed::{Node, PersistentVolume, Pod};
@@ -29,6 +29,7 @@ use volume_copy::source::Source;
 use volume_copy::target::{NewVolume, Target};
 use volume_copy::{Place, Report};
 
+use crate::application_data::{read_applications, scopes_of};
 use crate::config::Config;
 use crate::images;
 
@@ -61,7 +62,7 @@ impl MoveOptions {
 pub fn approve_move(api: &Connection, cluster: &str, options: &MoveOptions) -> Result<bool> {
     let to = &options.to;
     let mut steps = Vec::new();
-    if records::load(api, rebind::JOURNAL)?.is_some() {
+    if rebind::is_pending(api)? {
         // Its PersistentVolumes may be missing, so nothing can be checked yet.
         steps.push("complete the move or restore that was interrupted, or wait for its end".to_owned());
         steps.push(format!("move {} to {to}, and restart the pods there", options.claims.join(", ")));
@@ -95,7 +96,7 @@ fn prepare(api: &Connection, options: &MoveOptions) -> Result<(Vec<Volume>, Node
     let target = api.ready_node(&options.to)?;
     let all: Vec<Volume> = api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect();
     let volumes = chosen(api, &all, options)?;
-    let journal = journal::Journal::load(api)?;
+    let journal = Journal::load(api)?;
     let is_restoring =
         |volume: &&Volume| journal.unfinished_job(volume.name()).is_some_and(|job| job.has_changed);
     if let Some(volume) = volumes.iter().find(is_restoring) {
@@ -122,25 +123,16 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
     if volumes.is_empty() {
         return Ok(());
     }
-    for volume in &volumes {
-        if let Err(error) = copy_images(api, volume, &options.to) {
-            say!("warning: cannot copy the imported images for {volume} to {}: {error:#}", options.to);
-        }
-    }
 
     let suffix = format!("-{}", &short_hash(&[&jiff::Timestamp::now().to_string()])[..6]);
-    let step = Move { api, lock: &lock, check, volumes: &volumes, target: &target, suffix };
-    let nodes: BTreeSet<&str> = volumes.iter().map(Volume::node).collect();
-    let begun: Result<Vec<_>> = nodes.into_iter().map(|node| step.begin(node)).collect();
-    let begun = begun.context("the move failed before any pod was stopped")?;
+    let moving = Move { api, lock: &lock, check, volumes: &volumes, target: &target, suffix };
+    let mut entry = Entry::open(api, moving.job()?)?;
+    let outcome = moving.run(&mut entry);
 
-    // Its claims take no pods while they have no PersistentVolumes, so no path has to be held.
-    let roots: Vec<Root> = volumes.iter().cloned().map(Root::Volume).collect();
-    let claims = volumes.iter().map(Volume::to_string);
-    let command =
-        ["volume", "move", "--to", &options.to].map(str::to_owned).into_iter().chain(claims).collect();
-    let work = Work::new(Kind::Move, command, roots.iter().collect(), Stop::NoPods);
-    Executor::on_server(api, check, &lock).run(work, |_, _| Ok(()), |_| step.run(begun))?;
+    // An entry whose rebinding could not be completed stays open, and the servers keep trying.
+    let closed =
+        rebind::is_pending(api).and_then(|is_pending| if is_pending { Ok(()) } else { entry.close() });
+    outcome.and(closed)?;
 
     for volume in &volumes {
         say!("moved {volume} from {} to {}", volume.node(), options.to);
@@ -296,6 +288,44 @@ fn check_unused(volume: &Volume, report: &Report) -> Result<()> {
 }
 
 impl Move<'_> {
+    /// The job of the move's entry in the journal.
+    fn job(&self) -> Result<Job> {
+        let claims = self.volumes.iter().map(Volume::to_string);
+        let words = ["volume", "move", "--to", self.target.name()].map(str::to_owned);
+        let command = words.into_iter().chain(claims).collect();
+
+        let listing = read_applications(self.api)?;
+        let scopes = self.volumes.iter().flat_map(|volume| {
+            scopes_of(&listing, &Root::Volume(volume.clone()).in_journal(), volume.claim().0)
+        });
+        let subjects = self.volumes.iter().map(Volume::to_string).collect();
+        Ok(Job { kind: Kind::Move, command, scopes: scopes.collect(), subjects, ..Job::default() })
+    }
+
+    fn run(&self, entry: &mut Entry) -> Result<()> {
+        let to = self.target.name();
+        for volume in self.volumes {
+            if let Err(error) = copy_images(self.api, volume, to) {
+                say!("warning: cannot copy the imported images for {volume} to {to}: {error:#}");
+            }
+        }
+
+        let nodes: BTreeSet<&str> = self.volumes.iter().map(Volume::node).collect();
+        let begun: Result<Vec<_>> = nodes.into_iter().map(|node| self.begin(node)).collect();
+        let begun = begun.context("the move failed before any pod was stopped")?;
+
+        // Its claims take no pods while they have no PersistentVolumes, so no path has to be held.
+        let roots: Vec<Root> = self.volumes.iter().cloned().map(Root::Volume).collect();
+        let mut work =
+            Work::new(Kind::Move, entry.job().command.clone(), roots.iter().collect(), Stop::NoPods);
+        work.job.part_of = Some(entry.job().id.clone());
+        Executor::on_server(self.api, self.check, self.lock).run(
+            work,
+            |_, _| Ok(()),
+            |_| self.switch(entry, begun),
+        )
+    }
+
     /// Copies the volumes of one node while their pods run.
     fn begin(&self, node: &str) -> Result<Transfer<'_>> {
         let volumes: Vec<&Volume> = self.volumes.iter().filter(|volume| volume.node() == node).collect();
@@ -326,45 +356,54 @@ impl Move<'_> {
         name_on_node(volume, &volume.new_directory(&self.suffix))
     }
 
-    /// The journal leads back to the old node until the last step, which turns it towards the new one.
-    fn run(&self, begun: Vec<Transfer<'_>>) -> Result<()> {
+    /// Stops the pods, and sends the last changes.
+    ///
+    /// The saved rebinding leads back to the old node until the last step, which turns it towards the new one.
+    fn switch(&self, entry: &mut Entry, begun: Vec<Transfer<'_>>) -> Result<()> {
         let abandoned_copy = |volume: &Volume| {
             let path = Path::new(volume.path()).with_file_name(volume.new_directory(&self.suffix));
             self.released(&volume.placed(self.target, &path))
         };
         let released = self.volumes.iter().map(abandoned_copy).collect();
-        let mut journal = Journal { volumes: self.volumes.to_vec(), released, ..Journal::default() };
+        let mut rebinding = Rebinding {
+            part_of: Some(entry.job().id.clone()),
+            volumes: self.volumes.to_vec(),
+            released,
+            ..Rebinding::default()
+        };
         let projects = moving_projects(self.api, self.volumes, self.target.name())?;
-        journal.jobs = projects::running_jobs(self.api)?;
-        journal.jobs.retain(|job| projects.contains(job.namespace()));
-        journal.save(self.api, self.lock)?;
+        rebinding.jobs = projects::running_jobs(self.api)?;
+        rebinding.jobs.retain(|job| projects.contains(job.namespace()));
+        rebinding.save(self.api, self.lock)?;
 
-        rebind::stop_pods(self.api, self.lock, self.check, &mut journal)?;
+        rebind::stop_pods(self.api, self.lock, self.check, &mut rebinding)?;
 
         let mut moved = Vec::new();
         for transfer in begun {
             moved.extend(transfer.finish(self.target)?);
         }
-        for volume in &mut journal.volumes {
+        for volume in &mut rebinding.volumes {
             let found = moved.iter().find(|moved| moved.name() == volume.name());
             *volume = found.with_context(|| format!("{volume} was not copied"))?.clone();
         }
-        for (old, new) in self.volumes.iter().zip(&journal.volumes) {
+        for (old, new) in self.volumes.iter().zip(&rebinding.volumes) {
             if let Err(error) = self.copy_receipt(old, new) {
                 say!("warning: failed to copy the record of whether {old} was restored: {error:#}");
             }
         }
 
-        for job in &mut journal.jobs {
+        for job in &mut rebinding.jobs {
             job.edit(|job| {
                 let pod = job.spec.get_or_insert_default().template.spec.get_or_insert_default();
                 pod.affinity.get_or_insert_default().node_affinity =
                     Some(projects::affinity_for(self.target.name()));
             });
         }
-        journal.projects = projects.into_iter().collect();
-        journal.released = self.volumes.iter().map(|volume| self.released(volume)).collect();
-        journal.save(self.api, self.lock)
+        rebinding.projects = projects.into_iter().collect();
+        rebinding.released = self.volumes.iter().map(|volume| self.released(volume)).collect();
+
+        entry.record(|job| job.has_changed = true)?;
+        rebinding.save(self.api, self.lock)
     }
 
     /// Without its receipt, a repeated restore or undo would replace the files of a claim that it has filled already.

@@ -5,9 +5,9 @@ use client::ApiError;
 use jiff::Timestamp;
 use recovery::connection::Connection;
 use recovery::local_volumes::LocalVolumes;
+use recovery::rebind;
 use recovery::typed::Node;
 use recovery::volumes::{Volume, is_directory_of};
-use recovery::{rebind, records};
 use serde_json::Value;
 
 use crate::inventory::{Inventory, Objects, Place, Rule, State};
@@ -26,7 +26,7 @@ pub fn describe(api: &Connection) -> Result<Vec<String>> {
     let problems = status.problems(Timestamp::now());
     let mut lines = Vec::from_iter(problems.values().map(|problem| format!("PROBLEM: the {problem}")));
     lines.extend(describe_places(&status, &Inventory::of(&objects, &status.inventory)));
-    if records::load(api, rebind::JOURNAL)?.is_some() {
+    if rebind::is_pending(api)? {
         lines.push(
             "PROBLEM: a volume is being moved or restored. If that command was interrupted, repeat it".into(),
         );

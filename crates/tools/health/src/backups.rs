@@ -6,7 +6,7 @@ use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, Status, Subject, UnprotectedPlac
 use client::JsonApi;
 use jiff::Timestamp;
 use membership::tasks::Task;
-use recovery::rebind::JOURNAL;
+use recovery::rebind::EARLIER_CONFIG_MAP;
 use serde_json::Value;
 use why::{Object, Problem, Step, Verdict};
 
@@ -45,10 +45,14 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
     let all = findings.read("backups", "backup/restore/", jobs::read(api).await).unwrap_or_default();
     let unfinished: Option<Job> = all.into_iter().find(|job| !job.is_finished());
 
-    let rebinding = api.find(&format!("{CONFIG_MAPS}/{JOURNAL}")).await;
+    let rebinding = api.find(&format!("{CONFIG_MAPS}/{EARLIER_CONFIG_MAP}")).await;
     if findings.read("backups", "restore/", rebinding).flatten().is_some() && unfinished.is_none() {
-        let step = Step::broken("volume-moving", config_map(JOURNAL), "A volume is being moved or restored.")
-            .fix("If that command was interrupted, repeat it.");
+        let step = Step::broken(
+            "volume-moving",
+            config_map(EARLIER_CONFIG_MAP),
+            "A volume is being moved or restored.",
+        )
+        .fix("If that command was interrupted, repeat it.");
         findings.add("restore/journal/".into(), Step { verdict: Verdict::Unknown, ..step });
     }
 

@@ -41,7 +41,7 @@ pub enum Stop {
     /// For places that lack their files. The other pods are waiting for those.
     RunningPods,
     /// The places are not held either. Each step leaves a working state, so the job can be cancelled at any moment: a
-    /// single file appears whole, and a move has its own record in `rebind`.
+    /// single file appears whole, and a move saves a `rebind::Rebinding`.
     NoPods,
 }
 
@@ -117,7 +117,7 @@ impl<'a> Executor<'a> {
         let steps = || {
             if stop != Stop::NoPods {
                 job.places.iter().try_for_each(|place| holds::hold(api, place))?;
-                self.stop_pods(&roots, stop)?;
+                self.stop_pods(&job, &roots, stop)?;
             }
             save(&mut job, found)?;
             if job.keeps_on_nodes {
@@ -147,13 +147,14 @@ impl<'a> Executor<'a> {
     }
 
     /// Pods without a controller are created again at once, and wait for the places like all others.
-    fn stop_pods(&self, roots: &[&Root], stop: Stop) -> Result<()> {
+    fn stop_pods(&self, job: &Job, roots: &[&Root], stop: Stop) -> Result<()> {
         let Executor { api, check, .. } = *self;
         // A pod may have started before the hold.
         let mut users = holds::users_of(api, roots)?;
         users.retain(|pod| stop == Stop::AllPods || pod.is_running());
 
-        let successors = rebind::Journal::for_pods(api, &users)?;
+        let part_of = Some(job.part_of.as_ref().unwrap_or(&job.id).clone());
+        let successors = rebind::Rebinding { part_of, ..rebind::Rebinding::for_pods(api, &users)? };
         if let Permit::Server(lock) = self.permit {
             successors.save(api, lock)?;
             pods::stop_all(api, check, &users)?;
@@ -304,7 +305,7 @@ fn continues(job: &Job, earlier: &Job) -> bool {
 }
 
 /// `journal` has the other jobs, whose holds stay.
-fn release_paths(api: &Connection, job: &Job, journal: &Journal) -> Result<()> {
+pub(crate) fn release_paths(api: &Connection, job: &Job, journal: &Journal) -> Result<()> {
     let others: Vec<&Place> = journal.unfinished_places().collect();
     for place in job.unfinished_places() {
         // A restored snapshot can bring back a job whose node is gone.

@@ -1,36 +1,36 @@
 //! Points claims at directories on other nodes, or at new volumes.
 //!
 //! A PersistentVolume's path and node are immutable, so it is deleted and created again under its name; its claim stays.
-//! The [`Journal`] is saved first and says what must exist afterwards. Whoever takes the lock next completes it.
+//! The [`Rebinding`] is saved in the journal first. Whoever takes the lock next completes it.
 
 mod claims;
+mod stored;
 
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use application::check::Check;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 pub use claims::NewClaim;
-use k8s_openapi::api::core::v1::ConfigMap;
 use pod_rules::placement;
-use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use stored::Stored;
+pub use stored::{EARLIER_CONFIG_MAP, is_pending};
 
 use crate::connection::Connection;
 use crate::lock::Lock;
 use crate::pods::{await_deletion, delete_pod, stop_all, stop_timeout};
-use crate::records;
-use crate::records::SYSTEM;
 use crate::say;
 use crate::typed::{Claim, Job, Node, PersistentVolume, Pod};
 use crate::volumes::Volume;
 use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
 
-pub const JOURNAL: &str = "isopod-volume-move";
-
+/// The objects that must exist once some volumes, claims or pods have been replaced.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Journal {
+pub struct Rebinding {
+    /// The ID of the journal's entry that it is a step of.
+    #[serde(skip)]
+    pub part_of: Option<String>,
     /// The volumes as they must be.
     pub volumes: Vec<Volume>,
     /// Volumes without a claim, for directories that are no longer needed. Their reclaim policy applies.
@@ -49,49 +49,32 @@ pub struct Journal {
     pub claims: Vec<NewClaim>,
 }
 
-impl Journal {
+impl Rebinding {
     /// What no controller would create again after the deletion of these pods.
-    pub fn for_pods(api: &Connection, pods: &[Pod]) -> Result<Journal> {
+    pub fn for_pods(api: &Connection, pods: &[Pod]) -> Result<Rebinding> {
         let bare = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
         let mut jobs = crate::projects::running_jobs(api)?;
         jobs.retain(|job| pods.iter().filter_map(Pod::controller).any(|owner| owner.uid == job.uid()));
-        Ok(Journal { pods: bare, jobs, ..Journal::default() })
+        Ok(Rebinding { pods: bare, jobs, ..Rebinding::default() })
     }
 
-    pub fn load(api: &Connection, lock: &Lock) -> Result<Option<Journal>> {
-        let stored = records::load(api, JOURNAL)?;
-        stored.map(|stored| Journal::verified(&stored, &lock.journal_key).with_context(failed)).transpose()
+    /// The rebindings that have been saved and not completed.
+    pub fn load(api: &Connection, lock: &Lock) -> Result<Vec<Rebinding>> {
+        stored::load(api, &lock.journal_key)?.iter().map(Rebinding::parse).collect()
     }
 
+    fn parse(stored: &Stored) -> Result<Rebinding> {
+        let parsed = stored.text.as_deref().map(serde_json::from_str).transpose();
+        Ok(parsed.with_context(|| stored.failure())?.unwrap_or_default())
+    }
+
+    /// Writes it to the journal, in place of its earlier state.
     pub fn save(&self, api: &Connection, lock: &Lock) -> Result<()> {
         lock.check()?;
-        let config_map = records::store(api, JOURNAL, json!({}))?;
-        let uid = config_map.metadata.uid.unwrap_or_default();
-        records::store(api, JOURNAL, self.signed(&uid, &lock.journal_key)?).map(drop)
+        stored::save(api, &lock.journal_key, serde_json::to_string(self)?, self.part_of.as_deref())
     }
 
-    /// A journal is carried out as an administrator, so the right to write a ConfigMap must not suffice to make one. The
-    /// ConfigMap's UID keeps it from being used a second time.
-    fn signed(&self, uid: &str, key: &hmac::Key) -> Result<Value> {
-        let journal = serde_json::to_string(self)?;
-        let signature = BASE64_STANDARD.encode(hmac::sign(key, format!("{uid}\n{journal}").as_bytes()));
-        Ok(json!({"journal": journal, "signature": signature}))
-    }
-
-    fn verified(config_map: &ConfigMap, key: &hmac::Key) -> Result<Journal> {
-        let Some(journal) = records::entry(config_map, "journal") else { return Ok(Journal::default()) };
-        let signature =
-            records::entry(config_map, "signature").and_then(|text| BASE64_STANDARD.decode(text).ok());
-        let signature = signature.unwrap_or_default();
-        let uid = config_map.metadata.uid.as_deref().unwrap_or_default();
-        ensure!(
-            hmac::verify(key, format!("{uid}\n{journal}").as_bytes(), &signature).is_ok(),
-            "no server wrote it, or the cluster's CA has changed since. Create those of its volumes that are yours, and delete it"
-        );
-        Ok(serde_json::from_str(journal)?)
-    }
-
-    /// Never gives up a copy unless the other one is there: a restored snapshot can bring back the journal of a move that
+    /// Never gives up a copy unless the other one is there: a restored snapshot can bring back the rebinding of a move that
     /// has long been completed. `exists` is `None` if the node cannot tell.
     fn adapt(&mut self, exists: impl Fn(&Volume) -> Option<bool>) {
         for (kept, mut other) in self.volumes.iter_mut().zip(std::mem::take(&mut self.released)) {
@@ -123,11 +106,11 @@ pub fn users(api: &Connection, volumes: &[Volume]) -> Result<Vec<Pod>> {
     Ok(pods)
 }
 
-/// Stops the pods on the volumes of a saved journal, until [`complete`].
+/// Stops the pods on the volumes of a saved rebinding, until [`complete`].
 ///
 /// Their controllers' new pods wait for the claims, so no workload has to be scaled down.
-pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, journal: &mut Journal) -> Result<()> {
-    for volume in &journal.volumes {
+pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, rebinding: &mut Rebinding) -> Result<()> {
+    for volume in &rebinding.volumes {
         withdraw(api, volume)?;
         let (namespace, claim) = volume.claim();
         wait_until(&format!("the claim {volume} takes no pods"), CONTROLLER_TIMEOUT, || {
@@ -135,61 +118,60 @@ pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, journal: &mut Jou
         })?;
     }
 
-    let mut pods = users(api, &journal.volumes)?;
+    let mut pods = users(api, &rebinding.volumes)?;
     pods.retain(|pod| pod.node().is_some());
-    journal.pods = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
-    journal.save(api, lock)?;
+    rebinding.pods = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
+    rebinding.save(api, lock)?;
 
     stop_all(api, check, &pods)
 }
 
-/// Makes the cluster match the saved journal, if there is one, and deletes that.
+/// Makes the cluster match the saved rebinding, if there is one, and removes that from the journal.
 pub fn complete(api: &Connection, lock: &Lock) -> Result<()> {
-    let Some(mut journal) = Journal::load(api, lock)? else { return Ok(()) };
-    journal.adapt(|volume| {
-        volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
-    });
+    for stored in stored::load(api, &lock.journal_key)? {
+        let mut rebinding = Rebinding::parse(&stored)?;
+        rebinding.adapt(|volume| {
+            volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
+        });
 
-    lock.check()?;
-    apply(api, journal).with_context(failed)?;
-    Ok(api.delete_named::<ConfigMap>(SYSTEM, JOURNAL).wait().map(drop)?)
+        lock.check()?;
+        apply(api, rebinding).with_context(|| stored.failure())?;
+        stored.remove(api)?;
+    }
+    Ok(())
 }
 
-fn failed() -> String {
-    format!("cannot complete the change of volumes in the ConfigMap kube-system/{JOURNAL}")
-}
+/// Makes the cluster match a rebinding, which need not have been saved.
+pub fn apply(api: &Connection, rebinding: Rebinding) -> Result<()> {
+    claims::replace(api, &rebinding.claims, &rebinding.pods)?;
 
-/// Makes the cluster match a journal, which need not have been saved.
-pub fn apply(api: &Connection, journal: Journal) -> Result<()> {
-    claims::replace(api, &journal.claims, &journal.pods)?;
-
-    for volume in journal.volumes.iter().chain(&journal.released) {
+    for volume in rebinding.volumes.iter().chain(&rebinding.released) {
         install(api, volume)?;
     }
-    for volume in &journal.volumes {
+    for volume in &rebinding.volumes {
         await_binding(api, volume)?;
     }
 
-    for volume in &journal.volumes {
-        if let Some(project) = journal.projects.iter().find(|project| *project == volume.claim().0) {
+    for volume in &rebinding.volumes {
+        if let Some(project) = rebinding.projects.iter().find(|project| *project == volume.claim().0) {
             crate::projects::repin(api, project, volume.node())?;
         }
     }
 
-    journal.jobs.iter().try_for_each(|job| delete_job(api, job))?;
-    recreate(api, journal.jobs)?;
+    rebinding.jobs.iter().try_for_each(|job| delete_job(api, job))?;
+    recreate(api, rebinding.jobs)?;
 
     // A pod that was assigned to the old node meanwhile would wait there for ever.
     for pod in api.list_all::<Pod>().wait()? {
         let Some(node) = pod.node() else { continue };
         if pod.controller().is_some()
-            && journal.volumes.iter().any(|volume| volume.is_used_by(&pod) && volume.node() != node)
+            && rebinding.volumes.iter().any(|volume| volume.is_used_by(&pod) && volume.node() != node)
         {
             delete_pod(api, &pod, None)?;
         }
     }
 
-    for pod in &journal.pods {
+    for pod in &rebinding.pods {
         await_deletion(api, pod)?;
         say!(
             "the pod {}/{} has no controller, and is created again unless it exists",
@@ -198,8 +180,8 @@ pub fn apply(api: &Connection, journal: Journal) -> Result<()> {
         );
     }
     // Where no volume has moved, a pod returns to the node that has its host paths.
-    let place = |pod| if journal.volumes.is_empty() { pod } else { unassigned(pod) };
-    recreate(api, journal.pods.into_iter().map(place)).map(drop)
+    let place = |pod| if rebinding.volumes.is_empty() { pod } else { unassigned(pod) };
+    recreate(api, rebinding.pods.into_iter().map(place)).map(drop)
 }
 
 /// Creates those of the stored objects that do not exist. Returns how many it has created.
@@ -321,17 +303,7 @@ mod tests {
     use crate::testing::typed;
 
     #[test]
-    fn a_journal_that_is_forged_or_used_again_is_refused() {
-        let key = |secret: &str| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
-        for (secret, uid, is_accepted) in [("ca", "1", true), ("guess", "1", false), ("ca", "0", false)] {
-            let data = Journal::default().signed(uid, &key(secret)).unwrap();
-            let stored = typed(json!({"metadata": {"uid": "1"}, "data": data}));
-            assert_eq!(Journal::verified(&stored, &key("ca")).is_ok(), is_accepted);
-        }
-    }
-
-    #[test]
-    fn a_stale_journal_never_discards_the_only_copy() {
+    fn a_stale_rebinding_never_discards_the_only_copy() {
         let volume = |path: &str| {
             Volume(typed(
                 json!({"spec": {"local": {"path": path}, "persistentVolumeReclaimPolicy": "Delete"}}),
@@ -340,33 +312,36 @@ mod tests {
         for (has_old, kept, policy) in
             [(Some(true), "old", Some("Delete")), (Some(false), "new", None), (None, "old", Some("Retain"))]
         {
-            let mut journal =
-                Journal { volumes: vec![volume("old")], released: vec![volume("new")], ..Journal::default() };
-            journal.adapt(|volume| if volume.path() == "old" { has_old } else { Some(true) });
-            let released = journal.released.first().map(|other| other.reclaim_policy());
-            assert_eq!((journal.volumes[0].path(), released), (kept, policy));
+            let mut rebinding = Rebinding {
+                volumes: vec![volume("old")],
+                released: vec![volume("new")],
+                ..Rebinding::default()
+            };
+            rebinding.adapt(|volume| if volume.path() == "old" { has_old } else { Some(true) });
+            let released = rebinding.released.first().map(|other| other.reclaim_policy());
+            assert_eq!((rebinding.volumes[0].path(), released), (kept, policy));
         }
     }
 
     #[test]
-    fn the_first_format_of_the_journal_is_read() {
+    fn the_first_format_of_the_rebinding_is_read() {
         let stored = r#"{"volumes":[{"spec":{"local":{"path":"/v/a"}}}],"released":[{"spec":{"hostPath":{"path":"/v/b"}}}],"pods":[]}"#;
-        let journal: Journal = serde_json::from_str(stored).unwrap();
-        assert_eq!([journal.volumes[0].directory(), journal.released[0].directory()], ["a", "b"]);
+        let rebinding: Rebinding = serde_json::from_str(stored).unwrap();
+        assert_eq!([rebinding.volumes[0].directory(), rebinding.released[0].directory()], ["a", "b"]);
     }
 
     #[test]
-    fn the_new_claims_of_a_stored_journal_are_read() {
+    fn the_new_claims_of_a_stored_rebinding_are_read() {
         let stored = r#"{"volumes":[],"released":[],"pods":[],"claims":[{"replaces":"1","claim":{"metadata":{"name":"db"}}}]}"#;
-        let journal: Journal = serde_json::from_str(stored).unwrap();
-        assert_eq!([&*journal.claims[0].replaces, journal.claims[0].claim.name()], ["1", "db"]);
+        let rebinding: Rebinding = serde_json::from_str(stored).unwrap();
+        assert_eq!([&*rebinding.claims[0].replaces, rebinding.claims[0].claim.name()], ["1", "db"]);
     }
 
     #[test]
-    fn the_projects_and_jobs_of_a_stored_journal_are_read() {
+    fn the_projects_and_jobs_of_a_stored_rebinding_are_read() {
         let stored = r#"{"volumes":[],"released":[],"pods":[],"projects":["shop"],"jobs":[{"metadata":{"name":"bot"}}]}"#;
-        let journal: Journal = serde_json::from_str(stored).unwrap();
-        assert_eq!(journal.projects, ["shop"]);
-        assert_eq!(journal.jobs[0].name(), "bot");
+        let rebinding: Rebinding = serde_json::from_str(stored).unwrap();
+        assert_eq!(rebinding.projects, ["shop"]);
+        assert_eq!(rebinding.jobs[0].name(), "bot");
     }
 }

@@ -10,7 +10,7 @@ use recovery::roots::Root;
 
 use super::request::Subject;
 use super::source::Restore;
-use crate::application_data::read_applications;
+use crate::application_data::{read_applications, scopes_of};
 
 /// The subject of a whole cluster's restore. A restore of lost volumes has it too, because that is all that is left to do
 /// once the restored cluster runs.
@@ -49,9 +49,7 @@ impl Restore<'_> {
         let mut extent = Extent { subjects: BTreeSet::new(), scopes: BTreeSet::new(), has_work };
 
         for place in roots.map(Root::in_journal) {
-            let users = listing.applications.iter().filter(|application| place.belongs_to(application));
-            let scopes: BTreeSet<Scope> = users.map(Scope::of).collect();
-            extent.scopes.extend(if scopes.is_empty() { self.extent(has_work).scopes } else { scopes });
+            extent.scopes.extend(scopes_of(&listing, &place, self.request.scope().unwrap_or_default()));
             extent.subjects.insert(place.label);
         }
         Ok(extent)
@@ -155,7 +153,9 @@ pub fn interrupted<'a>(
     jobs: &'a [Job],
     subjects: &'a BTreeSet<String>,
 ) -> impl DoubleEndedIterator<Item = &'a Job> {
-    let entries = jobs.iter().filter(|job| !job.subjects.is_empty() && job.subjects.is_subset(subjects));
+    let entries = jobs.iter().filter(|job| {
+        job.kind == Kind::Restore && !job.subjects.is_empty() && job.subjects.is_subset(subjects)
+    });
     entries.filter(|entry| !entry.is_finished() || steps(jobs, entry).any(|step| !step.is_finished()))
 }
 
@@ -177,6 +177,7 @@ mod tests {
     fn a_restore_continues_only_the_entries_whose_work_it_does_in_full() {
         let entry = |id: &str, names: &[&str], is_open| Job {
             id: id.into(),
+            kind: Kind::Restore,
             subjects: subjects(names),
             is_open,
             ..Job::default()
@@ -195,7 +196,12 @@ mod tests {
 
     #[test]
     fn a_closed_entry_is_continued_while_one_of_its_steps_is_unfinished() {
-        let entry = Job { id: "first".into(), subjects: subjects(&["the cluster"]), ..Job::default() };
+        let entry = Job {
+            id: "first".into(),
+            kind: Kind::Restore,
+            subjects: subjects(&["the cluster"]),
+            ..Job::default()
+        };
         let step = Job { part_of: Some("first".into()), places: vec![Place::default()], ..Job::default() };
 
         assert_eq!(continued(&[entry, step], &["the cluster"]), ["first"]);

@@ -7,7 +7,7 @@ use erased::Sort;
 use recovery::connection::Connection;
 use recovery::local_volumes::{ListedDirectory, LocalVolumes};
 use recovery::pods::delete_pod;
-use recovery::rebind::{self, Journal, patch_volume};
+use recovery::rebind::{self, Rebinding, patch_volume};
 use recovery::say;
 use recovery::typed::{PersistentVolume, Pod};
 use recovery::volumes::{LEFT_BEHIND, Volume};
@@ -24,7 +24,8 @@ use super::{execute, hooks, images};
 pub fn run(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Vec<Volume>> {
     let api = restore.api;
     if !plan.moved_volumes.is_empty() {
-        Journal { volumes: plan.moved_volumes.clone(), ..Journal::default() }.save(api, restore.lock)?;
+        let volumes = plan.moved_volumes.clone();
+        Rebinding { part_of: restore.entry_id(), volumes, ..Rebinding::default() }.save(api, restore.lock)?;
         rebind::complete(api, restore.lock)?;
     }
 
@@ -128,7 +129,8 @@ fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_p
 
     // Without a node, no kubelet will confirm their end.
     stranded.iter().try_for_each(|pod| delete_pod(api, pod, is_node_gone.then_some(0)))?;
-    Journal { volumes: vec![placed], pods, ..Journal::default() }.save(api, lock)?;
+    Rebinding { part_of: restore.entry_id(), volumes: vec![placed], pods, ..Rebinding::default() }
+        .save(api, lock)?;
     rebind::complete(api, lock)?;
 
     let unpinned: Vec<Pod> =

@@ -12,7 +12,7 @@ use recovery::executor::Stop;
 use recovery::holds;
 use recovery::journal::Journal;
 use recovery::mounts::{self, Holder, MOUNT_TIMEOUT, Mount, best_user, sharing};
-use recovery::rebind::{self, NewClaim};
+use recovery::rebind::{self, NewClaim, Rebinding};
 use recovery::roots::Root;
 use recovery::say;
 use recovery::typed::{Claim, PersistentVolume, Pod, Whole};
@@ -214,7 +214,8 @@ fn replace_claims(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> 
 
     restore.begin_changes()?;
     let pods = holds::users_of(api, &Vec::from_iter(&roots))?;
-    rebind::Journal { claims: new_claims, ..rebind::Journal::for_pods(api, &pods)? }.save(api, lock)?;
+    Rebinding { part_of: restore.entry_id(), claims: new_claims, ..Rebinding::for_pods(api, &pods)? }
+        .save(api, lock)?;
     rebind::complete(api, lock)
 }
 

@@ -1,0 +1,218 @@
+//! Keeps the text of an unfinished rebinding in the journal, as a step of its command's entry.
+//!
+//! A rebinding is carried out as an administrator, so the right to write a ConfigMap must not suffice to make one, or to
+//! repeat one. A server therefore signs the text together with the UID of the [`SEAL`], and deletes the seal once the
+//! rebinding is complete. Nobody can create an object with that UID again.
+
+use anyhow::{Context, Result, ensure};
+use application::jobs::{Job, Signed};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use k8s_openapi::api::core::v1::ConfigMap;
+use ring::hmac;
+use serde_json::json;
+
+use crate::connection::Connection;
+use crate::journal::Journal;
+use crate::records::{self, SYSTEM};
+use crate::wait::Wait;
+
+/// The ConfigMap in which versions up to 0.6.0 keep a rebinding. It is its own seal.
+pub const EARLIER_CONFIG_MAP: &str = "isopod-volume-move";
+/// An empty ConfigMap. Version 0.6.0 would delete it as a completed rebinding if it had the earlier name.
+const SEAL: &str = "isopod-journal-seal";
+/// The ID of the job. There is only one, because every holder of the lock first completes its predecessor's.
+const JOB: &str = "rebinding";
+
+/// A rebinding that has been saved, and not removed.
+pub struct Stored {
+    /// `None` if nothing is left to do.
+    pub text: Option<String>,
+    seal: &'static str,
+}
+
+/// Whether a command is in the middle of a rebinding, or was interrupted there.
+pub fn is_pending(api: &Connection) -> Result<bool> {
+    let is_in_journal = Journal::load(api)?.jobs.iter().any(|job| job.rebinding.is_some());
+    Ok(is_in_journal || records::load(api, EARLIER_CONFIG_MAP)?.is_some())
+}
+
+pub fn save(api: &Connection, key: &hmac::Key, text: String, part_of: Option<&str>) -> Result<()> {
+    let seal = records::store(api, SEAL, json!({}))?;
+    let signature = BASE64_STANDARD.encode(hmac::sign(key, message(&seal, &text).as_bytes()));
+
+    let mut journal = Journal::load(api)?;
+    let entry = journal.jobs.iter().find(|job| Some(&*job.id) == part_of);
+    let job = Job {
+        id: JOB.into(),
+        command: entry.map(|entry| entry.command.clone()).unwrap_or_default(),
+        part_of: part_of.map(str::to_owned),
+        is_open: true,
+        has_changed: true,
+        rebinding: Some(Signed { text, signature }),
+        ..Job::default()
+    };
+    journal.put(&job);
+    journal.save(api)
+}
+
+/// The rebinding of a version up to 0.6.0 and the journal's, as far as they exist. Fails unless a server has signed them.
+pub fn load(api: &Connection, key: &hmac::Key) -> Result<Vec<Stored>> {
+    let mut found = Vec::new();
+    if let Some(earlier) = records::load(api, EARLIER_CONFIG_MAP)? {
+        let signature = records::entry(&earlier, "signature").unwrap_or_default().to_owned();
+        let signed = records::entry(&earlier, "journal").map(|text| Signed { text: text.into(), signature });
+        found.push(Stored::verified(EARLIER_CONFIG_MAP, signed.map(|signed| (signed, earlier)), key)?);
+    }
+
+    let job = Journal::load(api)?.jobs.into_iter().find(|job| job.id == JOB);
+    if let Some(job) = job {
+        found.push(Stored::verified(SEAL, job.rebinding.zip(records::load(api, SEAL)?), key)?);
+    }
+    Ok(found)
+}
+
+fn message(seal: &ConfigMap, text: &str) -> String {
+    format!("{}\n{text}", seal.metadata.uid.as_deref().unwrap_or_default())
+}
+
+impl Stored {
+    fn verified(name: &'static str, sealed: Option<(Signed, ConfigMap)>, key: &hmac::Key) -> Result<Stored> {
+        let Some((Signed { text, signature }, seal)) = sealed else {
+            return Ok(Stored { text: None, seal: name });
+        };
+
+        let signature = BASE64_STANDARD.decode(signature).unwrap_or_default();
+        let is_genuine = hmac::verify(key, message(&seal, &text).as_bytes(), &signature).is_ok();
+        let stored = Stored { text: Some(text), seal: name };
+        ensure!(
+            is_genuine,
+            "{}: no server wrote it, or the cluster's CA has changed since. Create those of its volumes that are yours, \
+             and delete the ConfigMap kube-system/{name}",
+            stored.failure()
+        );
+        Ok(stored)
+    }
+
+    /// The beginning of an error's message.
+    pub fn failure(&self) -> String {
+        let config_map = if self.seal == SEAL { application::jobs::CONFIG_MAP } else { self.seal };
+        format!("cannot complete the change of volumes in the ConfigMap kube-system/{config_map}")
+    }
+
+    /// The seal goes first, so that no interruption leaves a signature valid for a second use.
+    pub fn remove(self, api: &Connection) -> Result<()> {
+        api.delete_named::<ConfigMap>(SYSTEM, self.seal).wait().with_context(|| self.failure())?;
+        if self.seal != SEAL {
+            return Ok(());
+        }
+
+        let mut journal = Journal::load(api)?;
+        journal.remove(JOB);
+        journal.save(api)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use application::jobs::CONFIG_MAP;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::testing::with_api;
+
+    fn key(secret: &str) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())
+    }
+
+    /// Runs `work` against an API server that has only ConfigMaps. Their UIDs count up from 1.
+    fn with_config_maps(work: impl FnOnce(&Connection)) {
+        let mut stored: BTreeMap<String, Value> = BTreeMap::new();
+        let mut created = 0;
+        let answer = move |method: &str, path: &str, mut body: Value| {
+            let name = path.split('?').next().unwrap().rsplit('/').next().unwrap();
+            match method {
+                "GET" => stored.get(name).cloned().ok_or(404),
+                "DELETE" => stored.remove(name).ok_or(404),
+                "POST" => {
+                    created += 1;
+                    body["metadata"]["uid"] = created.to_string().into();
+                    stored.insert(body["metadata"]["name"].as_str().unwrap().into(), body.clone());
+                    Ok(body)
+                }
+                _ => {
+                    let object = stored.get_mut(name).ok_or(404_u16)?;
+                    let data = object["data"].as_object_mut().unwrap();
+                    data.extend(body["data"].as_object().unwrap().clone());
+                    data.retain(|_, value| !value.is_null());
+                    Ok(object.clone())
+                }
+            }
+        };
+        with_api(answer, work);
+    }
+
+    fn texts(api: &Connection, secret: &str) -> Result<Vec<Option<String>>> {
+        Ok(load(api, &key(secret))?.into_iter().map(|stored| stored.text).collect())
+    }
+
+    #[test]
+    fn a_rebinding_is_an_unfinished_step_of_its_entry_until_it_is_removed() {
+        with_config_maps(|api| {
+            save(api, &key("ca"), "first".into(), Some("change-1")).unwrap();
+            save(api, &key("ca"), "second".into(), Some("change-1")).unwrap();
+
+            let [step] = &Journal::load(api).unwrap().jobs[..] else { panic!("not one job") };
+            assert!(!step.is_finished() && !step.can_be_cancelled() && is_pending(api).unwrap());
+            assert_eq!(step.part_of.as_deref(), Some("change-1"));
+            assert_eq!(texts(api, "ca").unwrap(), [Some("second".into())]);
+
+            load(api, &key("ca")).unwrap().remove(0).remove(api).unwrap();
+            assert!(!is_pending(api).unwrap() && records::load(api, SEAL).unwrap().is_none());
+        });
+    }
+
+    #[test]
+    fn a_rebinding_that_is_forged_or_used_again_is_not_carried_out() {
+        with_config_maps(|api| {
+            save(api, &key("ca"), "text".into(), None).unwrap();
+            assert!(texts(api, "other").is_err());
+
+            let copy = records::load(api, CONFIG_MAP).unwrap().unwrap().data;
+            load(api, &key("ca")).unwrap().remove(0).remove(api).unwrap();
+            records::store(api, CONFIG_MAP, json!(copy)).unwrap();
+            assert_eq!(texts(api, "ca").unwrap(), [None]);
+
+            records::store(api, SEAL, json!({})).unwrap();
+            assert!(texts(api, "ca").is_err());
+        });
+    }
+
+    /// The HMAC of the text `{}` with the key `ca` and the UID `1`.
+    const SIGNATURE: &str = "u/ieyj+uksFUCtui0v6dIVqpTK/hOe/dhPK9RwIP3oo=";
+
+    #[test]
+    fn the_rebinding_that_0_6_0_left_is_read_and_removed() {
+        with_config_maps(|api| {
+            records::store(api, EARLIER_CONFIG_MAP, json!({"journal": "{}", "signature": SIGNATURE}))
+                .unwrap();
+            assert!(is_pending(api).unwrap() && texts(api, "other").is_err());
+            assert_eq!(texts(api, "ca").unwrap(), [Some("{}".into())]);
+
+            load(api, &key("ca")).unwrap().remove(0).remove(api).unwrap();
+            assert!(!is_pending(api).unwrap());
+        });
+    }
+
+    #[test]
+    fn the_first_format_of_a_rebinding_in_the_journal_is_read() {
+        let job =
+            json!({"kind": "step", "isOpen": true, "rebinding": {"text": "{}", "signature": SIGNATURE}});
+        with_config_maps(|api| {
+            records::store(api, "isopod-journal-seal", json!({})).unwrap();
+            records::store(api, CONFIG_MAP, json!({"rebinding": job.to_string()})).unwrap();
+            assert_eq!(texts(api, "ca").unwrap(), [Some("{}".into())]);
+        });
+    }
+}
