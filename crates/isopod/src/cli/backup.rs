@@ -34,6 +34,8 @@ pub enum Command {
     },
     /// Restore and start a whole cluster; in a running cluster, restore files, an application's data, a namespace or the volumes that are lost
     Restore(Box<backup::restore::Flags>),
+    /// Give up an unfinished restore, and keep what it has restored so far
+    Abandon(backup::AbandonOptions),
     /// Delete backups from the repository
     #[command(aliases = ["rm", "remove"])]
     Delete(backup::DeleteOptions),
@@ -117,6 +119,7 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
             let api = server.is_running().then(|| server.connect()).transpose()?;
             backup::delete(&config, api.as_ref(), &server.name(), &options)
         }
+        Command::Abandon(options) => backup::abandon(&config, &server.connect()?, &server.name(), &options),
         Command::Restore(flags) => backup::restore::run(&config, &server, *flags),
     };
     erased::spawn_blocking(work).await?
@@ -124,6 +127,7 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
 
 /// Carries out a move that the user has approved.
 pub async fn move_here(installation: &Installation, options: MoveOptions) -> Result<()> {
+    host::on_trial::refuse("the record of a move")?;
     let server = ThisServer::find(installation)?;
     check_live(&server.paths.data_dir)?;
     let config = server.parts.backups()?;

@@ -10,7 +10,7 @@
 //! original, and `retention` picks the expired backups (pure). `inventory` lists the places where pods keep files,
 //! for all that report on backups. `members` finds the applications whose data belongs together.
 //!
-//! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. Files that pods use are changed
+//! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `sequence`. Files that pods use are changed
 //! through the crate `recovery`. If the command is killed, the next one or `interrupted` cleans up.
 //!
 //! # Invariants
@@ -20,6 +20,7 @@
 //! - The server never unpacks a node's archive.
 //! - One application's backup never counts as the cluster's.
 
+mod abandon;
 mod application_data;
 pub mod application_status;
 mod catalog;
@@ -48,6 +49,7 @@ pub mod settings;
 pub mod status;
 mod summary;
 
+pub use abandon::{AbandonOptions, abandon};
 pub use application_data::{ApplicationData, find_application};
 pub use catalog::time_in_name;
 pub use config::{Config, Flags};

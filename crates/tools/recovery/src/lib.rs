@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod abandon;
 pub mod bring_back;
 pub mod claims;
 pub mod connection;
