@@ -1,7 +1,9 @@
 //! What backups, restores, undo, updates and the trash share: the means to bring back files and objects.
 //!
-//! The commands plan, and the [`executor`] changes the files. It records each job in the [`journal`], and keeps pods
-//! away through [`holds`]. The crate `backup` gives it files from a repository, and [`bring_back`] from a node's trash.
+//! A command plans, opens an [`entry`] in the [`journal`], makes its changes, and closes the entry. The [`executor`]
+//! changes the files in places that exist, as a step of that entry, and keeps pods away through [`holds`]. The crate
+//! `backup` gives it files from a repository, and [`bring_back`] from a node's trash. An entry that stays open is
+//! continued by its command, taken back, or ended through [`abandon`].
 //!
 //! Files are in [`roots`]: volumes and host paths. A command reaches them through a [`connection`], and those of CSI and
 //! NFS volumes through [`mounts`]. That code blocks, and its errors are sentences for the user. [`rebind`] replaces
@@ -12,7 +14,10 @@
 //!
 //! # Invariants
 //!
-//! - A job is in the journal before its first hold. The journal says that files are changing before the first one does.
+//! - An entry is open from before its command's first change until after its last, whether that is to files, holds,
+//!   Secrets or other objects. A command with a single job needs no other entry. Only the snapshot of a whole cluster
+//!   comes earlier, because no API server runs yet.
+//! - The journal says that an entry has changed something before it does. Until then, the entry can be cancelled.
 //! - No node erases replaced files by itself, except those that 0.5.0 has set aside.
 
 #![forbid(unsafe_code)]
