@@ -15,8 +15,10 @@ use terminal::{CommandLine, command};
 
 use crate::advice;
 use crate::data::{Data, Storage};
+use crate::holders::{self, Extent};
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
+pub use crate::scope::Scope;
 
 pub const CONFIG_MAP: &str = "isopod-journal";
 /// The ConfigMap of the backups' status, in which versions up to 0.5.0 recorded unfinished restores.
@@ -102,30 +104,6 @@ pub struct Signed {
     pub signature: String,
 }
 
-/// A part of the cluster that an entry changes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Scope {
-    Cluster,
-    Namespace(String),
-    Application { namespace: String, name: String },
-}
-
-impl Scope {
-    pub fn of(application: &Application) -> Scope {
-        Scope::Application { namespace: application.namespace.clone(), name: application.name.clone() }
-    }
-
-    /// Whether everything in `other` is in this scope too.
-    pub fn contains(&self, other: &Scope) -> bool {
-        match (self, other) {
-            (Scope::Cluster, _) => true,
-            (Scope::Namespace(own), Scope::Application { namespace, .. }) => own == namespace,
-            _ => self == other,
-        }
-    }
-}
-
 /// A volume or host path that a job writes to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -189,6 +167,14 @@ pub async fn read(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     Ok(jobs)
 }
 
+/// Whether a command is running the job, or the entry that it is a step of. This can take some seconds if the command
+/// is on another machine. Version 0.6.0 does not say which job it runs, so its jobs never count as running.
+pub async fn is_running(api: &JsonApi, job: &Job) -> Result<bool, ApiError> {
+    let ids = [Some(job.id.clone()), Some(job.entry_id().to_owned())];
+    let holder = holders::find_running(api, holders::CHANGES, move |holder| ids.contains(&holder.extent.job));
+    Ok(holder.await?.is_some())
+}
+
 /// The jobs in the journal's ConfigMap, the oldest first. An entry that cannot be read counts as unfinished work.
 pub fn stored_in(journal: &ConfigMap) -> Vec<Job> {
     let parse = |(id, text): (&String, &String)| {
@@ -223,6 +209,41 @@ pub fn of_earlier_release(status: &ConfigMap) -> Vec<Job> {
 impl Job {
     fn of_unknown_command(place: Place) -> Job {
         Job { has_changed: true, keeps_on_nodes: true, places: vec![place], ..Job::default() }
+    }
+
+    /// The ID of the entry that it is, or is a step of.
+    pub fn entry_id(&self) -> &str {
+        self.part_of.as_deref().unwrap_or(&self.id)
+    }
+
+    /// What its command locks: the job itself, its scopes and its places.
+    pub fn extent(&self) -> Extent {
+        let mut extent = Extent::of_scopes(self.scopes.iter().cloned());
+        extent.job = Some(self.id.clone()).filter(|id| !id.is_empty());
+
+        for place in &self.places {
+            let claim = place.claim.as_ref().map(|(namespace, name)| format!("{namespace}/{name}"));
+            extent.volumes.insert(place.key.clone());
+            extent.volumes.extend(claim.into_iter().chain(place.static_claim.clone()));
+
+            let paths = place.held.iter().chain([&place.path]).filter(|path| !path.is_empty());
+            extent.paths.extend(paths.map(|path| (place.node.clone(), path.clone())));
+        }
+        extent
+    }
+
+    /// The job as a change of nothing. It has replaced no files, so it has none in the trash.
+    pub fn cancelled(mut self) -> Job {
+        for place in &mut self.places {
+            (place.is_finished, place.kept_before) = (true, None);
+        }
+        Job { is_open: false, is_cancelled: true, backup: None, keeps_on_nodes: false, caveat: None, ..self }
+    }
+
+    /// Whether one of the `jobs` has taken it back, and has finished.
+    pub fn is_taken_back_in(&self, jobs: &[Job]) -> bool {
+        let finished = jobs.iter().filter(|job| job.is_finished() && !job.is_cancelled);
+        finished.filter_map(|job| job.takes_back.as_deref()).any(|id| id == self.id || id == self.entry_id())
     }
 
     pub fn unfinished_places(&self) -> impl Iterator<Item = &Place> {

@@ -30,6 +30,7 @@ pub mod dependencies;
 mod deployer;
 mod derive;
 mod gateway_api;
+pub mod holders;
 pub mod image_names;
 pub mod image_version;
 pub mod items;
@@ -41,6 +42,7 @@ mod objects;
 mod read;
 mod references;
 mod routes;
+mod scope;
 #[cfg(test)]
 mod tests;
 pub mod update_lease;

@@ -7,6 +7,7 @@ use anyhow::Result;
 use application::jobs::{self, Scope};
 use application::{Application, Data, Listing, Storage};
 use recovery::connection::Connection;
+use recovery::lock::Extent;
 use recovery::roots::Root;
 use recovery::volumes::normalized;
 use recovery::wait::Wait;
@@ -68,6 +69,16 @@ impl ApplicationData {
             read.add(&data.storage);
         }
         read
+    }
+
+    /// What a backup of the data locks while it begins.
+    pub(crate) fn extent(&self) -> Extent {
+        let scope = Scope::Application { namespace: self.namespace.clone(), name: self.application.clone() };
+        Extent {
+            volumes: self.claims.iter().map(|claim| format!("{}/{claim}", self.namespace)).collect(),
+            paths: self.host_paths.iter().map(|path| (String::new(), path.clone())).collect(),
+            ..Extent::of_scopes([scope])
+        }
     }
 
     /// Returns false for a claim of another namespace.

@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use recovery::connection::Connection;
 use recovery::executor;
 use recovery::journal::Journal;
-use recovery::lock::{Loan, Lock, Overtaken, TransferLock};
+use recovery::lock::{Extent, Loan, Lock, Overtaken};
 use recovery::say;
 use volume_copy::Images;
 
@@ -75,9 +75,8 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     }
 
     let restic = &Restic::new(config)?;
-    let transfers = TransferLock::take(api, config.server())?;
     let schedule = config.flags.schedule()?;
-    let lock = Lock::take(api, config.server())?;
+    let (transfers, lock) = Lock::take_with_transfers(api, config.server(), &Extent::cluster())?;
     let status = Status::load(api)?;
     let now = Timestamp::now();
     if options.if_due
@@ -110,21 +109,22 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
 
     let check_locks = |lock: &Lock| transfers.check().and_then(|()| lock.check());
     let saved_to = saved.is_ok().then(|| restic.location());
-    let outcome =
-        match saved.map(|catalog| check_locks(&lock).and_then(|()| run.expire(&catalog, options.if_due))) {
-            Ok(Ok(Some(deleting))) => {
-                let loan = lock.lend(api)?;
-                let pruned = run.prune(deleting, &loan);
-                lock = loan.end(api, config.server())?;
-                run.conclude(pruned)
-            }
-            Ok(expiry) => run.conclude(expiry.map(drop)),
-            Err(error) => Err(error),
-        };
+    let outcome = match saved
+        .map(|catalog| check_locks(&lock).and_then(|()| run.expire(&lock, &catalog, options.if_due)))
+    {
+        Ok(Ok(Some(deleting))) => {
+            let loan = lock.lend(api)?;
+            let pruned = run.prune(deleting, &loan);
+            lock = loan.end(api, config.server())?;
+            run.conclude(pruned)
+        }
+        Ok(expiry) => run.conclude(expiry.map(drop)),
+        Err(error) => Err(error),
+    };
 
     // After any other failure, the uploaded data stays for the next attempt.
     if outcome.as_ref().is_err_and(is_repository_full)
-        && let Err(error) = check_locks(&lock).and_then(|()| run.make_room())
+        && let Err(error) = check_locks(&lock).and_then(|()| run.make_room(&lock))
     {
         say!("warning: failed to free space in the backup repository: {error:#}");
     }

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use jiff::Timestamp;
 use recovery::connection::Connection;
-use recovery::lock::{Loan, Lock, Overtaken, TransferLock};
+use recovery::lock::{Extent, Loan, Lock, Overtaken, TransferLock};
 use recovery::say;
 use terminal::{Consent, Steps, WithoutTerminal};
 
@@ -48,9 +48,8 @@ pub fn delete(
         return Ok(());
     }
 
-    let _transfers = api.map(|api| TransferLock::take(api, config.server())).transpose()?;
-    let deleting = RepositoryUse::delete(config)?;
-    let lock = api.map(|api| Lock::take(api, config.server())).transpose()?;
+    let (deleting, locks) = exclude_others(config, api)?;
+    let (_transfers, lock) = locks.unzip();
     ensure!(
         !config.restore_marker().exists(),
         "a restore is unfinished, and may need these backups. Repeat it first"
@@ -69,12 +68,28 @@ pub fn delete(
     drop(deleting);
 
     let Some(api) = api.filter(|_| !is_freed) else { return Ok(()) };
-    let _lock = Lock::take(api, config.server())?;
+    let _lock = recovery::lock::take_status(api)?;
     let mut status = Status::load(api)?;
     if status.is_usual(&restic.location()) {
         status.prune_deferred_since.get_or_insert(Timestamp::now());
     }
     status.save(api)
+}
+
+/// Waits until nothing reads the repository or changes the cluster. It keeps no lock while it waits for a reader, which
+/// may be a restore at its question.
+fn exclude_others(
+    config: &Config,
+    api: Option<&Connection>,
+) -> Result<(RepositoryUse, Option<(TransferLock, Lock)>)> {
+    loop {
+        drop(RepositoryUse::delete(config)?);
+        let locks =
+            api.map(|api| Lock::take_with_transfers(api, config.server(), &Extent::cluster())).transpose()?;
+        if let Some(deleting) = RepositoryUse::try_delete(config)? {
+            return Ok((deleting, locks));
+        }
+    }
 }
 
 /// Frees the space of deleted backups, which can upload for hours. Returns false if it has made way for a restore.

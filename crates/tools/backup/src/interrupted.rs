@@ -1,4 +1,4 @@
-//! Starts the pods again that a move or a restore has stopped, if that command was interrupted.
+//! Ends what a killed command has left, as far as that needs no decision, and so starts its pods again.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -6,19 +6,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use application::holders::{self, Holder, Record};
 use application::jobs::{self, Job};
 use backoff::Backoff;
-use client::{Client, Selection};
+use client::{Client, JsonApi, Selection};
 use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
 use recovery::executor;
+use recovery::journal::Journal;
 use recovery::lock::Lock;
 use recovery::rebind::{EARLIER_CONFIG_MAP, Rebinding};
 use tokio::sync::Notify;
 
 use crate::config::Config;
 
-/// Most commands have completed their journal before the first delay ends.
+/// How often the server looks whether a command that has changed nothing yet is still running.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// The delays between attempts to end work that stays, for example because its node is down.
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(5 * 60));
 
 /// Runs within each server until it is dropped. `command` calls [`complete`] in a process of its own, which may block.
@@ -35,26 +39,63 @@ async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Re
         informer.subscribe(move |_| notify.notify_one());
         informer
     });
-    let has_work = || {
-        let can_cancel = |stored: &ConfigMap| jobs::stored_in(stored).iter().any(Job::can_be_cancelled);
-        !rebinding.is_empty() || journal.list_typed(None).iter().any(can_cancel)
+    let find_work = || {
+        let jobs: Vec<Job> = journal.list_typed(None).iter().flat_map(jobs::stored_in).collect();
+        let journal = Journal::from(jobs);
+        Work {
+            has_rebinding: !rebinding.is_empty() || journal.jobs.iter().any(|job| job.rebinding.is_some()),
+            cancellable: journal.jobs.iter().filter(|job| journal.can_cancel(job)).cloned().collect(),
+        }
     };
+    let api = JsonApi::new(client.kube());
 
     loop {
         changed.notified().await;
 
         let mut delays = DELAYS.delays();
-        while has_work() {
-            tokio::time::sleep(delays.next_delay()).await;
-            if has_work()
-                && let Err(error) = run(command()).await
-            {
+        while !find_work().is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let outcome = match find_work().is_abandoned(&api).await {
+                Ok(false) => continue,
+                Ok(true) => run(command()).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = outcome {
                 tracing::warn!(
                     "failed to start the pods of an interrupted move or restore, and will retry: {error:#}"
                 );
             }
+
+            // Work that another command abandons must not wait for the whole delay.
+            let _ = tokio::time::timeout(delays.next_delay(), changed.notified()).await;
         }
     }
+}
+
+/// The unfinished work that the server can end, once its command is gone.
+struct Work {
+    has_rebinding: bool,
+    cancellable: Vec<Job>,
+}
+
+impl Work {
+    fn is_empty(&self) -> bool {
+        !self.has_rebinding && self.cancellable.is_empty()
+    }
+
+    /// Whether any of it has lost its command.
+    async fn is_abandoned(&self, api: &JsonApi) -> Result<bool> {
+        for job in &self.cancellable {
+            if !jobs::is_running(api, job).await? {
+                return Ok(true);
+            }
+        }
+        Ok(self.has_rebinding && holders::find_running(api, holders::CHANGES, is_rebinding).await?.is_none())
+    }
+}
+
+fn is_rebinding(holder: &Holder) -> bool {
+    holder.extent.record == Some(Record::Rebinding)
 }
 
 async fn run(command: Command) -> Result<()> {
@@ -66,7 +107,7 @@ async fn run(command: Command) -> Result<()> {
     Ok(())
 }
 
-/// Waits until no command holds the lock, and cleans up. A move then ends on the old node, unless all files had
+/// Cleans up after the commands that no longer run. A move then ends on the old node, unless all files had
 /// arrived, and a restore that has changed nothing is cancelled.
 pub fn complete(config: &Config, api: &Connection) -> Result<()> {
     ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");

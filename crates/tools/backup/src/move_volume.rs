@@ -11,7 +11,7 @@ use recovery::connection::Connection;
 use recovery::entry::Entry;
 use recovery::executor::{self, Executor, Stop, Work};
 use recovery::journal::Journal;
-use recovery::lock::{Lock, TransferLock};
+use recovery::lock::{Extent, Lock};
 use recovery::projects::{self, is_service};
 use recovery::rebind::{self, Rebinding, find_claim, users};
 use recovery::roots::{Root, name_on_node};
@@ -114,8 +114,7 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
 }
 
 fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOptions) -> Result<()> {
-    let _transfers = TransferLock::take(api, config.server())?;
-    let lock = Lock::take(api, config.server())?;
+    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &Extent::cluster())?;
     options.claims.iter().try_for_each(|claim| check.cover(options.key_of(claim).0).wait())?;
     executor::clean_up(api, &lock)?;
 

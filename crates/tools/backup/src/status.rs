@@ -162,6 +162,7 @@ impl Status {
 
     /// Postpones a backup that is due by now. Its hooks could overwrite a dump that the user has yet to load.
     pub(crate) fn record_restore(api: &Connection) -> Result<()> {
+        let _lock = recovery::lock::take_status(api)?;
         Status { last_restore: Some(Timestamp::now()), ..Status::load(api)? }.save(api)
     }
 

@@ -13,7 +13,7 @@ use crate::journal::Journal;
 use crate::lock::Lock;
 use crate::rebind::find_claim;
 use crate::roots::{HostPath, Root};
-use crate::{executor, holds};
+use crate::{cancel, holds};
 
 /// The plan to abandon an entry of the journal.
 pub struct Abandonment {
@@ -87,7 +87,7 @@ impl Abandonment {
             } else {
                 job.unfinished_places().try_for_each(|place| holds::release_claim(api, place))?;
             }
-            executor::release_paths(api, &job, &journal)?;
+            cancel::release_paths(api, &job, &journal)?;
         }
         journal.save(api)
     }

@@ -171,7 +171,7 @@ pub fn with_kept_files(api: &Connection, job: &Job) -> Result<Job> {
 
 /// Stores the outcome of [`with_kept_files`], so that [`run`] recognizes the way back from the whole job.
 pub fn record_kept_files(api: &Connection, earlier: &Job, completed: &Job) -> Result<()> {
-    let _lock = crate::lock::take_as_client(api)?;
+    let _lock = crate::lock::take_as_client(api, &[], earlier.extent())?;
     let mut journal = Journal::load(api)?;
     let stored = journal.jobs.iter_mut().find(|job| *job == earlier);
     *stored

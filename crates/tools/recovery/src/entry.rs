@@ -1,32 +1,73 @@
 //! The journal entry that a restore, update, move or undo opens before its first change, and closes last.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use application::jobs::Job;
 use jiff::Timestamp;
 
 use crate::connection::Connection;
 use crate::journal::Journal;
+use crate::lock::{self, Extent, Lock, Share};
+use crate::records::is_forbidden;
 use crate::volumes::short_hash;
 
-/// An open entry of the journal. If it is dropped without [`Entry::close`], the entry stays open as unfinished work.
+/// An open entry of the journal, and the lock on its scopes. If it is dropped without [`Entry::close`], the entry stays
+/// open as unfinished work, until the server sees that it has changed nothing.
+///
+/// Opening, recording and closing block, so async code calls them through `block_in_place`.
 pub struct Entry {
     api: Connection,
     job: Job,
+    /// `None` for a user who may not take the lock or write the journal. The entry is then not stored.
+    share: Option<Share>,
 }
 
 impl Entry {
-    /// Opens an entry for `job`, which needs its kind, command and scopes. If `job` has an ID, this continues the
-    /// interrupted entry with that ID.
-    pub fn open(api: &Connection, mut job: Job) -> Result<Entry> {
+    /// Waits for the commands that have locked any of `job`'s scopes, and opens an entry for it. `job` needs its kind,
+    /// command and scopes. This continues an interrupted entry that has `job`'s ID, or else the same command.
+    pub fn open(api: &Connection, job: Job) -> Result<Entry> {
+        Entry::open_if(api, job, |_| Ok(()))
+    }
+
+    /// As [`Entry::open`], but fails if another command has changed one of the scopes since [`Lock::reserve`].
+    pub fn open_as_planned(api: &Connection, lock: &Lock, job: Job) -> Result<Entry> {
+        Entry::open_if(api, job, |job| lock.refuse_outdated_plan(job))
+    }
+
+    fn open_if(api: &Connection, mut job: Job, admit: impl FnOnce(&Job) -> Result<()>) -> Result<Entry> {
+        let before = Journal::load_if_allowed(api)?;
+        let mut share = lock::take_as_client(api, &job.command, job.extent())?;
+        let journal = Journal::load_if_allowed(api)?;
+        admit(&job)?;
+
         let now = Timestamp::now();
         if job.id.is_empty() {
-            job.id = format!("change-{:.10}", short_hash(&[&now.to_string(), &job.command.join(" ")]));
+            job.id = match journal.jobs.iter().rfind(|earlier| repeats(&job, earlier)) {
+                Some(earlier) => earlier.id.clone(),
+                None => format!("change-{:.10}", short_hash(&[&now.to_string(), &job.command.join(" ")])),
+            };
+        } else {
+            let progress = |journal: &Journal| {
+                journal.find(&job.id).filter(|stored| stored.has_changed).map(|stored| stored.time)
+            };
+            ensure!(
+                progress(&journal) == progress(&before),
+                "nothing was changed, because another command has continued {} meanwhile. Repeat the command",
+                job.id
+            );
+        }
+        share.iter_mut().try_for_each(|share| share.add_job(api, &job.id))?;
+
+        if let Some(earlier) = journal.find(&job.id) {
+            inherit(&mut job, earlier.clone());
         }
         job.began.get_or_insert(now);
-        job.is_open = true;
+        (job.is_open, job.is_cancelled) = (true, false);
 
-        let entry = Entry { api: api.clone(), job };
-        entry.save()?;
+        let mut entry = Entry { api: api.clone(), job, share };
+        match entry.save(|_| ()) {
+            Err(error) if is_forbidden(&error) => entry.share = None,
+            saved => saved?,
+        }
         Ok(entry)
     }
 
@@ -36,30 +77,52 @@ impl Entry {
 
     /// Fails if this command may no longer change the entry's scopes.
     pub fn check(&self) -> Result<()> {
-        Ok(())
+        self.share.iter().try_for_each(Share::verify)
     }
 
     /// Stores a change of the entry, such as `has_changed` or an update's progress.
     pub fn record(&mut self, change: impl FnOnce(&mut Job)) -> Result<()> {
         change(&mut self.job);
-        self.save()
+        self.save(|_| ())
     }
 
-    /// Ends the entry. If neither it nor any of its steps has changed anything, it stays as a cancelled one.
+    /// Ends the entry, and releases its scopes. If neither it nor any of its steps has changed anything, it stays as a
+    /// cancelled one.
     pub fn close(mut self) -> Result<()> {
-        let jobs = Journal::load(&self.api)?.jobs;
-        let mut steps = jobs.iter().filter(|step| step.part_of.as_ref() == Some(&self.job.id));
-        let has_changed = self.job.has_changed || steps.any(|step| step.has_changed);
+        let journal = Journal::load_if_allowed(&self.api)?;
+        let has_changed = journal.has_changed(&self.job);
+        (self.job.is_open, self.job.has_changed, self.job.is_cancelled) = (false, has_changed, !has_changed);
 
-        self.record(|job| {
-            (job.is_open, job.has_changed, job.is_cancelled) = (false, has_changed, !has_changed)
-        })
+        let taken_back = self.job.takes_back.as_ref().filter(|_| self.job.has_changed);
+        self.save(|journal| taken_back.into_iter().for_each(|id| journal.close_superseded(id)))
     }
 
-    fn save(&self) -> Result<()> {
-        self.check()?;
+    fn save(&self, change_others: impl FnOnce(&mut Journal)) -> Result<()> {
+        let Some(share) = &self.share else { return Ok(()) };
+        share.verify()?;
+
         let mut journal = Journal::load(&self.api)?;
+        change_others(&mut journal);
         journal.put(&self.job);
         journal.save(&self.api)
     }
 }
+
+/// Whether `job` is the command of an open entry again. The caller has locked the scopes, so that entry is abandoned.
+fn repeats(job: &Job, earlier: &Job) -> bool {
+    let scopes = |job: &Job| Extent::of_scopes(job.scopes.iter().cloned());
+    earlier.is_open && earlier.command == job.command && scopes(job).overlaps(&scopes(earlier))
+}
+
+/// Keeps what an earlier attempt has recorded, unless `job` says otherwise.
+fn inherit(job: &mut Job, earlier: Job) {
+    job.has_changed |= earlier.has_changed;
+    job.began = earlier.began.or(job.began);
+    job.scopes.extend(earlier.scopes);
+    job.source = job.source.take().or(earlier.source);
+    job.takes_back = job.takes_back.take().or(earlier.takes_back);
+    job.update = job.update.take().or(earlier.update);
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,21 +1,25 @@
 //! The one sequence in which restores, undo, updates, the trash and moves change files that pods use.
 //!
-//! Under the lock, it writes the job to the journal, holds the places, stops their pods, lets the caller save what is
+//! It locks the places, writes the job to the journal, holds the places, stops their pods, lets the caller save what is
 //! there and then write, and releases the places. The caller's [`Check`] then asks the application.
 //!
 //! Until the journal says that a job has changed something, it can be cancelled: by its own command after a failure,
-//! or by the next holder of the lock, which is usually the server. Afterwards, pods wait until another job has
+//! or by [`clean_up`], which the server runs. Afterwards, pods wait until another job has
 //! finished the places: the same command again, or its way back.
+
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use application::check::{Check, Promise};
-use application::jobs::{Job, Kind, Place};
+use application::jobs::{Job, Kind, Place, Scope};
 use jiff::Timestamp;
 
+pub use crate::cancel::clean_up;
+use crate::cancel::{self, cancel, release_paths};
 use crate::connection::Connection;
 use crate::journal::Journal;
 use crate::local_volumes::LocalVolumes;
-use crate::lock::{self, Lease, Lock};
+use crate::lock::{self, Lock, Share};
 use crate::roots::Root;
 use crate::typed::Pod;
 use crate::volumes::short_hash;
@@ -30,8 +34,19 @@ pub struct Executor<'a> {
 
 enum Permit<'a> {
     Server(&'a Lock),
-    /// `None` for a user who may not take the lock, and so must not write the journal either.
-    Client(Option<Lease>),
+    /// Has the journal as it was when the command last looked at the places.
+    Client(Journal),
+}
+
+/// A job's lock on its places. `None` for a user who may not take it, and so must not write the journal either.
+struct Locked(Option<Share>);
+
+impl Locked {
+    fn save(&self, api: &Connection, journal: &mut Journal) -> Result<()> {
+        let Some(share) = &self.0 else { return Ok(()) };
+        share.verify()?;
+        journal.save(api)
+    }
 }
 
 /// Which of the pods that use a job's places have to stop.
@@ -62,7 +77,7 @@ pub struct Work<'a> {
     pub job: Job,
     pub roots: Vec<&'a Root>,
     pub stop: Stop,
-    /// The ID of the job that it takes back as a whole. That one then leaves the journal, and releases its places.
+    /// The ID of the job that it takes back as a whole. That one stays in the journal, but releases its places.
     pub takes_back: Option<&'a str>,
 }
 
@@ -78,13 +93,10 @@ impl<'a> Executor<'a> {
         Executor { api, check, permit: Permit::Server(lock) }
     }
 
-    /// For a command that can run on any machine. It has the lock until it is dropped.
+    /// For a command that can run on any machine. A job fails if another one has changed its places since this call.
     pub fn as_client(api: &'a Connection, check: &'a Check) -> Result<Executor<'a>> {
-        let lease = lock::take_as_client(api)?;
-        if lease.is_some() {
-            end_abandoned_jobs(api, |job| job.kind != Kind::Move)?;
-        }
-        Ok(Executor { api, check, permit: Permit::Client(lease) })
+        cancel::clean_up_as_client(api)?;
+        Ok(Executor { api, check, permit: Permit::Client(Journal::load_if_allowed(api)?) })
     }
 
     /// `save` runs once the pods have stopped, and must change none of the files. Both steps record in the job where
@@ -102,17 +114,24 @@ impl<'a> Executor<'a> {
             let users = holds::users_of(api, &roots)?;
             holds::refuse_static_pods(&users)?;
             job.places.iter_mut().for_each(|place| place.held.extend(holds::paths_to_hold(place, &users)));
+        }
+        job.takes_back = job.takes_back.or(takes_back.map(str::to_owned));
+
+        let mut locked = self.lock_places(&mut job)?;
+        if stop != Stop::NoPods {
             cover(api, self.check, &job)?;
         }
 
-        let mut journal = Journal::load(api)?;
+        let mut journal = Journal::load_if_allowed(api)?;
         // Pods may wait for a place without a job, as for a lost disk. Cancelling would let them start on it.
         for place in job.places.iter().filter(|place| !place.held.is_empty() || place.path.is_empty()) {
             job.has_changed =
                 job.has_changed || journal.unfinished(&place.key).is_none() && holds::is_held(api, place)?;
         }
         let found = take_over(&mut journal, &mut job)?;
-        self.record(&mut journal, &job)?;
+        locked.0.iter_mut().try_for_each(|share| share.add_job(api, &job.id))?;
+        let locked = &locked;
+        self.record(locked, &mut journal, &job)?;
 
         let steps = || {
             if stop != Stop::NoPods {
@@ -125,25 +144,56 @@ impl<'a> Executor<'a> {
             }
 
             job.has_changed |= stop != Stop::NoPods;
-            self.record(&mut journal, &job)?;
+            self.record(locked, &mut journal, &job)?;
             write(&mut job)?;
-            self.release(&mut journal, &mut job, takes_back)
+            self.release(locked, &mut journal, &mut job, takes_back)
         };
         match steps() {
             Ok(()) => self.offer_way_back(&job),
-            Err(error) => return Err(self.give_up(&mut journal, &job, stop, error)),
+            Err(error) => return Err(self.give_up(locked, &mut journal, &job, stop, error)),
         }
         Ok(())
     }
 
-    fn record(&self, journal: &mut Journal, job: &Job) -> Result<()> {
-        journal.put(job);
-        match &self.permit {
-            Permit::Server(lock) => lock.check()?,
-            Permit::Client(Some(lease)) => lease.check()?,
-            Permit::Client(None) => return Ok(()),
+    /// Waits for the commands that use the job's places, and fails if one of them has outdated the plan. A job that is an
+    /// entry by itself also locks its applications.
+    fn lock_places(&self, job: &mut Job) -> Result<Locked> {
+        let api = self.api;
+        if job.part_of.is_none() && job.scopes.is_empty() && !lock::has_scopes(api)? {
+            job.scopes = self.applications_of(job)?;
         }
-        journal.save(self.api)
+        let share = lock::take_as_client(api, &job.command, job.extent())?;
+
+        match &self.permit {
+            Permit::Server(lock) => lock.refuse_outdated_plan(job)?,
+            Permit::Client(planned_on) => {
+                Journal::load_if_allowed(api)?.refuse_changes_since(planned_on, job)?
+            }
+        }
+        Ok(Locked(share))
+    }
+
+    fn applications_of(&self, job: &Job) -> Result<BTreeSet<Scope>> {
+        // The users of a host path can be in any namespace.
+        let claims: Option<BTreeSet<&str>> =
+            job.places.iter().map(|place| Some(place.claim.as_ref()?.0.as_str())).collect();
+        let namespace = claims.filter(|all| all.len() == 1).and_then(|all| all.first().copied());
+
+        let listing = match application::list(self.api, namespace).wait() {
+            Err(error) if error.code() == Some(403) => return Ok(BTreeSet::new()),
+            listing => listing.context("list the applications")?,
+        };
+        Ok(listing
+            .applications
+            .iter()
+            .filter(|application| job.concerns(application))
+            .map(Scope::of)
+            .collect())
+    }
+
+    fn record(&self, locked: &Locked, journal: &mut Journal, job: &Job) -> Result<()> {
+        journal.put(job);
+        locked.save(self.api, journal)
     }
 
     /// Pods without a controller are created again at once, and wait for the places like all others.
@@ -156,7 +206,10 @@ impl<'a> Executor<'a> {
         let part_of = Some(job.part_of.as_ref().unwrap_or(&job.id).clone());
         let successors = rebind::Rebinding { part_of, ..rebind::Rebinding::for_pods(api, &users)? };
         if let Permit::Server(lock) = self.permit {
-            successors.save(api, lock)?;
+            // A cluster has only one such record, so it is left to other commands unless this job needs it.
+            if !successors.pods.is_empty() || !successors.jobs.is_empty() {
+                successors.save(api, lock)?;
+            }
             pods::stop_all(api, check, &users)?;
             rebind::complete(api, lock)?;
         } else {
@@ -169,21 +222,31 @@ impl<'a> Executor<'a> {
         mounted.try_for_each(|volume| mounts::await_handover(api, volume))
     }
 
-    fn release(&self, journal: &mut Journal, job: &mut Job, takes_back: Option<&str>) -> Result<()> {
+    fn release(
+        &self,
+        locked: &Locked,
+        journal: &mut Journal,
+        job: &mut Job,
+        takes_back: Option<&str>,
+    ) -> Result<()> {
         if let Permit::Server(lock) = self.permit {
             rebind::complete(self.api, lock)?;
         }
 
-        journal.remove(&job.id);
         release_paths(self.api, job, journal)?;
         for place in &mut job.places {
             place.is_finished = true;
             place.kept_before = None;
         }
-        if let Some(original) = journal.jobs.iter().find(|other| Some(&*other.id) == takes_back).cloned() {
-            cancel(self.api, journal, &original)?;
+        job.has_changed = true;
+        journal.put(job);
+
+        if let Some(original) = takes_back.and_then(|id| journal.find(id)).cloned() {
+            cancel::release_places(self.api, &original, journal)?;
+            journal.abandon(|other, _| other.id == original.id);
+            close_entry_of(journal, &original, job);
         }
-        self.record(journal, job)?;
+        locked.save(self.api, journal)?;
 
         // Last, because a repeated restore would write an unfinished volume again, whatever pods have put there.
         job.places.iter().try_for_each(|place| holds::release_claim(self.api, place))
@@ -197,9 +260,16 @@ impl<'a> Executor<'a> {
     }
 
     /// Cancels a job that has changed nothing. Adds to the error what has become of the pods.
-    fn give_up(&self, journal: &mut Journal, job: &Job, stop: Stop, error: anyhow::Error) -> anyhow::Error {
+    fn give_up(
+        &self,
+        locked: &Locked,
+        journal: &mut Journal,
+        job: &Job,
+        stop: Stop,
+        error: anyhow::Error,
+    ) -> anyhow::Error {
         if job.has_changed {
-            if let Err(also) = self.record(journal, job) {
+            if let Err(also) = self.record(locked, journal, job) {
                 terminal::note!("warning: failed to record how far the restore has come: {also:#}");
             }
             self.offer_way_back(job);
@@ -212,11 +282,10 @@ impl<'a> Executor<'a> {
             Permit::Server(lock) => rebind::complete(self.api, lock),
             Permit::Client(_) => Ok(()),
         };
-        let cancelled =
-            cancelled.and_then(|()| cancel(self.api, journal, job)).and_then(|()| match self.permit {
-                Permit::Client(None) => Ok(()),
-                _ => journal.save(self.api),
-            });
+        let cancelled = cancelled
+            .and_then(|()| locked.0.iter().try_for_each(Share::verify))
+            .and_then(|()| cancel(self.api, journal, job))
+            .and_then(|()| locked.save(self.api, journal));
         match cancelled {
             Ok(()) if stop == Stop::NoPods && job.kind != Kind::Move => error,
             Ok(()) => error.context("no file was changed, and the pods start again"),
@@ -276,7 +345,17 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
             continued = Some(earlier.clone());
         }
     }
-    journal.abandon(|_, place| job.places.iter().any(|own| own.key == place.key));
+    let is_own = |place: &Place| job.places.iter().any(|own| own.key == place.key);
+    let mut replaced = journal.jobs.clone();
+    replaced.retain(|earlier| earlier.unfinished_places().any(is_own));
+    journal.abandon(|_, place| is_own(place));
+
+    for earlier in replaced.into_iter().filter(|earlier| earlier.unfinished_places().all(is_own)) {
+        if !earlier.has_changed {
+            journal.replace(earlier.clone().cancelled());
+        }
+        close_entry_of(journal, &earlier, job);
+    }
 
     if let Some(mut earlier) = continued.filter(|_| found == Found::OwnAttempt) {
         job.values.retain(|values| !earlier.values.contains(values));
@@ -304,67 +383,16 @@ fn continues(job: &Job, earlier: &Job) -> bool {
     is_same_work && earlier.unfinished_places().all(|place| has(job, place))
 }
 
-/// `journal` has the other jobs, whose holds stay.
-pub(crate) fn release_paths(api: &Connection, job: &Job, journal: &Journal) -> Result<()> {
-    let others: Vec<&Place> = journal.unfinished_places().collect();
-    for place in job.unfinished_places() {
-        // A restored snapshot can bring back a job whose node is gone.
-        if !place.held.is_empty() && api.node(&place.node)?.is_some() {
-            holds::release_paths(api, place, &others)?;
-        }
+/// Closes the entry of a `step` whose places `successor` has taken over or taken back, if that was all of the entry's
+/// work. An update has images to set too, and the restore of a namespace has objects to create.
+fn close_entry_of(journal: &mut Journal, step: &Job, successor: &Job) {
+    let Some(id) = step.part_of.as_ref().filter(|_| step.part_of != successor.part_of) else { return };
+    let is_of_applications =
+        |entry: &Job| entry.scopes.iter().all(|scope| matches!(scope, Scope::Application { .. }));
+
+    if journal.find(id).is_some_and(|entry| entry.update.is_none() && is_of_applications(entry)) {
+        journal.close_superseded(id);
     }
-    Ok(())
-}
-
-fn cancel(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
-    journal.remove(&job.id);
-    release_paths(api, job, journal)?;
-    job.unfinished_places().try_for_each(|place| holds::release_claim(api, place))
-}
-
-/// Ends what interrupted commands have left, as far as that needs no decision. Every holder of the lock begins with it.
-pub fn clean_up(api: &Connection, lock: &Lock) -> Result<()> {
-    rebind::complete(api, lock)?;
-
-    if Journal::load(api)?.jobs.iter().any(may_be_abandoned) {
-        lock.check()?;
-        end_abandoned_jobs(api, |_| true)?;
-    }
-    Ok(())
-}
-
-/// A node that gets files from its trash releases them itself, even if its command has gone.
-fn may_be_abandoned(job: &Job) -> bool {
-    job.can_be_cancelled() || job.is_from_trash && !job.is_finished()
-}
-
-/// The caller has the lock, so no job is running. One that cannot be ended must not keep others from their work.
-fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Result<()> {
-    let mut abandoned = Journal::load(api)?.jobs;
-    abandoned.retain(|job| may_be_abandoned(job) && is_chosen(job));
-
-    for job in &abandoned {
-        let mut journal = Journal::load(api)?;
-        let ended = if job.can_be_cancelled() {
-            cancel(api, &mut journal, job)
-        } else {
-            finish_released_places(api, &mut journal, job)
-        };
-        match ended {
-            Ok(()) => journal.save(api)?,
-            Err(error) => terminal::note!("warning: cannot end an interrupted restore: {error:#}"),
-        }
-    }
-    Ok(())
-}
-
-fn finish_released_places(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
-    for released in job.unfinished_places() {
-        if !holds::is_held(api, released)? {
-            journal.abandon(|other, place| other.id == job.id && place.key == released.key);
-        }
-    }
-    Ok(())
 }
 
 /// Makes sure that the check covers every application that waits for the job. After an undo or a restore, the pods that

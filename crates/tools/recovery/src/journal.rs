@@ -1,9 +1,13 @@
-//! Writes the journal, whose entries [`application::jobs`] defines. Only the holder of the lock may.
+//! Writes the journal, whose entries [`application::jobs`] defines. Several commands write it at once, each its own jobs.
 
-use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, bail};
 use application::jobs::{self, CONFIG_MAP, EARLIER_CONFIG_MAP, Job, KEPT_FOR, Place};
+use erased::Sort;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
+use terminal::{CommandLine, command};
 
 use crate::connection::Connection;
 use crate::records;
@@ -30,6 +34,66 @@ impl Journal {
     pub fn load(api: &Connection) -> Result<Journal> {
         let jobs = jobs::read(api).wait();
         Ok(jobs.with_context(|| format!("read the ConfigMap kube-system/{CONFIG_MAP}"))?.into())
+    }
+
+    /// As [`Journal::load`], but empty for a user who may not read it.
+    pub(crate) fn load_if_allowed(api: &Connection) -> Result<Journal> {
+        match Journal::load(api) {
+            Err(error) if records::is_forbidden(&error) => Ok(Journal::default()),
+            loaded => loaded,
+        }
+    }
+
+    pub fn find(&self, id: &str) -> Option<&Job> {
+        self.jobs.iter().find(|job| job.id == id)
+    }
+
+    fn steps_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Job> {
+        self.jobs.iter().filter(move |step| step.part_of.as_deref() == Some(id))
+    }
+
+    /// Whether the job or any of its steps has changed something.
+    pub fn has_changed(&self, job: &Job) -> bool {
+        job.has_changed || self.steps_of(&job.id).any(|step| step.has_changed)
+    }
+
+    /// Whether the job is unfinished, and ending it would leave everything as it was before. An entry ends after its
+    /// steps.
+    pub fn can_cancel(&self, job: &Job) -> bool {
+        !job.is_finished() && !self.has_changed(job) && self.steps_of(&job.id).all(Job::is_finished)
+    }
+
+    /// Closes an open entry whose work another command has taken back or taken over, unless a step is still unfinished.
+    pub(crate) fn close_superseded(&mut self, id: &str) {
+        let Some(entry) = self.find(id).filter(|entry| entry.is_open) else { return };
+        if self.steps_of(id).all(Job::is_finished) {
+            let has_changed = self.has_changed(entry);
+            self.replace(Job { is_open: false, has_changed, is_cancelled: !has_changed, ..entry.clone() });
+        }
+    }
+
+    /// Fails with [`Outdated`] if a command has changed a part of `job`'s extent since the journal was as in `earlier`.
+    /// The entry that `job` is a step of does not count.
+    pub(crate) fn refuse_changes_since(&self, earlier: &Journal, job: &Job) -> Result<()> {
+        let extent = job.extent();
+        let outdates = |other: &&Job| {
+            other.has_changed
+                && earlier.find(&other.id).is_none_or(|known| known.time != other.time)
+                && job.part_of.as_deref() != Some(other.entry_id())
+                && other.extent().overlaps(&extent)
+        };
+
+        // The steps of an entry that was killed have changed its scopes too.
+        let entries = self.jobs.iter().filter(|other| other.is_open);
+        let with_steps: Vec<Job> = entries
+            .flat_map(|entry| {
+                self.steps_of(&entry.id).map(|step| Job { scopes: entry.scopes.clone(), ..step.clone() })
+            })
+            .collect();
+        match self.jobs.iter().chain(&with_steps).find(outdates) {
+            Some(other) => bail!(Outdated(other.command.clone())),
+            None => Ok(()),
+        }
     }
 
     /// The job that has begun to write to the volume or host path with this key, and has not released it.
@@ -70,6 +134,14 @@ impl Journal {
         self.jobs.retain(|job| job.id != id);
     }
 
+    /// As [`Journal::put`], but the job keeps its time and position.
+    pub(crate) fn replace(&mut self, job: Job) {
+        match self.jobs.iter_mut().find(|other| other.id == job.id) {
+            Some(stored) => *stored = job,
+            None => self.put(&job),
+        }
+    }
+
     /// Takes the files in these backups out of the trash. Their jobs have no way back afterwards.
     pub fn forget_backups(&mut self, names: &[&str]) {
         for job in &mut self.jobs {
@@ -77,26 +149,28 @@ impl Journal {
         }
     }
 
-    /// Stores all changes at once.
+    /// Stores all changes at once, and learns what other commands have stored meanwhile.
     pub fn save(&mut self, api: &Connection) -> Result<()> {
-        let stored = records::load(api, CONFIG_MAP)?.unwrap_or_default();
         let status = records::load(api, EARLIER_CONFIG_MAP)?.unwrap_or_default();
         let has_earlier_jobs = !jobs::of_earlier_release(&status).is_empty();
-        // An earlier release's job is finished only while the journal says so, until its own record has gone.
-        if !has_earlier_jobs {
-            self.drop_old_jobs(Timestamp::now());
-        }
 
-        if has_earlier_jobs {
-            let stored = jobs::stored_in(&stored);
-            self.known.retain(|job| stored.iter().any(|other| other.id == job.id));
-        }
+        loop {
+            let record = records::load(api, CONFIG_MAP)?;
+            let stored = record.as_ref().map(jobs::stored_in).unwrap_or_default();
+            let mut merged = self.applied_to(&stored, has_earlier_jobs);
+            // An earlier release's job is finished only while the journal says so, until its own record has gone.
+            if !has_earlier_jobs {
+                merged.drop_old_jobs(Timestamp::now());
+            }
 
-        let changes = self.changes_from(&self.known);
-        if !changes.is_empty() {
-            records::store(api, CONFIG_MAP, changes.into())?;
+            let changes = merged.changes_from(&stored);
+            if changes.is_empty()
+                || records::store_if_unchanged(api, CONFIG_MAP, record.as_ref(), changes.into())?
+            {
+                *self = merged.jobs.into();
+                break;
+            }
         }
-        self.known.clone_from(&self.jobs);
 
         if has_earlier_jobs {
             let mut status: Map<String, Value> =
@@ -105,6 +179,31 @@ impl Journal {
             records::store(api, EARLIER_CONFIG_MAP, json!({"status": Value::from(status).to_string()}))?;
         }
         Ok(())
+    }
+
+    /// The `stored` jobs with this command's changes. The jobs of version 0.5.0 are known without being stored.
+    fn applied_to(&self, stored: &[Job], has_earlier_jobs: bool) -> Journal {
+        let mut merged = Journal::from(stored.to_vec());
+        for removed in self.known.iter().filter(|known| self.find(&known.id).is_none()) {
+            merged.remove(&removed.id);
+        }
+
+        for job in &self.jobs {
+            let known = self.known.iter().find(|known| known.id == job.id);
+            let is_changed = known != Some(job);
+
+            match (merged.jobs.iter_mut().find(|other| other.id == job.id), known) {
+                (Some(_), _) if !is_changed => {}
+                (Some(other), Some(known)) if other != known && known.time == job.time => {
+                    merge_endings(other, known, job)
+                }
+                (Some(other), _) => other.clone_from(job),
+                (None, _) if is_changed || has_earlier_jobs => merged.jobs.push(job.clone()),
+                (None, _) => {}
+            }
+        }
+        merged.jobs.order_by_key(|job| job.time);
+        merged
     }
 
     /// A merge patch for the ConfigMap's data.
@@ -116,19 +215,55 @@ impl Journal {
         removals.chain(changed.map(|job| (job.id.clone(), json!(job).to_string().into()))).collect()
     }
 
+    /// Removes finished entries together with their steps, the oldest first. The newest entry stays however large it is.
     fn drop_old_jobs(&mut self, now: Timestamp) {
-        let mut bytes: usize =
-            self.jobs.iter().filter(|job| job.is_finished()).map(|job| json!(job).to_string().len()).sum();
-        let newest = self.jobs.last().map(|job| job.id.clone());
+        let mut entries: BTreeMap<&str, Vec<&Job>> = BTreeMap::new();
+        for job in &self.jobs {
+            entries.entry(job.entry_id()).or_default().push(job);
+        }
+        entries.retain(|_, jobs| jobs.iter().all(|job| job.is_finished()));
 
-        self.jobs.retain(|job| {
-            let is_crowded = bytes > FINISHED_BYTES_MAX && Some(&job.id) != newest.as_ref();
-            let is_dropped = job.is_finished() && (is_crowded || now.duration_since(job.time) > KEPT_FOR);
-            if is_dropped {
-                bytes -= json!(job).to_string().len();
+        let mut bytes = 0;
+        let mut dropped = Vec::new();
+        for (position, job) in self.jobs.iter().rev().enumerate() {
+            let Some(jobs) = entries.remove(job.entry_id()) else { continue };
+            bytes += jobs.iter().map(|job| json!(job).to_string().len()).sum::<usize>();
+            if position > 0 && bytes > FINISHED_BYTES_MAX || now.duration_since(job.time) > KEPT_FOR {
+                dropped.push(job.entry_id().to_owned());
             }
-            !is_dropped
-        });
+        }
+        self.jobs.retain(|job| !dropped.iter().any(|id| id == job.entry_id()));
+    }
+}
+
+/// Two commands can each end a part of a third one's job. This adds to `stored` what `own` has ended since `known`.
+fn merge_endings(stored: &mut Job, known: &Job, own: &Job) {
+    let had_ended = |key: &str| known.unfinished_places().all(|place| place.key != key);
+    for ended in own.places.iter().filter(|place| place.is_finished && !had_ended(&place.key)) {
+        stored
+            .places
+            .iter_mut()
+            .filter(|place| place.key == ended.key)
+            .for_each(|place| place.clone_from(ended));
+    }
+
+    if known.backup.is_some() && own.backup.is_none() {
+        stored.backup = None;
+    }
+    if known.is_open && !own.is_open && stored.time == known.time {
+        (stored.is_open, stored.has_changed, stored.is_cancelled) =
+            (false, own.has_changed, own.is_cancelled);
+    }
+}
+
+/// The error of a plan that another job has outdated. It has that job's command.
+#[derive(Debug)]
+pub struct Outdated(Vec<String>);
+
+impl std::fmt::Display for Outdated {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let line = command!("isopod", ..CommandLine::arguments(&self.0));
+        write!(f, "nothing was changed, because \"{line}\" has run meanwhile. Repeat the command")
     }
 }
 
@@ -158,6 +293,25 @@ mod tests {
         journal.drop_old_jobs(Timestamp::now());
         assert!((50..128).contains(&journal.jobs.len()), "{}", journal.jobs.len());
         assert_eq!([&journal.jobs[0].id, &journal.jobs.last().unwrap().id], ["open", "199"]);
+    }
+
+    #[test]
+    fn an_entry_and_its_steps_leave_the_journal_together() {
+        let step = |id, entry: &str, is_finished, days| Job {
+            part_of: Some(entry.into()),
+            ..job(id, is_finished, days)
+        };
+        let mut journal = Journal::from(vec![
+            step("1", "old", true, 50),
+            job("old", true, 50),
+            step("2", "open", true, 40),
+            Job { is_open: true, ..job("open", true, 40) },
+            step("3", "recent", true, 35),
+            job("recent", true, 29),
+        ]);
+
+        journal.drop_old_jobs(Timestamp::now());
+        assert_eq!(journal.jobs.iter().map(|job| &job.id).collect::<Vec<_>>(), ["2", "open", "3", "recent"]);
     }
 
     #[test]

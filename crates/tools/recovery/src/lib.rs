@@ -24,6 +24,7 @@
 
 pub mod abandon;
 pub mod bring_back;
+mod cancel;
 pub mod claims;
 pub mod connection;
 pub mod entry;

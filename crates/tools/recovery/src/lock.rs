@@ -1,124 +1,212 @@
-//! Keeps backups, restores, moves and deletions from harming each other.
+//! Keeps backups, restores, updates, moves and deletions from harming each other.
 //!
-//! A command that needs several locks waits for them in this order: [`TransferLock`], that of the repository, [`Lock`].
+//! A command locks an [`Extent`] after the user's consent: its entry locks applications or namespaces, and the executor
+//! locks volumes and paths. Commands on different extents run side by side.
+//!
+//! A command that has the [`TransferLock`] never waits for a scope, because an update waits for that lock with its
+//! scopes locked.
 
 mod lease;
 
 use std::fs::File;
-use std::sync::OnceLock;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
-use anyhow::{Context, Result, ensure};
-use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
+use anyhow::{Context, Result, bail, ensure};
+use application::holders::{CHANGES, Holder, SILENCE_MAX};
+pub use application::holders::{Extent, Record};
+use application::jobs::Job;
 use ring::hmac;
-use serde_json::json;
 
-pub use self::lease::Lease;
-use self::lease::{Record, SERVER_DURATION};
+use self::lease::Lease;
+pub use self::lease::{IfBusy, Share};
 use crate::connection::Connection;
-use crate::records::SYSTEM;
+use crate::journal::Journal;
+use crate::records::{SYSTEM, is_forbidden};
 use crate::server::LocalServer;
 use crate::wait::Wait;
 
-const CHANGES: &str = "isopod-backup";
 const TRANSFERS: &str = "isopod-backup-transfers";
-/// The repetition of an interrupted undo waits this long, and so do its pods.
-const CLIENT_DURATION: Duration = Duration::from_secs(20);
 
-/// Lets one command at a time change a cluster's volumes, the status of its backups, or which backups exist.
+/// The locks of a command that runs on a server. Its clones share them.
+#[derive(Clone)]
 pub struct Lock {
-    lease: OnceLock<Lease>,
-    _file: File,
     api: Connection,
-    holder: String,
-    /// How often the Lease had been taken at [`Lock::reserve`].
-    turns_before: i32,
-    /// Signs the journal, which only the holder of the lock reads and writes.
+    state: Arc<State>,
+    /// Signs the record of a rebinding.
     pub journal_key: hmac::Key,
 }
 
+struct State {
+    /// The journal as it was before the command made its plan.
+    planned_on: Journal,
+    has_begun: AtomicBool,
+    shares: Mutex<Vec<Share>>,
+    rebinding: Mutex<Option<Share>>,
+}
+
 impl Lock {
+    /// Locks the whole cluster.
     pub fn take(api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
-        let lock = Lock::on_this_server(api, server)?;
-        let lease = lock.take_lease()?;
-        Ok(Lock { lease: lease.into(), ..lock })
+        release_killed_predecessor(api, server, CHANGES, "lock")?;
+        let share = Share::take(api, CHANGES, &[], Extent::cluster())?;
+        Ok(Lock::reserve(api, server)?.with(share))
     }
 
-    /// For a command that first plans and asks. A running backup notices nothing before the first [`Lock::check`].
+    /// For a command that first plans and asks. This locks nothing, but notes the state of the journal, so that
+    /// [`Lock::refuse_outdated_plan`] can tell what has happened since.
     pub fn reserve(api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
-        let mut lock = Lock::on_this_server(api, server)?;
-        let lease = lease::find(api, CHANGES)?;
-        lock.turns_before = turns(lease.as_ref());
-
-        // No plan can be made in the middle of another command's changes.
-        if lease.as_ref().is_some_and(is_held) {
-            lock.lease = lock.take_lease()?.into();
-        }
-        Ok(lock)
-    }
-
-    fn on_this_server(api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
-        let file = lease::lock_file(api, server, "lock")?;
+        release_killed_predecessor(api, server, CHANGES, "lock")?;
         let secret =
             std::fs::read(server.data_dir.join("pki/ca.key")).context("read the key of the cluster's CA")?;
 
+        let (has_begun, shares, rebinding) = Default::default();
         Ok(Lock {
-            lease: OnceLock::new(),
-            _file: file,
             api: api.clone(),
-            holder: server.node_name.to_owned(),
-            turns_before: 0,
+            state: Arc::new(State { planned_on: Journal::load(api)?, has_begun, shares, rebinding }),
             journal_key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
         })
     }
 
-    fn take_lease(&self) -> Result<Lease> {
-        Lease::take(&self.api, CHANGES, &self.holder, SERVER_DURATION)
+    /// Takes the [`TransferLock`] and locks `extent`. It does not keep either while it waits for the other.
+    pub fn take_with_transfers(
+        api: &Connection,
+        server: LocalServer<'_>,
+        extent: &Extent,
+    ) -> Result<(TransferLock, Lock)> {
+        loop {
+            let lock = Lock::reserve(api, server)?;
+            await_idle(api, extent)?;
+            let transfers = TransferLock::take(api, server)?;
+            if lock.try_add(extent.clone())? {
+                return Ok((transfers, lock));
+            }
+        }
     }
 
-    /// False while it is only reserved.
+    fn with(self, share: Share) -> Lock {
+        unpoisoned(&self.state.shares).push(share);
+        self
+    }
+
+    /// Also locks `extent`, unless a running command has a part of it. Returns whether it has.
+    pub fn try_add(&self, extent: Extent) -> Result<bool> {
+        let share = Share::try_take(&self.api, CHANGES, &[], extent, IfBusy::GiveUp)?;
+        Ok(share.map(|share| unpoisoned(&self.state.shares).push(share)).is_ok())
+    }
+
+    /// Whether the command has begun to carry out its plan.
     pub fn is_taken(&self) -> bool {
-        self.lease.get().is_some()
+        self.state.has_begun.load(Ordering::Relaxed)
     }
 
     /// Every backup's snapshot has the Leases that the backup itself held.
     pub fn remove_restored(api: &Connection) -> Result<()> {
         for name in [CHANGES, TRANSFERS] {
-            api.delete_named::<Record>(SYSTEM, name).wait()?;
+            api.delete_named::<Lease>(SYSTEM, name).wait()?;
         }
         Ok(())
     }
 
-    /// Must precede changes. It takes a reserved lock, and fails if the plan may be outdated.
+    /// Fails if this command has lost one of the extents that it has locked here.
     pub fn check(&self) -> Result<()> {
-        if let Some(lease) = self.lease.get() {
-            return lease.check();
-        }
-
-        let lease = self.take_lease()?;
-        ensure!(
-            turns(lease::find(&self.api, CHANGES)?.as_ref()) == self.turns_before + 1,
-            "nothing was changed, because another backup, restore or move has run meanwhile. Repeat the command"
-        );
-        self.lease.get_or_init(|| lease).check()
+        unpoisoned(&self.state.shares).iter().try_for_each(Share::verify)?;
+        unpoisoned(&self.state.rebinding).iter().try_for_each(Share::verify)
     }
 
-    /// Releases the lock in a way that shows later whether another command, of any release, has taken it.
-    pub fn lend(mut self, api: &Connection) -> Result<Loan> {
-        let held: Record = api.get_object(SYSTEM, CHANGES).wait()?;
-        self.check()?;
-        self.lease.take();
+    /// Fails if another command has changed a part of `job`'s extent since [`Lock::reserve`]. The caller has locked that
+    /// extent, and is about to make its first change.
+    pub fn refuse_outdated_plan(&self, job: &Job) -> Result<()> {
+        if !self.is_taken() {
+            Journal::load(&self.api)?.refuse_changes_since(&self.state.planned_on, job)?;
+            self.state.has_begun.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
 
-        // If the release has failed, the next command on this server takes the Lease without leaving a trace.
-        let is_released = is_unused_since(&held, lease::find(api, CHANGES)?.as_ref());
+    pub(crate) fn has_rebinding(&self) -> bool {
+        unpoisoned(&self.state.rebinding).is_some()
+    }
+
+    /// Locks the record of a rebinding until [`Lock::release_rebinding`]. Returns whether it has.
+    pub(crate) fn take_rebinding(&self, if_busy: IfBusy) -> Result<bool> {
+        let share = Share::try_take(&self.api, CHANGES, &[], Extent::of_record(Record::Rebinding), if_busy)?;
+        *unpoisoned(&self.state.rebinding) = share.ok();
+        Ok(self.has_rebinding())
+    }
+
+    pub(crate) fn release_rebinding(&self) {
+        unpoisoned(&self.state.rebinding).take();
+    }
+
+    /// Releases the whole cluster in a way that shows later whether another command, of any release, has locked a part.
+    pub fn lend(self, api: &Connection) -> Result<Loan> {
+        let (held, _) = lease::read(api, CHANGES).wait()?;
+        self.check()?;
+        drop(self);
+
+        // If the release has failed, the next command joins the holders without leaving a trace.
+        let is_released = is_unused_since(&held, &lease::read(api, CHANGES).wait()?.0);
         Ok(Loan::Offered(is_released.then(|| Box::new(held))))
+    }
+}
+
+fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Version 0.6.0 holds a Lease in its server's name, and locks a file there. If the file is free, its command was
+/// killed, and nobody has to wait for the Lease to expire.
+fn release_killed_predecessor(
+    api: &Connection,
+    server: LocalServer<'_>,
+    name: &str,
+    file: &str,
+) -> Result<()> {
+    let Ok(file) = File::open(server.state_dir()?.join(file)) else { return Ok(()) };
+    if file.try_lock().is_ok() {
+        let is_predecessor = |holder: &Holder| holder.process.is_none() && holder.id == server.node_name;
+        lease::release(api, name, is_predecessor).wait()?;
+    }
+    Ok(())
+}
+
+/// Waits until no other command has locked any part of `extent`, but locks nothing. A plan that is made in the middle of
+/// another command's changes would be refused as outdated.
+pub fn await_idle(api: &Connection, extent: &Extent) -> Result<()> {
+    lease::await_turn(api, CHANGES, extent, None, IfBusy::Wait).map(drop)
+}
+
+/// Locks `extent` for a command that can run on any machine. `None` if the user lacks the right.
+pub fn take_as_client(api: &Connection, command: &[String], extent: Extent) -> Result<Option<Share>> {
+    static WARNING: Once = Once::new();
+
+    match Share::take(api, CHANGES, command, extent) {
+        Err(error) if is_forbidden(&error) => {
+            WARNING.call_once(|| {
+                terminal::note!(
+                    "warning: you may not take the Lease kube-system/{CHANGES}, so a backup can run meanwhile, and \
+                     save some volumes before their change and others after it"
+                )
+            });
+            Ok(None)
+        }
+        share => share.map(Some),
+    }
+}
+
+/// Whether this process has locked a scope, as an open entry does.
+pub(crate) fn has_scopes(api: &Connection) -> Result<bool> {
+    match lease::read(api, CHANGES).wait() {
+        Err(error) if error.code() == Some(403) => Ok(false),
+        read => Ok(read?.1.iter().any(|holder| holder.is_this_process() && !holder.extent.scopes.is_empty())),
     }
 }
 
 /// What a backup has of the [`Lock`] while it uploads or prunes.
 pub enum Loan {
     /// Has the Lease as it was before, unless another command may have taken it at once.
-    Offered(Option<Box<Record>>),
+    Offered(Option<Box<Lease>>),
     Refused(Box<Lock>),
 }
 
@@ -130,57 +218,30 @@ impl Loan {
             Loan::Refused(lock) => return lock.check(),
         };
 
-        let now = lease::find(api, CHANGES)?;
-        ensure!(held.is_some_and(|held| is_unused_since(held, now.as_ref())), Overtaken);
+        let (now, _) = lease::read(api, CHANGES).wait()?;
+        ensure!(held.is_some_and(|held| is_unused_since(held, &now)), Overtaken);
         Ok(())
     }
 
-    /// Waits for the command that has the lock, if one does.
+    /// Locks the status of the backups. It does not wait for a restore that has begun meanwhile.
     pub fn end(self, api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
         match self {
-            Loan::Offered(_) => Lock::take(api, server),
+            Loan::Offered(_) => Ok(Lock::reserve(api, server)?.with(take_status(api)?)),
             Loan::Refused(lock) => Ok(*lock),
         }
     }
 }
 
-/// Excludes the holders of the [`Lock`], for a command that can run on any machine. `None` if the user lacks the right.
-pub fn take_as_client(api: &Connection) -> Result<Option<Lease>> {
-    for verb in ["get", "create", "update"] {
-        let name = if verb == "create" { "" } else { CHANGES };
-        let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
-            "spec": {"resourceAttributes": {"verb": verb, "group": "coordination.k8s.io", "resource": "leases",
-                "namespace": "kube-system", "name": name}}});
-        let answer = api.post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review).wait()?;
-        if !client::view::<SelfSubjectAccessReview>(&answer)?.status.is_some_and(|status| status.allowed) {
-            terminal::note!(
-                "warning: you may not {verb} the Lease kube-system/{CHANGES}, so a backup can run meanwhile, and save \
-                 some volumes before their change and others after it"
-            );
-            return Ok(None);
-        }
-    }
-
-    let holder = format!("undo-{}-{}", std::process::id(), jiff::Timestamp::now().as_nanosecond());
-    Lease::take(api, CHANGES, &holder, CLIENT_DURATION).map(Some)
+/// Locks the status of the backups, for a command that reads it and writes it back.
+pub fn take_status(api: &Connection) -> Result<Share> {
+    Share::take(api, CHANGES, &[], Extent::of_record(Record::BackupStatus))
 }
 
-fn is_held(lease: &Record) -> bool {
-    lease
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.holder_identity.as_ref())
-        .is_some_and(|holder| !holder.is_empty())
-}
-
-/// How often a Lease has been taken. Its creation counts as no transition.
-fn turns(lease: Option<&Record>) -> i32 {
-    lease.map_or(0, |lease| lease.spec.as_ref().and_then(|spec| spec.lease_transitions).unwrap_or(0) + 1)
-}
-
-fn is_unused_since(held: &Record, now: Option<&Record>) -> bool {
-    now.is_some_and(|now| !is_held(now) && now.metadata.uid == held.metadata.uid)
-        && turns(now) == turns(Some(held))
+fn is_unused_since(held: &Lease, now: &Lease) -> bool {
+    let transitions = |lease: &Lease| lease.spec.as_ref().and_then(|spec| spec.lease_transitions);
+    application::holders::stored_in(now).is_empty()
+        && now.metadata.uid == held.metadata.uid
+        && transitions(now) == transitions(held)
 }
 
 /// The error of [`Loan::check_unused`].
@@ -194,57 +255,51 @@ impl std::fmt::Display for Overtaken {
 }
 
 /// Lets one backup, move or deletion of backups run at a time in a cluster. Restores do without it.
-pub struct TransferLock {
-    lease: Lease,
-    _file: File,
-}
+pub struct TransferLock(Share);
 
 impl TransferLock {
     pub fn take(api: &Connection, server: LocalServer<'_>) -> Result<TransferLock> {
-        let file = lease::lock_file(api, server, "transfers.lock")?;
-        Ok(TransferLock {
-            lease: Lease::take(api, TRANSFERS, server.node_name, SERVER_DURATION)?,
-            _file: file,
-        })
+        release_killed_predecessor(api, server, TRANSFERS, "transfers.lock")?;
+
+        // A backup of version 0.6.0 keeps this lock while it waits for the scopes of all other commands.
+        let if_busy = if has_scopes(api)? { IfBusy::WaitForThisRelease } else { IfBusy::Wait };
+        match Share::try_take(api, TRANSFERS, &[], Extent::cluster(), if_busy)? {
+            Ok(share) => Ok(TransferLock(share)),
+            Err(holder) => bail!("{holder} is running. Repeat the command once that has ended"),
+        }
     }
 
     /// Whether a command seems to have it. One that was killed stays in the Lease, but does not renew it.
     pub fn is_in_use(api: &Connection) -> bool {
-        let Ok(Some(lease)) = lease::find(api, TRANSFERS) else { return false };
-        let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
-        is_held(&lease) && renewed.is_some_and(|renewed| renewed.0 > jiff::Timestamp::now() - SERVER_DURATION)
+        let Ok((_, holders)) = lease::read(api, TRANSFERS).wait() else { return false };
+        let is_recent = |holder: &Holder| holder.renewed > jiff::Timestamp::now() - SILENCE_MAX;
+        holders.iter().any(|holder| holder.is_alive().unwrap_or_else(|| is_recent(holder)))
     }
 
     pub fn check(&self) -> Result<()> {
-        self.lease.check()
+        self.0.verify()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
+    use serde_json::json;
 
     use super::*;
     use crate::testing::typed;
 
     #[test]
     fn a_restore_is_noticed_while_it_runs_and_after_it_has_ended() {
-        let lease = |uid: &str, holder: &str, transitions: u32| -> Record {
+        let lease = |uid: &str, holder: &str, transitions: u32| -> Lease {
             typed(
                 json!({"metadata": {"uid": uid}, "spec": {"holderIdentity": holder, "leaseTransitions": transitions}}),
             )
         };
         let held = lease("1", "a", 4);
 
-        assert!(is_unused_since(&held, Some(&lease("1", "", 4))) && !is_unused_since(&held, None));
+        assert!(is_unused_since(&held, &lease("1", "", 4)) && !is_unused_since(&held, &Lease::default()));
         for now in [held.clone(), lease("1", "b", 5), lease("1", "", 5), lease("2", "", 4)] {
-            assert!(!is_unused_since(&held, Some(&now)), "{now:?}");
+            assert!(!is_unused_since(&held, &now), "{now:?}");
         }
-    }
-
-    #[test]
-    fn creating_the_lease_counts_as_one_turn_like_taking_it_over() {
-        let leases = [Value::Null, json!({"spec": {}}), json!({"spec": {"leaseTransitions": 1}})];
-        assert_eq!(leases.map(|lease| turns(typed::<Option<Record>>(lease).as_ref())), [0, 1, 2]);
     }
 }

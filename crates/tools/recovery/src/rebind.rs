@@ -18,7 +18,7 @@ use stored::Stored;
 pub use stored::{EARLIER_CONFIG_MAP, is_pending};
 
 use crate::connection::Connection;
-use crate::lock::Lock;
+use crate::lock::{IfBusy, Lock};
 use crate::pods::{await_deletion, delete_pod, stop_all, stop_timeout};
 use crate::say;
 use crate::typed::{Claim, Job, Node, PersistentVolume, Pod};
@@ -70,6 +70,11 @@ impl Rebinding {
 
     /// Writes it to the journal, in place of its earlier state.
     pub fn save(&self, api: &Connection, lock: &Lock) -> Result<()> {
+        if !lock.has_rebinding() {
+            lock.take_rebinding(IfBusy::Wait)?;
+            complete_locked(api, lock)?;
+        }
+
         lock.check()?;
         stored::save(api, &lock.journal_key, serde_json::to_string(self)?, self.part_of.as_deref())
     }
@@ -126,8 +131,17 @@ pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, rebinding: &mut R
     stop_all(api, check, &pods)
 }
 
-/// Makes the cluster match the saved rebinding, if there is one, and removes that from the journal.
+/// Makes the cluster match the saved rebinding, if there is one, and removes that from the journal. The rebinding of
+/// another running command stays.
 pub fn complete(api: &Connection, lock: &Lock) -> Result<()> {
+    if lock.has_rebinding() || is_pending(api)? && lock.take_rebinding(IfBusy::GiveUp)? {
+        complete_locked(api, lock)?;
+        lock.release_rebinding();
+    }
+    Ok(())
+}
+
+fn complete_locked(api: &Connection, lock: &Lock) -> Result<()> {
     for stored in stored::load(api, &lock.journal_key)? {
         let mut rebinding = Rebinding::parse(&stored)?;
         rebinding.adapt(|volume| {

@@ -1,7 +1,7 @@
 //! The ConfigMaps in `kube-system` in which backups and restores keep their state.
 
 use anyhow::{Context, Result};
-use client::{JsonApi, unless_absent};
+use client::{ApiError, JsonApi, unless_absent};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Value, json};
 
@@ -15,6 +15,35 @@ pub fn load(api: &JsonApi, name: &str) -> Result<Option<ConfigMap>> {
 
 pub fn entry<'a>(record: &'a ConfigMap, key: &str) -> Option<&'a str> {
     record.data.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Whether the API server has refused a request because the user lacks the right.
+pub(crate) fn is_forbidden(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ApiError>().and_then(ApiError::code) == Some(403)
+}
+
+/// As [`store`], on top of the ConfigMap that was `read`. Returns false if another command has written it since.
+pub(crate) fn store_if_unchanged(
+    api: &JsonApi,
+    name: &str,
+    read: Option<&ConfigMap>,
+    data: Value,
+) -> Result<bool> {
+    let collection = client::Resource::of::<ConfigMap>().path(SYSTEM);
+    let mut object =
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
+
+    let stored = match read {
+        Some(read) => {
+            object["metadata"]["resourceVersion"] = json!(read.metadata.resource_version);
+            api.merge_patch(&format!("{collection}/{name}"), &object).wait()
+        }
+        None => api.post(&collection, &object).wait(),
+    };
+    match stored {
+        Err(error) if error.code() == Some(409) => Ok(false),
+        stored => stored.map(|_| true).with_context(|| format!("write the ConfigMap kube-system/{name}")),
+    }
 }
 
 /// Sets the keys in `data`, removes those that are null there, and creates the ConfigMap if need be.

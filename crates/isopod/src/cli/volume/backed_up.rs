@@ -7,6 +7,7 @@ use backup::restore::WayBack;
 use client::JsonApi;
 use recovery::connection::Connection;
 use recovery::journal::Journal;
+use recovery::lock::Extent;
 use terminal::{Consent, command, print_line};
 
 use super::nodes::DeletedDirectory;
@@ -15,12 +16,11 @@ use crate::cli::installation::Installation;
 
 /// The restores that can be taken back by their IDs. Empty for a user who may not read the journal.
 pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
-    let mut all = match jobs::read(api).await {
+    let all = match jobs::read(api).await {
         Err(error) if error.code() == Some(403) => Vec::new(),
         read => read.context("read the journal of restores")?,
     };
-    all.retain(Job::is_taken_back_by_id);
-    Ok(all)
+    Ok(all.iter().filter(|job| job.is_taken_back_by_id() && !job.is_taken_back_in(&all)).cloned().collect())
 }
 
 /// Describes a job's replaced files as a node would.
@@ -53,7 +53,8 @@ pub async fn restore(
 pub async fn forget(installation: &Installation, name: &str, backup: &str) -> Result<()> {
     let api = &Connection::new(installation.kube_config().await?)?;
     tokio::task::block_in_place(|| {
-        let _lock = recovery::lock::take_as_client(api)?;
+        let extent = Extent { job: Some(name.to_owned()), ..Extent::default() };
+        let _lock = recovery::lock::take_as_client(api, &[], extent)?;
         let mut journal = Journal::load(api)?;
         let is_needed = journal.jobs.iter().any(|job| job.id == name && !job.is_finished());
         ensure!(!is_needed, "an unfinished restore needs these files. Repeat its command first");

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use application::Application;
 use jiff::Timestamp;
 use recovery::connection::Connection;
-use recovery::lock::{Lock, Overtaken, TransferLock};
+use recovery::lock::{Lock, Overtaken};
 use recovery::say;
 use recovery::wait::Wait;
 
@@ -59,8 +59,7 @@ fn save(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bo
 
 fn try_saving(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bool) -> Result<String> {
     let restic = Restic::new(config)?;
-    let _transfers = TransferLock::take(api, config.server())?;
-    let lock = Lock::take(api, config.server())?;
+    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &data.extent())?;
     let status = Status::load(api)?;
 
     let backup =

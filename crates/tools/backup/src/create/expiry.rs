@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use jiff::{SignedDuration, Timestamp};
-use recovery::lock::Loan;
+use recovery::lock::{Extent, Loan, Lock};
 use recovery::say;
 
 use super::Run;
@@ -14,8 +14,13 @@ const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 impl Run<'_> {
     /// `catalog` includes the new backup. Returns the lock for [`Run::prune`], if that is due.
-    pub(super) fn expire(&mut self, catalog: &Catalog, is_scheduled: bool) -> Result<Option<RepositoryUse>> {
-        let Some(deleting) = RepositoryUse::try_delete(self.config)? else {
+    pub(super) fn expire(
+        &mut self,
+        lock: &Lock,
+        catalog: &Catalog,
+        is_scheduled: bool,
+    ) -> Result<Option<RepositoryUse>> {
+        let Some(deleting) = self.try_excluding_readers(lock)? else {
             say!(
                 "note: no backup expires this time, because a restore or a verification is reading the repository"
             );
@@ -41,9 +46,9 @@ impl Run<'_> {
     }
 
     /// Removes what a failed write has left, and applies the retention, which may have been lowered for that reason.
-    pub(super) fn make_room(&mut self) -> Result<()> {
+    pub(super) fn make_room(&mut self, lock: &Lock) -> Result<()> {
         let _deleting =
-            RepositoryUse::try_delete(self.config)?.context("a restore or a verification is reading it")?;
+            self.try_excluding_readers(lock)?.context("a restore or a verification is reading it")?;
         self.restic.discard_failed_uploads(|| false)?;
 
         self.forget_expired(&Catalog::read(self.restic)?)?;
@@ -52,6 +57,14 @@ impl Run<'_> {
             self.prune_deferred_since = None;
         }
         Ok(())
+    }
+
+    /// `None` while a restore runs on any server, or a command on this server reads the repository.
+    fn try_excluding_readers(&self, lock: &Lock) -> Result<Option<RepositoryUse>> {
+        match lock.try_add(Extent::cluster())? {
+            true => RepositoryUse::try_delete(self.config),
+            false => Ok(None),
+        }
     }
 
     fn forget_expired(&mut self, catalog: &Catalog) -> Result<()> {

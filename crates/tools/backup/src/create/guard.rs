@@ -49,7 +49,8 @@ fn is_disturbed(jobs: &[Job], earlier: &BTreeSet<String>, inventory: &[Entry]) -
         place.key == entry.key || is_nested
     };
 
-    let mut places = jobs.iter().filter(|job| !earlier.contains(&job.id)).flat_map(|job| &job.places);
+    let mut places =
+        jobs.iter().filter(|job| !earlier.contains(&job.id) && !job.is_cancelled).flat_map(|job| &job.places);
     places.any(|place| inventory.iter().any(|entry| overlaps(place, entry)))
 }
 

@@ -84,7 +84,7 @@ impl Restore<'_> {
             is_cancelled: false,
             ..interrupted.unwrap_or_default()
         };
-        self.entry.replace(Some(Entry::open(self.api, job)?));
+        self.entry.replace(Some(Entry::open_as_planned(self.api, self.lock, job)?));
 
         let outcome = work();
         let Some(entry) = self.entry.take() else { return outcome };

@@ -2,10 +2,12 @@
 
 #[cfg(test)]
 mod server;
+#[cfg(test)]
+mod store;
 
 use serde_json::{Value, json};
 #[cfg(test)]
-pub(crate) use server::with_api;
+pub(crate) use {server::with_api, store::with_store};
 
 use crate::object::{NAMESPACE, VOLUME, kind, name, uid};
 

@@ -17,13 +17,17 @@ pub fn with_api<T>(
     let address = listener.local_addr().unwrap();
     let server = std::thread::spawn(move || {
         for stream in listener.incoming().map(Result::unwrap) {
-            let Some((method, path, body)) = read_request(&stream) else { return };
+            let Some((method, path, body)) = read_request(&stream) else { continue };
+            if method == "STOP" {
+                return;
+            }
             let (code, body) = match answer(&method, &path, body) {
                 Ok(object) => (200, object),
                 Err(code) => (code, json!({"kind": "Status", "status": "Failure", "code": code})),
             };
             let response = format!("HTTP/1.1 {code} \r\nconnection: close\r\n\r\n{body}");
-            (&stream).write_all(response.as_bytes()).unwrap();
+            // The client may have cancelled its request.
+            let _ = (&stream).write_all(response.as_bytes());
         }
     });
 
@@ -32,8 +36,7 @@ pub fn with_api<T>(
     let config = kube::Config::new(format!("http://{address}").parse().unwrap());
     let outcome = work(&Connection::new(config).unwrap());
 
-    // A connection without a request ends the server.
-    drop(TcpStream::connect(address));
+    TcpStream::connect(address).unwrap().write_all(b"STOP /\r\n\r\n").unwrap();
     server.join().unwrap();
     outcome
 }

@@ -1,0 +1,114 @@
+//! Decides which commands can run side by side.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::scope::Scope;
+
+/// The part of the cluster that a command has locked.
+///
+/// Each field conflicts only with the same field of another extent, except that [`Scope::Cluster`] conflicts with
+/// everything. A command locks scopes first, then volumes and paths, and a record last, so waiting forms no circle.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Extent {
+    /// The ID of the job in the journal that the command runs.
+    pub job: Option<String>,
+    pub scopes: BTreeSet<Scope>,
+    /// Names of PersistentVolumes, and claims such as `shop/data`.
+    pub volumes: BTreeSet<String>,
+    /// Nodes and paths on them. An empty name stands for every node.
+    pub paths: BTreeSet<(String, String)>,
+    pub record: Option<Record>,
+}
+
+/// A ConfigMap of which a cluster has only one, so that unrelated commands take turns at it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Record {
+    BackupStatus,
+    /// The PersistentVolumes and pods that a command is replacing.
+    Rebinding,
+}
+
+impl Extent {
+    pub fn cluster() -> Extent {
+        Extent::of_scopes([Scope::Cluster])
+    }
+
+    pub fn of_scopes(scopes: impl IntoIterator<Item = Scope>) -> Extent {
+        Extent { scopes: scopes.into_iter().collect(), ..Extent::default() }
+    }
+
+    pub fn of_record(record: Record) -> Extent {
+        Extent { record: Some(record), ..Extent::default() }
+    }
+
+    pub fn overlaps(&self, other: &Extent) -> bool {
+        let shares_path = self.paths.iter().any(|own| other.paths.iter().any(|path| are_nested(own, path)));
+
+        self.scopes.contains(&Scope::Cluster)
+            || other.scopes.contains(&Scope::Cluster)
+            || self.scopes.iter().any(|own| other.scopes.iter().any(|scope| own.overlaps(scope)))
+            || self.is_same_job(other)
+            || !self.volumes.is_disjoint(&other.volumes)
+            || shares_path
+            || self.record.is_some() && self.record == other.record
+    }
+
+    pub fn is_same_job(&self, other: &Extent) -> bool {
+        self.job.is_some() && self.job == other.job
+    }
+}
+
+fn are_nested((node, path): &(String, String), (other_node, other_path): &(String, String)) -> bool {
+    (node == other_node || node.is_empty() || other_node.is_empty())
+        && (Path::new(path).starts_with(other_path) || Path::new(other_path).starts_with(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::jobs::{Job, Place};
+
+    #[test]
+    fn only_commands_on_the_same_part_of_the_cluster_conflict() {
+        let application = |namespace: &str, name: &str| {
+            Extent::of_scopes([Scope::Application { namespace: namespace.into(), name: name.into() }])
+        };
+        let namespace = |name: &str| Extent::of_scopes([Scope::Namespace(name.into())]);
+        let place = |node: &str, path: &str, held: &[&str]| {
+            let place = Place {
+                key: format!("{node}:{path}"),
+                node: node.into(),
+                path: path.into(),
+                held: held.iter().map(ToString::to_string).collect(),
+                ..Place::default()
+            };
+            Job { places: vec![place], ..Job::default() }.extent()
+        };
+        let record = Extent::of_record;
+
+        for (case, one, other, expected) in [
+            ("one application", application("a", "blog"), application("a", "blog"), true),
+            ("neighbours", application("a", "blog"), application("a", "wiki"), false),
+            ("namesakes", application("a", "blog"), application("b", "blog"), false),
+            ("its namespace", application("a", "blog"), namespace("a"), true),
+            ("another namespace", application("a", "blog"), namespace("b"), false),
+            ("the cluster", Extent::cluster(), record(Record::Rebinding), true),
+            ("one record", record(Record::Rebinding), record(Record::Rebinding), true),
+            ("two records", record(Record::Rebinding), record(Record::BackupStatus), false),
+            ("nested paths", place("n", "/srv", &[]), place("n", "/srv/blog", &[]), true),
+            ("similar names", place("n", "/srv/blog2", &[]), place("n", "/srv/blog", &[]), false),
+            ("two nodes", place("m", "/srv", &[]), place("n", "/srv", &[]), false),
+            ("any node", place("", "/srv", &[]), place("n", "/srv", &[]), true),
+            ("a held parent", place("n", "/srv/a", &["/srv"]), place("n", "/srv/b", &[]), true),
+            ("two CSI volumes", place("m", "", &[]), place("n", "", &[]), false),
+            ("one CSI volume", place("n", "", &[]), place("n", "", &[]), true),
+        ] {
+            assert_eq!([one.overlaps(&other), other.overlaps(&one)], [expected; 2], "{case}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The commands that hold a lock, and the part of the cluster that each has locked. The crate `recovery` takes locks.
+//!
+//! All holders of a lock share one Lease in `kube-system`, and an annotation of the Lease lists them. So one atomic
+//! write both checks for a conflict and takes the lock. Version 0.6.0 sees a Lease with a single holder, and waits.
+
+mod extent;
+mod process;
+
+use std::fmt;
+use std::time::Duration;
+
+use client::{ApiError, JsonApi};
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use serde::{Deserialize, Serialize};
+use terminal::{CommandLine, command};
+use tokio::time::{Instant, sleep};
+
+pub use self::extent::{Extent, Record};
+pub use self::process::Process;
+
+/// The Lease of the commands that change volumes, applications or backups.
+pub const CHANGES: &str = "isopod-backup";
+/// How often a holder shows that it is alive.
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// A holder on another machine loses its lock after this long without a renewal. A shorter time would let a killed
+/// command be repeated sooner, but a slow store could then cost a running command its lock.
+pub const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// How often a command looks at a Lease while it waits for the holder.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Reports call a holder ended after this long without a renewal. Unlike a lock, a report may be wrong for a moment.
+const REPORTED_SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The Lease's own holder, while the annotation lists any.
+const SHARED_IDENTITY: &str = "isopod-commands";
+const ANNOTATION: &str = "isopod.io/holders";
+
+/// A command that holds a lock.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Holder {
+    /// Unique among the holders. One process can be several holders.
+    pub id: String,
+    /// What follows `isopod` in its command line.
+    pub command: Vec<String>,
+    /// `None` for a command of version 0.6.0.
+    pub process: Option<Process>,
+    pub since: Timestamp,
+    pub renewed: Timestamp,
+    pub extent: Extent,
+}
+
+impl Holder {
+    pub fn is_this_process(&self) -> bool {
+        self.process.as_ref().is_some_and(Process::is_current)
+    }
+
+    /// Whether its process runs. `None` if this machine cannot tell.
+    pub fn is_alive(&self) -> Option<bool> {
+        self.process.as_ref()?.is_alive()
+    }
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.process {
+            Some(Process { machine, id, .. }) => {
+                let line = command!("isopod", ..CommandLine::arguments(&self.command));
+                write!(f, "\"{line}\" on {machine} (process {id}")?
+            }
+            None => write!(f, "a backup, restore or move of an earlier Isopod ({}", self.id)?,
+        }
+        write!(f, ", since {})", self.since.strftime("%F %T UTC"))
+    }
+}
+
+/// The holders of a Lease. A command of version 0.6.0 is the only holder, and has locked the whole cluster.
+pub fn stored_in(lease: &Lease) -> Vec<Holder> {
+    let spec = lease.spec.clone().unwrap_or_default();
+    let identity = spec.holder_identity.unwrap_or_default();
+    if identity.is_empty() {
+        return Vec::new();
+    }
+
+    // Version 0.6.0 leaves the annotation in place when it takes the Lease.
+    let listed = lease.metadata.annotations.as_ref().and_then(|all| all.get(ANNOTATION));
+    let listed = listed.filter(|_| identity == SHARED_IDENTITY);
+    listed.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_else(|| {
+        vec![Holder {
+            id: identity,
+            since: spec.acquire_time.map(|time| time.0).unwrap_or_default(),
+            renewed: spec.renew_time.map(|time| time.0).unwrap_or_default(),
+            extent: Extent::cluster(),
+            ..Holder::default()
+        }]
+    })
+}
+
+/// Replaces the holders of a Lease. Taking a free Lease counts as a transition, by which backups notice restores.
+pub fn store_in(lease: &mut Lease, holders: &[Holder], now: Timestamp) {
+    let is_new = lease.spec.is_none();
+    let spec = lease.spec.get_or_insert_default();
+    let annotations = lease.metadata.annotations.get_or_insert_default();
+    if holders.is_empty() {
+        spec.holder_identity = Some(String::new());
+        annotations.remove(ANNOTATION);
+        return;
+    }
+
+    if spec.holder_identity.as_deref() != Some(SHARED_IDENTITY) {
+        let transitions = spec.lease_transitions.unwrap_or(0).saturating_add(1);
+        spec.lease_transitions = Some(if is_new { 0 } else { transitions });
+        spec.holder_identity = Some(SHARED_IDENTITY.into());
+        spec.acquire_time = Some(MicroTime(now));
+    }
+    spec.renew_time = Some(MicroTime(now));
+    spec.lease_duration_seconds = Some(SILENCE_MAX.as_secs() as i32);
+    annotations.insert(ANNOTATION.into(), serde_json::json!(holders).to_string());
+}
+
+/// The first chosen holder of the Lease `name`, if that still runs. A killed command stays in the Lease, so this waits
+/// for a renewal by a holder on another machine. `None` if the user may not read the Lease.
+pub async fn find_running(
+    api: &JsonApi,
+    name: &str,
+    is_chosen: impl Fn(&Holder) -> bool,
+) -> Result<Option<Holder>, ApiError> {
+    let find = async || {
+        let lease = match api.find_object::<Lease>(Some("kube-system"), name).await {
+            Err(error) if error.code() == Some(403) => None,
+            lease => lease?,
+        };
+        let mut holders = stored_in(&lease.unwrap_or_default()).into_iter();
+        Ok::<_, ApiError>(holders.find(|holder| is_chosen(holder) && holder.is_alive() != Some(false)))
+    };
+
+    let Some(first) = find().await? else { return Ok(None) };
+    if first.is_alive() == Some(true) {
+        return Ok(Some(first));
+    }
+
+    let silence = Timestamp::now().duration_since(first.renewed).try_into().unwrap_or_default();
+    let deadline = Instant::now() + REPORTED_SILENCE_MAX.saturating_sub(silence);
+    while Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        match find().await? {
+            Some(later) if later == first => {}
+            later => return Ok(later),
+        }
+    }
+    Ok(None)
+}
