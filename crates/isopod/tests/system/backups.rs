@@ -223,6 +223,8 @@ pub fn restores_are_taken_back(cluster: &Cluster) {
 
     an_interrupted_restore_without_a_backup_is_taken_back(&m, &read_only);
     assert_eq!(files(), "new\nadded");
+
+    a_killed_copy_is_unfinished_until_it_is_abandoned_or_repeated(&m);
 }
 
 /// Kills the restore that calls it, once that is changing files.
@@ -242,6 +244,23 @@ fn an_interrupted_restore_without_a_backup_is_taken_back(m: &Nodes<'_>, restore:
     m.assert_refused("a", "isopod status --check", "isopod trash restore replaced-");
     m.run("a", "isopod undo notes --yes");
     m.run("a", "! kubectl -n kube-system get configmap isopod-journal -o yaml | grep '\"isFinished\":false'");
+}
+
+fn a_killed_copy_is_unfinished_until_it_is_abandoned_or_repeated(m: &Nodes<'_>) {
+    // The copy has no step of the executor, so only its open entry shows that it has begun.
+    m.run("a", r#"sed -i 's/isFinished\\":false/isOpen\\":true/' deadly/restic; isopod backup create"#);
+    let copy = "isopod backup restore latest -n default --into copy --yes";
+    let kill = format!("! PATH=$PWD/deadly:$PATH {copy}");
+
+    m.run("a", &kill);
+    let abandon = m.eventually("a", "isopod status --check 2>&1 | grep -om1 'isopod backup abandon [a-z0-9-]*'");
+    m.run("a", &format!("{abandon} --yes"));
+    m.eventually("a", "isopod status --check");
+
+    m.run("a", &kill);
+    m.run("a", copy);
+    m.eventually("a", "isopod status --check");
+    assert_eq!(m.run("a", "kubectl -n copy exec deploy/notes -- cat /data/a"), "new\n");
 }
 
 fn a_restore_that_has_changed_nothing_is_cancelled(m: &Nodes<'_>, restore: &str) {
