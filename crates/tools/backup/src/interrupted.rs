@@ -44,7 +44,12 @@ async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Re
         let journal = Journal::from(jobs);
         Work {
             has_rebinding: !rebinding.is_empty() || journal.jobs.iter().any(|job| job.rebinding.is_some()),
-            cancellable: journal.jobs.iter().filter(|job| journal.can_cancel(job)).cloned().collect(),
+            endable: journal
+                .jobs
+                .iter()
+                .filter(|job| journal.can_cancel(job) || journal.can_close(job))
+                .cloned()
+                .collect(),
         }
     };
     let api = JsonApi::new(client.kube());
@@ -75,17 +80,17 @@ async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Re
 /// The unfinished work that the server can end, once its command is gone.
 struct Work {
     has_rebinding: bool,
-    cancellable: Vec<Job>,
+    endable: Vec<Job>,
 }
 
 impl Work {
     fn is_empty(&self) -> bool {
-        !self.has_rebinding && self.cancellable.is_empty()
+        !self.has_rebinding && self.endable.is_empty()
     }
 
     /// Whether any of it has lost its command.
     async fn is_abandoned(&self, api: &JsonApi) -> Result<bool> {
-        for job in &self.cancellable {
+        for job in &self.endable {
             if !jobs::is_running(api, job).await? {
                 return Ok(true);
             }

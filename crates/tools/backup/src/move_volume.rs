@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
 use application::check::{Check, Promise};
-use application::jobs::{Job, Kind};
+use application::jobs::{self, Job, Kind, Scope};
 use recovery::connection::Connection;
 use recovery::entry::Entry;
 use recovery::executor::{self, Executor, Stop, Work};
@@ -114,7 +114,9 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
 }
 
 fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOptions) -> Result<()> {
-    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &Extent::cluster())?;
+    let scopes = scopes_of_claims(api, options)?;
+    let extent = Extent::of_scopes(scopes.iter().cloned());
+    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &extent)?;
     options.claims.iter().try_for_each(|claim| check.cover(options.key_of(claim).0).wait())?;
     executor::clean_up(api, &lock)?;
 
@@ -125,13 +127,12 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
 
     let suffix = format!("-{}", &short_hash(&[&jiff::Timestamp::now().to_string()])[..6]);
     let moving = Move { api, lock: &lock, check, volumes: &volumes, target: &target, suffix };
-    let mut entry = Entry::open(api, moving.job()?)?;
+    let mut entry = Entry::open(api, moving.job(scopes))?;
     let outcome = moving.run(&mut entry);
 
-    // An entry whose rebinding could not be completed stays open, and the servers keep trying.
-    let closed =
-        rebind::is_pending(api).and_then(|is_pending| if is_pending { Ok(()) } else { entry.close() });
-    outcome.and(closed)?;
+    // If the rebinding could not be completed, the entry stays open, and the servers keep trying.
+    let can_close = Journal::load(api).map(|journal| journal.can_close(entry.job()));
+    outcome.and(can_close.and_then(|can_close| if can_close { entry.close() } else { Ok(()) }))?;
 
     for volume in &volumes {
         say!("moved {volume} from {} to {}", volume.node(), options.to);
@@ -139,6 +140,17 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
     let back = command!("volume move", ..CommandLine::arguments(&volumes), "--to", volumes[0].node());
     check.offer_way_back(format!("To move the volumes back, run: {}", advice::isopod(back)));
     Ok(())
+}
+
+/// The applications that use the claims. Their PersistentVolumes may be missing after an interrupted move.
+fn scopes_of_claims(api: &Connection, options: &MoveOptions) -> Result<BTreeSet<Scope>> {
+    let listing = read_applications(api)?;
+    let keys = options.claims.iter().map(|claim| options.key_of(claim));
+    let scopes = keys.flat_map(|(namespace, name)| {
+        let place = jobs::Place { label: format!("{namespace}/{name}"), ..jobs::Place::default() };
+        scopes_of(&listing, &place, namespace)
+    });
+    Ok(scopes.collect())
 }
 
 fn chosen(api: &Connection, all: &[Volume], options: &MoveOptions) -> Result<Vec<Volume>> {
@@ -288,17 +300,13 @@ fn check_unused(volume: &Volume, report: &Report) -> Result<()> {
 
 impl Move<'_> {
     /// The job of the move's entry in the journal.
-    fn job(&self) -> Result<Job> {
+    fn job(&self, scopes: BTreeSet<Scope>) -> Job {
         let claims = self.volumes.iter().map(Volume::to_string);
         let words = ["volume", "move", "--to", self.target.name()].map(str::to_owned);
         let command = words.into_iter().chain(claims).collect();
 
-        let listing = read_applications(self.api)?;
-        let scopes = self.volumes.iter().flat_map(|volume| {
-            scopes_of(&listing, &Root::Volume(volume.clone()).in_journal(), volume.claim().0)
-        });
         let subjects = self.volumes.iter().map(Volume::to_string).collect();
-        Ok(Job { kind: Kind::Move, command, scopes: scopes.collect(), subjects, ..Job::default() })
+        Job { kind: Kind::Move, command, scopes, subjects, ..Job::default() }
     }
 
     fn run(&self, entry: &mut Entry) -> Result<()> {

@@ -3,7 +3,7 @@
 use application::jobs::{self, Job};
 use application::verdict::Unfinished;
 use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, Status, Subject, UnprotectedPlace, newer_files};
-use client::JsonApi;
+use client::{ApiError, JsonApi};
 use jiff::Timestamp;
 use membership::tasks::Task;
 use recovery::rebind::EARLIER_CONFIG_MAP;
@@ -42,8 +42,7 @@ pub async fn check(api: &JsonApi, system_namespace: &Value, listings: &Listings,
 /// Reports the restores and moves that no application's verdict has shown, as when its workloads have yet to return.
 async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
     let is_listed = findings.problems.iter().any(|known| known.step.cause == Some(why::UNFINISHED_RESTORE));
-    let all = findings.read("backups", "backup/restore/", jobs::read(api).await).unwrap_or_default();
-    let unfinished: Option<Job> = all.into_iter().find(|job| !job.is_finished());
+    let unfinished = findings.read("backups", "backup/restore/", find_unfinished(api).await).flatten();
 
     let rebinding = api.find(&format!("{CONFIG_MAPS}/{EARLIER_CONFIG_MAP}")).await;
     if findings.read("backups", "restore/", rebinding).flatten().is_some() && unfinished.is_none() {
@@ -57,17 +56,36 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
     }
 
     if let Some(job) = unfinished.filter(|_| !is_listed) {
+        let abandon = job.way_to_abandon();
         let work = Unfinished::Job(Box::new(job));
         let object = config_map(jobs::CONFIG_MAP);
         let step = Step::broken(why::UNFINISHED_RESTORE, object.clone(), format!("In the journal, {work}."));
 
-        let step = Step { way_back: work.way_back(), ..step.fix(work.advice()) };
+        let step = Step { way_back: work.way_back(), abandon, ..step.fix(work.advice()) };
         findings.problems.push(Problem { step, affected: vec![object] });
         findings
             .notices
             .problems
             .insert("backup/restore/".into(), "A restore is unfinished: see isopod why.".into());
     }
+}
+
+/// The job to report. One that keeps pods from their places comes first. Any other is a problem only once its command
+/// has ended, because a copy or a move can run for hours beside working applications.
+async fn find_unfinished(api: &JsonApi) -> Result<Option<Job>, ApiError> {
+    let mut unfinished = jobs::read(api).await?;
+    unfinished.retain(|job| !job.is_finished() && job.update.is_none());
+    if let Some(job) = unfinished.iter().find(|job| job.unfinished_places().next().is_some()) {
+        return Ok(Some(job.clone()));
+    }
+
+    for job in unfinished {
+        // Its command may have closed it since the journal was read.
+        if !jobs::is_running(api, &job).await? && jobs::read(api).await?.contains(&job) {
+            return Ok(Some(job));
+        }
+    }
+    Ok(None)
 }
 
 fn config_map(name: &str) -> Object {

@@ -89,6 +89,7 @@ mod tests {
                 changed: hidden.clone(),
                 fix: hidden,
                 way_back: None,
+                abandon: None,
                 deployer: None,
                 dependent: None,
                 since: None,

@@ -57,7 +57,9 @@ pub(crate) fn clean_up_as_client(api: &Connection) -> Result<()> {
 /// Whether [`clean_up`] has work with the job, unless its command still runs. A node that gets files from its trash
 /// releases them itself, even if its command has gone.
 fn may_be_ended(job: &Job, journal: &Journal) -> bool {
-    journal.can_cancel(job) || job.is_from_trash && job.unfinished_places().next().is_some()
+    journal.can_cancel(job)
+        || journal.can_close(job)
+        || job.is_from_trash && job.unfinished_places().next().is_some()
 }
 
 /// A job that cannot be ended must not keep other commands from their work.
@@ -81,6 +83,10 @@ fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Res
         };
         let ended = match journal.can_cancel(&job) {
             true => cancel(api, &mut journal, &job),
+            false if journal.can_close(&job) => {
+                journal.close_superseded(&job.id);
+                Ok(())
+            }
             false => finish_released_places(api, &mut journal, &job),
         };
         match ended {

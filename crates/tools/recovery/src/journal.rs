@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
-use application::jobs::{self, CONFIG_MAP, EARLIER_CONFIG_MAP, Job, KEPT_FOR, Place};
+use application::jobs::{self, CONFIG_MAP, EARLIER_CONFIG_MAP, Job, KEPT_FOR, Kind, Place};
 use erased::Sort;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -63,8 +63,14 @@ impl Journal {
         !job.is_finished() && !self.has_changed(job) && self.steps_of(&job.id).all(Job::is_finished)
     }
 
+    /// Whether the job is an open entry that needs only to be closed once its command is gone. That holds for a move whose
+    /// steps have ended, because its volumes are then whole on one node or the other.
+    pub fn can_close(&self, job: &Job) -> bool {
+        job.kind == Kind::Move && job.is_open && self.steps_of(&job.id).all(Job::is_finished)
+    }
+
     /// Closes an open entry whose work another command has taken back or taken over, unless a step is still unfinished.
-    pub(crate) fn close_superseded(&mut self, id: &str) {
+    pub fn close_superseded(&mut self, id: &str) {
         let Some(entry) = self.find(id).filter(|entry| entry.is_open) else { return };
         if self.steps_of(id).all(Job::is_finished) {
             let has_changed = self.has_changed(entry);
@@ -280,6 +286,18 @@ mod tests {
         let place = Place { key: id.into(), label: "x".repeat(1000), is_finished, ..Place::default() };
         let time = Timestamp::now() - SignedDuration::from_hours(24 * days_old);
         Job { id: id.into(), time, places: vec![place], ..Job::default() }
+    }
+
+    #[test]
+    fn the_server_closes_an_abandoned_move_only_after_its_steps_and_never_a_restore() {
+        for (kind, has_open_step, expected) in
+            [(Kind::Move, false, true), (Kind::Move, true, false), (Kind::Restore, false, false)]
+        {
+            let entry = Job { id: "entry".into(), kind, is_open: true, has_changed: true, ..Job::default() };
+            let step = Job { part_of: Some("entry".into()), is_open: has_open_step, ..Job::default() };
+
+            assert_eq!(Journal::from(vec![entry.clone(), step]).can_close(&entry), expected, "{kind:?}");
+        }
     }
 
     #[test]

@@ -74,10 +74,12 @@ impl Lock {
         server: LocalServer<'_>,
         extent: &Extent,
     ) -> Result<(TransferLock, Lock)> {
+        release_killed_predecessor(api, server, CHANGES, "lock")?;
         loop {
-            let lock = Lock::reserve(api, server)?;
             await_idle(api, extent)?;
             let transfers = TransferLock::take(api, server)?;
+            // Only now, so that the commands that it has waited for do not outdate its plan.
+            let lock = Lock::reserve(api, server)?;
             if lock.try_add(extent.clone())? {
                 return Ok((transfers, lock));
             }

@@ -118,6 +118,9 @@ pub struct Step {
     /// The command that takes back the last change of its application.
     #[serde(rename = "wayBack", skip_serializing_if = "Option::is_none")]
     pub way_back: Option<String>,
+    /// The command that gives up an unfinished restore.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub abandon: Option<String>,
     /// Who deploys the object to repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployer: Option<Box<DeployedBy>>,

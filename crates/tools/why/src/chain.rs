@@ -24,6 +24,7 @@ pub fn step(verdict: Verdict, object: Object, text: impl AsRef<str>) -> Step {
         changed: None,
         fix: None,
         way_back: None,
+        abandon: None,
         deployer: None,
         dependent: None,
         since: None,

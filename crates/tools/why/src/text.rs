@@ -50,6 +50,9 @@ impl Display for Step {
             };
             writeln!(f, "      {occasion}: {command}")?;
         }
+        if let Some(command) = &self.abandon {
+            writeln!(f, "      To give it up instead: {command}")?;
+        }
         Ok(())
     }
 }

@@ -77,7 +77,8 @@ fn advice(step: &why::Step) -> Vec<String> {
     }
 
     let way_back = step.way_back.iter().map(|command| format!("To take it back instead: {command}"));
-    step.fix.iter().cloned().chain(way_back).collect()
+    let abandon = step.abandon.iter().map(|command| format!("To give it up instead: {command}"));
+    step.fix.iter().cloned().chain(way_back).chain(abandon).collect()
 }
 
 /// `is_local` is true if only the checks on this machine see the problems, so that `isopod why` would not.

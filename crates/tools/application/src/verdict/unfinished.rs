@@ -116,7 +116,8 @@ impl fmt::Display for Unfinished {
             Unfinished::Update { application, .. } => write!(f, "an update of {application}")?,
             Unfinished::Job(job) => {
                 let work = if job.kind == Kind::Move { "move" } else { "restore" };
-                let label = job.unfinished_places().next().map_or("", |place| &place.label);
+                let place = job.unfinished_places().next().map(|place| &place.label);
+                let label = place.or(job.subjects.first()).map_or("some objects", String::as_str);
                 write!(f, "a {work} of {label}")?;
             }
         }

@@ -81,7 +81,6 @@ impl Restore<'_> {
             source: Some(self.source.backup.name.clone()),
             subjects: extent.subjects,
             scopes: extent.scopes,
-            is_cancelled: false,
             ..interrupted.unwrap_or_default()
         };
         self.entry.replace(Some(Entry::open_as_planned(self.api, self.lock, job)?));
@@ -121,7 +120,7 @@ impl Restore<'_> {
         let done: Vec<String> = others.map(|job| job.id.clone()).collect();
 
         if !done.is_empty() {
-            journal.jobs.iter_mut().filter(|job| done.contains(&job.id)).for_each(|job| job.is_open = false);
+            done.iter().for_each(|id| journal.close_superseded(id));
             journal.save(self.api)?;
         }
         entry.close()
@@ -130,7 +129,7 @@ impl Restore<'_> {
     fn close_if_unchanged(&self, entry: Entry) -> Result<()> {
         let own = entry.job();
         let journal = Journal::load(self.api)?;
-        if !own.has_changed && !steps(&journal.jobs, own).any(|step| step.has_changed) {
+        if !journal.has_changed(own) {
             return entry.close();
         }
 
@@ -144,7 +143,7 @@ impl Restore<'_> {
     }
 }
 
-pub fn steps<'a>(jobs: &'a [Job], entry: &'a Job) -> impl Iterator<Item = &'a Job> {
+fn steps<'a>(jobs: &'a [Job], entry: &'a Job) -> impl Iterator<Item = &'a Job> {
     jobs.iter().filter(|job| job.part_of.as_ref() == Some(&entry.id))
 }
 
