@@ -83,6 +83,9 @@ struct DeletedVolume {
     /// The backup that has the files, if no node does.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<String>,
+    /// All host paths that the files come from. `directory` has only the first.
+    #[serde(rename = "hostPaths", skip_serializing_if = "Vec::is_empty")]
+    host_paths: Vec<String>,
 }
 
 impl DeletedVolume {
@@ -92,6 +95,7 @@ impl DeletedVolume {
             volume: volume.into(),
             claim: claim.replace('_', "/"),
             node: node.into(),
+            host_paths: directory.host_path.iter().cloned().collect(),
             directory,
             backup: None,
         }
@@ -100,7 +104,9 @@ impl DeletedVolume {
     fn of_job(job: &Job) -> DeletedVolume {
         let claims =
             job.places.iter().filter(|place| place.claim.is_some()).map(|place| place.label.as_str());
+        let hosts = job.places.iter().filter(|place| place.claim.is_none());
         DeletedVolume {
+            host_paths: hosts.map(|place| place.path.clone()).collect(),
             volume: job.id.clone(),
             claim: claims.collect::<Vec<_>>().join(","),
             node: job.places.first().map(|place| place.node.clone()).unwrap_or_default(),
@@ -138,7 +144,7 @@ impl DeletedVolume {
 
     fn row(&self, now: Timestamp) -> [String; 6] {
         let between = |from, to: Timestamp| human(to.duration_since(from).try_into().unwrap_or_default());
-        let places = [Some(&self.claim), self.directory.host_path.as_ref()].into_iter().flatten();
+        let places = std::iter::once(&self.claim).chain(&self.host_paths);
         let places = Vec::from_iter(places.filter(|place| !place.is_empty()).map(String::as_str)).join(",");
         [
             self.place().filter(|_| places.is_empty()).cloned().unwrap_or(places),
@@ -621,6 +627,15 @@ mod tests {
         assert!(files.find_claim(&[live]));
         assert_eq!(files.row(Timestamp::now())[0], "shop/data");
         assert!(!files.find_claim(&[]));
+    }
+
+    #[test]
+    fn a_restore_is_listed_with_all_of_its_claims_and_host_paths() {
+        let places =
+            json!([{"path": "/srv/a"}, {"label": "shop/db", "claim": ["shop", "db"]}, {"path": "/srv/b"}]);
+        let job: Job = apimachinery::object::typed(&json!({"places": places})).unwrap();
+
+        assert_eq!(DeletedVolume::of_job(&job).row(Timestamp::now())[0], "shop/db,/srv/a,/srv/b");
     }
 
     #[test]
