@@ -55,6 +55,7 @@ pub fn a_site_returns_with_its_database_and_their_images(cluster: &Cluster) {
     a_namespace_and_its_copy_ignore_moved_tags(&lab);
     the_repeat_of_a_failed_restore_ignores_moved_tags(&lab);
     files_that_a_newer_image_has_migrated_keep_that_image(&lab);
+    an_older_tag_stays_stopped_on_migrated_files(&lab);
     a_whole_cluster_ignores_moved_tags(&lab);
 }
 
@@ -98,8 +99,6 @@ fn the_repeat_of_a_failed_restore_ignores_moved_tags(lab: &Lab<'_>) {
 
     let failure = try_output(&mut lab.isopod("backup restore latest -n shop --yes")).unwrap_err();
     assert!(failure.contains("some objects were not created"), "{failure}");
-    let record = "-n kube-system get configmap isopod-awaited-workloads -o jsonpath={.data.shop}";
-    assert_ne!(lab.cluster.kubectl(record), "");
 
     lab.cluster.kubectl("-n shop delete quota none");
     lab.succeed("backup restore latest -n shop --yes");
@@ -115,6 +114,17 @@ fn files_that_a_newer_image_has_migrated_keep_that_image(lab: &Lab<'_>) {
     lab.succeed("backup restore latest -n shop --yes");
 
     assert_eq!(lab.page(PORT), MIGRATED_PAGE);
+}
+
+fn an_older_tag_stays_stopped_on_migrated_files(lab: &Lab<'_>) {
+    lab.cluster.kubectl("-n shop set image statefulset/db *=registry.test/busybox:newer");
+    lab.cluster.kubectl("-n shop delete statefulset/db --cascade=foreground");
+
+    let restore = "backup restore latest -n shop --yes --wait-timeout 0";
+    let failure = try_output(&mut lab.isopod(restore)).unwrap_err();
+
+    assert!(failure.contains("has not started statefulset/db"), "{failure}");
+    assert_eq!(lab.cluster.kubectl("-n shop get statefulset/db -o jsonpath={.spec.replicas}"), "0");
 }
 
 fn a_whole_cluster_ignores_moved_tags(lab: &Lab<'_>) {

@@ -13,6 +13,7 @@ mod snapshot;
 pub mod stored_listing;
 #[cfg(test)]
 mod tests;
+mod unchanged;
 mod view;
 
 use std::io;
@@ -103,6 +104,17 @@ impl Files<'_> {
         self.update(destination, selection, Purpose::Write)
     }
 
+    fn open(&self, destination: &Destination<'_>) -> Result<Target> {
+        Ok(match destination {
+            Destination::Node(api, root, _) => {
+                Target::on_node(api.connect(root.node())?, root.place(), self.is_single_file())?
+            }
+            Destination::Local(path) | Destination::LocalKeeping(path) => {
+                Target::local(path, self.is_single_file())?
+            }
+        })
+    }
+
     fn update(
         &self,
         destination: &Destination<'_>,
@@ -111,15 +123,13 @@ impl Files<'_> {
     ) -> Result<Changes> {
         let listing = self.listing()?;
         let (mut wanted, mut tops) = selection.narrow(&listing)?;
-        let (target, is_occupied) = match destination {
-            Destination::Node(api, root, _) => {
-                (Target::on_node(api.connect(root.node())?, root.place(), self.is_single_file())?, false)
-            }
+        let is_occupied = match destination {
+            Destination::Node(..) => false,
             Destination::Local(path) | Destination::LocalKeeping(path) => {
-                let has_files = path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-                (Target::local(path, self.is_single_file())?, has_files)
+                path.read_dir().is_ok_and(|mut entries| entries.next().is_some())
             }
         };
+        let target = self.open(destination)?;
         if let Some(path) = &target.single_file {
             ensure!(matches!(&wanted.records[..], [_, file] if file.is_file()), "the backup lacks the file");
             wanted.to_mut().records[1].entry.path.clone_from(path);

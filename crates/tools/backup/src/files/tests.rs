@@ -584,6 +584,23 @@ fn restoring_a_mode_spares_a_hard_link_outside_the_volume_and_keeps_those_inside
 }
 
 #[test]
+fn restored_files_count_as_unchanged_until_something_writes_to_them() {
+    let Some(setup) = Setup::with("mkdir d; echo 1 >d/version") else { return };
+    let saved = setup.save();
+    let is_unchanged =
+        |name: &str| setup.files(&saved).are_unchanged_in(&Destination::Local(&setup.path(name))).unwrap();
+    assert!(is_unchanged("v") && !is_unchanged("absent"));
+
+    for write in ["echo 2 >copy/d/version", "touch copy/new", "rm copy/d/version"] {
+        setup.restore(&saved, "copy", &[], true).unwrap();
+        assert!(is_unchanged("copy"), "before {write}");
+
+        setup.shell(write);
+        assert!(!is_unchanged("copy"), "{write}");
+    }
+}
+
+#[test]
 fn only_changed_files_are_measured_and_an_upload_fails_only_if_it_really_does_not_fit() {
     let Some(mut setup) = Setup::with("head -c 12M /dev/zero >compressible") else { return };
     enter_mount_namespace();

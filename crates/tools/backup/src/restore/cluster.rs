@@ -15,6 +15,7 @@ use recovery::connection::Connection;
 use recovery::executor;
 use recovery::journal::Journal;
 use recovery::lock::Lock;
+use recovery::object::Id;
 use recovery::pods::delete_pod;
 use recovery::rebind;
 use recovery::roots::HostPath;
@@ -35,7 +36,7 @@ use super::request::Request;
 use super::sequence::{self, Arrivals};
 use super::source::{Restore, Source};
 use super::versions::Versions;
-use super::{entry, execute, hooks, images, survey};
+use super::{entry, execute, hooks, images, older_images, survey};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::Config;
 use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
@@ -124,6 +125,9 @@ pub fn approve(
     } else {
         plan::of_server(&survey::contents(source), &source.index.nodes, occupied, &config.data_dir, request)
     };
+    if !resumes {
+        steps.extend(older_images::look_ahead(source, &config.node_name)?.steps);
+    }
     if request.replaces_cluster() && !resumes {
         steps.push(format!(
             "lose every namespace and object of that cluster that the backup lacks; their volumes' files stay on the \
@@ -179,6 +183,7 @@ pub fn restore_server(
     machine.check_restorable(request.replaces_cluster())?;
     // The holds of an abandoned restore must end with this one.
     occupied_paths.extend(unfinished(config)?.into_iter().flat_map(|earlier| earlier.occupied_paths));
+    occupied_paths.extend(older_images::look_ahead(source, &config.node_name)?.held_paths);
     // Whether CSI and NFS volumes still have their files shows only once they are mounted.
     let unexamined =
         source.copies.iter().map(|copy| &copy.saved.volume).filter(|volume| volume.needs_mount());
@@ -416,7 +421,8 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
 
     let contents = survey::contents(source);
     let facts = plan::Facts { kept_nodes, ..survey::facts(restore, &contents, None, lost)? };
-    let plan = plan::decide(&contents, &facts, None, request)?;
+    let mut plan = plan::decide(&contents, &facts, None, request)?;
+    older_images::settle_cluster(restore, &contents, &facts, &mut plan)?;
 
     if plan.removed_nodes.is_empty() && plan.displaced.is_empty() {
         // Each place gets a line when it is restored.
@@ -439,6 +445,7 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
         );
     }
 
+    older_images::stop_live(restore, plan)?;
     let pins = pin_images(restore, plan)?;
     let pods = source.pods()?;
     sequence::run(restore, cluster, plan, &pods, |earlier_pods| {
@@ -483,19 +490,10 @@ fn give_up_lost_nodes<'a>(
     Ok(Arrivals { objects, pods: returning, ..Arrivals::default() })
 }
 
-/// Keeps the namespaces that get the backup's files on its images. Their pods are still waiting for those files.
+/// Keeps the workloads that get the backup's files on its images. Their pods are still waiting for those files.
 fn pin_images(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
-    let contents = survey::contents(restore.source);
-    let gets_files = |scope: &str| {
-        plan.lost_volumes
-            .iter()
-            .any(|transfer| transfer.saved().is_some() && transfer.volume.claim().0 == scope)
-            || contents
-                .paths_in(scope)
-                .any(|own| plan.paths.iter().any(|(saved, _)| saved.place == own.place))
-    };
     let mut workloads = restore.source.workloads()?.to_vec();
-    workloads.retain(|workload| gets_files(workload.pod.namespace()));
+    workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
 
     let pins = Pins::find(restore, &restore.source.pods()?, &workloads, &plan.removed_nodes)?;
     let target = restore.request.to.as_ref().unwrap_or(&restore.config.node_name);

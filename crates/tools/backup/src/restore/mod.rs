@@ -9,7 +9,6 @@
 //! them for the [`WayBack`]. Each restore does whatever is still to be done, so that it can be repeated.
 
 mod application;
-mod awaited_workloads;
 mod cluster;
 mod entry;
 mod execute;
@@ -25,6 +24,7 @@ mod mending;
 mod mounted;
 mod namespace;
 mod occupied;
+mod older_images;
 mod own_storage;
 mod pins;
 mod plan;

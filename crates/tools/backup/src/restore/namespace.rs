@@ -23,7 +23,7 @@ use super::plan::{self, Plan, Stored, Transfer};
 use super::request::Subject;
 use super::sequence::{self, Arrivals, Counts};
 use super::source::{Restore, Source};
-use super::{execute, hooks, images, isolation, mounted, survey};
+use super::{execute, hooks, images, isolation, mounted, older_images, survey};
 use crate::files::Selection;
 
 pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
@@ -60,6 +60,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         source.backup.name,
         plan.unresolved.join("\n  ")
     );
+    older_images::settle_namespace(restore, &contents, &facts, &mut plan)?;
     plan.notes.extend(releases);
     plan.add_values(&stored.pods, &live, &contents.backup, request);
 
@@ -283,13 +284,16 @@ fn prepare_workloads(
 /// Keeps the workloads that return with the backup's files on its images. Returns how many objects it has created.
 fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &[Pod]) -> Result<usize> {
     let mut workloads = Workload::among(objects)?;
-    workloads.retain(|workload| plan.needs_saved_images && plan.created.contains(&Id::of(&workload.object)));
+    workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
     if !Pins::are_possible(pods, &workloads) {
         return Ok(0);
     }
 
     let created = create_credentials(restore, objects)?;
-    Pins::find(restore, pods, &workloads, &[])?.apply(objects, &workloads);
+    let pins = Pins::find(restore, pods, &workloads, &[])?;
+    for object in objects.iter_mut().filter(|object| plan.on_saved_files.contains(&Id::of(object))) {
+        pins.apply(std::slice::from_mut(object), &workloads);
+    }
     Ok(created)
 }
 

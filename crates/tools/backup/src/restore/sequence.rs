@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::plan::Plan;
 use super::source::Restore;
-use super::{awaited_workloads, execute, hooks, images, mending, mounted};
+use super::{execute, hooks, images, mending, mounted};
 
 /// What a kind of restore brings back besides host paths, values and the volumes of existing claims.
 #[derive(Default)]
@@ -53,8 +53,6 @@ pub fn run<'a>(
 
     restore.in_entry(restore.extent(has_work), || {
         let mut before = hooks::Before::read(api)?;
-        let backup = plan.needs_saved_images.then_some(restore.source.backup.name.as_str());
-        request.scope().map_or(Ok(()), |scope| awaited_workloads::set(api, scope, backup))?;
         let postponed = execute::begin(restore, plan)?;
 
         let Arrivals { objects, created, volumes: mut restored, refilled, pods: returning } =
@@ -70,8 +68,8 @@ pub fn run<'a>(
         };
         let recreated =
             recreated.inspect_err(|_| hooks::warn_of_skipped(&hooks::due(pods, &restored, returns)))?;
-        request.scope().map_or(Ok(()), |scope| awaited_workloads::set(api, scope, None))?;
 
+        restore.source.stopped.borrow_mut().clone_from(&plan.stopped);
         execute::finish(restore, plan, postponed)?;
         images::restore_for_pending(restore)?;
         mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;

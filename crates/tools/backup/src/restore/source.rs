@@ -22,6 +22,7 @@ use serde_json::Value;
 use terminal::{command, size};
 use volume_copy::client::Upload;
 
+use super::plan::Stopped;
 use super::request::Request;
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
@@ -49,6 +50,8 @@ pub struct Source<'a> {
     pub ways_back: RefCell<Vec<String>>,
     /// A sentence for each hook that had to succeed. No other pod waits because of it.
     pub failed_hooks: RefCell<Vec<String>>,
+    /// The workloads that have been left stopped.
+    pub stopped: RefCell<Vec<Stopped>>,
     /// Whether a CSI or NFS volume has got files. A plan cannot know that.
     pub has_written_mounts: Cell<bool>,
     /// A sentence for each such volume that has not got the files that it needs.
@@ -136,6 +139,7 @@ impl<'a> Source<'a> {
             replaced_values: RefCell::default(),
             ways_back: RefCell::default(),
             failed_hooks: RefCell::default(),
+            stopped: RefCell::default(),
             has_written_mounts: Cell::new(false),
             unwritten_mounts: RefCell::default(),
             images,
@@ -211,12 +215,22 @@ impl<'a> Source<'a> {
     pub fn conclude(&self, outcome: Result<()>) -> Result<()> {
         self.ways_back.borrow().iter().for_each(|line| say!("{line}"));
 
+        let stopped = self.stopped.borrow();
+        stopped.iter().for_each(|Stopped { reason, advice, .. }| say!("not started: {reason}. {advice}"));
+
         let hooks = self.failed_hooks.borrow();
         outcome?;
         ensure!(
             hooks.is_empty(),
             "hooks failed, and a repeated restore will not run them. Run their commands yourself:\n  {}",
             hooks.join("\n  ")
+        );
+
+        let names: Vec<String> = stopped.iter().map(|stopped| stopped.id.to_string()).collect();
+        ensure!(
+            names.is_empty(),
+            "the restore has not started {}, because an older image could damage the newer files",
+            terminal::names(&names)
         );
         Ok(())
     }

@@ -14,10 +14,10 @@ use recovery::volumes::judge_directory;
 use recovery::wait::Wait;
 use volume_copy::client::{exists, find_host_path};
 
+use super::occupied;
 use super::plan::occupant::Verdict;
 use super::plan::{Contents, Facts, Saved, Stored, directory_for, host_paths};
 use super::source::{Restore, Source};
-use super::{awaited_workloads, occupied};
 use crate::catalog::Backup;
 use crate::files::{Destination, Keeping, Selection};
 use crate::index::Content;
@@ -88,9 +88,6 @@ pub fn facts(
     }
 
     occupied::examine(restore, contents, &mut facts)?;
-    if let Some(stored) = stored {
-        facts.interrupted = awaited_workloads::backup_of(api, &stored.name)?;
-    }
 
     let has_node = |volume: &Volume| live.nodes.iter().any(|node| node.name() == volume.node());
     facts.lost.extend(wanted.into_iter().filter(|volume| !has_node(volume)).cloned());

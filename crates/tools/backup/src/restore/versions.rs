@@ -70,6 +70,11 @@ impl Versions {
         self.digests.get(key).is_some_and(|all| all.len() == 1)
     }
 
+    /// Whether a saved pod ran the image with this digest in the container.
+    pub(super) fn has(&self, key: &Key, digest: &str) -> bool {
+        self.digests.get(key).is_some_and(|all| all.contains(digest))
+    }
+
     /// Warns of the pods that have started on another image, as after an update or under an operator.
     pub fn report(&self, api: &Connection, request: &Request) {
         let listed = match request.scope() {

@@ -108,8 +108,6 @@ pub struct Facts {
     pub receipts: BTreeMap<String, String>,
     /// The keys of the places that a restore has begun to write to.
     pub unfinished: BTreeSet<String>,
-    /// The backup of a restore of the namespace that was interrupted before it had created the workloads.
-    pub interrupted: Option<String>,
     /// Pairs of a saved path and a present one that has the same content.
     pub equal: BTreeSet<(HostPath, HostPath)>,
     /// Why the files in a path cannot be moved aside.
@@ -185,6 +183,16 @@ impl Transfer {
     }
 }
 
+/// A saved workload that the restore does not start, because another image has used its files.
+#[derive(Clone, Debug)]
+pub struct Stopped {
+    pub id: Id,
+    /// A sentence that names the workload.
+    pub reason: String,
+    /// Sentences about how to go on.
+    pub advice: String,
+}
+
 /// Only `displaced` and `refills` take files from an application, and its node keeps those.
 #[derive(Default)]
 pub struct Plan {
@@ -230,8 +238,9 @@ pub struct Plan {
     /// Those that exist stay as they are, except for `values`.
     pub objects: Vec<Value>,
     pub created: Vec<Id>,
-    /// Whether the workloads among `created` must start on the images of the backup.
-    pub needs_saved_images: bool,
+    /// The workloads that start on the files of the backup, and so need its images.
+    pub on_saved_files: BTreeSet<Id>,
+    pub stopped: Vec<Stopped>,
     pub values: recovery::values::Values,
     /// The claims among `objects` that must be bound afterwards.
     pub claims: Vec<Claim>,
@@ -275,7 +284,6 @@ pub fn decide(
     }
     planner.add_lost_volumes()?;
     planner.add_host_paths(stored)?;
-    planner.plan.needs_saved_images = stored.is_some() && planner.returns_with_saved_files();
 
     // The first copy is not read in advance, so it should be the largest.
     let mut plan = planner.plan;

@@ -109,16 +109,6 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Files that the namespace has kept, or gets from anywhere but the backup, may need a newer image.
-    pub(super) fn returns_with_saved_files(&self) -> bool {
-        let plan = &self.plan;
-        let mut transfers = plan.new_volumes.iter().chain(&plan.lost_volumes);
-
-        transfers.any(|transfer| transfer.saved().is_some())
-            || !(plan.paths.is_empty() && plan.refills.is_empty() && plan.mounted.is_empty())
-            || self.facts.interrupted.as_ref() == Some(&self.contents.backup)
-    }
-
     /// Another release of an application may not read the saved files, and a drill would test the wrong one.
     fn warn_of_changes(&mut self, object: &Value) {
         let id = Id::of(object);

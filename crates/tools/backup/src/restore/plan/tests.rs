@@ -325,24 +325,6 @@ fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
 }
 
 #[test]
-fn files_that_are_in_place_need_the_saved_images_only_after_an_interrupted_restore_of_them() {
-    let (mut contents, mut facts) = with_lost_volume();
-    let claim = facts.live.claims[0].json().clone();
-    contents.backup = "monday".into();
-    facts.existing.insert(Id::of(&claim));
-    assert!(plan_namespace(vec![claim.clone()], &contents, &facts).unwrap().needs_saved_images);
-
-    facts.lost.clear();
-    facts.live.volumes[0].annotate(crate::restore::RESTORED_FROM, Some("monday/pvc-1"));
-    for (interrupted, expected) in [(None, false), (Some("sunday"), false), (Some("monday"), true)] {
-        facts.interrupted = interrupted.map(String::from);
-
-        let plan = plan_namespace(vec![claim.clone()], &contents, &facts).unwrap();
-        assert_eq!((plan.needs_saved_images, plan.restores_storage()), (expected, false), "{interrupted:?}");
-    }
-}
-
-#[test]
 fn a_role_binding_returns_with_a_warning() {
     let mut binding = object("RoleBinding", "ann", Value::Null);
     binding["apiVersion"] = "rbac.authorization.k8s.io/v1".into();

@@ -1,0 +1,169 @@
+//! What is known of the images that have run since a backup: from the cluster's history, and from later backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use application::image_names::{digest_in, without_digest};
+use history::{Category, Query};
+use recovery::object::{Id, kind};
+use recovery::wait::Wait;
+use recovery::workloads::{Workload, pod_template};
+
+use super::places::Place;
+use crate::catalog::Backup;
+use crate::restore::source::{Restore, Source, read_objects};
+use crate::restore::versions::{Versions, key};
+
+/// Which images have run on a saved workload's files since its backup.
+#[derive(Debug, PartialEq)]
+pub enum Use {
+    SameImages,
+    /// With the evidence, as a clause.
+    OtherImage(String),
+    Unknown,
+}
+
+pub enum Evidence {
+    /// A workload as it was later. `when` is a phrase such as `when it was deleted`.
+    Workload { workload: Box<Workload>, when: String },
+    /// The backup that an update has made of the places with these keys. It does not say what the update has installed.
+    Update { backup: String, namespace: String, application: String, keys: BTreeSet<String> },
+}
+
+#[derive(Default)]
+pub struct Later {
+    /// The newest first.
+    pub evidence: Vec<Evidence>,
+    /// The images of the saved pods.
+    pub saved: Option<Versions>,
+}
+
+impl Later {
+    /// Reads the backups that the cluster has made since.
+    pub fn read(source: &Source<'_>) -> Result<Later> {
+        let restored = source.backup;
+        let later = source.catalog.finished().rev();
+        let later =
+            later.filter(|other| other.began >= restored.began && restored.is_past_of(&other.lineage));
+
+        let mut evidence = Vec::new();
+        // Only the newest objects of a namespace are read. `None` stands for all namespaces.
+        let mut known: BTreeSet<Option<&str>> = BTreeSet::new();
+        for backup in later {
+            let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
+            if let Some((namespace, application)) = label.filter(|_| !backup.is_manual()) {
+                evidence.push(Evidence::Update {
+                    backup: backup.name.clone(),
+                    namespace: namespace.to_owned(),
+                    application: application.to_owned(),
+                    keys: backup.volumes().into_keys().map(str::to_owned).collect(),
+                });
+            } else if backup.name != restored.name
+                && !known.contains(&None)
+                && known.insert(backup.namespace())
+            {
+                evidence.extend(workloads_in(source, backup));
+            }
+        }
+
+        if evidence.is_empty() {
+            return Ok(Later::default());
+        }
+        Ok(Later { evidence, saved: Some(Versions::of(&source.pods()?)) })
+    }
+
+    /// Adds the last states of the `workloads`, which have been deleted from the running cluster.
+    pub fn with_history(mut self, restore: &Restore<'_>, workloads: &[Workload]) -> Result<Later> {
+        let history = history::Client::new(restore.api.kube().clone());
+        for workload in workloads.iter().filter(|workload| super::defines_pods(workload)) {
+            let Id { group, namespace, name, .. } = Id::of(&workload.object);
+            let resource = format!("{}.{group}", kind(&workload.object).1);
+            let query = Query {
+                only: vec![Category::Deletions],
+                since: Some(restore.source.backup.began),
+                limit: 1,
+                with_objects: true,
+                ..Query::object(resource.trim_end_matches('.'), &namespace, &name)
+            };
+
+            // The history may be turned off. The plan then warns that nothing is known.
+            let page = history.page(&query).wait();
+            let page =
+                page.inspect_err(|error| tracing::debug!(%error, name, "cannot read a workload's history"));
+            let last = page.ok().and_then(|page| page.entries.into_iter().next()?.before);
+            if let Some(workload) = last.and_then(|last| Workload::of(&last).ok()?) {
+                let when = "when it was deleted".to_owned();
+                self.evidence.insert(0, Evidence::Workload { workload: Box::new(workload), when });
+            }
+        }
+
+        self.saved = Some(Versions::read(restore.source, restore.request)?);
+        Ok(self)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.evidence.is_empty()
+    }
+
+    /// Judges by the newest evidence about the `saved` workload or its `places`. Pure.
+    pub fn use_of(&self, saved: &Workload, places: &[&Place]) -> Use {
+        let id = Id::of(&saved.object);
+        for evidence in &self.evidence {
+            match evidence {
+                Evidence::Workload { workload, when } if Id::of(&workload.object) == id => {
+                    return match self.other_image(saved, workload) {
+                        Some(image) => Use::OtherImage(format!("it had the image {image} {when}")),
+                        None => Use::SameImages,
+                    };
+                }
+                Evidence::Update { backup, namespace, application, keys }
+                    if *namespace == id.namespace && places.iter().any(|place| keys.contains(&place.key)) =>
+                {
+                    return Use::OtherImage(format!("{application} was updated after the backup {backup}"));
+                }
+                _ => {}
+            }
+        }
+        Use::Unknown
+    }
+
+    /// An image that the `later` state of a workload has in the place of a `saved` one.
+    fn other_image(&self, saved: &Workload, later: &Workload) -> Option<String> {
+        let before = images(saved);
+        let differs = |(container, image): &(&str, &str)| {
+            let Some(earlier) = before.get(container).filter(|earlier| *earlier != image) else {
+                return false;
+            };
+
+            // An earlier restore may have pinned the tag to the very image of the backup.
+            let key = key(saved.pod.namespace(), container, earlier);
+            let is_pin = without_digest(image) == *earlier
+                && self
+                    .saved
+                    .as_ref()
+                    .zip(digest_in(image))
+                    .is_some_and(|(ran, digest)| ran.has(&key, digest));
+            !is_pin
+        };
+        images(later).into_iter().find(differs).map(|(_, image)| terminal::printable(image).to_string())
+    }
+}
+
+/// The images of a workload, by the names of its containers.
+pub fn images(workload: &Workload) -> BTreeMap<&str, &str> {
+    let containers = workload.pod.containers();
+    containers.filter_map(|container| Some((container.name.as_str(), container.image.as_deref()?))).collect()
+}
+
+/// A later backup that cannot be read may be the reason for restoring an earlier one, and must not prevent that.
+fn workloads_in(source: &Source<'_>, backup: &Backup) -> Vec<Evidence> {
+    let objects = read_objects(source.restic, backup, |object| pod_template(object).is_some());
+    let workloads = objects.and_then(|objects| Workload::among(&objects)).unwrap_or_else(|error| {
+        terminal::note!("warning: cannot tell which images ran later: {error:#}");
+        Vec::new()
+    });
+
+    let when = format!("in the later backup {}", backup.name);
+    let defining = workloads.into_iter().filter(super::defines_pods);
+    defining.map(|workload| Evidence::Workload { workload: Box::new(workload), when: when.clone() }).collect()
+}

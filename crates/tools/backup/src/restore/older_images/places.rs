@@ -1,0 +1,248 @@
+//! The saved places of workloads, and whether they have the backup's files once a plan has been carried out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use recovery::object::{CLAIM, Id};
+use recovery::roots::{HostPath, Root};
+use recovery::volumes::{Volume, claims_of, host_mounts};
+use recovery::workloads::Workload;
+use terminal::CommandLine;
+use volume_copy::mounted::RESTORING;
+
+use crate::files::{Destination, Keeping};
+use crate::restore::plan::mounted::MountedClaim;
+use crate::restore::plan::{Contents, Facts, Origin, Plan, Saved};
+use crate::restore::source::{RESTORED_FROM, Restore, Source};
+
+/// A volume or host path of which the backup has a copy.
+#[derive(Clone, Debug, Default)]
+pub struct Place {
+    /// The namespace and name of the claim that leads to it.
+    pub claim: Option<(String, String)>,
+    pub is_host_path: bool,
+    pub node: String,
+    /// Empty for a CSI or NFS volume.
+    pub path: String,
+    /// Its name in [`Backup::volumes`](crate::catalog::Backup::volumes).
+    pub key: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum State {
+    /// It gets the backup's files, or still has exactly those.
+    Saved,
+    /// It keeps other files, or files that could not be compared.
+    Changed,
+}
+
+impl Place {
+    fn of_volume(volume: &Volume) -> Place {
+        let (namespace, name) = volume.claim();
+        let path = if volume.needs_mount() { "" } else { volume.path() };
+        Place {
+            claim: Some((namespace.to_owned(), name.to_owned())),
+            is_host_path: false,
+            node: volume.node().to_owned(),
+            path: path.to_owned(),
+            key: volume.name().to_owned(),
+        }
+    }
+
+    fn of_path(source: &Source<'_>, host: &HostPath) -> Place {
+        let entry = source.index.inventory.iter().find(|entry| entry.host.as_ref() == Some(host));
+        let mut statics = source.index.static_volumes.iter();
+        let volume = statics.find(|volume| entry.is_some_and(|entry| entry.has_volume(volume.name())));
+
+        let claim = volume.and_then(|volume| Place::of_volume(volume).claim);
+        Place { claim, is_host_path: true, node: host.node.clone(), path: host.path.clone(), key: host.key() }
+    }
+
+    pub fn is_mounted(&self) -> bool {
+        self.path.is_empty()
+    }
+
+    pub fn label(&self) -> String {
+        match &self.claim {
+            Some((_, name)) => format!("the claim {name}"),
+            None => self.path.clone(),
+        }
+    }
+
+    /// Whether the workload's pods mount its claim, or can write to it through a host path.
+    pub fn is_written_by(&self, workload: &Workload) -> bool {
+        let has_claim = self.claim.as_ref().is_some_and(|(namespace, name)| {
+            claims_of(&workload.pod).any(|claim| claim == (namespace, name))
+                || workload.pod.namespace() == namespace && is_made_from_template(name, workload)
+        });
+        let mounts = host_mounts(&workload.pod);
+        has_claim
+            || self.is_host_path && mounts.iter().any(|mount| mount.is_writable && mount.reaches(&self.path))
+    }
+}
+
+/// A StatefulSet's claims have names such as `data-db-0`.
+fn is_made_from_template(claim: &str, workload: &Workload) -> bool {
+    let mut templates = workload.object["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
+    templates.any(|template| {
+        let prefix = format!("{}-{}-", recovery::object::name(template), workload.name());
+        claim.strip_prefix(&prefix).is_some_and(|ordinal| ordinal.parse::<u32>().is_ok())
+    })
+}
+
+/// The flags that choose these places for a restore of their files.
+pub fn flags(places: &[&Place]) -> CommandLine {
+    let claims = places.iter().filter_map(|place| Some(place.claim.as_ref()?.1.as_str()));
+    let paths = places.iter().filter(|place| place.claim.is_none()).map(|place| place.path.as_str());
+    terminal::command!(..CommandLine::flags("--claim", claims), ..CommandLine::flags("--bind-mount", paths))
+}
+
+/// All places of the backup, where they were saved.
+pub fn all_saved(source: &Source<'_>) -> Vec<Place> {
+    let volumes = source.copies.iter().map(|copy| Place::of_volume(&copy.saved.volume));
+    volumes.chain(source.paths.iter().map(|copy| Place::of_path(source, &copy.saved.host))).collect()
+}
+
+/// The namespaces to which a whole cluster's plan gives files of the backup.
+pub fn namespaces_with_written_files(contents: &Contents, plan: &Plan) -> BTreeSet<String> {
+    let volumes = plan.lost_volumes.iter().filter(|transfer| transfer.saved().is_some());
+    let mut scopes: BTreeSet<String> = volumes.map(|transfer| transfer.volume.claim().0.to_owned()).collect();
+
+    for entry in &contents.inventory {
+        if plan.paths.iter().any(|(saved, _)| entry.host.as_ref() == Some(&saved.place)) {
+            scopes.extend(entry.namespaces.iter().cloned());
+        }
+    }
+    scopes
+}
+
+/// The states of the places that the `workloads` write to. A place whose pods must wait for its files has none.
+pub fn survey(
+    restore: &Restore<'_>,
+    contents: &Contents,
+    facts: &Facts,
+    plan: &Plan,
+    workloads: &[Workload],
+) -> Vec<(Place, State)> {
+    let survey = Survey { restore, contents, facts, plan };
+    let is_used = |place: &Place| workloads.iter().any(|workload| place.is_written_by(workload));
+    let mut states = Vec::new();
+
+    for saved in &contents.paths {
+        let place = Place::of_path(restore.source, &saved.place);
+        if is_used(&place) {
+            states.extend(survey.state_of_path(saved).map(|state| (place, state)));
+        }
+    }
+
+    // By claim, the name of the volume that it has afterwards.
+    let claims = facts.live.claims.iter().chain(&plan.claims);
+    let mut bound: BTreeMap<_, _> = claims.map(|claim| (claim.key(), claim.volume_name())).collect();
+    for claim in &plan.mounted {
+        bound.entry(claim.key()).or_default();
+    }
+
+    for ((namespace, name), volume) in bound {
+        let claim = Some((namespace.to_owned(), name.to_owned()));
+        if is_used(&Place { claim: claim.clone(), ..Place::default() })
+            && let Some((saved, state)) = survey.state_of_claim((namespace, name), volume)
+        {
+            states.push((Place { claim, ..Place::of_volume(&saved.place) }, state));
+        }
+    }
+    states
+}
+
+struct Survey<'a> {
+    restore: &'a Restore<'a>,
+    contents: &'a Contents,
+    facts: &'a Facts,
+    plan: &'a Plan,
+}
+
+impl<'a> Survey<'a> {
+    fn state_of_path(&self, saved: &Saved<HostPath>) -> Option<State> {
+        let Survey { restore, facts, plan, .. } = *self;
+        if plan.paths.iter().any(|(written, _)| written.place == saved.place) {
+            return Some(State::Saved);
+        }
+        if facts.silent.contains_key(&saved.place.node) {
+            return Some(State::Changed);
+        }
+
+        // The path is on another node if its own is lost.
+        let kept = || plan.kept.iter().map(|(host, _)| host);
+        let host = kept().find(|host| **host == saved.place);
+        let host = host.or_else(|| kept().find(|host| host.path == saved.place.path))?;
+
+        let root = Root::Host(host.clone());
+        let destination = match !facts.paths.get(host)?.is_admitted && host.node == facts.own_node {
+            true => Destination::Local(Path::new(&host.path)),
+            false => Destination::Node(restore.api, &root, Keeping::Nowhere),
+        };
+        let copy = restore.source.copy_at(&saved.place).ok()?;
+        self.judge(&root, copy.files(restore.source.restic).are_unchanged_in(&destination))
+    }
+
+    /// Returns the claim's saved volume too. `volume` is the name of the PersistentVolume that the claim has afterwards.
+    fn state_of_claim(&self, claim: (&str, &str), volume: &str) -> Option<(&'a Saved<Volume>, State)> {
+        let Survey { restore, contents, facts, plan } = *self;
+        if let Some(mounted) = plan.mounted.iter().find(|mounted| mounted.key() == claim) {
+            let state = if self.is_filled(mounted) { State::Saved } else { State::Changed };
+            return Some((&mounted.saved, state));
+        }
+        if let Some((saved, _)) = plan.refills.iter().find(|(_, refilled)| refilled.claim() == claim) {
+            return Some((saved, State::Saved));
+        }
+
+        let transfer =
+            plan.new_volumes.iter().chain(&plan.lost_volumes).find(|next| next.volume.claim() == claim);
+        if let Some(Origin::Backup(saved)) = transfer.map(|transfer| &transfer.origin) {
+            return Some((saved, State::Saved));
+        }
+
+        let live = Volume::of(facts.live.volumes.iter().find(|live| live.name() == volume)?)?;
+        let original = live.annotation(RESTORED_FROM).and_then(|origin| origin.split_once('/'));
+        let scope = restore.request.namespace.as_deref().unwrap_or(claim.0);
+        let saved = contents.volumes.iter().find(|saved| saved.place.claim() == (scope, claim.1));
+        let saved = saved.or_else(|| contents.volume(original?.1))?;
+
+        // Files from the trash or from another directory are in place only later.
+        if transfer.is_some() || facts.silent.contains_key(live.node()) {
+            return Some((saved, State::Changed));
+        }
+        let root = Root::Volume(live.clone());
+        let compare = || {
+            let copy = restore.source.copy_of(saved.place.name()).context("the backup lacks it")?;
+            let destination = Destination::Node(restore.api, &root, Keeping::Nowhere);
+            copy.files(restore.source.restic).are_unchanged_in(&destination)
+        };
+        Some((saved, self.judge(&root, compare())?))
+    }
+
+    /// The state of files that stay. In a whole cluster, unchanged files have none: their pods may be starting already,
+    /// and a pin would then put the older image after the newer one.
+    fn judge(&self, root: &Root, is_unchanged: Result<bool>) -> Option<State> {
+        match is_unchanged {
+            Ok(true) => (!self.restore.request.is_whole_cluster()).then_some(State::Saved),
+            Ok(false) => Some(State::Changed),
+            Err(error) => {
+                terminal::note!("warning: cannot compare {root} with the backup: {error:#}");
+                Some(State::Changed)
+            }
+        }
+    }
+
+    /// Whether a CSI or NFS claim is certain to get the backup's files. Only a mount shows what any other volume has.
+    fn is_filled(&self, claim: &MountedClaim) -> bool {
+        let is_new = self.plan.objects.iter().any(|object| {
+            Id::of(object) == Id::new(CLAIM, &claim.namespace, &claim.name)
+                && object["spec"]["volumeName"].as_str().is_none_or(str::is_empty)
+        });
+        match self.facts.live.claim(claim.key()) {
+            Some(live) => claim.is_replaced || live.annotation(RESTORING).is_some(),
+            None => is_new,
+        }
+    }
+}
