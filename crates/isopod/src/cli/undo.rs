@@ -13,16 +13,13 @@ pub struct Flags {
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let kube = installation.client().await?;
-    if let Some(request) = flags.arguments.of_application()
-        && Box::pin(update::take_back::run(&super::update::config(installation).await?, &request)).await?
-    {
-        return Ok(());
-    }
-
     let config = undo::Config {
         kube: installation.kube_config().await?,
         cluster: installation.name_for_plan(),
         backups: local_backups(installation),
     };
-    Box::pin(flags.arguments.run(kube, &config)).await
+    let roll_back_update = async |request: &undo::OfApplication<'_>| {
+        Box::pin(update::take_back::run(&super::update::config(installation).await?, request)).await
+    };
+    Box::pin(flags.arguments.run(kube, &config, roll_back_update)).await
 }

@@ -241,7 +241,7 @@ fn an_interrupted_restore_without_a_backup_is_taken_back(m: &Nodes<'_>, restore:
     );
     m.run("a", &format!("! PATH=$PWD/deadly:$PATH {restore}"));
 
-    m.assert_refused("a", "isopod status --check", "isopod trash restore replaced-");
+    m.assert_refused("a", "isopod status --check", " --change change-");
     m.run("a", "isopod undo notes --yes");
     m.run("a", "! kubectl -n kube-system get configmap isopod-journal -o yaml | grep '\"isFinished\":false'");
 }
@@ -253,7 +253,8 @@ fn a_killed_copy_is_unfinished_until_it_is_abandoned_or_repeated(m: &Nodes<'_>) 
     let kill = format!("! PATH=$PWD/deadly:$PATH {copy}");
 
     m.run("a", &kill);
-    let abandon = m.eventually("a", "isopod status --check 2>&1 | grep -om1 'isopod backup abandon [a-z0-9-]*'");
+    let abandon =
+        m.eventually("a", "isopod status --check 2>&1 | grep -om1 'isopod backup abandon [a-z0-9-]*'");
     m.run("a", &format!("{abandon} --yes"));
     m.eventually("a", "isopod status --check");
 

@@ -83,7 +83,11 @@ pub fn a_project_answers_over_https_and_keeps_its_files(cluster: &Cluster) {
         broken.replace("    networks:", "    stop_grace_period: 1s\n    networks:"),
     )
     .unwrap();
-    assert!(isopod("compose up --wait-timeout 2s").unwrap_err().contains("isopod undo compose"));
+    assert!(
+        isopod("compose up --wait-timeout 2s")
+            .unwrap_err()
+            .contains("isopod undo -n compose compose --change ")
+    );
     let undone = isopod("undo compose --yes").unwrap();
     assert!(undone.contains("deployment/tool") && undone.contains("Take back your edits"), "{undone}");
     assert!(isopod("compose exec web env").unwrap().contains("TEXT=$(HOME) $$\nend"));

@@ -303,8 +303,24 @@ impl Job {
         is_restore.then(|| advice::isopod(command!("backup abandon", entry)))
     }
 
-    /// The command that brings back the files that it has replaced.
-    pub fn way_back(&self) -> Option<String> {
+    /// The command that brings back the files that it has replaced. It names the job's entry, which is among the `jobs`.
+    pub fn way_back(&self, jobs: &[Job]) -> Option<String> {
+        let from_trash = self.way_back_from_trash()?;
+        // The files of an update suit only its images, so they are no part of what the undo of its entry brings back.
+        if self.kind == Kind::Step {
+            return Some(from_trash);
+        }
+
+        let entry = jobs.iter().find(|entry| Some(&entry.id) == self.part_of.as_ref()).unwrap_or(self);
+        let application = match entry.scopes.first().filter(|_| entry.scopes.len() == 1) {
+            Some(Scope::Application { namespace, name }) => command!("-n", namespace, name),
+            _ => CommandLine::default(),
+        };
+        Some(advice::isopod(command!("undo", ..application, "--change", self.entry_id())))
+    }
+
+    /// As [`Job::way_back`], for only this job's files. It also works if the job is not in the journal.
+    pub fn way_back_from_trash(&self) -> Option<String> {
         let names = match self.is_taken_back_by_id() {
             true => vec![self.id.as_str()],
             false if self.is_finished() => self.names_in_trash(),
@@ -375,7 +391,7 @@ mod tests {
         let [job] = &stored_in(&config_map("replaced-1f", text))[..] else { panic!("not one job") };
 
         assert!(job.is_finished() && job.kind == Kind::Restore);
-        assert_eq!(job.way_back().as_deref(), Some("isopod trash restore replaced-1f"));
+        assert_eq!(job.way_back_from_trash().as_deref(), Some("isopod trash restore replaced-1f"));
         assert_eq!(serde_json::json!(job), serde_json::from_str::<serde_json::Value>(text).unwrap());
     }
 
@@ -419,14 +435,32 @@ mod tests {
     #[test]
     fn an_interrupted_restore_has_a_way_back_before_its_nodes_have_named_the_replaced_files() {
         let mut job = Job { id: "replaced-1f".into(), ..Job::of_unknown_command(Place::default()) };
-        assert_eq!(job.way_back(), None);
+        assert_eq!(job.way_back_from_trash(), None);
 
         job.command = vec!["backup".into()];
-        assert_eq!(job.way_back().as_deref(), Some("isopod trash restore replaced-1f"));
+        assert_eq!(job.way_back_from_trash().as_deref(), Some("isopod trash restore replaced-1f"));
 
         job.places[0] =
             Place { is_finished: true, kept: Some("pvc-replaced-2_a_b".into()), ..Place::default() };
-        assert_eq!(job.way_back().as_deref(), Some("isopod trash restore pvc-replaced-2"));
+        assert_eq!(job.way_back_from_trash().as_deref(), Some("isopod trash restore pvc-replaced-2"));
+    }
+
+    #[test]
+    fn a_way_back_names_the_entry_and_its_application_if_it_has_only_one() {
+        let scope = |name: &str| Scope::Application { namespace: "shop".into(), name: name.into() };
+        let backup = Some(ReplacedBackup::default());
+        let step =
+            Job { id: "replaced-1f".into(), part_of: Some("change-2e".into()), backup, ..Job::default() };
+
+        for (kind, scopes, expected) in [
+            (Kind::Restore, vec![scope("db")], "isopod undo -n shop db --change change-2e"),
+            (Kind::Restore, vec![scope("db"), scope("web")], "isopod undo --change change-2e"),
+            (Kind::Step, vec![scope("db")], "isopod trash restore replaced-1f"),
+        ] {
+            let entry =
+                Job { id: "change-2e".into(), scopes: scopes.into_iter().collect(), ..Job::default() };
+            assert_eq!(Job { kind, ..step.clone() }.way_back(&[entry]).as_deref(), Some(expected));
+        }
     }
 
     #[test]

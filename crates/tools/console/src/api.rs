@@ -46,6 +46,7 @@ pub async fn answer(
                 Ok(reply::value(&json!(health::ask(cluster, &question, WHY).await.map_err(of_why)?)))
             }
             "history" => history(cluster, query).await,
+            "changes" => changes(cluster, text("namespace"), text("name")).await,
             "evidence" => kept(cluster, query).await,
             "logs" => {
                 logs(cluster, text("namespace"), text("pod"), text("container"), text("previous")).await
@@ -89,6 +90,15 @@ async fn about(cluster: &kube::Client, name: &str) -> Result<Reply, Failure> {
         "namespace": cluster.default_namespace(),
         "seesAll": pods.is_ok(),
     })))
+}
+
+/// An application's list of changes, the oldest first.
+async fn changes(cluster: &kube::Client, namespace: &str, name: &str) -> Result<Reply, Failure> {
+    let listing = application::list(&client::JsonApi::new(cluster.clone()), Some(namespace)).await?;
+    let application = listing.find(name).map_err(|error| Failure::new(StatusCode::NOT_FOUND, error))?;
+
+    let changes = undo::changes::of(cluster.clone(), application.clone()).await;
+    Ok(reply::value(&json!(changes.map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error))?)))
 }
 
 async fn history(cluster: &kube::Client, query: &str) -> Result<Reply, Failure> {

@@ -9,6 +9,7 @@ macro_rules! files {
 const FILES: &[(&str, &str)] = files![
     "api.js",
     "applications.js",
+    "changes.js",
     "chart.js",
     "cluster.js",
     "console.css",

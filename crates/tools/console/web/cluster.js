@@ -66,7 +66,8 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {string[]} [evidence]
  * @property {string} [changed]
  * @property {string} [fix]
- * @property {string} [wayBack] The command that takes back the last change.
+ * @property {string} [wayBack] The command that takes back a change, or unfinished work.
+ * @property {string} [takesBack] That change in a few words.
  * @property {{name: string, advice?: string}} [deployer] Where to make the change.
  */
 /** @typedef {{problems: (Step & {affected: Name[]})[], unread: string[], unobserved?: string[]}} Overview */

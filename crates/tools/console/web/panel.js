@@ -1,5 +1,6 @@
 // The panel at the side: all problems, or the selection with its tabs.
 
+import { changesOf } from "./changes.js";
 import { nameOf } from "./cluster.js";
 import { fill, h, plural, refill, set } from "./dom.js";
 import { showFacts } from "./facts.js";
@@ -79,6 +80,10 @@ export class Panel {
       const { signal } = this.requests;
       if (selected && tab === "Why") showWhy(body, view, signal);
       if (selected && tab === "History") showTimeline(body, nameOf(selected), view.select, signal);
+      if (selected && tab === "History") {
+        const owner = cluster.applications?.items.find(({ workloads }) => workloads.includes(selected));
+        if (owner) body.prepend(changesOf(owner, signal));
+      }
       if (selected && tab === "Logs") showLogs(body, view, signal);
       if (selected && tab === "Manifest") showManifest(body, selected, signal);
       this.usage = selected && tab === "Usage" ? new UsageTab(body, view, signal) : undefined;

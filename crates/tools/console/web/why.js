@@ -27,7 +27,8 @@ export function link(name, select) {
 }
 
 /** @param {Step} step @param {Node[]} more */
-function step({ verdict, text, evidence = [], changed, fix, deployer, wayBack }, ...more) {
+function step({ verdict, text, evidence = [], changed, fix, deployer, wayBack, takesBack }, ...more) {
+  const occasion = takesBack ? `If this broke it (${takesBack})` : "To take it back instead";
   const log = evidence.filter((line) => line.startsWith(QUOTED)).map((line) => line.slice(QUOTED.length));
   const details = evidence.filter((line) => !line.startsWith(QUOTED));
   return h(
@@ -42,7 +43,7 @@ function step({ verdict, text, evidence = [], changed, fix, deployer, wayBack },
       changed && h("p", { class: "changed" }, changed),
       fix && h("p", { class: "fix" }, fix),
       deployer?.advice && h("p", { class: "details" }, `It comes from ${deployer.name}. ${deployer.advice}`),
-      wayBack && h("p", { class: "details" }, `If its last change broke it: ${wayBack}`),
+      wayBack && h("p", { class: "details" }, `${occasion}: ${wayBack}`),
       log.length > 0 && h("pre", {}, log.join("\n")),
       ...more,
     ),

@@ -90,6 +90,7 @@ mod tests {
                 fix: hidden,
                 way_back: None,
                 abandon: None,
+                takes_back: None,
                 deployer: None,
                 dependent: None,
                 since: None,

@@ -6,6 +6,7 @@ use application::{Application, DeployerKind, FindError, Listing, ObjectRef, Obje
 use client::{ApiError, JsonApi};
 use terminal::command;
 
+use crate::changes::{Change, ChangeKind};
 use crate::client::{Client, Error};
 use crate::command_error::CommandError;
 use crate::entry::Entry;
@@ -130,18 +131,19 @@ impl Filter {
         own > self.neighbours.iter().filter_map(fit).max()
     }
 
-    /// How to take back the application's last change.
-    pub fn hint(&self) -> String {
+    /// How to take back the last of the application's `changes`.
+    pub fn hint(&self, changes: &[Change]) -> Option<String> {
         let Application { name, namespace, deployer, .. } = &self.application;
-        match deployer {
+        let last = changes.last()?;
+        match deployer.as_ref().filter(|_| last.kind == ChangeKind::Objects) {
             Some(release) if release.kind == DeployerKind::Helm => {
                 let home = release.namespace.as_ref().unwrap_or(namespace);
-                format!("to undo the last upgrade: {}", command!("helm rollback -n", home, name))
+                Some(format!("to undo the last upgrade: {}", command!("helm rollback -n", home, name)))
             }
             Some(controller) if controller.overwrites_changes() => {
-                format!("{controller} would overwrite an undo. {}", controller.advice())
+                Some(format!("{controller} would overwrite an undo. {}", controller.advice()))
             }
-            _ => format!("to undo the last change: {}", command!("isopod undo -n", namespace, name)),
+            _ => last.way_back.as_ref().map(|command| format!("to undo the last change: {command}")),
         }
     }
 }

@@ -2,11 +2,14 @@
 
 use std::fmt::Write as _;
 
+use application::Application;
+use futures::future::BoxFuture;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
 use terminal::printable;
 
 use crate::applications::Filter;
+use crate::changes::{self, Change};
 use crate::client::{Client, Error};
 pub use crate::command_error::CommandError;
 use crate::entry::{Action, Entry};
@@ -62,9 +65,21 @@ pub struct Arguments {
     #[arg(long, value_name = "TIME", value_parser = time, requires = "object",
         conflicts_with_all = ["since", "until", "user", "only", "skip_system", "diff", "limit"])]
     at: Option<Timestamp>,
+    /// Only an application's list of changes, whose IDs isopod undo --change takes
+    #[arg(long, requires = "object", conflicts_with_all = ["name", "at", "user", "only", "skip_system", "diff"])]
+    list: bool,
     /// Output format [default: a table, or yaml with --at]
     #[arg(long, short)]
     output: Option<Format>,
+}
+
+/// Reads an application's list of changes. The crate `undo` does that, and depends on this one.
+pub type ReadChanges = fn(kube::Client, Application) -> BoxFuture<'static, Result<Vec<Change>, String>>;
+
+/// The application that the command is about.
+struct Subject {
+    filter: Filter,
+    changes: Vec<Change>,
 }
 
 pub struct Output {
@@ -124,37 +139,80 @@ impl Arguments {
         })
     }
 
-    pub async fn run(&self, kube: kube::Client) -> Result<Output, CommandError> {
+    pub async fn run(&self, kube: kube::Client, read_changes: ReadChanges) -> Result<Output, CommandError> {
         let query = self.query(kube.default_namespace())?;
         let is_one_word = !query.kind.is_empty() && query.name.is_empty();
 
-        match self.answer(kube.clone(), query.clone(), None).await {
-            // A word that is no kind may be the name of an application.
-            Err(CommandError::History(Error::Refused { code: 400, .. })) if is_one_word => {
-                let filter = Filter::named(&kube, self.namespace.as_deref(), &query.kind).await?;
-
-                let namespace = filter.application.namespace.clone();
-                let query =
-                    Query { kind: String::new(), namespace, with_objects: filter.needs_objects(), ..query };
-                self.answer(kube, query, Some(&filter)).await
+        if !self.list {
+            match self.answer(kube.clone(), query.clone(), None).await {
+                // A word that is no kind may be the name of an application.
+                Err(CommandError::History(Error::Refused { code: 400, .. })) if is_one_word => {}
+                outcome => return outcome,
             }
-            outcome => outcome,
+        } else if !is_one_word {
+            return Err(CommandError::Usage("--list needs the name of an application"));
         }
+
+        let filter = Filter::named(&kube, self.namespace.as_deref(), &query.kind).await?;
+        let (changes, failure) = match read_changes(kube.clone(), filter.application.clone()).await {
+            Ok(changes) => (changes, None),
+            Err(reason) if self.list => return Err(CommandError::Changes(reason)),
+            Err(reason) => (Vec::new(), Some(CommandError::Changes(reason).to_string())),
+        };
+        if self.list {
+            return self.list_only(&changes);
+        }
+
+        let namespace = filter.application.namespace.clone();
+        let query = Query { kind: String::new(), namespace, with_objects: filter.needs_objects(), ..query };
+        let mut output = self.answer(kube, query, Some(&Subject { filter, changes })).await?;
+        output.notes.extend(failure);
+        Ok(output)
+    }
+
+    /// The changes within `--since`, `--until` and `--limit`.
+    fn select<'a>(&self, changes: &'a [Change]) -> &'a [Change] {
+        let end = changes.partition_point(|change| self.until.is_none_or(|until| change.time <= until));
+        let start = changes.partition_point(|change| self.since.is_some_and(|since| change.time < since));
+        &changes[start.max(end.saturating_sub(self.limit()))..end]
+    }
+
+    fn limit(&self) -> usize {
+        self.limit.map_or(if self.since.is_some() { usize::MAX } else { ENTRIES }, usize::from)
+    }
+
+    fn list_only(&self, changes: &[Change]) -> Result<Output, CommandError> {
+        let selected = self.select(changes);
+        let text = match self.output {
+            Some(format) => encode(&serde_json::to_value(selected)?, format)?,
+            None => changes::table(selected, &local_zone()),
+        };
+
+        let note = match selected.len() {
+            0 => Some("no changes".to_owned()),
+            shown if shown == self.limit() && shown < changes.len() => {
+                Some(format!("these are the newest {shown} changes; --since or --limit shows more"))
+            }
+            _ => None,
+        };
+        Ok(Output { text, notes: note.into_iter().collect() })
     }
 
     async fn answer(
         &self,
         kube: kube::Client,
         mut query: Query,
-        filter: Option<&Filter>,
+        subject: Option<&Subject>,
     ) -> Result<Output, CommandError> {
+        let filter = subject.map(|subject| &subject.filter);
+        let changes = subject.map_or(&[][..], |subject| &subject.changes);
         let (client, zone) = (Client::new(kube.clone()), local_zone());
         if let Some(at) = self.at {
             let past = client.at(&query.kind, &query.namespace, &query.name, at).await?;
             let text = encode(&past.object, self.output.unwrap_or(Format::Yaml))?;
             return Ok(Output { text, notes: past.warnings });
         }
-        let limit = self.limit.map_or(if self.since.is_some() { usize::MAX } else { ENTRIES }, usize::from);
+        let limit = self.limit();
         let is_abridged =
             filter.is_some() && self.output.is_none() && self.only.is_empty() && self.user.is_none();
         let is_shown = |entry: &Entry| !(is_abridged && routine::is_routine(entry));
@@ -194,8 +252,8 @@ impl Arguments {
         }
 
         if let Some(filter) = filter.filter(|filter| !filter.is_deleted) {
-            let has_change = self.output.is_none() && hint::last_action(&entries).is_some();
-            notes.extend(has_change.then(|| printable(&filter.hint())));
+            let hint = filter.hint(changes).filter(|_| self.output.is_none() && self.until.is_none());
+            notes.extend(hint.as_deref().map(printable));
         } else if (self.namespace.is_some() || filter.is_some())
             && self.output.is_none()
             && let Some(last) = hint::last_action(&entries)
@@ -205,9 +263,12 @@ impl Arguments {
 
         entries.retain(is_shown);
         let mut text = match self.output {
-            Some(format) => encode(&serde_json::to_value(&entries)?, format)?,
+            Some(format) => encode(&with_changes(&entries, changes)?, format)?,
             None => table(&entries, self.diff.unwrap_or(!query.name.is_empty()), &zone),
         };
+        if is_abridged && !self.select(changes).is_empty() {
+            text += &format!("\n{}", changes::table(self.select(changes), &zone));
+        }
 
         let has_details = self.output.is_none() && self.diff != Some(false);
         if has_details && let Some(about) = last_lines::query(&query) {
@@ -228,6 +289,19 @@ pub async fn how_to_undo(client: &Client, last: &Entry) -> Result<Option<String>
     let context = client.page(&hint::context(last)).await?.entries;
     let zone = local_zone();
     Ok(hint::undo(last, &context, |time| clock(time, &zone)))
+}
+
+/// The entries as JSON. Each write that belongs to one of the `changes` has its ID in the field `change`.
+fn with_changes(entries: &[Entry], changes: &[Change]) -> serde_json::Result<serde_json::Value> {
+    let mut values = Vec::new();
+    for entry in entries {
+        let mut value = serde_json::to_value(entry)?;
+        if let Some(change) = changes.iter().find(|change| change.revisions.contains(&entry.revision)) {
+            value["change"] = change.id.as_str().into();
+        }
+        values.push(value);
+    }
+    Ok(values.into())
 }
 
 fn encode(value: &serde_json::Value, format: Format) -> serde_json::Result<String> {

@@ -10,6 +10,8 @@ pub enum CommandError {
     History(#[from] Error),
     #[error("{0:?} is no resource type, and {1}")]
     Unknown(String, application::FindError),
+    #[error("cannot list the changes: {0}")]
+    Changes(String),
     #[error(transparent)]
     Encoding(#[from] serde_json::Error),
 }

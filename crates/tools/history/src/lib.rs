@@ -16,6 +16,7 @@
 mod access;
 mod applications;
 mod block;
+mod changes;
 mod client;
 pub mod command;
 mod command_error;
@@ -41,6 +42,7 @@ mod writer;
 pub use self::client::{Client, Error};
 pub use access::{Caller, Kind};
 pub use applications::applications;
+pub use changes::{Change, ChangeKind, ChangeState};
 pub use copying::{COPY_PATH, Peer};
 pub use diff::{FieldChange, between as differences};
 pub use encryption::Encryption;

@@ -27,7 +27,8 @@ impl Abandonment {
         let plan = Abandonment::choose(Journal::load(api)?.jobs, id)?;
         for (job, place) in plan.half_written() {
             if is_in_use(api, place)? {
-                let way_back = job.way_back().map(|command| format!(". Or take the restore back: {command}"));
+                let way_back =
+                    job.way_back(&[]).map(|command| format!(". Or take the restore back: {command}"));
                 bail!(
                     "nothing was changed, because {} is half restored and in use. Repeat the restore with any backup, \
                      or delete what uses these files{}",

@@ -234,8 +234,14 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
 /// Stops the pods, and has the nodes move the files. Returns the pods that it has stopped.
 ///
 /// `is_step` is true if the command has changed other things first, so that its job can be neither cancelled nor taken
-/// back alone.
-pub fn run(api: &Connection, check: &Check, returns: &[Return], is_step: bool) -> Result<Vec<Value>> {
+/// back alone. `part_of` is the ID of that command's open entry, if it has one.
+pub fn run(
+    api: &Connection,
+    check: &Check,
+    returns: &[Return],
+    is_step: bool,
+    part_of: Option<&str>,
+) -> Result<Vec<Value>> {
     let executor = Executor::as_client(api, check)?;
     let pods = users(api, returns)?;
     let _holders = mount_all(api, returns.iter().filter_map(|planned| planned.root.mounted()))?;
@@ -261,6 +267,7 @@ pub fn run(api: &Connection, check: &Check, returns: &[Return], is_step: bool) -
     let mut work = Work::new(kind, command, roots, Stop::AllPods);
     let has_all_names = |job: &&Job| job.is_finished() || job.is_taken_back_by_id() && !job.awaits_names();
     work.takes_back = taken_back.filter(has_all_names).map(|job| job.id.as_str());
+    work.job.part_of = part_of.map(str::to_owned);
     work.job.is_from_trash = true;
     work.job.has_changed = is_step || returns.iter().any(|planned| planned.files.stage != Stage::Kept);
 

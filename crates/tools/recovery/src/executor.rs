@@ -149,7 +149,7 @@ impl<'a> Executor<'a> {
             self.release(locked, &mut journal, &mut job, takes_back)
         };
         match steps() {
-            Ok(()) => self.offer_way_back(&job),
+            Ok(()) => self.offer_way_back(locked, &journal, &job),
             Err(error) => return Err(self.give_up(locked, &mut journal, &job, stop, error)),
         }
         Ok(())
@@ -252,8 +252,10 @@ impl<'a> Executor<'a> {
         job.places.iter().try_for_each(|place| holds::release_claim(self.api, place))
     }
 
-    fn offer_way_back(&self, job: &Job) {
-        let Some(command) = job.way_back() else { return };
+    fn offer_way_back(&self, locked: &Locked, journal: &Journal, job: &Job) {
+        let is_recorded = locked.0.is_some();
+        let way_back = if is_recorded { job.way_back(&journal.jobs) } else { job.way_back_from_trash() };
+        let Some(command) = way_back else { return };
         say!("the replaced files are in the trash. To bring them back, run: {command}");
         job.caveat.iter().for_each(|caveat| say!("note: {caveat}"));
         self.check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
@@ -272,7 +274,7 @@ impl<'a> Executor<'a> {
             if let Err(also) = self.record(locked, journal, job) {
                 terminal::note!("warning: failed to record how far the restore has come: {also:#}");
             }
-            self.offer_way_back(job);
+            self.offer_way_back(locked, journal, job);
             return error.context(
                 "the restore is unfinished, and pods wait for it. Remove the cause and repeat the command",
             );
@@ -462,7 +464,7 @@ mod tests {
         assert!(!other.can_be_cancelled() && other.backup.is_none());
         assert_eq!(other.places[0].held, ["/one".to_owned(), "/other".to_owned()].into());
         assert!(journal.unfinished("a").is_none() && journal.unfinished("b").is_some());
-        assert!(journal.jobs[0].way_back().is_some());
+        assert!(journal.jobs[0].way_back_from_trash().is_some());
     }
 
     #[test]

@@ -3,27 +3,30 @@
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+use anyhow::{bail, ensure};
 use application::check::{Check, Checked, Promise};
-use application::jobs::Job;
-use application::{Application, Storage};
-use backup::restore::WayBack;
+use application::jobs::{Job, Scope};
+use application::{Application, Storage, advice};
 use client::JsonApi;
 use jiff::Timestamp;
-use recovery::connection::Connection;
 use recovery::object::Id;
 use recovery::recreate::{Report, outcome};
 use recovery::wait::Wait;
 use serde_json::Value;
-use terminal::{Consent, StandardStreams, Steps, WithoutTerminal, command, note, print_line, printable};
+use terminal::{
+    CommandLine, Consent, StandardStreams, Steps, WithoutTerminal, command, note, print_line, printable,
+};
+use tokio::task::block_in_place;
 
+use crate::changes::{self, Changes, Choice};
 use crate::error::{Error, cannot};
 use crate::execute::execute;
 use crate::plan::Plan;
 use crate::records::Records;
-use crate::survey::{is_unchanged_since, survey};
+use crate::survey::survey;
 use crate::target::Target;
 use crate::timeline::local;
-use crate::{Config, data, images};
+use crate::{Config, data, entry, images};
 
 /// How long to wait for a deletion that is under way. By default, pods have 30 seconds to stop.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
@@ -34,13 +37,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
     /// What was deleted or changed: an application such as blog, or an object such as namespace/shop or configmap/settings
-    #[arg(value_name = "APPLICATION|KIND/NAME")]
-    object: String,
+    #[arg(value_name = "APPLICATION|KIND/NAME", required_unless_present = "change")]
+    object: Option<String>,
     #[arg(hide = true)]
     name: Option<String>,
     /// Namespace of the object [default: that of the kubeconfig, or any for an application]
     #[arg(long, short)]
     namespace: Option<String>,
+    /// Take back this change of the application, as isopod history APPLICATION names it; a restore needs no application
+    /// [default: the last change]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["to", "values_from", "name"])]
+    change: Option<String>,
     /// Return to the state at this time, such as 2h (ago) or "2026-05-01 22:00"; for a namespace, bring back what it held
     /// then [default: before the last change]
     #[arg(long, value_name = "TIME", value_parser = history::command::time)]
@@ -102,7 +109,7 @@ impl terminal::Plan for Proposal<'_> {
     }
 }
 
-/// The request to take back an application's last change.
+/// The request to take back an application's unfinished update, which only the crate `update` can do.
 pub struct OfApplication<'a> {
     pub namespace: Option<&'a str>,
     pub name: &'a str,
@@ -111,51 +118,170 @@ pub struct OfApplication<'a> {
 }
 
 impl Arguments {
-    /// `None` if the command names an object or a time.
-    pub fn of_application(&self) -> Option<OfApplication<'_>> {
-        let Arguments { consent, wait_timeout, .. } = *self;
-        let is_bare = !self.object.contains('/') && self.name.is_none() && self.values_from.is_none();
-        let request =
-            OfApplication { namespace: self.namespace.as_deref(), name: &self.object, consent, wait_timeout };
-        (is_bare && self.to.is_none()).then_some(request)
-    }
-
-    async fn target(&self, kube: &kube::Client) -> Result<Target, Error> {
+    async fn target(&self, kube: &kube::Client, object: &str) -> Result<Target, Error> {
         let namespace = self.namespace.as_deref().unwrap_or(kube.default_namespace());
-        let target = match (self.object.split_once('/'), &self.name) {
+        let target = match (object.split_once('/'), &self.name) {
+            (Some(_), _) if self.change.is_some() => {
+                return Err(Error::Refused(
+                    "--change needs an application; for one object, pass --to".into(),
+                ));
+            }
             (Some((kind, name)), None) if !kind.is_empty() && !name.is_empty() => {
                 Target::object(kind, namespace, name)
             }
-            (None, Some(name)) if !self.object.is_empty() && !name.is_empty() => {
-                Target::object(&self.object, namespace, name)
+            (None, Some(name)) if !object.is_empty() && !name.is_empty() => {
+                Target::object(object, namespace, name)
             }
-            (None, None) if !self.object.is_empty() && self.values_from.is_none() => {
-                Target::named(kube, self.namespace.as_deref(), &self.object).await?
+            (None, None) if !object.is_empty() && self.values_from.is_none() => {
+                Target::named(kube, self.namespace.as_deref(), object).await?
             }
             _ => return Err(Error::Refused("name one object as KIND/NAME, such as namespace/shop".into())),
         };
         Ok(Target { to: self.to.or(target.to), values_from: self.values_from.clone(), ..target })
     }
 
-    pub async fn run(&self, kube: kube::Client, config: &Config) -> anyhow::Result<()> {
-        let target = self.target(&kube).await?;
+    /// `roll_back_update` takes back an unfinished update, and returns false if the application has none.
+    pub async fn run(
+        &self,
+        kube: kube::Client,
+        config: &Config,
+        roll_back_update: impl AsyncFnOnce(&OfApplication<'_>) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
+        let Arguments { consent, wait_timeout, .. } = *self;
         let api = JsonApi::new(kube.clone());
+        let jobs = changes::read_journal(&api).await?;
+        let Some(object) = &self.object else { return self.run_without_application(config, &jobs) };
 
-        let mut resumed = None;
-        if let Some(application) = target.application.as_ref().filter(|_| target.to.is_none()) {
-            let jobs = data::read_jobs(&api).await?;
-            resumed = data::interrupted_rollback(&jobs, application).map(|backup| (application, backup));
+        let target = self.target(&kube, object).await?;
+        let is_listed = self.change.is_some() || target.to.is_none();
+        let Some(application) = target.application.clone().filter(|_| is_listed) else {
+            if self.change.is_some() {
+                let undo =
+                    advice::isopod(command!("undo", ..CommandLine::flags("-n", &self.namespace), object));
+                bail!(
+                    "nothing was changed, because {object} has been deleted. To bring it back, run: {undo}"
+                );
+            }
+            return self.revert(&kube, config, &target, &jobs, None).await;
+        };
 
-            if let Some(job) = data::last_restore(&jobs, application).filter(|_| resumed.is_none())
-                && (!job.is_finished()
-                    || is_unchanged_since(&api, Records::new(kube.clone()), application, job.time).await?)
-            {
-                return self.take_back(config, &api, application, &data::jobs_to_take_back(&jobs, job)).await;
+        let changes = Changes::read(&kube, &jobs, &application).await?;
+        let choice = match &self.change {
+            Some(id) => choose_named(&changes, &jobs, &application, id),
+            None => changes.choose_last(),
+        };
+
+        let Application { namespace, name, .. } = &application;
+        match choice {
+            // Nothing but the deletion is left to take back, and the target has the time before it.
+            Choice::Objects(_) if target.deletion.is_some() => {
+                ensure!(
+                    self.change.as_ref().is_some_and(|id| changes.is_last(id)),
+                    "nothing was changed, because {name} has been deleted since. To bring it back, run: {}",
+                    advice::isopod(command!("undo -n", namespace, name))
+                );
+                self.revert(&kube, config, &target, &jobs, None).await
+            }
+            Choice::Objects(reversal) => {
+                let resumed = changes.interrupted_rollback(reversal.as_ref());
+                self.revert(&kube, config, &Target { reversal, ..target }, &jobs, resumed).await
+            }
+            Choice::Files { jobs, notes } => self.bring_back(config, &jobs, &notes),
+            Choice::UnfinishedUpdate => {
+                let request = OfApplication { namespace: Some(namespace), name, consent, wait_timeout };
+                ensure!(
+                    roll_back_update(&request).await?,
+                    "nothing was changed: the update of {name} has just ended"
+                );
+                Ok(())
+            }
+            Choice::Nothing(reason) => {
+                self.give_up_earlier_attempt(config, &api, &target, &jobs).await?;
+                self.check_only(config, &api, &application, &reason).await
+            }
+            Choice::Refuse(reason) => {
+                self.give_up_earlier_attempt(config, &api, &target, &jobs).await?;
+                Err(Error::Refused(reason).into())
             }
         }
+    }
 
-        let mut plan = plan_when_settled(&kube, &api, &target).await?;
-        let update = target.application.as_ref().zip(images::backup_before(&plan.reverts));
+    /// A restore may concern several applications, or none.
+    fn run_without_application(&self, config: &Config, jobs: &[Job]) -> anyhow::Result<()> {
+        let id = self.change.as_deref().unwrap_or_default();
+        ensure!(self.namespace.is_none(), "--namespace needs an application");
+
+        match Changes::of_journal(jobs).choose_named(id) {
+            Some(Choice::Files { jobs, notes }) => self.bring_back(config, &jobs, &notes[..1]),
+            Some(Choice::Nothing(reason)) => self.do_nothing(config, &reason),
+            Some(Choice::Refuse(reason)) => bail!(reason),
+            _ => bail!(
+                "nothing was changed: the journal has no restore {}. For another kind of change, name its application \
+                 too. The files that an older restore has replaced may still be in: {}",
+                printable(id),
+                advice::isopod("trash list")
+            ),
+        }
+    }
+
+    fn bring_back(&self, config: &Config, jobs: &[Job], notes: &[String]) -> anyhow::Result<()> {
+        ensure!(!self.partial, "nothing was changed: --partial does not apply to the undo of a restore");
+        notes.iter().for_each(|line| note!("{line}"));
+        data::bring_back(config, jobs, self.consent, self.wait_timeout)
+    }
+
+    /// An interrupted undo that later changes have overtaken must not count as unfinished work for ever.
+    async fn give_up_earlier_attempt(
+        &self,
+        config: &Config,
+        api: &JsonApi,
+        target: &Target,
+        jobs: &[Job],
+    ) -> anyhow::Result<()> {
+        let Some(id) = self.change.as_deref().filter(|_| !self.consent.dry_run) else { return Ok(()) };
+        entry::close_interrupted(config, api, entry::plan(target, Some(id), self.partial, jobs)).await
+    }
+
+    fn do_nothing(&self, config: &Config, reason: &str) -> anyhow::Result<()> {
+        note!("{reason}");
+        self.consent.approve(&config.cluster, &Steps::new("Undo it?", Vec::new())).map(drop)
+    }
+
+    /// An undo that has nothing to do still fails unless the application answers.
+    async fn check_only(
+        &self,
+        config: &Config,
+        api: &JsonApi,
+        application: &Application,
+        reason: &str,
+    ) -> anyhow::Result<()> {
+        self.do_nothing(config, reason)?;
+        if self.consent.dry_run {
+            return Ok(());
+        }
+
+        let work = async |check: &Check| {
+            check.require(&application.namespace, &application.name);
+            check.cover(&application.namespace).await
+        };
+        Check::around(api, Promise::Recovers, self.wait_timeout, work).await.map(drop)
+    }
+
+    /// Reverts and brings back objects. `resumed` is the backup whose data an interrupted attempt has begun to restore.
+    async fn revert(
+        &self,
+        kube: &kube::Client,
+        config: &Config,
+        target: &Target,
+        jobs: &[Job],
+        resumed: Option<String>,
+    ) -> anyhow::Result<()> {
+        let api = JsonApi::new(kube.clone());
+        let mut plan = plan_when_settled(kube, &api, target).await?;
+
+        let recorded = target.reversal.as_ref().and_then(|reversal| reversal.backup.clone());
+        let backup = images::backup_before(&plan.reverts).map(|annotated| recorded.unwrap_or(annotated));
+        let update = target.application.as_ref().zip(backup);
         let restore =
             update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
         plan.warnings.extend(restore.iter().map(|command| {
@@ -178,7 +304,7 @@ impl Arguments {
         let rollback = match update
             .filter(|_| is_approved && config.backups.is_some() && plan.refills.is_empty())
         {
-            _ if resumed.is_some() => resumed,
+            _ if resumed.is_some() => target.application.as_ref().zip(resumed),
             Some((application, backup)) if data::asks_for_data(&StandardStreams, self.consent, &backup)? => {
                 Some((application, backup))
             }
@@ -188,73 +314,44 @@ impl Arguments {
         // One object may be only the first of several that have to return.
         let is_whole = (target.application.is_some() || target.is_namespace()) && plan.losses.is_empty();
         let promise = if is_whole { Promise::Recovers } else { Promise::NoWorse };
+        let takes_back = target.reversal.as_ref().map(|reversal| reversal.id.as_str());
+        let planned = entry::plan(target, takes_back, self.partial, jobs)
+            .filter(|job| is_approved || rollback.is_some() || job.is_open);
 
         // Even an empty plan is checked: an earlier run may have been interrupted while it waited.
         let work = async |check: &Check| {
-            prepare(check, &target, &plan, restore.filter(|_| rollback.is_none())).await?;
-            match &rollback {
+            prepare(check, target, &plan, restore.filter(|_| rollback.is_none())).await?;
+            let mut entry = match planned {
+                Some(job) => entry::open(config, &api, job).await?,
+                None => None,
+            };
+            if let Some(entry) = entry.as_mut().filter(|_| is_approved && rollback.is_none()) {
+                block_in_place(|| entry.record(|job| job.has_changed = true))?;
+            }
+            let job = entry.as_ref().map(|entry| entry.job());
+            offer_way_back(check, target, &plan, job);
+
+            let outcome = match &rollback {
                 Some((application, backup)) => {
                     let plan = RefCell::new(&mut plan);
                     let revert = || {
                         let plan = &mut **plan.borrow_mut();
                         if is_approved {
-                            carry_out(config, &api, check, plan).wait()?;
+                            carry_out(config, &api, check, plan, job).wait()?;
                         }
                         data::end_new_pods(&api, plan)
                     };
-                    data::roll_back_update(config, check, application, backup, &revert)
+                    data::roll_back_update(config, check, application, backup, job, &revert)
                 }
-                None if is_approved => carry_out(config, &api, check, &mut plan).await,
+                None if is_approved => carry_out(config, &api, check, &mut plan, job).await,
                 None => Ok(()),
-            }
+            };
+            outcome.and(entry.map_or(Ok(()), |entry| entry::close(config, entry)))
         };
         let Checked { all_answer, .. } = Check::around(&api, promise, self.wait_timeout, work).await?;
 
         if is_approved {
             self.conclude(&api, &plan, all_answer).await?;
-        }
-        Ok(())
-    }
-
-    /// For an application whose last change is a restore. As with any other change, a repeated undo does nothing more.
-    async fn take_back(
-        &self,
-        config: &Config,
-        api: &JsonApi,
-        application: &Application,
-        jobs: &[&Job],
-    ) -> anyhow::Result<()> {
-        let Arguments { consent, wait_timeout, .. } = *self;
-        let Application { namespace, name, .. } = application;
-
-        let Some(newest) = jobs.first() else {
-            note!(
-                "The last restore of {name} is taken back already; --to TIME chooses another state of its objects."
-            );
-            consent.approve(&config.cluster, &Steps::new("Undo it?", Vec::new()))?;
-            if consent.dry_run {
-                return Ok(());
-            }
-            let work = async |check: &Check| {
-                check.require(namespace, name);
-                check.cover(namespace).await
-            };
-            return Check::around(api, Promise::Recovers, wait_timeout, work).await.map(drop);
-        };
-
-        note!("The last change of {name} is the restore at {}. This takes it back.", local(newest.time));
-        let api = &Connection::new(config.kube.clone())?;
-        for (position, job) in jobs.iter().enumerate() {
-            // The application cannot be expected to answer before all of its files are back.
-            let wait_timeout = if position + 1 < jobs.len() { Some(Duration::ZERO) } else { wait_timeout };
-            let way_back = WayBack {
-                config: config.backups.as_ref(),
-                api,
-                cluster: &config.cluster,
-                consent,
-                wait_timeout,
-            };
-            tokio::task::block_in_place(|| way_back.run(job))?;
         }
         Ok(())
     }
@@ -291,6 +388,25 @@ impl Arguments {
     }
 }
 
+/// What the undo of the change with this ID has to do.
+fn choose_named(changes: &Changes, jobs: &[Job], application: &Application, id: &str) -> Choice {
+    // A restore's way back names the application that was asked for, which may no longer use the restored files.
+    let is_in_scope = jobs.iter().any(|job| job.id == id && job.scopes.contains(&Scope::of(application)));
+    let chosen = changes
+        .choose_named(id)
+        .or_else(|| is_in_scope.then(|| Changes::of_journal(jobs).choose_named(id))?);
+
+    chosen.unwrap_or_else(|| {
+        let Application { namespace, name, .. } = application;
+        Choice::Refuse(format!(
+            "nothing was changed: {name} has no change {}. It may have expired, have changed nothing, or be visible only \
+             to administrators. To see the changes, run: {}",
+            printable(id),
+            advice::isopod(command!("history -n", namespace, name, "--list"))
+        ))
+    })
+}
+
 /// The last line. `application` has the objects of the state to which a whole application has returned.
 fn verdict(
     application: Option<&[Value]>,
@@ -314,7 +430,7 @@ fn verdict(
 fn advise_on_lost_files(config: &Config, namespace: &str, plan: &Plan) -> Option<String> {
     let claims: Vec<&str> = plan.lost_claims.iter().map(String::as_str).collect();
     let restore = || command!("backup restore", data::backup_of(config, namespace, &claims), "-n", namespace);
-    (!claims.is_empty()).then(|| application::advice::isopod(restore()))
+    (!claims.is_empty()).then(|| advice::isopod(restore()))
 }
 
 /// Extends the check to what the undo concerns, with the advice to print if that does not answer. `restore` is the
@@ -342,27 +458,41 @@ async fn prepare(check: &Check, target: &Target, plan: &Plan, restore: Option<St
     for (id, command) in &plan.values.differing {
         check.advise(format!("{id} has changed since. If the data needs its earlier values, run: {command}"));
     }
-
-    if !plan.reverts.is_empty() || !plan.removals.is_empty() {
-        let subject = match &target.application {
-            Some(application) => application.name.clone(),
-            None => format!("{}/{}", target.kind, target.name),
-        };
-        let command = command!("undo -n", target.scope(), subject, "--to", local(Timestamp::now()));
-        check.offer_way_back(format!(
-            "The files may not suit the earlier version. To take this undo back, run: {}",
-            application::advice::isopod(command)
-        ));
-    }
     Ok(())
 }
 
-async fn carry_out(config: &Config, api: &JsonApi, check: &Check, plan: &mut Plan) -> anyhow::Result<()> {
+/// Names the command that takes this undo back: by the undo's entry, or else by the present time.
+fn offer_way_back(check: &Check, target: &Target, plan: &Plan, entry: Option<&Job>) {
+    if plan.reverts.is_empty() && plan.removals.is_empty() {
+        return;
+    }
+
+    let subject = match &target.application {
+        Some(application) => application.name.clone(),
+        None => format!("{}/{}", target.kind, target.name),
+    };
+    let state = match entry.filter(|_| target.application.is_some()) {
+        Some(entry) => command!("--change", entry.id),
+        None => command!("--to", local(Timestamp::now())),
+    };
+    check.offer_way_back(format!(
+        "The files may not suit the earlier version. To take this undo back, run: {}",
+        advice::isopod(command!("undo -n", target.scope(), subject, ..state))
+    ));
+}
+
+async fn carry_out(
+    config: &Config,
+    api: &JsonApi,
+    check: &Check,
+    plan: &mut Plan,
+    entry: Option<&Job>,
+) -> anyhow::Result<()> {
     plan.values.write(api).await?;
     plan.values.ways_back().iter().for_each(|line| print(line));
 
     if !plan.refills.is_empty() {
-        data::refill(config, check, &plan.refills)?;
+        data::refill(config, check, &plan.refills, entry)?;
     }
     print_report(&execute(api, plan, check).await?)?;
 
@@ -371,7 +501,7 @@ async fn carry_out(config: &Config, api: &JsonApi, check: &Check, plan: &mut Pla
     for id in &unbound {
         print(&format!("The files of {id} are not back: it is not bound to its volume"));
     }
-    anyhow::ensure!(unbound.is_empty(), Error::Incomplete);
+    ensure!(unbound.is_empty(), Error::Incomplete);
 
     if plan.deployer.is_some() {
         watch_reverts(api, plan).await?;

@@ -1,10 +1,12 @@
 //! The parts of an undo that change files. They block.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use application::check::Check;
-use application::jobs::{self, Job, Kind};
+use application::jobs::Job;
 use application::{Application, ObjectRef};
-use backup::restore::Handover;
+use backup::restore::{Handover, WayBack};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::bring_back::{self, Return};
@@ -16,58 +18,30 @@ use terminal::{Consent, Terminal};
 use tokio::task::block_in_place;
 
 use crate::Config;
-use crate::error::{Error, cannot};
 use crate::images;
 use crate::plan::Plan;
 use crate::plan::volumes::Refill;
 
-/// Empty if the user may not read the journal.
-pub async fn read_jobs(api: &JsonApi) -> Result<Vec<Job>, Error> {
-    match jobs::read(api).await {
-        Err(error) if error.code() == Some(403) => Ok(Vec::new()),
-        read => read.map_err(cannot("look for restores".into())),
+/// Brings back what the jobs have replaced, in their order.
+pub fn bring_back(
+    config: &Config,
+    jobs: &[Job],
+    consent: Consent,
+    wait_timeout: Option<Duration>,
+) -> Result<()> {
+    let api = &Connection::new(config.kube.clone())?;
+    for (position, job) in jobs.iter().enumerate() {
+        // The application cannot be expected to answer before all of its files are back.
+        let wait_timeout = if position + 1 < jobs.len() { Some(Duration::ZERO) } else { wait_timeout };
+        let way_back =
+            WayBack { config: config.backups.as_ref(), api, cluster: &config.cluster, consent, wait_timeout };
+        block_in_place(|| way_back.run(job))?;
     }
-}
-
-/// The newest restore of the application, or way back from one.
-pub fn last_restore<'a>(jobs: &'a [Job], application: &Application) -> Option<&'a Job> {
-    jobs.iter().rfind(|job| matches!(job.kind, Kind::Restore | Kind::WayBack) && job.concerns(application))
-}
-
-/// The jobs to take back if `last` is the application's last change, the newest first. The restore of a namespace can
-/// have several, on different places.
-pub fn jobs_to_take_back<'a>(jobs: &'a [Job], last: &'a Job) -> Vec<&'a Job> {
-    if last.kind == Kind::WayBack {
-        let is_named =
-            |job: &&Job| job.names_in_trash().iter().any(|name| last.command.iter().any(|word| word == name));
-        return jobs.iter().rfind(is_named).filter(|_| !last.is_finished()).into_iter().collect();
-    }
-
-    let mut chosen = vec![last];
-    let earlier = jobs.iter().rev().skip_while(|job| job.id != last.id).skip(1);
-    for job in earlier.take_while(|job| job.command == last.command) {
-        let mut taken = chosen.iter().flat_map(|job| &job.places);
-        if taken.any(|place| job.places.iter().any(|own| own.key == place.key)) {
-            break;
-        }
-        chosen.extend((job.kind == Kind::Restore && job.way_back().is_some()).then_some(job));
-    }
-    chosen
-}
-
-fn command(application: &Application) -> Vec<String> {
-    ["undo", "-n", &application.namespace, &application.name].map(str::to_owned).into()
-}
-
-/// The backup whose data an interrupted [`roll_back_update`] has begun to restore.
-pub fn interrupted_rollback(jobs: &[Job], application: &Application) -> Option<String> {
-    let is_interrupted =
-        |job: &&Job| job.has_changed && !job.is_finished() && job.command == command(application);
-    jobs.iter().find(is_interrupted)?.source.clone()
+    Ok(())
 }
 
 /// Moves files from the trash into the claims that were created again.
-pub fn refill(config: &Config, check: &Check, refills: &[Refill]) -> Result<()> {
+pub fn refill(config: &Config, check: &Check, refills: &[Refill], entry: Option<&Job>) -> Result<()> {
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
         let mut returns = Vec::new();
@@ -76,7 +50,7 @@ pub fn refill(config: &Config, check: &Check, refills: &[Refill]) -> Result<()> 
             returns
                 .push(planned.with_context(|| format!("{claim} has changed meanwhile. Repeat the command"))?);
         }
-        bring_back::run(api, check, &returns, true).map(drop)
+        bring_back::run(api, check, &returns, true, entry.map(|entry| entry.id.as_str())).map(drop)
     })
 }
 
@@ -110,16 +84,13 @@ pub fn roll_back_update(
     check: &Check,
     application: &Application,
     backup: &str,
+    entry: Option<&Job>,
     revert: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let backups = config.backups.as_ref().context("only root on a server can restore the data")?;
-    let handover = Handover {
-        check,
-        command: command(application),
-        part_of: None,
-        while_stopped: revert,
-        has_begun: false,
-    };
+    let entry = entry.context("only a user who may write the journal can restore the data")?;
+    let (command, part_of) = (entry.command.clone(), Some(entry.id.clone()));
+    let handover = Handover { check, command, part_of, while_stopped: revert, has_begun: false };
 
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
@@ -145,43 +116,4 @@ pub fn end_new_pods(api: &JsonApi, plan: &Plan) -> Result<()> {
     };
     let workloads: Vec<ObjectRef> = outgoing.iter().map(|(workload, _)| workload.clone()).collect();
     rollout::end_pods(api, &workloads, is_outgoing).wait()
-}
-
-#[cfg(test)]
-mod tests {
-    use application::jobs::{Place, ReplacedBackup};
-
-    use super::*;
-
-    fn job(id: &str, kind: Kind, command: &str, key: &str) -> Job {
-        Job {
-            id: id.into(),
-            kind,
-            command: command.split(' ').map(str::to_owned).collect(),
-            places: vec![Place { key: key.into(), is_finished: true, ..Place::default() }],
-            backup: Some(ReplacedBackup::default()),
-            ..Job::default()
-        }
-    }
-
-    fn taken_back(jobs: &[Job]) -> Vec<&str> {
-        jobs_to_take_back(jobs, &jobs[jobs.len() - 1]).iter().map(|job| job.id.as_str()).collect()
-    }
-
-    #[test]
-    fn the_jobs_of_one_restore_go_back_together_but_not_an_earlier_run_of_its_command() {
-        let jobs =
-            [("1", "b"), ("2", "a"), ("3", "b")].map(|(id, key)| job(id, Kind::Restore, "restore", key));
-        assert_eq!(taken_back(&jobs), ["3", "2"]);
-    }
-
-    #[test]
-    fn an_interrupted_way_back_is_continued_and_a_finished_one_is_not_redone() {
-        let mut jobs =
-            [job("1", Kind::Restore, "restore", "a"), job("2", Kind::WayBack, "trash restore 1", "a")];
-        assert!(taken_back(&jobs).is_empty());
-
-        jobs[1].places[0].is_finished = false;
-        assert_eq!(taken_back(&jobs), ["1"]);
-    }
 }

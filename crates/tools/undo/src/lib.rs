@@ -5,9 +5,10 @@
 //! facts, and `execute` carries that out, for the most part through [`recovery::recreate`]. Only [`secrets`] runs in a server: it
 //! keeps the values that the history leaves out.
 //!
-//! `data` has the parts that change files, such as the way back from a restore.
+//! [`changes`] is an application's list of changes, from which the command chooses what to take back. `data` has the
+//! parts that change files, and `entry` the undo's own entry in the journal.
 //!
-//! An unfinished object is marked by its field manager, so a repeated command needs no other state.
+//! An unfinished object is marked by its field manager, so a repeated command also works without that entry.
 //!
 //! # Invariants
 //!
@@ -18,8 +19,10 @@
 
 #![forbid(unsafe_code)]
 
+pub mod changes;
 mod command;
 mod data;
+mod entry;
 mod error;
 mod execute;
 pub mod images;
@@ -33,7 +36,7 @@ mod timeline;
 
 pub use command::{Arguments, OfApplication};
 pub use error::Error;
-pub use timeline::COMMAND_DURATION;
+pub use target::project_in;
 
 /// The cluster, and what this machine has of it.
 pub struct Config {

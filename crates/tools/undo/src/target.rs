@@ -13,6 +13,7 @@ use recovery::typed::Namespace;
 use serde_json::Value;
 use terminal::command;
 
+use crate::changes::Reversal;
 use crate::error::{Error, cannot};
 use crate::records::Records;
 use crate::story::project;
@@ -33,6 +34,8 @@ pub struct Target {
     /// Set if the application's workloads are gone, so that only the history knows it.
     pub deletion: Option<Deletion>,
     pub to: Option<Timestamp>,
+    /// The change of the application's objects that is taken back, if the list of changes has chosen one.
+    pub reversal: Option<Reversal>,
     pub values_from: Option<String>,
 }
 

@@ -115,12 +115,15 @@ pub struct Step {
     /// What to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
-    /// The command that takes back the last change of its application.
+    /// The command that takes back unfinished work, or a change after which its application has not answered.
     #[serde(rename = "wayBack", skip_serializing_if = "Option::is_none")]
     pub way_back: Option<String>,
     /// The command that gives up an unfinished restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub abandon: Option<String>,
+    /// That change in a few words, such as `changed service/web (port), 2 minutes ago`.
+    #[serde(rename = "takesBack", skip_serializing_if = "Option::is_none")]
+    pub takes_back: Option<Box<str>>,
     /// Who deploys the object to repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployer: Option<Box<DeployedBy>>,

@@ -25,6 +25,7 @@ pub fn step(verdict: Verdict, object: Object, text: impl AsRef<str>) -> Step {
         fix: None,
         way_back: None,
         abandon: None,
+        takes_back: None,
         deployer: None,
         dependent: None,
         since: None,

@@ -55,6 +55,10 @@ pub enum Request {
     Verdicts(Scope),
     /// The updates and restores that have not ended.
     Unfinished,
+    /// The list of changes of the application with this namespace and name.
+    Changes(String, String),
+    /// When the files of a host path were modified, if this machine has them.
+    Files(crate::changes::Mounted),
 }
 
 #[derive(Debug)]
@@ -70,6 +74,8 @@ pub enum Reply {
     Applications(Listing),
     Verdicts(Box<Observation>),
     Unfinished(Vec<Unfinished>),
+    Changes(Vec<history::Change>),
+    Files(Vec<crate::changes::Modified>),
     /// The object, or the program, does not exist.
     Missing,
     /// The port refused the connection.

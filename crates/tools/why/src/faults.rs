@@ -49,5 +49,10 @@ async fn causes(client: &kube::Client, fault: &Fault) -> Vec<Step> {
         Err(Stop::Wanted) => None,
         step => Some(step.into_iter().collect()),
     };
-    fetch::until_known(client, &mut Facts::new(OPTIONS), check).await.unwrap_or_default()
+    let facts = &mut Facts::new(OPTIONS);
+    let mut steps: Vec<Step> = fetch::until_known(client, facts, check).await.unwrap_or_default();
+    for step in &mut steps {
+        crate::changes::add_edited_files(client, facts, step).await;
+    }
+    steps
 }

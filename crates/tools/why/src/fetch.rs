@@ -84,6 +84,7 @@ async fn send(client: kube::Client, request: Request, sieve: &Sieve) -> Result<(
             | Request::Applications(_)
             | Request::Verdicts(_)
             | Request::Unfinished
+            | Request::Changes(..)
     );
     let sending = async {
         match &request {
@@ -107,6 +108,8 @@ async fn send(client: kube::Client, request: Request, sieve: &Sieve) -> Result<(
                 Ok(Reply::Verdicts(Observation::make(&api, scope).boxed().await?.into()))
             }
             Request::Unfinished => Unfinished::read(&api).await.map(Reply::Unfinished),
+            Request::Changes(namespace, name) => changes(&api, namespace, name).boxed().await,
+            Request::Files(mounted) => Ok(files(mounted.clone()).await),
             Request::Log(pod, container, previous) => log(&api, pod, container, *previous).await,
             Request::Report(pod, container, query) => {
                 Ok(pod_report(&api, (&pod.0, &pod.1), container, query)
@@ -133,6 +136,21 @@ async fn send(client: kube::Client, request: Request, sieve: &Sieve) -> Result<(
         Ok(Err(error)) => Reply::Failed(error.to_string()),
     };
     Ok((request, reply))
+}
+
+async fn changes(api: &JsonApi, namespace: &str, name: &str) -> Result<Reply, ApiError> {
+    let listing = application::list(api, Some(namespace)).await?;
+    let Ok(application) = listing.find(name) else { return Ok(Reply::Missing) };
+
+    let changes = undo::changes::of(api.kube().clone(), application.clone()).await;
+    Ok(changes.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Changes))
+}
+
+/// A file system can hang, so the files are read on a thread that the program can leave behind.
+async fn files(mounted: crate::changes::Mounted) -> Reply {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || sender.send(mounted.read()));
+    receiver.await.map_or(Reply::Missing, Reply::Files)
 }
 
 async fn list(

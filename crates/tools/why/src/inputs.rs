@@ -97,7 +97,7 @@ fn sources(volume: &Value) -> &[Value] {
     if volume.has("projected") { volume.list("projected.sources") } else { std::slice::from_ref(volume) }
 }
 
-fn volume_of<'a>(pod: &'a Value, mount: &Value) -> Option<&'a Value> {
+pub fn volume_of<'a>(pod: &'a Value, mount: &Value) -> Option<&'a Value> {
     pod.list("spec.volumes").iter().find(|volume| volume["name"] == mount["name"])
 }
 

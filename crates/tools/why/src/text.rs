@@ -43,12 +43,10 @@ impl Display for Step {
             writeln!(f, "      It comes from {name}. {advice}")?;
         }
         if let Some(command) = &self.way_back {
-            let occasion = if self.is_unfinished_work() {
-                "To take it back instead"
-            } else {
-                "If its last change broke it"
-            };
-            writeln!(f, "      {occasion}: {command}")?;
+            match &self.takes_back {
+                Some(change) => writeln!(f, "      If this broke it ({change}): {command}")?,
+                None => writeln!(f, "      To take it back instead: {command}")?,
+            }
         }
         if let Some(command) = &self.abandon {
             writeln!(f, "      To give it up instead: {command}")?;

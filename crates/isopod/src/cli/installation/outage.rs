@@ -41,6 +41,7 @@ impl Outage {
             since: None,
             fix: Some(self.fix),
             way_back: None,
+            takes_back: None,
             abandon: None,
             deployer: None,
         }

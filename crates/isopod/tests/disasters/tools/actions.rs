@@ -45,6 +45,7 @@ impl Home {
             Action::BackUpCluster => self.back_up(&Deployer::ALL),
             Action::Restore { form, age } => self.restore(form, age),
             Action::TakeRestoreBack => self.take_restore_back(),
+            Action::PasteLater { first, later } => self.paste_after_later_change(first, later),
             Action::LoseVolume => self.lose_volume(),
             Action::RestoreCluster => self.restore_cluster(),
             Action::MoveVolume => self.move_volume(),
@@ -182,7 +183,7 @@ impl Home {
         }
     }
 
-    fn edit(&mut self) {
+    pub fn edit(&mut self) {
         let settings = self.edited_settings();
         self.change_to(&settings, self.deployment(&settings), false);
     }

@@ -1,4 +1,4 @@
-//! Runs the owner's requests, and checks the five rules. A broken rule is a panic that names it.
+//! Runs the owner's requests, and checks rules 1 to 5. A broken rule is a panic that names it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! The owner of three small applications uses Isopod's tools, in steps that a seed chooses. Commands are interrupted,
 //! the disk fills up, and the repository or the registry is unavailable.
 //!
-//! A judge that knows only the sites, the disks, the repository and what commands print checks five rules. A site
+//! A judge that knows only the sites, the disks, the repository and what commands print checks six rules. A site
 //! answers if a browser ends at its usual page, and its database can be read.
 //!
 //! 1. An Isopod command that exits with 0 has left its application answering, with the rows that were asked for. If
@@ -11,6 +11,8 @@
 //! 3. The printed advice, pasted as it is, leads to an answering application within two commands.
 //! 4. No acknowledged row is out of reach, unless the owner has deleted it.
 //! 5. No other application is disturbed, no protected site opens, and no redirect to another host is followed.
+//! 6. A way back that is pasted after later changes takes back its own change, or refuses with advice. Pasted again, it
+//!    does nothing more.
 
 mod actions;
 mod advice;
@@ -24,6 +26,7 @@ mod request;
 mod restores;
 mod shell;
 mod site;
+mod ways_back;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;

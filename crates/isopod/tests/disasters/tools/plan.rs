@@ -71,6 +71,11 @@ pub enum Action {
         age: usize,
     },
     TakeRestoreBack,
+    /// Makes two changes, and then pastes the way back that was printed for the first.
+    PasteLater {
+        first: Regret,
+        later: Regret,
+    },
     LoseVolume,
     RestoreCluster,
     MoveVolume,
@@ -86,6 +91,13 @@ pub enum Action {
     UndoDeletion,
     RestoreNamespace,
     Reinstall,
+}
+
+/// A change that has a way back.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Regret {
+    Edit,
+    Restore,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -226,6 +238,9 @@ impl Planner {
             (1, Form::Copy),
         ]);
 
+        let first = self.pick(&[(u32::from(deployer != Deployer::Helm), Regret::Edit), (1, Regret::Restore)]);
+        let later = self.pick(&[(1, Regret::Edit), (1, Regret::Restore)]);
+
         let has_two_nodes = self.layout.nodes == 2;
         let can_move = has_two_nodes && !(deployer == Deployer::Compose && self.layout.has_bind_mount);
         self.pick(&[
@@ -241,6 +256,7 @@ impl Planner {
             (8, BackUp),
             (3, BackUpCluster),
             (22, Restore { form, age }),
+            (10, PasteLater { first, later }),
             (1, LoseVolume),
             (u32::from(!has_two_nodes), RestoreCluster),
             (if can_move { 12 } else { 0 }, MoveVolume),

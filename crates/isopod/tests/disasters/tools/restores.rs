@@ -92,7 +92,7 @@ impl Home {
             self.perform(Request::new(line).asking_for(AskedRows::Exactly(rows)).risky_if(is_risky));
 
         let way_back =
-            advice::commands(&outcome.printed).into_iter().find(|line| line.contains("trash restore"));
+            advice::commands(&outcome.printed).into_iter().find(|line| line.contains(" --change "));
         self.app_mut().way_back = way_back.filter(|_| outcome.has_succeeded).map(|line| (line, before));
     }
 

@@ -28,7 +28,8 @@ impl Form for Compose {
         if settings.theme == super::BAD.theme {
             let failure = owner.isopod("compose up --wait-timeout 30s").unwrap_err();
             assert!(
-                failure.contains("blog: Fails with 500") && failure.contains("isopod undo blog"),
+                failure.contains("blog: Fails with 500")
+                    && failure.contains("isopod undo -n blog blog --change "),
                 "{failure}"
             );
         } else {

@@ -5,6 +5,7 @@
 //! the command, `watch` how long to wait, and `report` what the user reads. `demands` are what a command adds to its
 //! [`Promise`].
 
+pub mod answered;
 mod causes;
 mod comparison;
 mod demands;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use client::JsonApi;
+use futures::future::{BoxFuture, join_all};
 use terminal::note;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -58,7 +60,7 @@ pub struct Check {
     baselines: RefCell<BTreeMap<String, Option<Baseline>>>,
     demands: RefCell<Demands>,
     remedies: RefCell<Vec<String>>,
-    ways_back: RefCell<Vec<String>>,
+    ways_back: RefCell<Vec<BoxFuture<'static, Option<String>>>>,
 }
 
 /// A command that has kept its [`Promise`].
@@ -166,7 +168,12 @@ impl Check {
 
     /// As [`Check::advise`], for a command that takes the change back. It is left out if nothing worked before either.
     pub fn offer_way_back(&self, way_back: String) {
-        self.ways_back.borrow_mut().push(way_back);
+        self.offer_way_back_from(Box::pin(std::future::ready(Some(way_back))));
+    }
+
+    /// As [`Check::offer_way_back`], for a sentence that takes requests to find. They are made only after a failure.
+    pub fn offer_way_back_from(&self, search: BoxFuture<'static, Option<String>>) {
+        self.ways_back.borrow_mut().push(search);
     }
 
     async fn conclude(self) -> Result<bool> {
@@ -196,7 +203,14 @@ impl Check {
             .await
             .context("the change is made, but its outcome could not be checked")?;
         report.has_printed_causes = causes::print(&self.api, &report.sample.faults).await;
-        report.print(self.remedies.take(), self.ways_back.take())
+
+        let mut ways_back = Vec::new();
+        if report.sample.faults.is_empty() {
+            join_all(report.answering().map(|application| answered::record(&self.api, application))).await;
+        } else {
+            ways_back.extend(join_all(self.ways_back.take()).await.into_iter().flatten());
+        }
+        report.print(self.remedies.take(), ways_back)
     }
 
     async fn reason_to_skip(&self) -> Option<&'static str> {

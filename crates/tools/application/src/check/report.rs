@@ -160,6 +160,13 @@ impl Report {
         }
     }
 
+    /// The applications that the command has touched, and whose pages answer.
+    pub fn answering(&self) -> impl Iterator<Item = &Application> {
+        let is_answering =
+            |entry: &&Entry| entry.is_touched && matches!(entry.verdict.state, State::Answers(_));
+        self.entries.iter().filter(is_answering).map(|entry| &entry.application)
+    }
+
     /// Warns of each application that has stopped answering. Returns whether there is none.
     pub fn warn(mut self) -> bool {
         self.entries.retain(|entry| entry.worked_before);

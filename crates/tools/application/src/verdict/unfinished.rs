@@ -101,7 +101,7 @@ impl Unfinished {
     /// The command that takes the work back instead.
     pub fn way_back(&self) -> Option<String> {
         match self {
-            Unfinished::Job(job) if job.kind != Kind::Step => job.way_back(),
+            Unfinished::Job(job) if job.kind != Kind::Step => job.way_back(&[]),
             Unfinished::Job(_) => None,
             Unfinished::Update { namespace, application } => {
                 Some(advice::isopod(command!("undo -n", namespace, application)))

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use application::advice;
 use application::check::{Check, Promise};
 use application::jobs::{Job, Kind, ReplacedBackup};
 use application::verdict::Unfinished;
@@ -103,9 +102,8 @@ impl WayBack<'_> {
         let returns = Return::of_job(api, job)?;
         ensure!(
             !returns.is_empty() || job.places.is_empty() || !job.is_finished(),
-            "nothing was changed: the last change was a restore that has kept no earlier files, or they have left the \
-             trash. To take back an earlier change, pass --to with a time from: {}",
-            advice::isopod("history")
+            "nothing was changed: the restore has kept no earlier files, or they have left the \
+             trash. To take back an earlier change, pass --change with an ID from isopod history APPLICATION --list"
         );
 
         let values = values_before(api, job)?;
@@ -132,7 +130,7 @@ impl WayBack<'_> {
             Executor::as_client(api, check)?.run(work, |_, _| Ok(()), |_| Ok(()))?;
             values.offer_ways_back(check);
         } else {
-            bring_back::run(api, check, &returns, false)?;
+            bring_back::run(api, check, &returns, false, None)?;
         }
 
         values.restart(api, check).wait()?;

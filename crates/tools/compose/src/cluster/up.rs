@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use std::sync::{Arc, OnceLock};
+
 use anyhow::{Result, ensure};
 use application::Workload;
 use application::check::Check;
@@ -38,6 +40,8 @@ pub struct Up<'a> {
     pub report: fn(&str),
     /// [`Up::checked`] fills it in.
     pub inheritance: Inheritance,
+    /// The revision of the first write of [`Up::run`], by which the project's list of changes knows this `up`.
+    pub first_write: Arc<OnceLock<u64>>,
 }
 
 /// Exceptions to the rule that changed services are replaced and all are started.
@@ -119,6 +123,9 @@ impl Up<'_> {
         let mut record = self.plan.namespace.clone();
         record.set_annotation(LAST_COMMAND, format!("up {}", jiff::Timestamp::now()));
         let record = changes::apply(api, &record).await?;
+        if let Some(Ok(revision)) = record.metadata.resource_version.as_deref().map(str::parse) {
+            self.first_write.get_or_init(|| revision);
+        }
 
         let kept = if self.manner.keeps_existing { namespace.workloads().await? } else { Vec::new() };
         // A renamed service must have left its volumes and ports before its successor starts.

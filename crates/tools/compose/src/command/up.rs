@@ -6,7 +6,8 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, ensure};
 use application::Workload;
 use application::check::{Check, Promise};
-use terminal::{Consent, Steps, command, print_line};
+use futures::future::BoxFuture;
+use terminal::{Consent, Steps, print_line, printable};
 
 use super::Patience;
 use super::conversion::{Conversion, inspect_images, plan, refuse, with_unknown_images};
@@ -123,11 +124,11 @@ impl UpFlags {
         }
 
         let work = async |check: &Check| {
-            prepared.way_back().into_iter().for_each(|sentence| check.offer_way_back(sentence));
+            check.offer_way_back_from(prepared.way_back(&up));
             if self.services.is_empty() {
                 check.require(&prepared.namespace.name, &prepared.namespace.name);
             }
-            up.run(check).await.map_err(|error| prepared.with_way_back(error))
+            prepared.with_way_back(&up, up.run(check).await).await
         };
         let promise = if self.no_start { Promise::Warns } else { Promise::Answers };
         prepared.namespace.change(promise, Some(self.patience.wait_timeout), work).await?;
@@ -138,7 +139,7 @@ impl UpFlags {
         {
             terminal::note!("note: failed to remove replaced images: {error:#}");
         }
-        up.finish().await.map_err(|error| prepared.with_way_back(error))
+        prepared.with_way_back(&up, up.finish().await).await
     }
 }
 
@@ -203,17 +204,24 @@ pub struct Prepared<R> {
 }
 
 impl<R> Prepared<R> {
-    /// The advice for a failure. The first `up` of a project has nothing to return to.
-    fn way_back(&self) -> Option<String> {
-        let command = application::advice::isopod(command!("undo", self.namespace.name));
-        (!self.earlier_images.is_empty())
-            .then(|| format!("To take back the project's last change, run: {command}"))
+    /// The advice for a failure, if this `up` has changed something. A project's first `up` has nothing to return to.
+    fn way_back(&self, up: &Up<'_>) -> BoxFuture<'static, Option<String>> {
+        let first_write = (!self.earlier_images.is_empty()).then(|| up.first_write.clone());
+        let (kube, project) = (self.namespace.api.kube().clone(), undo::project_in(&self.namespace.name));
+
+        Box::pin(async move {
+            let revision = *first_write?.get()?;
+            let changes = undo::changes::of(kube, project).await.ok()?;
+            let own = changes.into_iter().find(|change| change.revisions.contains(&revision))?;
+            Some(format!("To take back this up, which {}, run: {}", printable(&own.summary), own.way_back?))
+        })
     }
 
-    fn with_way_back(&self, error: anyhow::Error) -> anyhow::Error {
-        match self.way_back() {
-            Some(sentence) => anyhow!("{error:#}\n{sentence}"),
-            None => error,
+    async fn with_way_back(&self, up: &Up<'_>, outcome: Result<()>) -> Result<()> {
+        let Err(error) = outcome else { return Ok(()) };
+        match self.way_back(up).await {
+            Some(sentence) => Err(anyhow!("{error:#}\n{sentence}")),
+            None => Err(error),
         }
     }
 
@@ -230,6 +238,7 @@ impl<R> Prepared<R> {
             manner,
             report,
             inheritance: Inheritance::default(),
+            first_write: Default::default(),
         };
         up.checked().await
     }

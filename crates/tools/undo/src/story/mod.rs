@@ -6,16 +6,14 @@
 pub mod additions;
 pub mod project;
 #[cfg(test)]
-mod tests;
+pub mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use application::compose::FAILED_IMAGES;
 use history::{Action, Entry};
 use jiff::{SignedDuration, Timestamp};
-use recovery::object::{
-    CLAIM, CONFIG_MAP, Id, JOB, NAMESPACE, SECRET, SERVICE, has_manager, is_terminating, kind, remove, uid,
-};
+use recovery::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
 use recovery::recreate::clean::release_allocations;
 use recovery::recreate::outcome::is_workload;
 use recovery::recreate::{self, is_unfinished};
@@ -29,16 +27,28 @@ use crate::plan::Revert;
 use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION};
 
 /// The field manager of `isopod update`, which waits between its writes.
-const UPDATE_CLIENT: &str = "isopod-update";
+pub const UPDATE_CLIENT: &str = "isopod-update";
 const UPDATE_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(15);
 
 /// The past and the present of an application's objects.
+#[derive(Default)]
 pub struct Story {
     /// Their writes, oldest first, each with the object as it found it.
     pub entries: Vec<Entry>,
     pub live: BTreeMap<Id, Value>,
     /// Whether the application is a Compose project. Only there does undo remove what a change has added.
     pub is_project: bool,
+}
+
+/// The writes of one command of a user.
+pub struct Command {
+    /// Their positions in the story. There is at least one.
+    pub writes: Vec<usize>,
+    /// The position of the write before which its undo returns. `None` if the next command has made it good, or if it
+    /// has itself only made the previous one good, as an `up` does after a `down`.
+    pub returns_to: Option<usize>,
+    /// The objects that its undo changes.
+    pub objects: BTreeSet<Id>,
 }
 
 /// The way back to an earlier state.
@@ -58,11 +68,11 @@ pub struct Steps {
     pub outcome: Vec<Value>,
 }
 
-fn is_by_undo(entry: &Entry) -> bool {
+pub fn is_by_undo(entry: &Entry) -> bool {
     [REVERT_MANAGER, recreate::MANAGER].contains(&entry.client.as_str())
 }
 
-fn is_by_user(entry: &Entry) -> bool {
+pub fn is_by_user(entry: &Entry) -> bool {
     match entry.action {
         Action::Changed => timeline::is_users_change(entry) && !is_by_undo(entry),
         _ => !entry.is_automatic() && !is_by_undo(entry) && entry.client != BACKUP_CLIENT,
@@ -149,7 +159,11 @@ fn must_be_replaced(earlier: &Value, live: &Value) -> bool {
 impl Story {
     /// An object just before the write at `position`, which was at `time`; `None` if it did not exist.
     fn state(&self, id: &Id, position: usize, time: Timestamp) -> Option<&Value> {
-        let state = match self.entries[position..].iter().find(|entry| timeline::id(entry) == *id) {
+        let is_of_object = |entry: &&Entry| {
+            (&entry.name, &entry.kind, &entry.group, &entry.namespace)
+                == (&id.name, &id.kind, &id.group, &id.namespace)
+        };
+        let state = match self.entries[position..].iter().find(is_of_object) {
             Some(next) => next.before.as_ref(),
             None => self.live.get(id),
         };
@@ -161,7 +175,10 @@ impl Story {
     fn commands(&self) -> Vec<Vec<usize>> {
         let mut commands: Vec<Vec<usize>> = Vec::new();
         for (position, entry) in self.entries.iter().enumerate().filter(|(_, entry)| is_by_user(entry)) {
-            match commands.last_mut() {
+            let previous = commands.last().and_then(|command| command.last()).map_or(position, |last| *last);
+            let follows_undo = self.entries[previous..position].iter().any(is_by_undo);
+
+            match commands.last_mut().filter(|_| !follows_undo) {
                 Some(command) if continues(&self.writes(command), entry) => command.push(position),
                 Some(command) => {
                     let mut next = command.split_off(end_of_command(&self.writes(command), entry));
@@ -202,54 +219,84 @@ impl Story {
                 && returns.any(|write| write.action == Action::Created)
     }
 
-    fn has_effect(&self, command: &[usize]) -> bool {
-        let (Some(&first), Some(&last)) = (command.first(), command.last()) else { return false };
+    /// The objects that differ after these writes.
+    pub fn changed_objects(&self, command: &[usize]) -> BTreeSet<Id> {
+        let (Some(&first), Some(&last)) = (command.first(), command.last()) else { return BTreeSet::new() };
 
-        self.inner_writes(command).into_iter().map(timeline::id).any(|id| {
-            let before = self.state(&id, first, self.entries[first].time);
-            match (before, self.state(&id, last + 1, Timestamp::MAX)) {
+        let mut ids: BTreeSet<Id> = self.inner_writes(command).into_iter().map(timeline::id).collect();
+        ids.retain(|id| {
+            let before = self.state(id, first, self.entries[first].time);
+            match (before, self.state(id, last + 1, Timestamp::MAX)) {
                 (Some(before), Some(after)) => {
                     differ(before, after) || self.is_down(command) && project::must_start(before, after)
                 }
                 (before, after) => before.is_some() != after.is_some(),
             }
+        });
+        ids
+    }
+
+    /// Whether the write at `last` has left these objects as an undo to the position `first` would.
+    pub fn is_as_before(&self, ids: &BTreeSet<Id>, first: usize, last: usize) -> bool {
+        ids.iter().all(|id| {
+            match (self.state(id, first, self.entries[first].time), self.state(id, last + 1, Timestamp::MAX))
+            {
+                (Some(before), Some(after)) => {
+                    kind(after) == CLAIM || !differ(&with_replaced_images(before, after), after)
+                }
+                (None, Some(after)) => !self.is_project || kind(after) == CLAIM,
+                (before, None) => before.is_none(),
+            }
         })
     }
 
-    fn has_workload_before(&self, position: usize) -> bool {
+    pub fn position_of(&self, revision: u64) -> Option<usize> {
+        self.entries.iter().position(|entry| entry.revision == revision)
+    }
+
+    fn has_workload_before(&self, ids: &BTreeSet<Id>, position: usize) -> bool {
         let time = self.entries[position].time;
-        self.ids().iter().filter_map(|id| self.state(id, position, time)).any(is_workload)
+        ids.iter().filter_map(|id| self.state(id, position, time)).any(is_workload)
     }
 
     fn ids(&self) -> BTreeSet<Id> {
         self.entries.iter().map(timeline::id).chain(self.live.keys().cloned()).collect()
     }
 
-    /// The position of the first write of the last command that changed something. If that found the application without
-    /// workloads, the change begins with the command that removed them.
-    pub fn last_change(&self) -> Option<usize> {
+    /// The commands that have changed something, oldest first. A restart is not among them. If a command found the
+    /// application without workloads, its undo returns to before the command that removed them.
+    pub fn changes(&self) -> Vec<Command> {
+        let ids = self.ids();
         let mut commands = self.commands();
-        while let Some(mut command) = commands.pop() {
-            if let Some(earlier) = commands.pop_if(|earlier| self.reinstalls(earlier, &command)) {
-                command.splice(..0, earlier);
-            }
-            if self.has_effect(&command) {
-                let first = *command.first()?;
+        let mut changes = Vec::new();
+
+        while let Some(writes) = commands.pop() {
+            let removal = commands.pop_if(|earlier| self.reinstalls(earlier, &writes));
+            let whole: Vec<usize> = removal.iter().flatten().chain(&writes).copied().collect();
+            let objects = self.changed_objects(&whole);
+
+            let returns_to = whole.first().copied().filter(|_| !objects.is_empty()).map(|first| {
                 let earlier = commands.iter().rev().filter_map(|earlier| earlier.first().copied());
                 let mut beginnings = std::iter::once(first).chain(earlier);
-                return beginnings.find(|position| self.has_workload_before(*position)).or(Some(first));
+                beginnings.find(|position| self.has_workload_before(&ids, *position)).unwrap_or(first)
+            });
+            if returns_to.is_some() || removal.is_some() {
+                changes.push(Command { writes, returns_to, objects });
             }
+            changes.extend(removal.map(|writes| Command {
+                writes,
+                returns_to: None,
+                objects: BTreeSet::new(),
+            }));
         }
-        None
+
+        changes.reverse();
+        changes
     }
 
-    /// When the last change began, or when an undo last wrote to something other than the values of Secrets and
-    /// ConfigMaps. A restore writes those under the same name.
-    pub fn time_of_last_change(&self) -> Option<Timestamp> {
-        let has_values = |entry: &Entry| matches!((&*entry.group, &*entry.kind), SECRET | CONFIG_MAP);
-        let undone = self.entries.iter().rfind(|entry| is_by_undo(entry) && !has_values(entry));
-        let changed = self.last_change().map(|position| &self.entries[position]);
-        undone.map(|entry| entry.time).max(changed.map(|entry| entry.time))
+    /// The position of the write before which the undo of the last change returns.
+    pub fn last_change(&self) -> Option<usize> {
+        self.changes().iter().rev().find_map(|command| command.returns_to)
     }
 
     /// Whether `steps` would take back an undo, as one with `--to`. Then they complete none.
@@ -264,12 +311,16 @@ impl Story {
     }
 
     /// The way back to the state before the write at `position`, which is that of `time`.
-    pub fn steps(&self, position: usize, time: Timestamp) -> Steps {
+    /// If `only` is given, all other objects stay as they are.
+    pub fn steps(&self, position: usize, time: Timestamp, only: Option<&BTreeSet<Id>>) -> Steps {
         let mut steps = Steps::default();
         let mut settings = None;
 
         for id in self.ids() {
             match (self.state(&id, position, time), self.live.get(&id)) {
+                (_, live) if only.is_some_and(|only| !only.contains(&id)) => {
+                    steps.outcome.extend(live.filter(|_| !id.namespace.is_empty()).cloned());
+                }
                 (Some(earlier), Some(live)) if kind(live) == NAMESPACE => {
                     settings = project::revert_of_settings(earlier, live);
                 }

@@ -8,27 +8,27 @@ use super::*;
 use crate::timeline::tests::{at, entry};
 
 /// Plays commands, a minute apart, and records them as the history would.
-struct Stage {
-    story: Story,
-    second: i64,
+pub struct Stage {
+    pub story: Story,
+    pub second: i64,
 }
 
-fn service(head: &str, image: &str) -> Value {
+pub fn service(head: &str, image: &str) -> Value {
     let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "a", "image": image}]}});
     let metadata = json!({"annotations": {TAGGED_IMAGE: image}});
     object(head, json!({"metadata": metadata, "spec": {"replicas": 1, "template": template}}))
 }
 
-fn web(image: &str) -> Value {
+pub fn web(image: &str) -> Value {
     service("apps/v1 StatefulSet web", image)
 }
 
-fn variables(password: &str) -> Value {
+pub fn variables(password: &str) -> Value {
     object("v1 Secret web", json!({"data": {"password": password}}))
 }
 
 impl Stage {
-    fn new(is_project: bool) -> Stage {
+    pub fn new(is_project: bool) -> Stage {
         Stage { story: Story { entries: Vec::new(), live: BTreeMap::new(), is_project }, second: 0 }
     }
 
@@ -37,7 +37,7 @@ impl Stage {
         self.story.entries.push(Entry { client: client.into(), ..entry(self.second, action, object) });
     }
 
-    fn write(&mut self, client: &str, object: &Value) {
+    pub fn write(&mut self, client: &str, object: &Value) {
         let mut object = object.clone();
         match self.story.live.get(&Id::of(&object)).cloned() {
             Some(live) => {
@@ -71,7 +71,7 @@ impl Stage {
     }
 
     /// It waits for an hour between its writes.
-    fn up(&mut self, objects: &[Value]) {
+    pub fn up(&mut self, objects: &[Value]) {
         self.begin(FIELD_MANAGER);
         for live in self.story.live.clone().values().filter(|live| !matches!(kind(live), NAMESPACE | CLAIM)) {
             if kind(live) == JOB || objects.iter().all(|object| Id::of(object) != Id::of(live)) {
@@ -85,7 +85,7 @@ impl Stage {
     }
 
     /// After each deletion, it waits for a minute and notes something in the namespace.
-    fn down(&mut self) {
+    pub fn down(&mut self) {
         self.begin("isopod");
         let live = self.story.live.clone();
         let namespace = live.values().find(|live| kind(live) == NAMESPACE).unwrap();
@@ -98,7 +98,7 @@ impl Stage {
     }
 
     /// A write of `isopod update`, which sets one of its annotations.
-    fn update(&mut self, image: &str, annotation: &str) {
+    pub fn update(&mut self, image: &str, annotation: &str) {
         let mut workload = web(image);
         workload["metadata"]["annotations"][annotation] = image.into();
         self.write(UPDATE_CLIENT, &workload);
@@ -110,7 +110,7 @@ impl Stage {
 
     fn steps(&self) -> Steps {
         let position = self.story.last_change().unwrap();
-        self.story.steps(position, self.story.entries[position].time)
+        self.story.steps(position, self.story.entries[position].time, None)
     }
 
     fn plan(&self) -> Vec<String> {
@@ -267,7 +267,7 @@ fn the_undo_of_a_project_keeps_what_a_user_has_added_since() {
     stage.write("kubectl-annotate", &protected(web("app@2")));
     assert!(stage.plan().is_empty() && stage.steps().kept.len() == 1);
 
-    let steps = stage.story.steps(position, stage.story.entries[position].time);
+    let steps = stage.story.steps(position, stage.story.entries[position].time, None);
     let earlier = &steps.reverts[0].earlier;
     assert_eq!(earlier["spec"], web("app@1")["spec"]);
     assert_eq!(application::additions::of(earlier).len(), 1);

@@ -8,7 +8,7 @@ use application::{Application, Deployer, DeployerKind, ObjectRef};
 use client::ApiError;
 use erased::Sort;
 use history::{Action, Category, Entry};
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use recovery::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
 use recovery::recreate::outcome::is_workload;
 use recovery::writes::REVERT_MANAGER;
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use terminal::command;
 
 use super::{Survey, Target, query};
+use crate::changes::Reversal;
 use crate::error::{Error, cannot};
 use crate::plan::still_terminating;
 use crate::story::{Story, additions, project};
@@ -99,6 +100,21 @@ fn refuse_release(application: &Application, deletions: &[Entry]) -> Result<(), 
     Err(Error::Refused(format!("nothing was changed: Helm keeps the revisions of {release}. {remedy}")))
 }
 
+/// Fails unless the story has every earlier state, and no deletion is under way.
+fn require_complete(story: &Story) -> Result<(), Error> {
+    if let Some(object) = story.live.values().find(|object| is_terminating(object)) {
+        return Err(still_terminating(object));
+    }
+
+    match story.entries.iter().find(|entry| entry.action != Action::Created && entry.before.is_none()) {
+        Some(entry) => Err(Error::Refused(format!(
+            "the history lacks a part of what happened to {}",
+            timeline::id(entry)
+        ))),
+        None => Ok(()),
+    }
+}
+
 impl Survey<'_> {
     /// Whether the undo of this namespace is that of its Compose project. `entries` are the namespace's writes.
     pub(super) fn means_project(target: &Target, entries: &[Entry], live: &Value) -> bool {
@@ -122,10 +138,12 @@ impl Survey<'_> {
     pub(super) async fn read_application(
         &mut self,
         application: &Application,
-        to: Option<Timestamp>,
+        target: &Target,
     ) -> Result<Vec<Value>, Error> {
+        let (to, reversal) = (target.to, target.reversal.as_ref());
         refuse_release(application, &self.deletions_of_released_claims(application).await?)?;
         let (story, others) = self.read_story(application).await?;
+        require_complete(&story)?;
         let Application { name, namespace, .. } = application;
         let what = match &application.deployer {
             Some(deployer) if story.is_project => deployer.to_string(),
@@ -133,9 +151,12 @@ impl Survey<'_> {
         };
         let history = advice::isopod(command!("history -n", namespace, name));
 
-        let position = match to {
-            Some(time) => story.entries.partition_point(|entry| entry.time <= time),
-            None => story.last_change().ok_or_else(|| {
+        let position = match (to, reversal) {
+            (Some(time), _) => story.entries.partition_point(|entry| entry.time <= time),
+            (None, Some(Reversal { id, revision, .. })) => story.position_of(*revision).ok_or_else(|| {
+                Error::Refused(format!("the history no longer has the change {id} of {what}"))
+            })?,
+            (None, None) => story.last_change().ok_or_else(|| {
                 Error::Refused(format!(
                     "the history has no change of {what} by a user. To see what it has, run: {history}"
                 ))
@@ -144,7 +165,7 @@ impl Survey<'_> {
         self.moment = to.unwrap_or_else(|| story.entries[position].time - SignedDuration::from_millis(1));
         self.check_reach(&Target { to, ..Target::default() })?;
 
-        let steps = story.steps(position, self.moment);
+        let steps = story.steps(position, self.moment, reversal.and_then(|reversal| reversal.only.as_ref()));
         let has_workload = steps.outcome.iter().any(is_workload);
         if !has_workload && (!steps.removals.is_empty() || !steps.added.is_empty()) {
             return Err(Error::Refused(format!(
@@ -162,13 +183,18 @@ impl Survey<'_> {
             return Err(Error::Refused(format!(
                 "nothing was changed: the last change of {what} added these fields, which its undo keeps:{}\n\
                  To take them back, run: {undo}\n\
-                 To take back an earlier change, pass --to with a time from: {history}",
+                 To take back an earlier change, pass --change with an ID from: {history}",
                 additions::describe(&steps.kept)
             )));
         }
-        if to.is_none() && (is_idle && steps.added.is_empty() || story.is_reversal(&steps)) {
-            self.facts.title =
-                format!("The last change of {what} is undone already; --to TIME chooses another state.");
+        let goes_forward =
+            !reversal.is_some_and(|reversal| reversal.may_overwrite_undo) && story.is_reversal(&steps);
+        if to.is_none() && (is_idle && steps.added.is_empty() || goes_forward) {
+            let change =
+                reversal.map_or("last change".to_owned(), |reversal| format!("change {}", reversal.id));
+            self.facts.title = format!(
+                "The {change} of {what} is undone already. For another one, pass --change with an ID from: {history}"
+            );
             self.facts.application = is_idle.then_some(steps.outcome);
             return Ok(Vec::new());
         }
@@ -299,21 +325,10 @@ impl Survey<'_> {
             .map(|object| (Id::of(&object), object))
             .filter(|(id, _)| members.contains(id))
             .collect();
-        if let Some(object) = live.values().find(|object| is_terminating(object)) {
-            return Err(still_terminating(object));
-        }
 
         entries.order_by_key(|entry| (entry.time, entry.revision));
         let (entries, others): (Vec<Entry>, Vec<Entry>) =
             entries.into_iter().partition(|entry| members.contains(&timeline::id(entry)));
-        if let Some(entry) =
-            entries.iter().find(|entry| entry.action != Action::Created && entry.before.is_none())
-        {
-            return Err(Error::Refused(format!(
-                "the history lacks a part of what happened to {}",
-                timeline::id(entry)
-            )));
-        }
         Ok((Story { entries, live, is_project }, others))
     }
 

@@ -30,7 +30,7 @@ use crate::images::with_replaced_images;
 use crate::plan::volumes::{self, Directory, VolumeFacts};
 use crate::plan::{Facts, Present, Revert, releases, still_terminating};
 use crate::records::{Records, names_secrets};
-use crate::story::project;
+use crate::story::{Story, project};
 use crate::target::{Target, project_in};
 use crate::timeline::{self, Goal, local};
 
@@ -47,17 +47,16 @@ struct Survey<'a> {
     first_deletion: Option<Entry>,
 }
 
-/// Whether the history shows that neither a user nor an undo has changed the application's objects since that time.
-pub async fn is_unchanged_since(
+/// The past and the present of an application's objects, and how far back the history reaches.
+pub async fn story_of(
     api: &JsonApi,
     records: Records,
     application: &Application,
-    time: Timestamp,
-) -> Result<bool, Error> {
+) -> Result<(Story, Timestamp), Error> {
     let mut survey =
         Survey { api, records, facts: Facts::default(), moment: Timestamp::MAX, first_deletion: None };
     let (story, _) = survey.read_story(application).await?;
-    Ok(survey.records.begins < time && story.time_of_last_change() < Some(time))
+    Ok((story, survey.records.begins))
 }
 
 pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<Facts, Error> {
@@ -78,7 +77,7 @@ pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<
         (Some(application), Some(deletion)) => {
             survey.read_deleted_application(application, deletion, target).await?
         }
-        (Some(application), None) => survey.read_application(application, target.to).await?,
+        (Some(application), None) => survey.read_application(application, target).await?,
         (None, _) => survey.read_past(target).await?,
     };
     survey.add_companions(&mut deleted).await?;
@@ -150,7 +149,7 @@ impl Survey<'_> {
         }
 
         if live.as_ref().is_some_and(|live| Survey::means_project(target, &entries, live)) {
-            let mut deleted = self.read_application(&project_in(&target.name), target.to).await?;
+            let mut deleted = self.read_application(&project_in(&target.name), target).await?;
             if let Some(time) = target.to {
                 deleted
                     .extend(self.deleted_in_namespace_since(&target.name, time, project::is_member).await?);

@@ -17,7 +17,7 @@ const LOOP_GAP: SignedDuration = SignedDuration::from_mins(15);
 /// A probe may fail this often while a healthy program starts or stops.
 const PROBE_FAILURES_MAX: u32 = 3;
 /// Objects have whole seconds, and the history has milliseconds.
-const ROUNDING: SignedDuration = SignedDuration::from_secs(1);
+pub const ROUNDING: SignedDuration = SignedDuration::from_secs(1);
 
 /// What is known of one pod, present or gone.
 #[derive(Default)]

@@ -1,20 +1,23 @@
 //! Who made the change that a failure follows, from the history.
 
+mod files;
 mod healthy;
 mod rollback;
 mod way_back;
 
+use application::check::answered;
 use application::image_version::short_name;
 use application::jobs::{self, Job, Kind};
 use application::{Application, ObjectRef};
 use erased::Sort;
-use history::{Action, Category, Entry, FieldChange};
+use history::{Action, Category, Change, Entry, FieldChange};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
+pub use self::files::{Modified, Mounted};
 use crate::answer::{Object, Step, Verdict};
 use crate::checks::{pod, service};
-use crate::facts::{Facts, Flow, Optional, Stop};
+use crate::facts::{Facts, Flow, Optional, Reply, Request, Stop};
 use crate::fetch;
 use crate::inputs::{self, data_key};
 use crate::json::{Json, Read};
@@ -120,7 +123,66 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
             _ => Some(()),
         })
         .await;
+        add_edited_files(client, facts, step).await;
     }
+}
+
+/// Names the mounted files that were edited after the last good start of the step's workload.
+pub async fn add_edited_files(client: &kube::Client, facts: &mut Facts, step: &mut Step) {
+    if step.verdict < Verdict::Unknown || !OF_ANY_INPUT.contains(&step.cause.unwrap_or_default()) {
+        return;
+    }
+
+    let search = |facts: &Facts| match edited_files(facts, step) {
+        Err(Stop::Wanted) => None,
+        found => Some(found.unwrap_or_default()),
+    };
+    let sentences = fetch::until_known(client, facts, search).await.unwrap_or_default();
+    if !sentences.is_empty() {
+        let all: Vec<String> = sentences.into_iter().chain(step.changed.take()).collect();
+        step.changed = Some(line(&all.join(". ")));
+    }
+}
+
+fn edited_files(facts: &Facts, step: &Step) -> Flow<Vec<String>> {
+    let Some(pod) = failing_pod(&pods_of(facts, &step.object)?) else { return Ok(Vec::new()) };
+    if !pod.list("spec.volumes").iter().any(|volume| volume.has("hostPath")) {
+        return Ok(Vec::new());
+    }
+
+    let Some(application) = application_of(facts, &step.object)? else { return Ok(Vec::new()) };
+    match last_good_start(facts, application, step)? {
+        Some(since) => files::edited(facts, pod, since),
+        None => Ok(Vec::new()),
+    }
+}
+
+fn application_of<'a>(facts: &'a Facts, object: &Object) -> Flow<Option<&'a Application>> {
+    let Object { kind, namespace: Some(namespace), name } = object else { return Ok(None) };
+    Ok(facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name)).first().copied())
+}
+
+/// The last time at which the step's workload is known to have started well. That clears all earlier changes.
+fn last_good_start(facts: &Facts, application: &Application, step: &Step) -> Flow<Option<Timestamp>> {
+    let happenings = |object: &Object| facts.history(object, &[Category::Events, Category::Restarts]);
+    // Collected first, so that all are asked for at once.
+    let histories: Vec<_> =
+        application.workloads.iter().map(|own| happenings(&Object::from(&own.object))).collect();
+    let events = histories.into_iter().collect::<Flow<Vec<_>>>()?.concat();
+    let answers = events.iter().filter(|event| event.message.split(':').next() == Some(answered::REASON));
+    let answers = answers.map(|event| event.time);
+
+    // That a pod has run proves nothing if the fault is in what ready pods answer.
+    let pods = pods_of(facts, &step.object)?;
+    let Some(pod) = failing_pod(&pods).filter(|pod| step.cause == Some("crash") || !pod::is_ready(pod))
+    else {
+        return Ok(answers.max());
+    };
+
+    // A program may answer a command's check, and exit soon afterwards.
+    let created = pod.time("metadata.creationTimestamp").map(|time| time + healthy::ROUNDING);
+    let of_earlier_pod = answers.filter(|time| Some(*time) < created).max();
+    Ok(of_earlier_pod.max(healthy::last_start(&happenings(&step.object)?, &pods)))
 }
 
 /// Names the way back. After a rollback, that is the backup of the update. Without one, only the newer image fits the data.
@@ -180,15 +242,13 @@ fn failing_pod<'a>(pods: &[&'a Value]) -> Option<&'a Value> {
     pods.iter().copied().max_by_key(rank)
 }
 
-/// Adds the command that takes back the application's last change.
+/// Adds the command that takes back a change after which the application has not answered.
 fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
-    let Object { kind, namespace: Some(namespace), name } = &step.object else { return Ok(()) };
     if step.verdict < Verdict::Unknown || facts.is_for_others {
         return Ok(());
     }
-
-    let owners = facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name));
-    let Some(application) = owners.first() else { return Ok(()) };
+    let Some(application) = application_of(facts, &step.object)? else { return Ok(()) };
+    let Application { namespace, name, .. } = application;
 
     // A Service's port is also wrong if a new release listens on another one.
     let cause = step.cause.unwrap_or_default();
@@ -202,41 +262,62 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
         return Ok(());
     }
 
-    let changes = users_changes(facts, application)?;
-    let command = match restore.filter(|job| changes.first().is_none_or(|last| last.time < job.time)) {
-        Some(job) => job.way_back(),
-        None => way_back::command(application, &changes),
+    let Reply::Changes(own) = facts.ask(Request::Changes(namespace.clone(), name.clone()))? else {
+        return Ok(());
     };
-    step.way_back = command.as_deref().map(line);
+    let mut changes = own.clone();
+    changes.extend(restore.filter(|restore| own.iter().all(|change| change.id != restore.id)));
+    changes.order_by_key(|change| change.time);
+
+    let suspects: Vec<u64> =
+        suspects(facts, step, &step.object, cause)?.iter().map(|entry| entry.revision).collect();
+    let Some(change) = way_back::culprit(&changes, &suspects, last_good_start(facts, application, step)?)
+    else {
+        return Ok(());
+    };
+    let age = facts.now.duration_since(change.time);
+    if step.changed.is_none() && age >= RECENT {
+        return Ok(());
+    }
+
+    let writes = writes_of(facts, application, change)?;
+    step.way_back = way_back::command(application, change, writes.last()).as_deref().map(line);
+    if step.way_back.is_some() {
+        step.takes_back = Some(line(&format!("{}, {} ago", change.summary, span(age))).into());
+    }
     Ok(())
 }
 
 /// The namespace's last restore, if it has a way back. A site can fail by the files of its database.
-fn recent_restore(facts: &Facts, namespace: &str) -> Flow<Option<Job>> {
+fn recent_restore(facts: &Facts, namespace: &str) -> Flow<Option<Change>> {
     let journal = facts.get(CONFIG_MAP, "kube-system", jobs::CONFIG_MAP)?;
     let journal = journal.and_then(|stored| client::view(stored).ok()).unwrap_or_default();
+    let jobs = jobs::stored_in(&journal);
 
-    let is_recent = |job: &Job| {
+    let is_recent = |job: &&Job| {
         let is_own = job.backup.as_ref().is_some_and(|backup| backup.namespace == namespace);
         is_own && job.kind != Kind::Step && facts.now.duration_since(job.time) < RECENT
     };
-    Ok(jobs::stored_in(&journal).into_iter().rfind(is_recent))
+    Ok(jobs.iter().rfind(is_recent).and_then(|job| undo::changes::of_job(&jobs, job)))
 }
 
-/// The changes that people and their tools have made to an application's objects, the newest first.
-fn users_changes(facts: &Facts, application: &Application) -> Flow<Vec<Entry>> {
+/// The writes of a change to the application's present objects, the oldest first.
+fn writes_of(facts: &Facts, application: &Application, change: &Change) -> Flow<Vec<Entry>> {
     let objects = application.workloads.iter().map(|workload| &workload.object).chain(&application.parts);
     let histories = Vec::from_iter(objects.map(|object| facts.history(&object.into(), &[Category::Changes])));
 
     let mut entries = histories.into_iter().collect::<Flow<Vec<_>>>()?.concat();
-    // What a restore writes to the objects that it brings back is nothing that an undo takes back.
     entries.retain(|entry| {
-        entry.action != Action::Created
-            && !entry.is_automatic()
-            && entry.client != recovery::recreate::MANAGER
+        entry.action != Action::Created && !is_restart(entry) && change.revisions.contains(&entry.revision)
     });
-    entries.order_by_key(|entry| std::cmp::Reverse(entry.time));
+    entries.order_by_key(|entry| entry.time);
     Ok(entries)
+}
+
+/// Whether a write only makes a workload replace its pods, as `kubectl rollout restart` does.
+fn is_restart(entry: &Entry) -> bool {
+    let is_mark = |change: &FieldChange| change.path.contains("kubectl.kubernetes.io/restartedAt");
+    !entry.changes.is_empty() && entry.changes.iter().all(is_mark)
 }
 
 /// An update of one workload can break another, which has no change of its own.
@@ -246,6 +327,7 @@ fn has_recent_update(facts: &Facts, application: &Application) -> Flow<bool> {
     let histories = Vec::from_iter(workloads.map(|workload| facts.history(&workload, &[Category::Changes])));
     let is_update = |entry: &Entry| {
         entry.action == Action::Changed
+            && !is_restart(entry)
             && facts.now.duration_since(entry.time) < RECENT
             && entry.changes.iter().any(|change| change.path.starts_with("spec.template."))
     };
@@ -472,7 +554,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::facts::{Reply, Request};
 
     #[test]
     fn the_change_that_is_named_bears_on_the_cause() {
@@ -539,19 +620,32 @@ mod tests {
     }
 
     #[test]
-    fn undo_is_offered_only_after_a_recent_update_of_the_project() {
-        for (cause, minutes, path, is_offered) in [
-            ("crash", 1, "spec.template.spec.containers[a].image", true),
-            ("wrong-target-port", 1, "spec.template.spec.containers[a].image", true),
-            ("wrong-selector", 1, "spec.template.spec.containers[a].image", false),
-            ("crash", 600, "spec.template.spec", false),
-            ("crash", 1, "spec.replicas", false),
+    fn undo_is_offered_only_for_a_recent_change_after_which_the_project_has_not_answered() {
+        let image = "spec.template.spec.containers[a].image";
+        let restart = "spec.template.metadata.annotations[kubectl.kubernetes.io/restartedAt]";
+        for (cause, minutes, path, has_answered, is_offered) in [
+            ("crash", 2, image, false, true),
+            ("application-error", 2, image, true, false),
+            ("wrong-target-port", 2, image, false, true),
+            ("wrong-selector", 2, image, false, false),
+            ("crash", 600, "spec.template.spec", false, false),
+            ("crash", 2, "spec.replicas", false, false),
+            ("crash", 2, restart, false, false),
         ] {
             let mut facts = Facts::new(crate::Options::default());
             let time = facts.now - SignedDuration::from_mins(minutes);
             let changes = vec![FieldChange { path: path.into(), before: None, after: None }];
             let entry = Entry { time, action: Action::Changed, changes, ..Entry::default() };
             let page = json!(history::Page { entries: vec![entry], ..Default::default() });
+            let answer = Entry { time: facts.now, message: "Answered: yes".into(), ..Entry::default() };
+            let entries = has_answered.then_some(answer).into_iter().collect();
+            let events = json!(history::Page { entries, ..Default::default() });
+            let change = Change {
+                time,
+                summary: "changed deployment/db".into(),
+                way_back: Some("isopod undo --change 7".into()),
+                ..Change::default()
+            };
             let service = |name| {
                 let labels = json!({pod_options::GROUP_LABEL: "blog"});
                 let metadata = json!({"namespace": "blog", "name": name, "labels": labels});
@@ -567,13 +661,18 @@ mod tests {
                 for request in facts.take_wanted() {
                     let reply = match &request {
                         Request::Applications(_) => Reply::Applications(application::derive(&objects)),
+                        Request::Changes(..) => Reply::Changes(vec![change.clone()]),
+                        Request::List { .. } => {
+                            Reply::List(crate::table::Table::of_values("v1", "Pod", Vec::new()).into())
+                        }
+                        Request::Get(path) if path.contains("events") => Reply::Object(events.clone()),
                         _ => Reply::Object(page.clone()),
                     };
                     facts.learn(request, reply);
                 }
             }
             assert_eq!(
-                step.to_string().contains("isopod undo blog"),
+                step.to_string().contains("(changed deployment/db, 2 minutes ago): isopod undo --change 7"),
                 is_offered,
                 "{cause}, {path} after {minutes} minutes"
             );

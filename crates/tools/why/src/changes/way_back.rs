@@ -1,39 +1,48 @@
-//! The command that takes back an application's last change, in its deployer's own way. Pure.
+//! The change whose undo is advised, and the command for it in its deployer's own way. Pure.
 
 use application::{Application, DeployerKind, advice};
-use history::Entry;
-use jiff::SignedDuration;
-use recovery::writes::REVERT_MANAGER;
-use terminal::{CommandLine, command};
-use undo::COMMAND_DURATION;
+use history::{Change, ChangeKind, ChangeState, Entry};
+use jiff::Timestamp;
+use terminal::command;
 
-/// `changes` are the application's, the newest first. `None` if a controller would overwrite the outcome.
-pub fn command(application: &Application, changes: &[Entry]) -> Option<String> {
-    let Application { namespace, name, .. } = application;
-    let last = changes.first()?;
-
-    // A plain undo never takes back another undo.
-    let of_undo = changes
+/// The change that may have broken an application: the newest of those that has made one of the `suspects`, or else the
+/// last change. The application has not answered after it; `answered` is when it last did.
+pub fn culprit<'a>(
+    changes: &'a [Change],
+    suspects: &[u64],
+    answered: Option<Timestamp>,
+) -> Option<&'a Change> {
+    let mut open = changes
         .iter()
-        .take_while(|entry| entry.client == REVERT_MANAGER && entry.time + COMMAND_DURATION >= last.time);
-    let time =
-        CommandLine::flags("--to", of_undo.last().map(|first| first.time - SignedDuration::from_millis(1)));
+        .rev()
+        .take_while(|change| Some(change.time) > answered)
+        .filter(|change| change.state == ChangeState::Done && change.kind != ChangeKind::Move);
+    let is_suspect = |change: &&Change| change.revisions.iter().any(|revision| suspects.contains(revision));
 
-    let Some(deployer) = &application.deployer else {
-        return Some(advice::isopod(command!("undo -n", namespace, name, ..time)));
+    let found =
+        open.clone().filter(|change| change.way_back.is_some()).find(is_suspect).or_else(|| open.next());
+    found.filter(|change| change.way_back.is_some())
+}
+
+/// `last_write` is the newest write of the change. `None` if a controller would overwrite the outcome.
+pub fn command(application: &Application, change: &Change, last_write: Option<&Entry>) -> Option<String> {
+    let Application { namespace, name, .. } = application;
+    let deployer = application.deployer.as_ref().filter(|_| change.kind != ChangeKind::Restore);
+    let Some(deployer) = deployer.filter(|deployer| deployer.kind != DeployerKind::Compose) else {
+        return change.way_back.clone();
     };
-    match deployer.kind {
-        DeployerKind::Compose => Some(advice::isopod(command!("undo", name, ..time))),
-        DeployerKind::Helm if last.client.eq_ignore_ascii_case("helm") => Some(
+
+    let last = last_write.filter(|_| deployer.kind == DeployerKind::Helm)?;
+    if last.client.eq_ignore_ascii_case("helm") {
+        return Some(
             command!("helm rollback -n", deployer.namespace.as_ref().unwrap_or(namespace), name).to_string(),
-        ),
-        // After a change by hand or by a restore, a rollback would return to the release before the one that worked.
-        DeployerKind::Helm => {
-            let undo = history::undo_command(&last.group, &last.kind, &last.namespace, &last.name);
-            Some(undo.append(&time).append(&advice::selector()).to_string())
-        }
-        _ => None,
+        );
     }
+
+    // After a change by hand, a rollback would return to the release before the one that worked.
+    let undo = history::undo_command(&last.group, &last.kind, &last.namespace, &last.name);
+    let before = change.time - jiff::SignedDuration::from_millis(1);
+    Some(undo.append(&command!("--to", before)).append(&advice::selector()).to_string())
 }
 
 #[cfg(test)]
@@ -42,38 +51,72 @@ mod tests {
 
     use super::*;
 
+    const UNDO: &str = "isopod undo -n home blog --change 7";
+
+    fn change(second: i64, state: ChangeState) -> Change {
+        Change {
+            id: second.to_string(),
+            time: Timestamp::from_second(second).unwrap(),
+            state,
+            revisions: vec![second.unsigned_abs()],
+            way_back: Some(UNDO.into()),
+            ..Change::default()
+        }
+    }
+
     #[test]
-    fn the_way_back_fits_the_deployer_and_the_author_of_the_last_change() {
-        for (kind, client, expected) in [
-            (None, "kubectl", Some("isopod undo -n home blog")),
-            (None, REVERT_MANAGER, Some("isopod undo -n home blog --to 2027-01-01T11:59:59.999Z")),
-            (Some(DeployerKind::Compose), "isopod-compose", Some("isopod undo blog")),
-            (Some(DeployerKind::Helm), "helm", Some("helm rollback -n home blog")),
-            (Some(DeployerKind::Helm), "kubectl-edit", Some("isopod undo -n home secret/db")),
+    fn no_change_is_blamed_after_which_the_application_has_answered() {
+        let changes = [
+            change(10, ChangeState::Done),
+            change(20, ChangeState::Done),
+            change(30, ChangeState::Cancelled),
+        ];
+
+        for (suspects, answered, expected) in [
+            (vec![], None, Some("20")),
+            (vec![], Some(15), Some("20")),
+            (vec![], Some(25), None),
+            (vec![10], Some(5), Some("10")),
+            (vec![10], Some(15), Some("20")),
+            (vec![20], Some(25), None),
+        ] {
+            let time = answered.map(|second| Timestamp::from_second(second).unwrap());
+            let found = culprit(&changes, &suspects, time).map(|change| change.id.as_str());
+            assert_eq!(found, expected, "{suspects:?} {answered:?}");
+        }
+    }
+
+    #[test]
+    fn the_way_back_fits_the_deployer_and_the_author_of_the_change() {
+        for (deployer, kind, client, expected) in [
+            (None, ChangeKind::Objects, "kubectl", Some(UNDO)),
+            (Some(DeployerKind::Compose), ChangeKind::Undo, "isopod-compose", Some(UNDO)),
+            (Some(DeployerKind::Helm), ChangeKind::Objects, "helm", Some("helm rollback -n home blog")),
             (
                 Some(DeployerKind::Helm),
-                REVERT_MANAGER,
-                Some("isopod undo -n home secret/db --to 2027-01-01T11:59:59.999Z"),
+                ChangeKind::Objects,
+                "kubectl-edit",
+                Some("isopod undo -n home secret/db --to 1970-01-01T00:00:06.999Z"),
             ),
-            (Some(DeployerKind::HelmChart), "helm", None),
+            (Some(DeployerKind::Helm), ChangeKind::Restore, "helm", Some(UNDO)),
+            (Some(DeployerKind::HelmChart), ChangeKind::Objects, "helm", None),
         ] {
-            let deployer = kind.map(|kind| Deployer { kind, name: None, namespace: None, status: None });
             let blog = Application {
                 namespace: "home".into(),
                 name: "blog".into(),
-                deployer,
+                deployer: deployer.map(|kind| Deployer { kind, name: None, namespace: None, status: None }),
                 ..Application::default()
             };
-            let change = Entry {
+            let write = Entry {
                 client: client.into(),
                 kind: "Secret".into(),
                 namespace: "home".into(),
                 name: "db".into(),
-                time: "2027-01-01T12:00:00Z".parse().unwrap(),
                 ..Entry::default()
             };
 
-            assert_eq!(command(&blog, &[change]).as_deref(), expected);
+            let change = Change { kind, ..change(7, ChangeState::Done) };
+            assert_eq!(command(&blog, &change, Some(&write)).as_deref(), expected);
         }
     }
 }

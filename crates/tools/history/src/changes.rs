@@ -1,0 +1,120 @@
+//! An application's list of changes, as users see it. The crate `undo` builds the list, and reads only that.
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use serde::Serialize;
+use terminal::printable;
+
+use crate::command::clock;
+
+/// All that one command has done to an application.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Change {
+    /// The value for `isopod undo --change`: the ID of an entry of the journal, such as `change-1f3a9c20be`, or else the
+    /// store's revision of the first write, such as `4711`. Neither is ever used for another change.
+    pub id: String,
+    pub kind: ChangeKind,
+    /// When the change began.
+    pub time: Timestamp,
+    /// Who made its first write to an object. The journal records no users.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub author: Option<String>,
+    /// A few words, such as `changed deployment/web (image)`. They include no values.
+    pub summary: String,
+    pub state: ChangeState,
+    /// For an undo, the ID of the change that it takes back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takes_back: Option<String>,
+    /// The command that takes the change back. `None` if that would refuse, or do nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub way_back: Option<String>,
+    /// The store's revisions of its writes to the application's objects.
+    pub revisions: Vec<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ChangeKind {
+    /// Writes by kubectl, Compose, Helm or any other client.
+    #[default]
+    Objects,
+    Update,
+    Restore,
+    Move,
+    Undo,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ChangeState {
+    #[default]
+    Done,
+    /// Its command still runs, or was interrupted.
+    Unfinished,
+    /// Its command ended before it had changed anything.
+    Cancelled,
+    TakenBack,
+}
+
+impl ChangeKind {
+    pub fn word(self) -> &'static str {
+        match self {
+            ChangeKind::Objects => "change",
+            ChangeKind::Update => "update",
+            ChangeKind::Restore => "restore",
+            ChangeKind::Move => "move",
+            ChangeKind::Undo => "undo",
+        }
+    }
+}
+
+impl ChangeState {
+    pub fn word(self) -> &'static str {
+        match self {
+            ChangeState::Done => "done",
+            ChangeState::Unfinished => "unfinished",
+            ChangeState::Cancelled => "cancelled",
+            ChangeState::TakenBack => "taken back",
+        }
+    }
+}
+
+/// One row for each change.
+pub(crate) fn table(changes: &[Change], zone: &TimeZone) -> String {
+    if changes.is_empty() {
+        return String::new();
+    }
+
+    let mut rows = vec![["CHANGE", "TIME", "STATE", "DETAILS"].map(str::to_owned)];
+    for change in changes {
+        let author = change.author.as_ref().map(|author| format!(", by {author}")).unwrap_or_default();
+        let details = format!("{}{author}", change.summary);
+        rows.push([&change.id, &clock(change.time, zone), change.state.word(), &details].map(printable));
+    }
+    terminal::table(&rows) + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_names_each_change_and_shows_users_text_as_text() {
+        let edit = Change {
+            id: "4711".into(),
+            summary: "changed service/web (port)".into(),
+            author: Some("bob (\x1b[2J)".into()),
+            state: ChangeState::TakenBack,
+            ..Change::default()
+        };
+        let undo = Change { id: "change-1f".into(), summary: "undo of 4711".into(), ..Change::default() };
+
+        let expected = "\
+CHANGE      TIME                      STATE        DETAILS
+4711        1970-01-01T00:00:00.000   taken back   changed service/web (port), by bob (\\u001b[2J)
+change-1f   1970-01-01T00:00:00.000   done         undo of 4711
+";
+        assert_eq!(table(&[edit, undo], &TimeZone::UTC), expected);
+    }
+}

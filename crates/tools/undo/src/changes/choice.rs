@@ -1,0 +1,332 @@
+//! What the undo of a change in the list means. Pure.
+
+use std::collections::BTreeSet;
+
+use application::advice;
+use application::jobs::Job;
+use application::verdict::Unfinished;
+use history::{Change, ChangeKind, ChangeState};
+use jiff::SignedDuration;
+use recovery::object::Id;
+use terminal::{CommandLine, command, printable};
+
+use super::list::{Changes, Item};
+use crate::timeline::local;
+
+/// What an undo has to do.
+#[derive(Debug, PartialEq)]
+pub enum Choice {
+    /// Return objects to their state before a change. `None` leaves it to the objects' history to find that change, or
+    /// to explain why there is none.
+    Objects(Option<Reversal>),
+    /// Bring back what these jobs have replaced, in this order. `notes` are for the user.
+    Files { jobs: Vec<Job>, notes: Vec<String> },
+    /// Let the crate `update` roll its unfinished update back.
+    UnfinishedUpdate,
+    /// Change nothing, for this reason.
+    Nothing(String),
+    /// Fail, with this reason and advice.
+    Refuse(String),
+}
+
+/// The change of objects that an undo takes back.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Reversal {
+    /// The change's ID in the list.
+    pub id: String,
+    /// The revision of the write before which the objects return.
+    pub revision: u64,
+    /// Set if later changes to other objects are to stay.
+    pub only: Option<BTreeSet<Id>>,
+    /// Whether the undo may overwrite what another undo has written. Otherwise, it would go forward again.
+    pub may_overwrite_undo: bool,
+    /// For an update, the backup with the data from before it.
+    pub backup: Option<String>,
+}
+
+impl Changes {
+    /// The changes as users see them.
+    pub(super) fn shown(&self) -> Vec<Change> {
+        let with_way_back = |(index, item): (usize, &Item)| {
+            let is_open = matches!(item.change.state, ChangeState::Done | ChangeState::Unfinished);
+            let has_way_back = match self.choice_at(index) {
+                Choice::Files { jobs, .. } => jobs.iter().any(|job| job.way_back_from_trash().is_some()),
+                Choice::Objects(_) | Choice::UnfinishedUpdate => true,
+                Choice::Nothing(_) | Choice::Refuse(_) => false,
+            };
+            Change {
+                way_back: (is_open && has_way_back).then(|| self.undo_command(item)),
+                ..item.change.clone()
+            }
+        };
+        self.items.iter().enumerate().map(with_way_back).collect()
+    }
+
+    /// What `undo --change NAME` has to do. `None` if the list knows no such change.
+    pub fn choose_named(&self, name: &str) -> Option<Choice> {
+        if let Some(index) = self.find(name) {
+            return Some(self.choice_at(index));
+        }
+
+        // Version 0.6.0 removes a job from the journal when it takes that back.
+        let mut undos = self.items.iter().map(|item| &item.change);
+        let undo =
+            undos.find(|undo| undo.takes_back.as_deref() == Some(name) && undo.state == ChangeState::Done)?;
+        Some(Choice::Nothing(format!("The change {name} is taken back already, by {}.", undo.id)))
+    }
+
+    /// What an undo without `--change` has to do. Repeating it never goes further back.
+    pub fn choose_last(&self) -> Choice {
+        // Pods may wait for unfinished work, whatever was changed since.
+        let blocks_pods = |item: &Item| {
+            item.change.state == ChangeState::Unfinished
+                && !item.is_passed_over()
+                && (item.change.kind == ChangeKind::Update
+                    || item.jobs.iter().any(|job| job.unfinished_places().next().is_some()))
+        };
+        let last = self.items.iter().rposition(blocks_pods).or_else(|| self.last_before(self.items.len()));
+        let Some(index) = last else { return Choice::Objects(None) };
+
+        let item = &self.items[index];
+        if item.change.state == ChangeState::Done && item.change.time < self.begins && !item.jobs.is_empty() {
+            return Choice::Refuse(format!(
+                "nothing was changed: the history of objects does not reach back to {}, so there may have been later \
+                 changes. To take that back all the same, run: {}",
+                describe(item),
+                self.undo_command(item)
+            ));
+        }
+        self.choice_after(index)
+    }
+
+    /// The backup whose data an interrupted undo of an update has begun to restore.
+    pub fn interrupted_rollback(&self, reversal: Option<&Reversal>) -> Option<String> {
+        let undos = self.items.iter().filter(|item| {
+            let target = item.jobs.first().and_then(|entry| entry.takes_back.as_ref());
+            item.change.kind == ChangeKind::Undo
+                && target.is_none_or(|target| reversal.is_some_and(|reversal| reversal.id == *target))
+        });
+        let mut jobs =
+            undos.flat_map(|item| &item.jobs).filter(|job| job.kind == application::jobs::Kind::Step);
+        jobs.find(|job| job.has_changed && job.unfinished_places().next().is_some())?.source.clone()
+    }
+
+    pub fn is_last(&self, name: &str) -> bool {
+        self.last_before(self.items.len()).is_some_and(|last| self.items[last].is_called(name))
+    }
+
+    fn last_before(&self, end: usize) -> Option<usize> {
+        self.items[..end].iter().rposition(|item| !item.is_passed_over())
+    }
+
+    /// What an undo without `--change` does if this is the last change. After another undo, it completes that one.
+    fn choice_after(&self, index: usize) -> Choice {
+        let item = &self.items[index];
+        if item.change.kind != ChangeKind::Undo {
+            return self.choice_at(index);
+        }
+
+        let target = item.change.takes_back.as_ref().and_then(|name| self.find(name));
+        let mut earlier = std::iter::successors(self.last_before(index), |later| self.last_before(*later));
+        let previous = earlier.find(|earlier| {
+            let change = &self.items[*earlier].change;
+            change.kind != ChangeKind::Undo || change.state != ChangeState::Cancelled
+        });
+
+        match (item.change.state, target) {
+            // The same command is repeated, so it means the same change.
+            (ChangeState::Cancelled, Some(target)) if previous == Some(target) => self.choice_at(target),
+            (ChangeState::Cancelled, _) => self.choice_at(index),
+            (_, Some(target)) => self.choice_at(target),
+            (ChangeState::Unfinished, None) if item.reversible_jobs().next().is_some() => {
+                refuse_unfinished(item)
+            }
+            (ChangeState::Unfinished, None) => Choice::Objects(None),
+            // An undo of a single object, or an interrupted one without an entry.
+            (_, None) if item.jobs.is_empty() && previous.is_none_or(|at| self.items[at].is_of_objects()) => {
+                Choice::Objects(None)
+            }
+            (_, None) => {
+                Choice::Nothing(format!("The last change is {}. {}", describe(item), self.advise_list()))
+            }
+        }
+    }
+
+    fn choice_at(&self, index: usize) -> Choice {
+        let item = &self.items[index];
+        let what = describe(item);
+
+        match (item.change.kind, item.change.state) {
+            (_, ChangeState::Cancelled) => Choice::Nothing(format!(
+                "There is nothing to take back: {what} was cancelled before it changed anything. {}",
+                self.advise_list()
+            )),
+            (ChangeKind::Update, ChangeState::Unfinished) => Choice::UnfinishedUpdate,
+            (ChangeKind::Move, ChangeState::Unfinished) => refuse_unfinished(item),
+            (ChangeKind::Move, _) => self.refuse_move(item),
+            (ChangeKind::Restore, ChangeState::Unfinished) if item.is_of_objects() => refuse_unfinished(item),
+            _ if item.is_of_objects() && item.returns_to.is_some() => self.choose_objects(index),
+            (_, ChangeState::TakenBack) => self.taken_back_already(item),
+            _ if item.reversible_jobs().next().is_some() => self.choose_files(index),
+            (_, ChangeState::Unfinished) => refuse_unfinished(item),
+            (ChangeKind::Restore, _) => Choice::Refuse(format!(
+                "nothing was changed: {what} has only created what was missing, and undo deletes no data. {}",
+                self.advise_list()
+            )),
+            _ if item.change.time < self.begins => Choice::Refuse(format!(
+                "nothing was changed: the history no longer has the objects from before {what}"
+            )),
+            _ => Choice::Nothing(format!("There is nothing to take back: nothing is left of {what}.")),
+        }
+    }
+
+    /// Files return whatever has happened since, because the present ones go to the trash.
+    fn choose_files(&self, index: usize) -> Choice {
+        let item = &self.items[index];
+        let mut jobs: Vec<Job> =
+            item.reversible_jobs().filter(|job| !item.returned_jobs.contains(&job.id)).cloned().collect();
+        jobs.reverse();
+        if jobs.is_empty() {
+            return refuse_unfinished(item);
+        }
+
+        // A job without a way back only explains why, so it must not keep the others from theirs.
+        let can_return = |job: &Job| {
+            job.way_back_from_trash().is_some() || job.can_be_cancelled() || job.places.is_empty()
+        };
+        if jobs.iter().any(can_return) {
+            jobs.retain(can_return);
+        }
+
+        let mut notes = vec![format!("This takes back {}.", describe(item))];
+        for later in self.later_in_effect(index).filter(|later| later.change.kind != ChangeKind::Move) {
+            let effect = match later.is_of_objects() {
+                true => "stays, and may not suit the earlier files",
+                false => "came later. Where it has written the same files, they are replaced too",
+            };
+            notes.push(format!("warning: {} {effect}", describe(later)));
+        }
+        Choice::Files { jobs, notes }
+    }
+
+    fn choose_objects(&self, index: usize) -> Choice {
+        let item = &self.items[index];
+        let overlaps = |later: &Item| !later.objects.is_disjoint(&item.objects);
+        let later: Vec<&Item> = self
+            .later_in_effect(index)
+            .filter(|later| later.change.kind != ChangeKind::Undo && !later.objects.is_empty())
+            .collect();
+
+        if let Some(obstacle) = later.iter().rfind(|later| overlaps(later)) {
+            return match item.change.state {
+                ChangeState::TakenBack => self.taken_back_already(item),
+                _ => self.refuse_overwriting(item, obstacle),
+            };
+        }
+
+        let concerns_later_change = |undo: &Item| {
+            let target = undo.change.takes_back.as_ref().and_then(|name| self.find(name));
+            target.is_some_and(|target| target > index)
+                || undo.change.state == ChangeState::Unfinished && target == Some(index)
+        };
+        let mut undos = self.later_in_effect(index).filter(|later| overlaps(later));
+        Choice::Objects(Some(Reversal {
+            id: item.change.id.clone(),
+            revision: item.returns_to.unwrap_or_default(),
+            only: (!later.is_empty()).then(|| item.objects.clone()),
+            may_overwrite_undo: undos.all(concerns_later_change),
+            backup: item.jobs.iter().find(|job| job.update.is_some()).and_then(|entry| entry.source.clone()),
+        }))
+    }
+
+    fn later_in_effect(&self, index: usize) -> impl Iterator<Item = &Item> {
+        self.items[index + 1..].iter().filter(|later| {
+            matches!(later.change.state, ChangeState::Done | ChangeState::Unfinished)
+                && !later.is_passed_over()
+        })
+    }
+
+    fn taken_back_already(&self, item: &Item) -> Choice {
+        let by =
+            item.taken_back_by.as_ref().filter(|by| **by != item.change.id).map(|by| format!(", by {by}"));
+        Choice::Nothing(format!(
+            "There is nothing to take back: {} is taken back already{}. {}",
+            describe(item),
+            by.unwrap_or_default(),
+            self.advise_list()
+        ))
+    }
+
+    fn refuse_overwriting(&self, item: &Item, obstacle: &Item) -> Choice {
+        let shared: Vec<String> = item.objects.intersection(&obstacle.objects).map(Id::to_string).collect();
+        let before = local(item.change.time - SignedDuration::from_millis(1));
+
+        Choice::Refuse(format!(
+            "nothing was changed: the undo of {} would overwrite {}, which has changed {} too.\n\
+             To take the later change back first, run: {}\n\
+             To revert the objects of both, and of all other changes since, run: {}",
+            describe(item),
+            describe(obstacle),
+            terminal::names(&shared),
+            self.undo_command(obstacle),
+            advice::isopod(command!("undo", ..self.subject(), "--to", before))
+        ))
+    }
+
+    fn refuse_move(&self, item: &Item) -> Choice {
+        let places = item.jobs.iter().flat_map(|job| &job.places);
+        let commands: BTreeSet<String> = places
+            .map(|place| advice::isopod(command!("volume move", place.label, "--to", place.node)))
+            .map(|command| format!("\nTo move a volume back, run: {command}"))
+            .collect();
+
+        Choice::Refuse(format!(
+            "nothing was changed: undo does not take back {}. {}{}",
+            describe(item),
+            self.advise_list(),
+            commands.into_iter().collect::<String>()
+        ))
+    }
+
+    /// The arguments that name the application.
+    fn subject(&self) -> CommandLine {
+        self.application.as_ref().map(|(namespace, name)| command!("-n", namespace, name)).unwrap_or_default()
+    }
+
+    fn undo_command(&self, item: &Item) -> String {
+        advice::isopod(command!("undo", ..self.subject(), "--change", item.change.id))
+    }
+
+    fn advise_list(&self) -> String {
+        match self.application {
+            Some(_) => {
+                let history = advice::isopod(command!("history", ..self.subject(), "--list"));
+                format!("For another change, pass --change with an ID from: {history}")
+            }
+            None => "isopod history APPLICATION --list shows the other changes.".to_owned(),
+        }
+    }
+}
+
+impl Item {
+    /// Whether its undo reverts objects, as opposed to bringing back files.
+    fn is_of_objects(&self) -> bool {
+        self.reversible_jobs().next().is_none()
+    }
+}
+
+fn refuse_unfinished(item: &Item) -> Choice {
+    let mut lines =
+        vec![format!("nothing was changed: undo cannot end {}, which is unfinished.", describe(item))];
+    if let Some(entry) = item.jobs.first() {
+        lines.push(Unfinished::Job(Box::new(entry.clone())).advice());
+        lines.extend(entry.way_to_abandon().map(|command| format!("To give it up instead, run: {command}")));
+    }
+    Choice::Refuse(lines.join("\n"))
+}
+
+/// Such as `the change 4711 (changed service/web (port), at 2026-05-01T22:00:04.120)`.
+fn describe(item: &Item) -> String {
+    let Change { id, summary, time, .. } = &item.change;
+    printable(&format!("the change {id} ({summary}, at {})", local(*time)))
+}

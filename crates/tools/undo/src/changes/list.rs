@@ -1,0 +1,378 @@
+//! Merges the writes to an application's objects with the entries of the journal. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use application::Application;
+use application::jobs::{Job, Kind, Scope};
+use application::updates::{UpdateOutcome, UpdateSummary};
+use erased::Sort;
+use history::{Change, ChangeKind, ChangeState, Entry};
+use jiff::{SignedDuration, Timestamp};
+use recovery::object::Id;
+
+use super::summary;
+use crate::story::{Command, Story, UPDATE_CLIENT, is_by_undo, is_by_user};
+use crate::timeline::BACKUP_CLIENT;
+
+/// How far the clock of a command's machine may differ from the server's, for its writes to count as its entry's.
+const CLOCK_MARGIN: SignedDuration = SignedDuration::from_secs(2);
+/// The longest pause between two writes of an undo that has no entry. It waits for pods between them.
+const UNDO_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(2);
+
+/// The list of changes.
+pub struct Changes {
+    /// The oldest first.
+    pub(super) items: Vec<Item>,
+    /// The namespace and name of the application. `None` for the list of the whole journal.
+    pub(super) application: Option<(String, String)>,
+    /// How far back the history of objects reaches.
+    pub(super) begins: Timestamp,
+}
+
+/// A change, with what its undo needs.
+#[derive(Default)]
+pub(super) struct Item {
+    pub change: Change,
+    /// The entry of the journal, and then its steps, the oldest first.
+    pub jobs: Vec<Job>,
+    /// The positions of its writes in the story.
+    writes: Vec<usize>,
+    /// The revision of the write before which its undo returns the objects. `None` if no object differs afterwards.
+    pub returns_to: Option<u64>,
+    /// The objects that differ after the change.
+    pub objects: BTreeSet<Id>,
+    /// The IDs of those of its jobs that have been taken back.
+    pub returned_jobs: BTreeSet<String>,
+    /// The ID of the undo that has taken it back.
+    pub taken_back_by: Option<String>,
+}
+
+impl Changes {
+    pub(super) fn new(
+        story: &Story,
+        begins: Timestamp,
+        jobs: &[Job],
+        application: Option<&Application>,
+    ) -> Changes {
+        let mut items = entries(jobs);
+        items.retain(|item| application.is_none_or(|application| item.is_in_namespace_of(application)));
+
+        add_commands(&mut items, story);
+        add_undos(&mut items, story);
+        items.retain(|item| application.is_none_or(|application| item.concerns(application)));
+        items.order_by_key(|item| item.change.time);
+
+        items.iter_mut().for_each(Item::note_failed_update);
+        infer_targets(&mut items, story);
+        mark_taken_back(&mut items);
+        name_targets(&mut items);
+        for item in &mut items {
+            let writes: Vec<&Entry> = item.writes.iter().map(|position| &story.entries[*position]).collect();
+            item.change.summary = summary::of(item, &writes);
+        }
+
+        let application = application.map(|own| (own.namespace.clone(), own.name.clone()));
+        Changes { items, application, begins }
+    }
+
+    /// The position of the change with this name.
+    pub(super) fn find(&self, name: &str) -> Option<usize> {
+        self.items.iter().position(|item| item.is_called(name))
+    }
+}
+
+impl Item {
+    fn of_entry(entry: &Job, jobs: &[Job]) -> Item {
+        let steps = jobs.iter().filter(|step| step.part_of.as_ref() == Some(&entry.id));
+        let jobs: Vec<Job> = std::iter::once(entry).chain(steps).cloned().collect();
+
+        let kind = match entry.kind {
+            _ if entry.update.is_some() => ChangeKind::Update,
+            Kind::Move => ChangeKind::Move,
+            _ if jobs.iter().any(|job| job.kind == Kind::WayBack) => ChangeKind::Undo,
+            // The undo of a claim's deletion has no entry but the job that refills the claim.
+            Kind::Step if entry.is_from_trash => ChangeKind::Undo,
+            // Version 0.6.0 recorded only the files of an update's undo.
+            Kind::Step if entry.command.first().is_some_and(|word| word == "undo") => ChangeKind::Undo,
+            _ => ChangeKind::Restore,
+        };
+        let state = match jobs.iter().all(Job::is_finished) {
+            false => ChangeState::Unfinished,
+            true if entry.is_cancelled => ChangeState::Cancelled,
+            true => ChangeState::Done,
+        };
+
+        let time = entry.began.unwrap_or(entry.time);
+        let takes_back = jobs.iter().find_map(target_of).map(str::to_owned);
+        let change = Change { id: entry.id.clone(), kind, time, state, takes_back, ..Change::default() };
+        Item { change, jobs, ..Item::default() }
+    }
+
+    fn of_write(kind: ChangeKind, first: &Entry) -> Item {
+        let change = Change { id: first.revision.to_string(), kind, time: first.time, ..Change::default() };
+        Item { change, ..Item::default() }
+    }
+
+    fn add_write(&mut self, story: &Story, position: usize) {
+        let write = &story.entries[position];
+        self.writes.push(position);
+        self.change.revisions.push(write.revision);
+        self.change.author.get_or_insert_with(|| write.author());
+    }
+
+    /// An update that has brought the old images back itself has left nothing to undo.
+    fn note_failed_update(&mut self) {
+        if self.update().and_then(|update| update.outcome).is_some_and(UpdateOutcome::is_taken_back) {
+            (self.returns_to, self.objects) = (None, BTreeSet::new());
+            self.taken_back_by = Some(self.change.id.clone());
+        }
+    }
+
+    pub fn update(&self) -> Option<UpdateSummary> {
+        UpdateSummary::of(self.jobs.first()?)
+    }
+
+    /// A change is also known by each of its steps and writes, which are all that a running command knows of it.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.jobs.iter().any(|job| job.id == name)
+            || name.parse().is_ok_and(|revision: u64| self.change.revisions.contains(&revision))
+    }
+
+    /// The jobs whose files and values the change's undo brings back, the oldest first. The files that an update or its
+    /// undo has replaced are not among them, because they suit only the other images.
+    pub fn reversible_jobs(&self) -> impl Iterator<Item = &Job> {
+        let is_alone =
+            matches!(&self.jobs[..], [job] if job.is_from_trash || self.change.kind == ChangeKind::Restore);
+        self.jobs.iter().filter(move |job| {
+            (is_alone || matches!(job.kind, Kind::Restore | Kind::WayBack))
+                && has_data(job)
+                && !job.is_cancelled
+        })
+    }
+
+    /// Whether an undo without `--change` passes over it: a `down` that an `up` has made good, such an `up`, or a job that
+    /// is a part of a command without an entry.
+    pub fn is_passed_over(&self) -> bool {
+        match self.jobs.first() {
+            Some(entry) => entry.kind == Kind::Step && self.change.kind == ChangeKind::Restore,
+            None => self.returns_to.is_none(),
+        }
+    }
+
+    fn scopes(&self) -> impl Iterator<Item = &Scope> {
+        self.jobs.iter().flat_map(|job| &job.scopes)
+    }
+
+    /// Whether the entry may have written to the application's objects.
+    fn is_in_namespace_of(&self, application: &Application) -> bool {
+        let namespace = Scope::Namespace(application.namespace.clone());
+        self.scopes().any(|scope| namespace.contains(scope) || scope.contains(&namespace))
+            || self.jobs.iter().any(|job| job.concerns(application))
+    }
+
+    fn concerns(&self, application: &Application) -> bool {
+        if let Some(update) = self.update().filter(|_| self.writes.is_empty()) {
+            return (&update.namespace, &update.application) == (&application.namespace, &application.name);
+        }
+        if !self.writes.is_empty() || self.jobs.iter().any(|job| job.concerns(application)) {
+            return true;
+        }
+
+        // A restore's scopes also have the applications that only had to stop for it. An application without workloads
+        // does not show which files it uses.
+        let own = Scope::of(application);
+        let is_of_other_files = self.jobs.iter().any(has_data) && !application.workloads.is_empty();
+        let may_have_meant_it = self.change.state != ChangeState::Done;
+        !is_of_other_files
+            && self.scopes().any(|scope| *scope == own || may_have_meant_it && scope.contains(&own))
+    }
+
+    /// How far a time is from the period in which the entry's command ran.
+    fn distance(&self, time: Timestamp) -> Option<SignedDuration> {
+        let last = self.jobs.iter().map(|job| job.time).max()?;
+        let end = if self.change.state == ChangeState::Unfinished { time } else { last };
+        Some(self.change.time.duration_since(time).max(time.duration_since(end)).max(SignedDuration::ZERO))
+    }
+}
+
+fn has_data(job: &Job) -> bool {
+    !job.places.is_empty() || !job.values.is_empty()
+}
+
+/// The name of the change that a job takes back. In version 0.6.0, only the job's command says so.
+fn target_of(job: &Job) -> Option<&str> {
+    let named = job.command.last().filter(|word| job.kind == Kind::WayBack && word.starts_with("replaced-"));
+    job.takes_back.as_ref().or(named).map(String::as_str)
+}
+
+/// An item for each entry of the journal. A step whose entry has expired counts as one.
+fn entries(jobs: &[Job]) -> Vec<Item> {
+    let is_entry = |job: &&Job| jobs.iter().all(|other| Some(&other.id) != job.part_of.as_ref());
+
+    let mut items: Vec<Item> = Vec::new();
+    for entry in jobs.iter().filter(is_entry) {
+        match items.last_mut().filter(|last| continues_restore(&last.jobs, entry)) {
+            Some(restore) => {
+                restore.jobs.push(entry.clone());
+                if !entry.is_finished() {
+                    restore.change.state = ChangeState::Unfinished;
+                }
+            }
+            None => items.push(Item::of_entry(entry, jobs)),
+        }
+    }
+    items
+}
+
+/// Whether `next` is a further job of the same restore. Version 0.6.0 restored a namespace in several jobs on different
+/// places, and without an entry.
+fn continues_restore(jobs: &[Job], next: &Job) -> bool {
+    let is_of_0_6_0 = |job: &Job| job.kind == Kind::Restore && job.began.is_none() && !job.is_cancelled;
+    let mut places = jobs.iter().flat_map(|job| &job.places);
+
+    is_of_0_6_0(next)
+        && !next.places.is_empty()
+        && jobs.iter().all(|job| is_of_0_6_0(job) && job.command == next.command)
+        && !places.any(|place| next.places.iter().any(|own| own.key == place.key))
+}
+
+/// The position of the entry whose command has made a write.
+fn owner(items: &[Item], write: &Entry) -> Option<usize> {
+    let is_by_update = write.client == UPDATE_CLIENT;
+    if !is_by_update && !is_by_undo(write) && write.client != BACKUP_CLIENT {
+        return None;
+    }
+
+    let candidates = items.iter().enumerate().filter(|(_, item)| {
+        item.change.state != ChangeState::Cancelled
+            && (!is_by_update || item.change.kind == ChangeKind::Update)
+    });
+    let near = candidates.filter_map(|(index, item)| {
+        let distance = item.distance(write.time).filter(|distance| *distance <= CLOCK_MARGIN)?;
+        Some((distance, std::cmp::Reverse(item.change.time), index))
+    });
+    near.min().map(|(_, _, index)| index)
+}
+
+/// Adds the writes of users and of updates, each to its entry or as a change of its own.
+fn add_commands(items: &mut Vec<Item>, story: &Story) {
+    for Command { writes, returns_to, objects } in story.changes() {
+        let first = &story.entries[writes[0]];
+        let is_by_one_client = writes.iter().all(|position| story.entries[*position].client == first.client);
+
+        let index = owner(items, first).filter(|_| is_by_one_client).unwrap_or_else(|| {
+            let kind = if first.client == UPDATE_CLIENT { ChangeKind::Update } else { ChangeKind::Objects };
+            items.push(Item::of_write(kind, first));
+            items.len() - 1
+        });
+
+        let item = &mut items[index];
+        writes.into_iter().for_each(|position| item.add_write(story, position));
+        item.returns_to = item.returns_to.or(returns_to.map(|position| story.entries[position].revision));
+        item.objects.extend(objects);
+    }
+}
+
+/// Adds the writes of undos and restores. An undo has no entry if it is of one object, if its user may not write the
+/// journal, or if it is of version 0.6.0.
+fn add_undos(items: &mut Vec<Item>, story: &Story) {
+    let mut writes_by_item: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    let mut running: Option<(usize, Timestamp)> = None;
+
+    for (position, write) in story.entries.iter().enumerate() {
+        if !is_by_undo(write) {
+            running = running.filter(|_| !is_by_user(write));
+            continue;
+        }
+
+        let continued = running.filter(|(_, last)| write.time <= *last + UNDO_PAUSE_MAX);
+        let index = owner(items, write).or(continued.map(|(index, _)| index)).unwrap_or_else(|| {
+            items.push(Item::of_write(ChangeKind::Undo, write));
+            items.len() - 1
+        });
+        running = items[index].jobs.is_empty().then_some((index, write.time));
+        writes_by_item.entry(index).or_default().push(position);
+    }
+
+    for (index, writes) in writes_by_item {
+        let item = &mut items[index];
+        let objects = story.changed_objects(&writes);
+        if !objects.is_empty() {
+            item.returns_to.get_or_insert(story.entries[writes[0]].revision);
+        }
+        if !objects.is_empty() || !item.jobs.is_empty() {
+            writes.into_iter().for_each(|position| item.add_write(story, position));
+        }
+        item.objects.extend(objects);
+    }
+    items.retain(|item| !item.jobs.is_empty() || !item.writes.is_empty());
+}
+
+/// Finds what the undos have taken back that do not say so: the latest changes whose objects were as before again.
+fn infer_targets(items: &mut [Item], story: &Story) {
+    for index in 0..items.len() {
+        let (earlier, rest) = items.split_at_mut(index);
+        let undo = &mut rest[0];
+        let is_unnamed = undo.change.kind == ChangeKind::Undo && undo.change.takes_back.is_none();
+        let Some(&last) = undo.writes.iter().max().filter(|_| is_unnamed) else { continue };
+
+        for item in earlier.iter_mut().rev().filter(|item| item.change.kind != ChangeKind::Undo) {
+            let Some(first) = item.returns_to.and_then(|revision| story.position_of(revision)) else {
+                continue;
+            };
+            let is_reverted = item.taken_back_by.is_none()
+                && item.change.kind != ChangeKind::Restore
+                && !item.objects.is_disjoint(&undo.objects)
+                && story.is_as_before(&item.objects, first, last);
+
+            if is_reverted {
+                undo.change.takes_back = Some(item.change.id.clone());
+                item.taken_back_by = Some(undo.change.id.clone());
+            } else if undo.change.takes_back.is_some() {
+                break;
+            }
+        }
+    }
+}
+
+/// An undo counts only if it is finished, and has not been taken back itself.
+fn mark_taken_back(items: &mut [Item]) {
+    for index in (0..items.len()).rev() {
+        let undo = &items[index];
+        let by = undo.change.id.clone();
+        if undo.change.kind != ChangeKind::Undo {
+            continue;
+        }
+        if undo.change.state != ChangeState::Done || undo.taken_back_by.is_some() {
+            let inferred = items.iter_mut().filter(|item| item.taken_back_by.as_ref() == Some(&by));
+            inferred.for_each(|item| item.taken_back_by = None);
+            continue;
+        }
+
+        let names: Vec<String> = undo.jobs.iter().filter_map(target_of).map(str::to_owned).collect();
+        for name in names {
+            let Some(item) = items.iter_mut().find(|item| item.is_called(&name)) else { continue };
+            let is_one_job = item.reversible_jobs().any(|job| job.id == name);
+            item.returned_jobs.insert(name);
+            if !is_one_job || item.reversible_jobs().all(|job| item.returned_jobs.contains(&job.id)) {
+                item.taken_back_by = Some(by.clone());
+            }
+        }
+    }
+
+    for item in items.iter_mut().filter(|item| item.taken_back_by.is_some()) {
+        if item.change.state == ChangeState::Done {
+            item.change.state = ChangeState::TakenBack;
+        }
+    }
+}
+
+/// Lets each undo name its target as the list does, and not by one of the target's steps or writes.
+fn name_targets(items: &mut [Item]) {
+    for index in 0..items.len() {
+        let Some(name) = &items[index].change.takes_back else { continue };
+        if let Some(id) = items.iter().find(|item| item.is_called(name)).map(|item| item.change.id.clone()) {
+            items[index].change.takes_back = Some(id);
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! An application's one list of changes, which `isopod history` shows and `isopod undo` reads.
+//!
+//! `list` merges the history of the application's objects with the entries of the journal. `choice` decides what the
+//! undo of each change means, and `summary` puts a change into a few words. All three are pure.
+
+mod choice;
+mod list;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use application::Application;
+use application::jobs::{self, Job, Scope};
+use application::verdict::Unfinished;
+use client::JsonApi;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use history::Change;
+
+pub(crate) use self::choice::{Choice, Reversal};
+pub(crate) use self::list::Changes;
+use crate::error::{Error, cannot};
+use crate::records::Records;
+use crate::story::Story;
+use crate::survey;
+
+/// The changes of an application that the user may see, the oldest first.
+pub fn of(kube: kube::Client, application: Application) -> BoxFuture<'static, Result<Vec<Change>, Error>> {
+    let reading = async move {
+        let jobs = read_journal(&JsonApi::new(kube.clone())).await?;
+        Ok(Changes::read(&kube, &jobs, &application).await?.shown())
+    };
+    reading.boxed()
+}
+
+/// The change that one of the journal's `jobs` belongs to, whichever applications it concerns.
+pub fn of_job(jobs: &[Job], job: &Job) -> Option<Change> {
+    let changes = Changes::of_journal(jobs);
+    changes.shown().into_iter().nth(changes.find(&job.id)?)
+}
+
+/// All jobs. There are none for a user who may not read the journal.
+pub(crate) async fn read_journal(api: &JsonApi) -> Result<Vec<Job>, Error> {
+    match jobs::read(api).await {
+        Err(error) if error.code() == Some(403) => Ok(Vec::new()),
+        read => read.map_err(cannot("read the journal of restores and updates".into())),
+    }
+}
+
+/// An entry that stands for the application's unfinished update, if version 0.6.0 has recorded that outside the journal.
+async fn update_of_0_6_0(api: &JsonApi, jobs: &[Job], own: &Application) -> Result<Option<Job>, Error> {
+    let scope = Scope::of(own);
+    if jobs.iter().any(|job| job.is_open && job.update.is_some() && job.scopes.contains(&scope)) {
+        return Ok(None);
+    }
+
+    let work = Unfinished::read_all(api).await.map_err(cannot("look for an interrupted update".into()))?;
+    let is_found = work.iter().any(|work| matches!(work, Unfinished::Update { .. }) && work.concerns(own));
+    Ok(is_found.then(|| Job {
+        id: "update-of-0.6.0".into(),
+        time: jiff::Timestamp::now(),
+        is_open: true,
+        scopes: [scope].into(),
+        update: Some(serde_json::Value::Null),
+        ..Job::default()
+    }))
+}
+
+impl Changes {
+    /// A server without a history still has the changes in the journal.
+    pub(crate) async fn read(
+        kube: &kube::Client,
+        jobs: &[Job],
+        application: &Application,
+    ) -> Result<Changes, Error> {
+        let api = JsonApi::new(kube.clone());
+        let (story, begins) = match survey::story_of(&api, Records::new(kube.clone()), application).await {
+            Err(Error::History(history::Error::NotKept)) => (Story::default(), jiff::Timestamp::MAX),
+            read => read?,
+        };
+
+        let mut jobs = jobs.to_vec();
+        jobs.extend(update_of_0_6_0(&api, &jobs, application).await?);
+        Ok(Changes::new(&story, begins, &jobs, Some(application)))
+    }
+
+    /// The entries of the journal, whichever applications they concern.
+    pub(crate) fn of_journal(jobs: &[Job]) -> Changes {
+        Changes::new(&Story::default(), jiff::Timestamp::MAX, jobs, None)
+    }
+}

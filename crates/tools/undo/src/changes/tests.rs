@@ -1,0 +1,247 @@
+use application::jobs::{Kind, Place, ReplacedBackup, Scope};
+use history::{ChangeKind, ChangeState};
+use recovery::writes::REVERT_MANAGER;
+
+use super::*;
+use crate::images::UPDATE_BACKUP;
+use crate::story::tests::{Stage, service, variables, web};
+use crate::target::project_in;
+use crate::timeline::tests::at;
+
+/// A Compose project whose first `up` has run, and the journal.
+struct Project {
+    stage: Stage,
+    jobs: Vec<Job>,
+}
+
+impl Project {
+    fn new() -> Project {
+        let mut stage = Stage::new(true);
+        stage.up(&[variables("a"), web("app@1")]);
+        Project { stage, jobs: Vec::new() }
+    }
+
+    /// Returns the ID of the change.
+    fn up(&mut self, objects: &[serde_json::Value]) -> String {
+        self.stage.up(objects);
+        self.changes().shown().pop().unwrap().id
+    }
+
+    /// Adds an entry that is open while `work` runs.
+    fn entry(&mut self, id: &str, job: Job, work: impl FnOnce(&mut Stage)) {
+        self.stage.second += 60;
+        let began = Some(at(self.stage.second));
+        work(&mut self.stage);
+
+        let scopes = [Scope::of(&project_in("shop"))].into();
+        self.jobs.push(Job { id: id.into(), began, time: at(self.stage.second), scopes, ..job });
+    }
+
+    fn restore(&mut self, id: &str) {
+        self.entry(id, files(Kind::Restore, "data"), |_| {});
+    }
+
+    fn undo(&mut self, id: &str, target: &str, work: impl FnOnce(&mut Stage)) {
+        self.entry(id, Job { kind: Kind::WayBack, takes_back: Some(target.into()), ..Job::default() }, work);
+    }
+
+    fn changes(&self) -> Changes {
+        Changes::new(&self.stage.story, at(0), &self.jobs, Some(&project_in("shop")))
+    }
+
+    fn last(&self) -> String {
+        word(self.changes().choose_last())
+    }
+
+    fn named(&self, id: &str) -> String {
+        self.changes().choose_named(id).map_or("unknown".into(), word)
+    }
+}
+
+fn files(kind: Kind, key: &str) -> Job {
+    let place =
+        Place { key: key.into(), label: format!("shop/{key}"), is_finished: true, ..Place::default() };
+    let backup = Some(ReplacedBackup { namespace: "shop".into(), ..ReplacedBackup::default() });
+    Job { kind, places: vec![place], backup, has_changed: true, ..Job::default() }
+}
+
+fn word(choice: Choice) -> String {
+    match choice {
+        Choice::Objects(None) => "objects".into(),
+        Choice::Objects(Some(Reversal { id, only, may_overwrite_undo, .. })) => {
+            let only = only.iter().flatten().map(|id| format!(" only {id}")).collect::<String>();
+            format!("{} {id}{only}", if may_overwrite_undo { "revert" } else { "complete" })
+        }
+        Choice::Files { jobs, .. } => {
+            format!("files {}", jobs.iter().map(|job| job.id.as_str()).collect::<Vec<_>>().join(" "))
+        }
+        Choice::UnfinishedUpdate => "update".into(),
+        Choice::Nothing(_) => "nothing".into(),
+        Choice::Refuse(_) => "refuse".into(),
+    }
+}
+
+#[test]
+fn the_list_has_each_command_once_and_an_entry_owns_the_writes_of_its_time() {
+    let mut project = Project::new();
+    let update = Job { update: Some(true.into()), source: Some("b1".into()), ..Job::default() };
+    project.entry("update", update, |stage| stage.update("app@2", UPDATE_BACKUP));
+    project
+        .entry("restore", files(Kind::Restore, "data"), |stage| stage.write(REVERT_MANAGER, &variables("b")));
+    project.entry(
+        "back",
+        Job { takes_back: Some("restore".into()), ..files(Kind::WayBack, "data") },
+        |stage| stage.write(REVERT_MANAGER, &variables("a")),
+    );
+
+    let shown = project.changes().shown();
+    let rows: Vec<_> = shown.iter().map(|change| (change.kind, change.state, &*change.summary)).collect();
+    let expected = [
+        (ChangeKind::Objects, ChangeState::Done, "created secret/web, created statefulset/web"),
+        (ChangeKind::Update, ChangeState::Done, "update that changed statefulset/web"),
+        (ChangeKind::Restore, ChangeState::TakenBack, "restore of shop/data"),
+        (ChangeKind::Undo, ChangeState::Done, "undo of restore"),
+    ];
+    assert_eq!(rows, expected);
+    assert_eq!(shown[1].way_back.as_deref(), Some("isopod undo -n shop shop --change update"));
+
+    let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("update") else { panic!() };
+    assert_eq!(reversal.backup.as_deref(), Some("b1"));
+}
+
+#[test]
+fn an_undo_after_a_cancelled_restore_takes_back_nothing_earlier() {
+    let mut project = Project::new();
+    project.restore("first");
+    assert_eq!(project.last(), "files first");
+
+    project.entry("second", Job { is_cancelled: true, ..files(Kind::Restore, "data") }, |_| {});
+    assert_eq!(
+        [project.last(), project.named("second"), project.named("first")],
+        ["nothing", "nothing", "files first"]
+    );
+}
+
+#[test]
+fn a_cancelled_undo_is_repeated_only_if_it_was_of_the_last_change() {
+    for (target, expected) in [("second", "files second"), ("first", "nothing")] {
+        let mut project = Project::new();
+        project.restore("first");
+        project.restore("second");
+        project.undo("back", target, |_| {});
+        project.jobs[2].is_cancelled = true;
+
+        assert_eq!(project.last(), expected);
+    }
+}
+
+#[test]
+fn a_way_back_after_later_changes_reverts_only_its_own_objects_or_refuses() {
+    let mut project = Project::new();
+    let image = project.up(&[variables("a"), web("app@2")]);
+    let tool = service("apps/v1 Deployment tool", "tool@1");
+    project.up(&[variables("a"), web("app@2"), tool.clone()]);
+    assert_eq!(project.named(&image), format!("revert {image} only statefulset/web"));
+
+    let next = project.up(&[variables("a"), web("app@3"), tool]);
+    let Some(Choice::Refuse(reason)) = project.changes().choose_named(&image) else { panic!() };
+    assert!(reason.contains(&format!("first, run: isopod undo -n shop shop --change {next}\n")), "{reason}");
+
+    project.undo("back", &next, |stage| stage.write(REVERT_MANAGER, &web("app@2")));
+    assert_eq!(project.named(&image), format!("revert {image} only statefulset/web"));
+}
+
+#[test]
+fn a_way_back_that_is_pasted_again_leaves_a_later_change_to_the_same_state_alone() {
+    for has_entry in [true, false] {
+        let mut project = Project::new();
+        let first = project.up(&[variables("a"), web("app@2")]);
+        project.undo("back", &first, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+        project.jobs.retain(|_| has_entry);
+        assert_eq!(project.last(), format!("complete {first}"));
+
+        project.up(&[variables("a"), web("app@2")]);
+        assert_eq!(project.named(&first), "nothing");
+    }
+}
+
+#[test]
+fn an_undo_can_be_taken_back_by_its_name() {
+    let mut project = Project::new();
+    let change = project.up(&[variables("a"), web("app@2")]);
+    project.undo("back", &change, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+    assert_eq!(project.named("back"), "revert back");
+
+    project.undo("forth", "back", |stage| stage.write(REVERT_MANAGER, &web("app@2")));
+    assert_eq!(
+        [project.last(), project.named(&change)],
+        ["complete back".to_owned(), format!("revert {change}")]
+    );
+}
+
+#[test]
+fn an_id_means_the_same_change_or_none_when_older_changes_expire() {
+    let mut project = Project::new();
+    let [older, newer] = ["app@2", "app@3"].map(|image| project.up(&[variables("a"), web(image)]));
+
+    project.stage.story.entries.retain(|entry| entry.revision >= newer.parse().unwrap());
+    assert_eq!(
+        [project.named(&older), project.named(&newer)],
+        ["unknown".to_owned(), format!("revert {newer}")]
+    );
+}
+
+#[test]
+fn the_steps_of_a_restore_go_back_together_and_each_only_once() {
+    let mut project = Project::new();
+    project.entry("restore", Job { kind: Kind::Restore, ..Job::default() }, |_| {});
+    for key in ["a", "b"] {
+        project.jobs.push(Job {
+            id: key.into(),
+            part_of: Some("restore".into()),
+            ..files(Kind::Restore, key)
+        });
+    }
+    assert_eq!(project.named("restore"), "files b a");
+
+    project.entry("back-b", Job { takes_back: Some("b".into()), ..files(Kind::WayBack, "b") }, |_| {});
+    assert_eq!(project.last(), "files a");
+
+    project.entry("back-a", Job { takes_back: Some("a".into()), ..files(Kind::WayBack, "a") }, |_| {});
+    assert_eq!([project.last(), project.named("restore")], ["nothing", "nothing"]);
+}
+
+#[test]
+fn unfinished_work_goes_back_first_and_a_move_never_does() {
+    let mut project = Project::new();
+    project.entry("move", files(Kind::Move, "data"), |_| {});
+    assert_eq!(project.last(), "refuse");
+
+    project.entry("update", Job { update: Some(true.into()), is_open: true, ..Job::default() }, |_| {});
+    project.up(&[variables("b"), web("app@1")]);
+    assert_eq!(project.last(), "update");
+}
+
+fn job_of_0_6_0(id: &str, kind: Kind, command: &str, key: &str) -> Job {
+    Job { id: id.into(), command: command.split(' ').map(str::to_owned).collect(), ..files(kind, key) }
+}
+
+#[test]
+fn the_jobs_of_one_restore_of_0_6_0_go_back_together_but_not_an_earlier_run_of_its_command() {
+    let jobs =
+        [("1", "b"), ("2", "b"), ("3", "a")].map(|(id, key)| job_of_0_6_0(id, Kind::Restore, "restore", key));
+    assert_eq!(Changes::of_journal(&jobs).choose_named("3").map(word).unwrap(), "files 3 2");
+}
+
+#[test]
+fn an_interrupted_way_back_of_0_6_0_is_continued_and_a_finished_one_is_not_redone() {
+    let mut jobs = [
+        job_of_0_6_0("replaced-1", Kind::Restore, "restore", "a"),
+        job_of_0_6_0("replaced-2", Kind::WayBack, "trash restore replaced-1", "a"),
+    ];
+    let last = |jobs: &[Job]| word(Changes::new(&Story::default(), at(0), jobs, None).choose_last());
+    assert_eq!([last(&jobs), last(&jobs[1..])], ["nothing", "nothing"]);
+
+    jobs[1].places[0].is_finished = false;
+    assert_eq!(last(&jobs), "files replaced-1");
+}

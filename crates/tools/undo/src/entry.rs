@@ -1,0 +1,93 @@
+//! The entry in the journal that an undo of objects opens before its first change.
+
+use anyhow::Result;
+use application::jobs::{CONFIG_MAP, Job, Kind, Scope};
+use client::JsonApi;
+use recovery::connection::Connection;
+use recovery::entry::Entry;
+use recovery::journal::Journal;
+use serde_json::json;
+use tokio::task::block_in_place;
+
+use crate::Config;
+use crate::target::Target;
+
+/// The entry for the undo of an application or a namespace, not yet opened. If `jobs` has that of an interrupted
+/// attempt, this continues it. The undo of one object has no entry.
+pub fn plan(target: &Target, takes_back: Option<&str>, is_partial: bool, jobs: &[Job]) -> Option<Job> {
+    let (scope, mut command) = match &target.application {
+        Some(own) => {
+            (Scope::of(own), vec!["undo".into(), "-n".into(), own.namespace.clone(), own.name.clone()])
+        }
+        None if target.is_namespace() => {
+            (Scope::Namespace(target.name.clone()), vec!["undo".into(), format!("namespace/{}", target.name)])
+        }
+        None => return None,
+    };
+    match (takes_back, target.to) {
+        (Some(id), _) => command.extend(["--change".into(), id.into()]),
+        (None, Some(time)) => command.extend(["--to".into(), time.to_string()]),
+        (None, None) => {}
+    }
+    command.extend(is_partial.then(|| "--partial".into()));
+
+    let (scopes, takes_back) = ([scope].into(), takes_back.map(str::to_owned));
+    let entry = Job { kind: Kind::WayBack, command, scopes, takes_back, ..Job::default() };
+    let interrupted = jobs.iter().rfind(|job| {
+        job.is_open
+            && job.command.first() == entry.command.first()
+            && (&job.scopes, &job.takes_back) == (&entry.scopes, &entry.takes_back)
+    });
+    Some(match interrupted {
+        Some(job) => Job { command: entry.command, ..job.clone() },
+        None => entry,
+    })
+}
+
+/// Opens the entry, unless the user may not write the journal. The list of changes then has only the undo's writes.
+pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Entry>> {
+    let attributes =
+        json!({"verb": "patch", "resource": "configmaps", "namespace": "kube-system", "name": CONFIG_MAP});
+    let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
+        "spec": {"resourceAttributes": attributes}});
+    let answer = api.post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review).await?;
+    if answer["status"]["allowed"] != true {
+        return Ok(None);
+    }
+
+    block_in_place(|| Entry::open(&Connection::new(config.kube.clone())?, job).map(Some))
+}
+
+/// Closes the entry, unless pods still wait for one of its steps. After any other failure, the user has been told what
+/// is missing, and may never be able to complete it.
+pub fn close(config: &Config, entry: Entry) -> Result<()> {
+    block_in_place(|| {
+        let jobs = Journal::load(&Connection::new(config.kube.clone())?)?.jobs;
+        let mut steps = jobs.iter().filter(|step| step.part_of.as_ref() == Some(&entry.job().id));
+        if steps.all(Job::is_finished) { entry.close() } else { Ok(()) }
+    })
+}
+
+/// Closes the entry of an interrupted attempt, for an undo that finds nothing more that it can do.
+pub async fn close_interrupted(config: &Config, api: &JsonApi, job: Option<Job>) -> Result<()> {
+    let Some(job) = job.filter(|job| job.is_open) else { return Ok(()) };
+    open(config, api, job).await?.map_or(Ok(()), |entry| close(config, entry))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::target::project_in;
+
+    #[test]
+    fn an_undo_continues_only_the_open_entry_that_takes_back_the_same_change() {
+        let target = Target::application(project_in("blog"));
+        let first = plan(&target, Some("7"), false, &[]).unwrap();
+        assert_eq!(first.command.join(" "), "undo -n blog blog --change 7");
+
+        for (is_open, change, expected) in [(true, "7", "first"), (true, "8", ""), (false, "7", "")] {
+            let jobs = [Job { id: "first".into(), is_open, ..first.clone() }];
+            assert_eq!(plan(&target, Some(change), true, &jobs).unwrap().id, expected);
+        }
+    }
+}
