@@ -296,11 +296,15 @@ impl Job {
         self.backup.is_some() || self.keeps_on_nodes && !self.is_finished() && !self.command.is_empty()
     }
 
-    /// The command that ends an unfinished restore without doing the rest of its work.
+    /// Whether it is the work of `isopod backup restore`.
+    pub fn is_of_backup_restore(&self) -> bool {
+        self.command.starts_with(&["backup".to_owned(), "restore".to_owned()])
+    }
+
+    /// The command that ends an unfinished restore without doing the rest of its work. A whole cluster has none.
     pub fn way_to_abandon(&self) -> Option<String> {
-        let entry = self.part_of.as_ref().unwrap_or(&self.id);
-        let is_restore = self.command.starts_with(&["backup".to_owned(), "restore".to_owned()]);
-        is_restore.then(|| advice::isopod(command!("backup abandon", entry)))
+        (self.is_of_backup_restore() && !self.scopes.contains(&Scope::Cluster))
+            .then(|| advice::isopod(command!("backup abandon", self.entry_id())))
     }
 
     /// The command that brings back the files that it has replaced. It names the job's entry, which is among the `jobs`.

@@ -41,7 +41,7 @@ impl Abandonment {
     }
 
     fn choose(mut jobs: Vec<Job>, id: &str) -> Result<Abandonment> {
-        jobs.retain(|job| job.part_of.as_deref().unwrap_or(&job.id) == id && !job.is_finished());
+        jobs.retain(|job| job.entry_id() == id && !job.is_finished());
         let first = jobs.first().with_context(|| {
             format!(
                 "no unfinished restore is called {id}. To see what is unfinished, run: {}",
@@ -49,7 +49,7 @@ impl Abandonment {
             )
         })?;
         ensure!(
-            jobs.iter().any(|job| job.way_to_abandon().is_some()),
+            jobs.iter().any(Job::is_of_backup_restore),
             "{id} is not a restore from a backup. Continue it: {}",
             advice::isopod(terminal::CommandLine::arguments(&first.command))
         );
@@ -77,10 +77,8 @@ impl Abandonment {
     pub fn run(self, api: &Connection, lock: &Lock) -> Result<()> {
         lock.check()?;
         let mut journal = Journal::load(api)?;
-        for job in journal.jobs.iter_mut().filter(|job| self.jobs.iter().any(|own| own.id == job.id)) {
-            job.is_open = false;
-            job.places.iter_mut().for_each(|place| place.is_finished = true);
-        }
+        journal.abandon(|job, _| self.jobs.iter().any(|own| own.id == job.id));
+        self.jobs.iter().for_each(|job| journal.close_superseded(&job.id));
 
         for mut job in self.jobs {
             if job.has_changed {

@@ -9,6 +9,7 @@ use application::check::{Check, ReadyResource};
 use application::jobs::ReplacedValues;
 use recovery::connection::Connection;
 use recovery::entry::Entry;
+use recovery::journal::Journal;
 use recovery::lock::{Lock, TransferLock};
 use recovery::object;
 use recovery::roots::{HostPath, name_on_node};
@@ -20,6 +21,7 @@ use recovery::wait::Wait;
 use recovery::workloads::{Workload, pod_template};
 use serde_json::Value;
 use terminal::{command, size};
+use volume_copy::awaited::Hold;
 use volume_copy::client::Upload;
 
 use super::plan::Stopped;
@@ -466,6 +468,7 @@ impl Restore<'_> {
         if placed.existed {
             say!("{volume} gets the directory {}, which {} has already", placed.path.display(), node.name());
         } else {
+            self.release_new_directory(volume, node, &placed.path)?;
             say!(
                 "restored {volume} on {}: {}, as of {}",
                 node.name(),
@@ -484,5 +487,13 @@ impl Restore<'_> {
             say!("warning: the copy of {volume} is not consistent: {why}");
         }
         Ok(Some(volume.placed(node, &placed.path)))
+    }
+
+    /// Ends the hold that an abandoned restore may have left on an earlier directory of the same name.
+    fn release_new_directory(&self, volume: &Volume, node: &Node, path: &Path) -> Result<()> {
+        if Journal::load(self.api)?.unfinished(volume.name()).is_some() {
+            return Ok(());
+        }
+        recovery::holds::set_on_path(self.api, node.name(), &path.to_string_lossy(), Hold::Released)
     }
 }
