@@ -14,6 +14,10 @@ const PAGE: &str =
 const SERVES: &str =
     "#!/bin/sh\ncd /data; [ -e schema ] || { echo 1 >schema; touch posts; }; cp schema /tmp/found
 exec httpd -f -h /www\n";
+/// As `SERVES`, and it makes a last write when it is stopped.
+const SAYS_GOODBYE: &str =
+    "#!/bin/sh\ncd /data; [ -e schema ] || { echo 1 >schema; touch posts; }; cp schema /tmp/found
+trap 'touch goodbye; exit' TERM; httpd -f -h /www & wait\n";
 const CRASHES: &str = "#!/bin/sh\necho no such column; exit 1\n";
 /// It writes until its last moment.
 const MIGRATES: &str = "#!/bin/sh\ncd /data; echo 2 >schema; rm -f posts; httpd -h /www
@@ -135,7 +139,8 @@ fn of_a_compose_project(lab: &Lab<'_>) {
     }
 }
 
-/// The service `migrate` runs the image of `web` once, and appends its version to the schema.
+/// The service `migrate` runs the image of `web` once, and appends its version to the schema. It also notes there if
+/// `web` has been serving meanwhile.
 fn of_a_project_with_a_migration(lab: &Lab<'_>) {
     let service = |argument: &str| {
         json!({"image": "registry.test/busybox:shop", "command": ["/start", argument], "stop_grace_period": "1s",
@@ -149,8 +154,9 @@ fn of_a_project_with_a_migration(lab: &Lab<'_>) {
     let compose = |arguments: &[&str]| compose_lab::run(lab.cluster, &project, arguments).unwrap();
     let release = |version: &str, exit_code: u8| {
         let start = format!(
-            "#!/bin/sh\ncd /data\n[ $1 = serve ] && {{ cp schema /tmp/found; exec httpd -f -h /www; }}
-            sleep 2; echo {version} >>schema; echo migrated to {version}; exit {exit_code}\n"
+            "#!/bin/sh\ncd /data\nif [ $1 = serve ]; then cp schema /tmp/found; touch .serving
+            trap 'rm .serving; exit' TERM; httpd -f -h /www & wait; fi
+            sleep 2; [ -e .serving ] && echo disturbed >>schema; echo {version} >>schema; echo migrated to {version}; exit {exit_code}\n"
         );
         lab.release("shop", version, &start);
     };
@@ -179,7 +185,7 @@ fn of_a_project_with_a_migration(lab: &Lab<'_>) {
     assert_eq!(lab.cluster.kubectl("logs -n shop job/migrate").trim(), "migrated to two");
 }
 
-/// A rolling update, whose command is killed.
+/// A rolling update, whose command is killed. Its rollback keeps the last write of the old version.
 fn of_manifests(lab: &Lab<'_>) {
     let labels = json!({"app": "wiki"});
     let container = json!({"name": "main", "image": "registry.test/busybox:wiki", "imagePullPolicy": "Always",
@@ -188,7 +194,7 @@ fn of_manifests(lab: &Lab<'_>) {
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "wiki"}}]});
     let object = |version: &str, kind: &str, spec: Value| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "wiki"}, "spec": spec});
 
-    lab.release("wiki", "first", SERVES);
+    lab.release("wiki", "first", SAYS_GOODBYE);
     for object in [
         object(
             "v1",
@@ -234,13 +240,13 @@ fn of_manifests(lab: &Lab<'_>) {
         failure.contains("Continue the interrupted update")
             && failure.contains("wiki answers on the old images")
     );
-    assert_eq!(lab.page(30080), "first 1 posts schema");
+    assert_eq!(lab.page(30080), "first 1 goodbye posts schema");
 
     // An undo ends the update too, so that no advice can install its image again.
     kill_after_migration("update wiki --retry --yes");
     lab.undo("default", "wiki");
-    assert_eq!(lab.page(30080), "first 1 posts schema");
-    assert!(!lab.cluster.kubectl("-n kube-system get configmaps -o name").contains("isopod-update-"));
+    assert_eq!(lab.page(30080), "first 1 goodbye posts schema");
+    assert!(!is_called_unfinished());
     until_true("the end of the pods that pulled", || {
         lab.cluster.kubectl("get pods -A -l isopod.io/update -o name").is_empty()
     });

@@ -3,6 +3,9 @@
 //! The journal is a ConfigMap in `kube-system`, which only administrators can read, with a key for each job. A finished
 //! job stays in it for a while, because it knows the way back.
 
+pub mod earlier_updates;
+pub mod updates;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -158,12 +161,19 @@ pub struct ReplacedValues {
 /// All jobs, the oldest first.
 pub async fn read(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     let find = async |name| api.find_object::<ConfigMap>(Some("kube-system"), name).await;
-    let (journal, earlier) = futures::try_join!(find(CONFIG_MAP), find(EARLIER_CONFIG_MAP))?;
+    let (journal, earlier, updates) =
+        futures::try_join!(find(CONFIG_MAP), find(EARLIER_CONFIG_MAP), earlier_updates::read(api))?;
 
     let mut jobs = stored_in(&journal.unwrap_or_default());
     let mut earlier = of_earlier_release(&earlier.unwrap_or_default());
     earlier.retain(|old| jobs.iter().all(|job| job.id != old.id));
     jobs.splice(..0, earlier);
+
+    for update in updates {
+        if jobs.iter().all(|job| job.id != update.id) {
+            jobs.insert(jobs.partition_point(|job| job.time <= update.time), update);
+        }
+    }
     Ok(jobs)
 }
 

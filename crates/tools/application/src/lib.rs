@@ -45,8 +45,6 @@ mod routes;
 mod scope;
 #[cfg(test)]
 mod tests;
-pub mod update_lease;
-pub mod updates;
 pub mod verdict;
 mod workload;
 
@@ -57,6 +55,7 @@ pub use data::{Data, Mount, Storage, is_machine_interface};
 pub use deployer::{CONTROLLER_KINDS, Deployer, DeployerKind, DeployerStatus};
 pub use derive::derive;
 pub use gateway_api::{Gateway, HttpRoute};
+pub use jobs::updates;
 pub use listing::{FindError, Listing, name_in};
 pub use model::Application;
 pub use object_ref::ObjectRef;

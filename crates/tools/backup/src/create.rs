@@ -1,6 +1,7 @@
 //! `isopod backup create`.
 
 mod application;
+mod before_update;
 mod down_nodes;
 mod expiry;
 mod guard;
@@ -24,7 +25,7 @@ use recovery::lock::{Extent, Loan, Lock, Overtaken};
 use recovery::say;
 use volume_copy::Images;
 
-pub use self::application::save_before_update;
+pub use self::before_update::{Switch, save_before_update};
 use self::down_nodes::DownNodes;
 use self::guard::Guard;
 pub(crate) use self::replaced::ReplacedFiles;
@@ -160,6 +161,18 @@ fn give_way(api: &Connection, options: &CreateOptions) -> Result<()> {
     Ok(())
 }
 
+/// Which pass over the places a [`Run`] makes. Only the backup before an update has two.
+enum Pass<'a> {
+    Only,
+    /// The pods still run. The copies of the `returning` data go into the `draft`.
+    Upload {
+        draft: Box<Backup>,
+        returning: &'a ApplicationData,
+    },
+    /// The pods are stopped.
+    Remainder,
+}
+
 struct Run<'a> {
     config: &'a Config,
     api: &'a Connection,
@@ -167,6 +180,7 @@ struct Run<'a> {
     backup: Backup,
     /// `None` if the whole cluster is saved.
     application: Option<&'a ApplicationData>,
+    pass: Pass<'a>,
     is_scheduled: bool,
     index: Index,
     /// As it was when the backup began.
@@ -194,6 +208,7 @@ impl<'a> Run<'a> {
             restic,
             backup,
             application: None,
+            pass: Pass::Only,
             is_scheduled: false,
             index: Index { format: index::FORMAT, ..Index::default() },
             journal: Journal::default(),

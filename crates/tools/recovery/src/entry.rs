@@ -4,6 +4,7 @@ use anyhow::{Result, ensure};
 use application::jobs::Job;
 use jiff::Timestamp;
 
+use crate::cancel;
 use crate::connection::Connection;
 use crate::journal::Journal;
 use crate::lock::{self, Extent, Lock, Share};
@@ -75,6 +76,11 @@ impl Entry {
         &self.job
     }
 
+    /// False for a user who may not write the journal.
+    pub fn is_stored(&self) -> bool {
+        self.share.is_some()
+    }
+
     /// Fails if this command may no longer change the entry's scopes.
     pub fn check(&self) -> Result<()> {
         self.share.iter().try_for_each(Share::verify)
@@ -97,6 +103,32 @@ impl Entry {
         self.save(|journal| taken_back.into_iter().for_each(|id| journal.close_superseded(id)))
     }
 
+    /// As [`Entry::close`], with a last change of the entry in the same write.
+    pub fn close_with(mut self, change: impl FnOnce(&mut Job)) -> Result<()> {
+        change(&mut self.job);
+        self.close()
+    }
+
+    /// Finishes the steps that an interrupted attempt has left, so that their pods start. The caller must know that
+    /// those steps have written no files.
+    pub fn release_steps(&self) -> Result<()> {
+        let mut journal = Journal::load(&self.api)?;
+        let steps: Vec<Job> =
+            journal.steps_of(&self.job.id).filter(|step| !step.is_finished()).cloned().collect();
+
+        for step in &steps {
+            self.check()?;
+            if step.has_changed {
+                cancel::release_places(&self.api, step, &journal)?;
+                journal.abandon(|job, _| job.id == step.id);
+            } else {
+                cancel::cancel(&self.api, &mut journal, step)?;
+            }
+            journal.save(&self.api)?;
+        }
+        Ok(())
+    }
+
     fn save(&self, change_others: impl FnOnce(&mut Journal)) -> Result<()> {
         let Some(share) = &self.share else { return Ok(()) };
         share.verify()?;
@@ -109,9 +141,13 @@ impl Entry {
 }
 
 /// Whether `job` is the command of an open entry again. The caller has locked the scopes, so that entry is abandoned.
+/// An update is continued only by its ID, because a new plan must not replace its record.
 fn repeats(job: &Job, earlier: &Job) -> bool {
     let scopes = |job: &Job| Extent::of_scopes(job.scopes.iter().cloned());
-    earlier.is_open && earlier.command == job.command && scopes(job).overlaps(&scopes(earlier))
+    earlier.is_open
+        && job.update.is_none()
+        && earlier.command == job.command
+        && scopes(job).overlaps(&scopes(earlier))
 }
 
 /// Keeps what an earlier attempt has recorded, unless `job` says otherwise.

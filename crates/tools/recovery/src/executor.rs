@@ -79,12 +79,20 @@ pub struct Work<'a> {
     pub stop: Stop,
     /// The ID of the job that it takes back as a whole. That one stays in the journal, but releases its places.
     pub takes_back: Option<&'a str>,
+    /// The UIDs of pods that keep running although they use the places. That suits only a job that writes no files.
+    pub spared_pods: BTreeSet<String>,
 }
 
 impl<'a> Work<'a> {
     pub fn new(kind: Kind, command: Vec<String>, roots: Vec<&'a Root>, stop: Stop) -> Work<'a> {
         let places = roots.iter().map(|root| root.in_journal()).collect();
-        Work { job: Job { kind, command, places, ..Job::default() }, roots, stop, takes_back: None }
+        Work {
+            job: Job { kind, command, places, ..Job::default() },
+            roots,
+            stop,
+            takes_back: None,
+            spared_pods: BTreeSet::new(),
+        }
     }
 }
 
@@ -107,11 +115,12 @@ impl<'a> Executor<'a> {
         save: impl FnOnce(&mut Job, Found) -> Result<()>,
         write: impl FnOnce(&mut Job) -> Result<()>,
     ) -> Result<()> {
-        let Work { mut job, roots, stop, takes_back } = work;
+        let Work { mut job, roots, stop, takes_back, spared_pods } = work;
         let api = self.api;
         if stop != Stop::NoPods {
             mounts::check_nodes(api, roots.iter().copied())?;
-            let users = holds::users_of(api, &roots)?;
+            let mut users = holds::users_of(api, &roots)?;
+            users.retain(|pod| !spared_pods.contains(pod.uid()));
             holds::refuse_static_pods(&users)?;
             job.places.iter_mut().for_each(|place| place.held.extend(holds::paths_to_hold(place, &users)));
         }
@@ -136,7 +145,7 @@ impl<'a> Executor<'a> {
         let steps = || {
             if stop != Stop::NoPods {
                 job.places.iter().try_for_each(|place| holds::hold(api, place))?;
-                self.stop_pods(&job, &roots, stop)?;
+                self.stop_pods(&job, &roots, stop, &spared_pods)?;
             }
             save(&mut job, found)?;
             if job.keeps_on_nodes {
@@ -197,11 +206,17 @@ impl<'a> Executor<'a> {
     }
 
     /// Pods without a controller are created again at once, and wait for the places like all others.
-    fn stop_pods(&self, job: &Job, roots: &[&Root], stop: Stop) -> Result<()> {
+    fn stop_pods(
+        &self,
+        job: &Job,
+        roots: &[&Root],
+        stop: Stop,
+        spared_pods: &BTreeSet<String>,
+    ) -> Result<()> {
         let Executor { api, check, .. } = *self;
         // A pod may have started before the hold.
         let mut users = holds::users_of(api, roots)?;
-        users.retain(|pod| stop == Stop::AllPods || pod.is_running());
+        users.retain(|pod| !spared_pods.contains(pod.uid()) && (stop == Stop::AllPods || pod.is_running()));
 
         let part_of = Some(job.part_of.as_ref().unwrap_or(&job.id).clone());
         let successors = rebind::Rebinding { part_of, ..rebind::Rebinding::for_pods(api, &users)? };

@@ -48,7 +48,7 @@ impl Journal {
         self.jobs.iter().find(|job| job.id == id)
     }
 
-    fn steps_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Job> {
+    pub(crate) fn steps_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Job> {
         self.jobs.iter().filter(move |step| step.part_of.as_deref() == Some(id))
     }
 

@@ -78,7 +78,10 @@ pub async fn end_pods(
 ) -> anyhow::Result<()> {
     let began = Instant::now();
     while !try_ending(api, workloads, &is_outgoing).await? {
-        anyhow::ensure!(began.elapsed() < VERSION_END_TIMEOUT, "the pods of the new version have not ended");
+        anyhow::ensure!(
+            began.elapsed() < VERSION_END_TIMEOUT,
+            "the pods of the replaced version have not ended"
+        );
         tokio::time::sleep(2 * POLL_INTERVAL).await;
     }
     Ok(())

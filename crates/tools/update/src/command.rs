@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use application::jobs;
+use application::updates::UpdateSummary;
 use application::{Application, Readiness};
 use backup::Members;
 use backup::status::Status;
@@ -12,10 +14,10 @@ use recovery::connection::Connection;
 use terminal::{Consent, Output, command};
 use tokio::task::block_in_place;
 
-use crate::execute::Update;
-use crate::journal::{Journal, Phase};
-use crate::lock::{Lock, ONLY_ADMINISTRATORS};
+use crate::entry::{self, Interrupted, ONLY_ADMINISTRATORS, UpdateEntry};
+use crate::execute::{Finished, Update};
 use crate::plan::{Backups, Choice, Plan, is_deployed_by_other};
+use crate::record::{Phase, Record};
 use crate::registry::Answers;
 use crate::survey::Survey;
 use crate::watch::Patience;
@@ -91,14 +93,14 @@ impl Arguments {
             }
             return self.consent.approve(&config.cluster, &plan).map(drop);
         }
-        self.lock_and_update(&context, application).await
+        self.update(&context, application).await
     }
 
     /// One that fails does not keep the others from being updated. An image that is held or was taken back is no failure.
     async fn update_all(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
         let survey = context.survey(self.namespace.as_deref()).await?.complete()?;
         let applications = &survey.listing.applications;
-        let unfinished = Journal::unfinished(&context.api, applications).await?;
+        let unfinished = context.unfinished_updates().await?;
         let own =
             Vec::from_iter(applications.iter().filter(|application| !is_deployed_by_other(application)));
         let answers = context.ask(&survey, &own).await;
@@ -111,7 +113,10 @@ impl Arguments {
                 unchecked.push(name.clone());
             }
 
-            if !unfinished.iter().any(|other| std::ptr::eq(*other, application)) {
+            let is_own = |update: &UpdateSummary| {
+                update.namespace == application.namespace && update.application == application.name
+            };
+            if !unfinished.iter().any(is_own) {
                 if Plan::new(&survey, application, &answers, &self.choice).changes.is_empty() {
                     continue;
                 }
@@ -122,7 +127,7 @@ impl Arguments {
                     continue;
                 }
             }
-            if let Err(error) = self.lock_and_update(context, application).await {
+            if let Err(error) = self.update(context, application).await {
                 terminal::note!("error: {name}: {error:#}");
                 failures.push(format!("the update of {name} has failed"));
             }
@@ -140,21 +145,6 @@ impl Arguments {
         Ok(())
     }
 
-    async fn lock_and_update(
-        &self,
-        context: &Context<'_, impl UserLogins>,
-        application: &Application,
-    ) -> Result<()> {
-        let Application { namespace, name, .. } = application;
-        if self.consent.dry_run {
-            return self.update(context, namespace, name, None).await;
-        }
-        let lock = Lock::take(&context.config.kube, &context.api, application).await?;
-        let outcome = self.update(context, namespace, name, Some(&lock)).await;
-        lock.release().await;
-        outcome
-    }
-
     async fn list(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
         let survey = match context.survey(self.namespace.as_deref()).await {
             Err(error) if self.namespace.is_none() && is_forbidden(&error) => {
@@ -168,9 +158,9 @@ impl Arguments {
             terminal::note!("warning: the {} were not checked: {}", unread.resource, unread.reason);
         }
 
-        for Application { namespace, name, .. } in
-            Journal::unfinished(&context.api, &survey.listing.applications).await?
-        {
+        let mut unfinished = context.unfinished_updates().await?;
+        unfinished.retain(|update| self.namespace.as_ref().is_none_or(|own| *own == update.namespace));
+        for UpdateSummary { namespace, application: name, .. } in unfinished {
             let command = application::advice::isopod(command!("update -n", namespace, name));
             terminal::note!(
                 "warning: the update of {name} is unfinished. Unless it is still running, run: {command}"
@@ -184,76 +174,74 @@ impl Arguments {
             .print_list(&items, || listing::text(&items, &advice))
     }
 
-    /// Reads all anew, because an update that has held the lock may have changed it. A dry run has no `lock`.
-    async fn update(
-        &self,
-        context: &Context<'_, impl UserLogins>,
-        namespace: &str,
-        name: &str,
-        lock: Option<&Lock>,
-    ) -> Result<()> {
-        let Context { config, user, ref api } = *context;
-        // Applications of other namespaces may share its data and its tags.
-        let survey = match context.survey(None).await {
-            Err(error) if is_forbidden(&error) => return Err(error.context(ONLY_ADMINISTRATORS)),
-            survey => survey?.complete()?,
+    /// Reads all anew, because an earlier update of this command may have changed it.
+    async fn update(&self, context: &Context<'_, impl UserLogins>, application: &Application) -> Result<()> {
+        let Context { config, ref api, .. } = *context;
+        let Application { namespace, name, .. } = application;
+        let for_administrators = |error: anyhow::Error| {
+            if is_forbidden(&error) { error.context(ONLY_ADMINISTRATORS) } else { error }
         };
+        let mut interrupted = Interrupted::find(api, namespace, name).await.map_err(for_administrators)?;
+
+        // Applications of other namespaces may share its data and its tags.
+        let survey = context.survey(None).await.map_err(for_administrators)?.complete()?;
         let application = backup::find_application(&survey.listing, Some(namespace), name)?;
         let members = Members::read(api, &survey.listing, application, &self.with).await?;
 
-        let interrupted = Journal::load(api, application).await?;
-        let outdated_backup =
-            interrupted.as_ref().and_then(|journal| journal.outdated_backup(jiff::Timestamp::now()));
+        if let Some(Interrupted { record, .. }) = &mut interrupted
+            && self.no_backup
+            && record.backup.is_none()
+        {
+            record.data = backup::ApplicationData::default();
+        }
+        let outdated_backup = interrupted.as_ref().and_then(Interrupted::outdated_backup);
         let plan = match &interrupted {
-            Some(journal) => Plan::continuing(journal, outdated_backup.as_deref()),
+            Some(interrupted) => Plan::continuing(&interrupted.record, outdated_backup.as_deref()),
             None => self.plan(context, &survey, &members).await?,
         };
 
-        let changes = plan.changes.clone();
-        let post = async |outcome| notices::post_outcome(api, application, outcome, &changes).await;
         let approval = self.consent.approve(&config.cluster, &plan);
-        if approval.is_err() && self.all && self.consent.yes && lock.is_some() {
-            post("could not be updated").await;
+        if approval.is_err() && self.all && self.consent.yes && !self.consent.dry_run {
+            notices::post_outcome(api, application, notices::NOT_UPDATED, &plan.changes).await;
         }
-        let is_approved = approval?;
-        let Some(lock) = lock.filter(|_| is_approved) else { return Ok(()) };
-
-        let Arguments { consent, patience, keep_data, .. } = *self;
-        let update = Update {
-            config,
-            api,
-            lock,
-            consent,
-            patience,
-            keeps_data: keep_data,
-            outdated_backup,
-            is_given_up: false,
-        };
-        let prepared = match interrupted {
-            Some(journal) => Ok(journal),
-            None => update.prepare(user, &survey, &members.all, plan).await,
-        };
-        if prepared.is_err() {
-            post("could not be updated").await;
+        if !approval? {
+            return Ok(());
         }
 
-        let mut journal = prepared?;
-        let result = update.finish(&mut journal).await;
-        if result.is_ok()
+        let connection = Connection::new(config.kube.clone())?;
+        let (entry, record) = match interrupted {
+            Some(interrupted) => (UpdateEntry::resume(connection, &interrupted).await, interrupted.record),
+            None => {
+                let record = Record::new(application, plan.changes, plan.data);
+                (UpdateEntry::open(connection, &record, &members.all).await, record)
+            }
+        };
+        let finished = match entry.map_err(for_administrators) {
+            Ok(entry) => {
+                let Arguments { consent, patience, keep_data: keeps_data, .. } = *self;
+                let update = Update {
+                    config,
+                    api,
+                    entry,
+                    consent,
+                    patience,
+                    keeps_data,
+                    outdated_backup,
+                    is_given_up: false,
+                };
+                context.carry_out(update, record.clone()).await
+            }
+            Err(error) => Finished { result: Err(error), notice: notices::NOT_UPDATED },
+        };
+
+        if finished.result.is_ok()
             && application.project.is_some()
-            && let Err(error) = workloads::move_tags(api, user, &journal).await
+            && let Err(error) = workloads::move_tags(api, context.user, &record).await
         {
             terminal::note!("warning: a service that is created anew would get the old image: {error:#}");
         }
-
-        let outcome = match (&result, Journal::load(api, application).await) {
-            (Ok(_), _) => "is updated",
-            (_, Ok(None)) if journal.phase == Phase::Updating => "has failed its update",
-            (_, Ok(None)) => "has failed its update, which was taken back",
-            _ => "has failed its update, which is unfinished",
-        };
-        post(outcome).await;
-        result
+        notices::post_outcome(api, application, finished.notice, &record.changes).await;
+        finished.result
     }
 
     async fn plan(
@@ -296,6 +284,23 @@ impl Arguments {
 }
 
 impl<U: UserLogins> Context<'_, U> {
+    async fn carry_out(&self, update: Update<'_>, mut record: Record) -> Finished {
+        let needs_preparation = record.phase == Phase::Preparing && record.backup.is_none();
+        if needs_preparation && let Err(error) = update.prepare(self.user, &mut record).await {
+            return update.give_up(&record, error).await;
+        }
+        update.finish(record).await
+    }
+
+    /// The updates that are running or were interrupted. Empty if the user may not see that.
+    async fn unfinished_updates(&self) -> Result<Vec<UpdateSummary>> {
+        let jobs = match jobs::read(&self.api).await {
+            Err(error) if error.code() == Some(403) => Vec::new(),
+            jobs => jobs.context("look for interrupted updates")?,
+        };
+        Ok(entry::unfinished(&jobs).map(|(_, update)| update).collect())
+    }
+
     async fn survey(&self, namespace: Option<&str>) -> Result<Survey> {
         Ok(Survey::read(&self.api, namespace).await?.with_architectures(&self.api).await)
     }

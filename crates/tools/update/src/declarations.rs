@@ -8,7 +8,7 @@ use client::JsonApi;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::journal::Change;
+use crate::record::Change;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

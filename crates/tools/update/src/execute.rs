@@ -2,170 +2,187 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use application::Application;
+use anyhow::{Context, Result, anyhow, ensure};
 use application::advice;
-use application::check::{Check, Promise};
+use application::check::{Check, Promise, STEADY_FOR};
+use application::updates::UpdateOutcome;
 use backup::restore::Handover;
 use client::JsonApi;
-use terminal::{Consent, StandardStreams, Terminal, command, note, print_line};
-use tokio::runtime::Handle;
+use recovery::connection::Connection;
+use recovery::wait::Wait;
+use terminal::{CommandLine, Consent, StandardStreams, Terminal, command, note, print_line};
 use tokio::task::block_in_place;
 
-use crate::journal::{Change, Journal, Phase};
-use crate::lock::Lock;
-use crate::plan::Plan;
+use crate::entry::UpdateEntry;
+use crate::notices::{FAILED, NOT_UPDATED, TAKEN_BACK, UNFINISHED, UPDATED};
 use crate::pull::{self, Wanted};
+use crate::record::{Change, Phase, Record};
 use crate::survey::Survey;
 use crate::watch::{self, Outcome, Patience};
 use crate::workloads::{self, Ending, Version};
-use crate::{Config, UserLogins, declarations, jobs, notices};
+use crate::{Config, jobs, notices};
+
+/// How long a Job waits for the stopped workloads that it does not name as its dependencies.
+const RESTART_PATIENCE: Duration = Duration::from_secs(60);
 
 pub struct Update<'a> {
     pub config: &'a Config,
     pub api: &'a JsonApi,
-    pub lock: &'a Lock,
+    pub entry: UpdateEntry,
     pub consent: Consent,
     pub patience: Patience,
     /// Whether only the images return after a failure.
     pub keeps_data: bool,
-    /// See [`Journal::outdated_backup`]. Neither `--yes` nor an earlier answer covers the return of such data.
+    /// See [`Record::outdated_backup`]. Neither `--yes` nor an earlier answer covers the return of such data.
     pub outdated_backup: Option<String>,
     /// Whether the user wants the old images back, whatever the new ones do.
     pub is_given_up: bool,
 }
 
-/// How an update has ended. After any error instead, its journal is still there.
+/// How an update has ended. After any error instead, its entry is still open.
 enum Ended {
     Updated,
+    /// The user has given the update up before its first change.
+    Cancelled,
     /// The application is no worse than before the update.
     TakenBack(String),
+    /// The old images are back, but the application does not answer.
     Failed(String),
+    Superseded(String),
+}
+
+/// What a command has made of an update.
+pub struct Finished {
+    /// A success only if the application answers on the images that the user has asked for.
+    pub result: Result<()>,
+    /// For a notification. It continues a sentence that begins with the application's name.
+    pub notice: &'static str,
 }
 
 impl Update<'_> {
-    /// Pulls and backs up, and returns the stored journal. `members` begins with the application. A failure leaves it
-    /// as it was.
-    pub async fn prepare(
-        &self,
-        user: &impl UserLogins,
-        survey: &Survey,
-        members: &[&Application],
-        plan: Plan,
-    ) -> Result<Journal> {
-        let mut journal = Journal { changes: plan.changes, data: plan.data, ..Journal::new(members[0]) };
-        let preparing = async {
-            print_line!("pulling the new images");
-            self.pull(user, survey, members[0], &journal).await?;
-            workloads::record_tags(self.api, user, &members[0].workloads, &journal.changes).await?;
-            journal.baseline = watch::baseline(self.api, members).await?;
-            journal.keep_jobs(jobs::read(self.api, &journal).await?);
-
-            // Last, because a restore loses what is written between the backup and the update.
-            if let Some(config) = self.config.backups.as_ref().filter(|_| !journal.data.is_empty()) {
-                let save = || backup::save_before_update(config, &self.connection()?, members);
-                journal.backup =
-                    Some(block_in_place(save).context("back up its data (--no-backup does without)")?);
-            }
-            self.record(&journal).await
+    /// Does what is left of a prepared update, and closes its entry.
+    pub async fn finish(self, mut record: Record) -> Finished {
+        let (api, timeout) = (self.api, Some(self.patience.wait_timeout));
+        let mut notice = "";
+        let work = async |check: &Check| {
+            let finished = match self.advance(check, &mut record).await {
+                Ok(ended) => self.close(&record, ended).await,
+                Err(error) => self.give_up(&record, error).await,
+            };
+            notice = finished.notice;
+            finished.result
         };
 
-        if let Err(error) = preparing.await {
-            self.release_images(&journal).await;
-            return Err(error.context("the application was not changed"));
-        }
-        Ok(journal)
+        let result = Check::around(api, Promise::Answers, timeout, work).await.map(drop);
+        let fails_check = result.is_err() && notice == UPDATED;
+        Finished { result, notice: if fails_check { FAILED } else { notice } }
     }
 
-    async fn pull(
-        &self,
-        user: &impl UserLogins,
-        survey: &Survey,
-        application: &Application,
-        journal: &Journal,
-    ) -> Result<()> {
-        pull::release(self.api, journal).await?;
-        let is_project = application.deployer.is_some();
-        for change in journal.changes.iter().filter(|_| is_project) {
-            for node in &change.nodes {
-                pull::as_user(user, node, &change.new).await?;
-            }
+    /// Ends the command after an error. The entry stays open, unless the application is still as it was.
+    pub async fn give_up(self, record: &Record, error: anyhow::Error) -> Finished {
+        if self.entry.has_changed().await.unwrap_or(true) {
+            return unfinished(record, &error);
         }
 
-        pull::provide(self.api, survey, journal, Wanted::OldAndNew).await?;
-        if is_project {
-            declarations::check(self.api, &journal.changes).await?;
+        if let Err(also) = self.close(record, Ended::Cancelled).await.result {
+            note!("warning: {also:#}");
         }
-        Ok(())
+        Finished { result: Err(error.context("the application was not changed")), notice: NOT_UPDATED }
     }
 
-    /// Does what is left of the journal. Succeeds only if the application answers on the new images.
-    pub async fn finish(&self, journal: &mut Journal) -> Result<()> {
-        let work = async |check: &Check| self.complete(check, journal).await;
-        Check::around(self.api, Promise::Answers, Some(self.patience.wait_timeout), work).await.map(drop)
-    }
+    async fn close(self, record: &Record, ended: Ended) -> Finished {
+        let outcome = match ended {
+            Ended::Updated => Some(UpdateOutcome::Held),
+            Ended::Cancelled => None,
+            Ended::Superseded(_) => Some(UpdateOutcome::Superseded),
+            _ if record.phase == Phase::Restoring => Some(UpdateOutcome::ImagesAndDataTakenBack),
+            _ => Some(UpdateOutcome::ImagesTakenBack),
+        };
+        if let Err(error) = self.entry.close(record, outcome) {
+            return unfinished(record, &error);
+        }
+        if let Err(error) = pull::release(self.api, record).await {
+            note!("warning: {error:#}");
+        }
 
-    async fn complete(&self, check: &Check, journal: &mut Journal) -> Result<()> {
-        let ended = self.advance(check, journal).await.map_err(|error| {
-            let command = advice::isopod(command!("update -n", journal.namespace, journal.application));
-            anyhow!("{error:#}. The update is unfinished. To continue it, run: {command}")
-        })?;
-
-        journal.delete(self.api).await?;
-        self.release_images(journal).await;
-        match ended {
-            Ended::Updated => Ok(()),
+        let (result, notice) = match ended {
+            Ended::Updated => (Ok(()), UPDATED),
+            Ended::Cancelled => (Ok(()), NOT_UPDATED),
             Ended::TakenBack(message) if self.is_given_up => {
                 print_line!("{message}");
-                Ok(())
+                (Ok(()), TAKEN_BACK)
             }
-            Ended::TakenBack(message) | Ended::Failed(message) => bail!(message),
-        }
+            Ended::TakenBack(message) | Ended::Failed(message) => (Err(anyhow!(message)), TAKEN_BACK),
+            Ended::Superseded(message) => (Err(anyhow!(message)), FAILED),
+        };
+        Finished { result, notice }
     }
 
-    async fn advance(&self, check: &Check, journal: &mut Journal) -> Result<Ended> {
-        check.cover(&journal.namespace).await?;
+    async fn advance(&self, check: &Check, record: &mut Record) -> Result<Ended> {
+        check.cover(&record.namespace).await?;
 
-        if journal.phase == Phase::Updating {
-            match self.try_new_images(journal).await? {
-                Outcome::Holds(_) => return self.conclude(check, journal).await,
-                Outcome::Superseded(workload) => return Ok(superseded(journal, &workload)),
-                Outcome::Fails(_) if self.is_given_up => {}
-                Outcome::Fails(problems) => {
-                    report("The application does not answer on the new images:", &problems)
-                }
-            }
-
-            let returns_data = self.asks_for_data(journal)?;
-            journal.phase = if returns_data { Phase::ReturningData } else { Phase::ReturningImages };
-            self.record(journal).await?;
-        } else if journal.phase != Phase::ReturningImages
-            && (self.keeps_data || self.outdated_backup.is_some() && !self.asks_for_data(journal)?)
-        {
-            // The restore holds the pods back before the journal learns of it.
-            let jobs = application::jobs::read(self.api).await.context("look for an unfinished restore")?;
-            let is_restoring = jobs.iter().any(|job| job.has_changed && !job.is_finished());
-            let has_begun = journal.phase == Phase::Restoring || is_restoring;
-            ensure!(!has_begun, "the restore has begun, so it is too late to keep the data");
-            journal.phase = Phase::ReturningImages;
-            self.record(journal).await?;
+        if record.phase == Phase::Preparing && !self.is_given_up {
+            self.switch(check, record).await?;
         }
 
-        if journal.phase == Phase::ReturningImages {
+        let is_data_unused = record.phase == Phase::Preparing;
+        match record.phase {
+            Phase::Preparing if record.backup.is_none() => {
+                self.entry.release_pods()?;
+                check.require(&record.namespace, &record.application);
+                print_line!("the update was cancelled. It had changed nothing");
+                return Ok(Ended::Cancelled);
+            }
+            // No new image has used the data, so only the images need to return.
+            Phase::Preparing => self.enter(record, Phase::ReturningImages)?,
+            Phase::Updating => {
+                self.entry.release_pods()?;
+                match self.try_new_images(record).await? {
+                    Outcome::Holds(_) => return self.conclude(check, record).await,
+                    Outcome::Superseded(workload) => {
+                        workloads::start_waiting(self.api, record).await?;
+                        return Ok(superseded(record, &workload));
+                    }
+                    Outcome::Fails(_) if self.is_given_up => {}
+                    Outcome::Fails(problems) => {
+                        report("The application does not answer on the new images:", &problems)
+                    }
+                }
+
+                let returns_data = self.asks_for_data(record)?;
+                self.enter(record, if returns_data { Phase::ReturningData } else { Phase::ReturningImages })?;
+            }
+            Phase::ReturningData | Phase::Restoring
+                if self.keeps_data || self.outdated_backup.is_some() && !self.asks_for_data(record)? =>
+            {
+                // The restore holds the pods back before the record learns of it.
+                let has_begun = record.phase == Phase::Restoring || self.entry.is_restoring().await?;
+                ensure!(!has_begun, "the restore has begun, so it is too late to keep the data");
+                self.enter(record, Phase::ReturningImages)?;
+            }
+            Phase::ReturningData | Phase::Restoring | Phase::ReturningImages => {}
+        }
+
+        if record.phase == Phase::ReturningImages {
             print_line!("bringing back the old images");
-            self.set_old_images(journal, Ending::NewPods).await?;
+            self.set_old_images(record, Ending::New).await?;
+            self.entry.release_pods()?;
         } else {
             print_line!("bringing back the old images and the data");
-            self.restore(check, journal)?;
+            self.restore(check, record)?;
         }
-        self.check_old_images(journal).await
+        self.check_old_images(record, is_data_unused).await
     }
 
-    async fn try_new_images(&self, journal: &Journal) -> Result<Outcome> {
-        jobs::complete_project(self.api, journal).await?;
-        let survey = Survey::read(self.api, Some(&journal.namespace)).await?.complete()?;
-        if let Some(change) = journal.changes.iter().find(|change| workloads::is_superseded(&survey, change))
-        {
+    fn enter(&self, record: &mut Record, phase: Phase) -> Result<()> {
+        record.phase = phase;
+        self.entry.store(record)
+    }
+
+    async fn try_new_images(&self, record: &Record) -> Result<Outcome> {
+        jobs::complete_project(self.api, record).await?;
+        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        if let Some(change) = record.changes.iter().find(|change| workloads::is_superseded(&survey, change)) {
             return Ok(Outcome::Superseded(change.workload()));
         }
         if self.is_given_up {
@@ -173,11 +190,24 @@ impl Update<'_> {
         }
 
         print_line!("starting the new images. If this command is interrupted, repeat it");
-        let application = survey.listing.applications.iter().find(|own| own.name == journal.application);
-        for stage in application.map(|application| jobs::stages(application, journal)).unwrap_or_default() {
-            self.lock.check()?;
-            print_line!("waiting for {}", stage.changes.first().map(Change::workload).unwrap_or_default());
+        let application = survey.listing.applications.iter().find(|own| own.name == record.application);
+        if let Some(application) = application.filter(|_| record.backup.is_some() && !record.jobs.is_empty())
+        {
+            // A workload that does not return counts against the update later.
+            let wait_timeout = self.patience.wait_timeout.min(RESTART_PATIENCE);
+            let patience = Patience { wait_timeout, watch: STEADY_FOR };
+            watch::watch(self.api, &jobs::unaffected(application, record), Version::New, patience).await?;
+        }
+
+        for stage in application.map(|application| jobs::stages(application, record)).unwrap_or_default() {
+            self.entry.check()?;
+            let first =
+                stage.changes.first().map(Change::workload).or(stage.baseline.workloads.first().cloned());
+            if let Some(workload) = first {
+                print_line!("waiting for {workload}");
+            }
             workloads::set_images(self.api, &survey, &stage, Version::New).await?;
+            workloads::start_waiting(self.api, &stage).await?;
             jobs::replace(self.api, &stage, Version::New).await?;
 
             let patience = Patience { watch: Duration::ZERO, ..self.patience };
@@ -187,26 +217,26 @@ impl Update<'_> {
             }
         }
 
-        self.lock.check()?;
-        workloads::set_images(self.api, &survey, journal, Version::New).await?;
+        self.entry.check()?;
+        workloads::set_images(self.api, &survey, record, Version::New).await?;
+        workloads::start_waiting(self.api, record).await?;
 
         print_line!("watching its pods, Services and addresses");
-        watch::watch(self.api, journal, Version::New, self.patience).await
+        watch::watch(self.api, record, Version::New, self.patience).await
     }
 
-    async fn conclude(&self, check: &Check, journal: &Journal) -> Result<Ended> {
-        let survey = Survey::read(self.api, Some(&journal.namespace)).await?.complete()?;
-        if let Err(error) = pull::provide(self.api, &survey, journal, Wanted::Tags).await {
+    async fn conclude(&self, check: &Check, record: &Record) -> Result<Ended> {
+        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        if let Err(error) = pull::provide(self.api, &survey, record, Wanted::Tags).await {
             note!("warning: a manifest with the bare tag would bring back the old image: {error:#}");
         }
 
-        let changed =
-            survey.workloads().filter(|workload| journal.changes.iter().any(|change| change.is_of(workload)));
+        let changed = survey.workloads().filter(|workload| record.changes_workload(workload));
         let is_running = changed.into_iter().any(|workload| workload.desired_pods > 0);
         let caveat = if is_running { "" } else { ", but no pod has tried the new images" };
-        print_line!("{} is updated{caveat}:", journal.application);
-        let has_manifests = !is_project(&survey, journal);
-        for change in journal.changes.iter().filter(|change| !change.is_internal()) {
+        print_line!("{} is updated{caveat}:", record.application);
+        let has_manifests = !is_project(&survey, record);
+        for change in record.changes.iter().filter(|change| !change.is_internal()) {
             let versions = notices::describe(self.api, change).await;
             print_line!("  {}, container {}: {versions}", change.workload(), change.container);
             if has_manifests {
@@ -218,61 +248,66 @@ impl Update<'_> {
             print_line!("Write these images into your manifests, because applying those replaces them.");
         }
 
-        let undo = advice::isopod(command!("undo -n", journal.namespace, journal.application));
+        let undo = advice::isopod(command!(
+            "undo -n",
+            record.namespace,
+            record.application,
+            "--change",
+            self.entry.id()
+        ));
         print_line!("To take the update back, run: {undo}");
-        if let Some(command) = restore_command(journal) {
+        if let Some(command) = restore_command(record) {
             print_line!("The data from before the update returns with: {command}");
         }
         check.offer_way_back(format!("To bring back the old images, run: {undo}"));
         Ok(Ended::Updated)
     }
 
-    fn asks_for_data(&self, journal: &Journal) -> Result<bool> {
-        let Some(backup) = journal.backup.as_ref().filter(|_| !self.keeps_data) else { return Ok(false) };
+    fn asks_for_data(&self, record: &Record) -> Result<bool> {
+        let Some(backup) = record.backup.as_ref().filter(|_| !self.keeps_data) else { return Ok(false) };
         asks_for_data(&StandardStreams, self.consent, backup, self.outdated_backup.as_deref())
     }
 
-    async fn set_old_images(&self, journal: &Journal, ending: Ending) -> Result<()> {
-        self.lock.check()?;
-        let survey = Survey::read(self.api, Some(&journal.namespace)).await?.complete()?;
-        jobs::replace(self.api, journal, Version::Old).await?;
-        workloads::set_images(self.api, &survey, journal, Version::Old).await?;
-        workloads::end_pods(self.api, journal, ending).await
+    async fn set_old_images(&self, record: &Record, ending: Ending) -> Result<()> {
+        self.entry.check()?;
+        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        jobs::replace(self.api, record, Version::Old).await?;
+        workloads::set_images(self.api, &survey, record, Version::Old).await?;
+        workloads::end_pods(self.api, record, ending).await?;
+        workloads::start_waiting(self.api, record).await
     }
 
     /// Exchanges the images while the restore holds the pods back.
-    fn restore(&self, check: &Check, journal: &mut Journal) -> Result<()> {
+    fn restore(&self, check: &Check, record: &mut Record) -> Result<()> {
         let config = self.config.backups.as_ref().context("only root on a server can restore the data")?;
-        let name = journal.backup.as_deref().context("the journal names no backup")?;
-        let restoring = Journal { phase: Phase::Restoring, ..journal.clone() };
+        let name = record.backup.as_deref().context("the record names no backup")?;
+        let restoring = Record { phase: Phase::Restoring, ..record.clone() };
         let while_stopped = || {
-            Handle::current().block_on(async {
-                self.record(&restoring).await?;
-                self.set_old_images(&restoring, Ending::AlsoUnpinnedPods).await
-            })
+            self.entry.store(&restoring)?;
+            self.set_old_images(&restoring, Ending::NewAndUnpinned).wait()
         };
 
-        let command = ["update", "-n", &journal.namespace, &journal.application].map(str::to_owned).into();
         let handover = Handover {
-            part_of: None,
             check,
-            command,
+            command: record.command(),
+            part_of: Some(self.entry.id()),
             while_stopped: &while_stopped,
-            has_begun: journal.phase == Phase::Restoring,
+            has_begun: record.phase == Phase::Restoring,
         };
         let cluster = &self.config.cluster;
         block_in_place(|| {
-            backup::restore::roll_back(config, &self.connection()?, cluster, name, &journal.data, &handover)
+            backup::restore::roll_back(config, &self.connection()?, cluster, name, &record.data, &handover)
         })
         .context("cannot bring back the data (unless that has begun, --keep-data does without)")?;
-        *journal = restoring;
+        *record = restoring;
         Ok(())
     }
 
-    async fn check_old_images(&self, journal: &Journal) -> Result<Ended> {
-        let data = match restore_command(journal) {
-            _ if journal.phase == Phase::Restoring => {
-                format!(" with the data from before the update in {}", journal.data.places())
+    async fn check_old_images(&self, record: &Record, is_data_unused: bool) -> Result<Ended> {
+        let data = match restore_command(record) {
+            _ if is_data_unused => ". No new image has used its data".to_owned(),
+            _ if record.phase == Phase::Restoring => {
+                format!(" with the data from before the update in {}", record.data.places())
             }
             Some(command) => {
                 format!(". Its data is as the new version has left it. To bring that back, run: {command}")
@@ -280,8 +315,8 @@ impl Update<'_> {
             None => ". Its data is as the new version has left it".to_owned(),
         };
 
-        let name = &journal.application;
-        Ok(match watch::watch(self.api, journal, Version::Old, self.patience).await? {
+        let name = &record.application;
+        Ok(match watch::watch(self.api, record, Version::Old, self.patience).await? {
             Outcome::Holds(faults) if !faults.is_empty() => Ended::TakenBack(format!(
                 "the update was taken back. As before it, {}. {name} has the old images{data}",
                 faults.join(", and ")
@@ -289,10 +324,10 @@ impl Update<'_> {
             Outcome::Holds(_) => {
                 Ended::TakenBack(format!("the update was taken back. {name} answers on the old images{data}"))
             }
-            Outcome::Superseded(workload) => superseded(journal, &workload),
+            Outcome::Superseded(workload) => superseded(record, &workload),
             Outcome::Fails(problems) => {
                 report("The application does not answer on the old images either:", &problems);
-                let why = advice::isopod(command!("why -n", journal.namespace, name));
+                let why = advice::isopod(command!("why -n", record.namespace, name));
                 Ended::Failed(format!(
                     "the update was taken back, but {name} DOES NOT ANSWER on the old images{data}\nTo find the cause, run: {why}"
                 ))
@@ -300,20 +335,15 @@ impl Update<'_> {
         })
     }
 
-    async fn record(&self, journal: &Journal) -> Result<()> {
-        self.lock.check()?;
-        journal.save(self.api).await
+    pub fn connection(&self) -> Result<Connection> {
+        Connection::new(self.config.kube.clone())
     }
+}
 
-    async fn release_images(&self, journal: &Journal) {
-        if let Err(error) = pull::release(self.api, journal).await {
-            note!("warning: {error:#}");
-        }
-    }
-
-    fn connection(&self) -> Result<recovery::connection::Connection> {
-        recovery::connection::Connection::new(self.config.kube.clone())
-    }
+fn unfinished(record: &Record, error: &anyhow::Error) -> Finished {
+    let command = advice::isopod(CommandLine::arguments(record.command()));
+    let result = Err(anyhow!("{error:#}. The update is unfinished. To continue it, run: {command}"));
+    Finished { result, notice: UNFINISHED }
 }
 
 /// Whether the data is to return from `backup`. `age` is that of an outdated one.
@@ -342,9 +372,9 @@ fn asks_for_data(
     terminal.confirm(&question).context("read the answer")
 }
 
-fn is_project(survey: &Survey, journal: &Journal) -> bool {
+fn is_project(survey: &Survey, record: &Record) -> bool {
     let mut applications = survey.listing.applications.iter();
-    applications.any(|application| application.name == journal.application && application.deployer.is_some())
+    applications.any(|application| application.name == record.application && application.deployer.is_some())
 }
 
 fn report(heading: &str, problems: &[String]) {
@@ -352,16 +382,16 @@ fn report(heading: &str, problems: &[String]) {
     problems.iter().for_each(|problem| print_line!("  {}", terminal::printable(problem)));
 }
 
-fn superseded(journal: &Journal, workload: &str) -> Ended {
-    let data = restore_command(journal).map(|command| format!(". The earlier data returns with: {command}"));
-    Ended::Failed(format!(
+fn superseded(record: &Record, workload: &str) -> Ended {
+    let data = restore_command(record).map(|command| format!(". The earlier data returns with: {command}"));
+    Ended::Superseded(format!(
         "the update was given up where it stood, because somebody else has changed {workload}{}",
         data.unwrap_or_default()
     ))
 }
 
-fn restore_command(journal: &Journal) -> Option<String> {
-    Some(undo::images::restore_command(journal.backup.as_ref()?, &journal.namespace, &journal.application))
+fn restore_command(record: &Record) -> Option<String> {
+    Some(undo::images::restore_command(record.backup.as_ref()?, &record.namespace, &record.application))
 }
 
 #[cfg(test)]

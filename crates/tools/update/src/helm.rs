@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use terminal::{CommandLine, command};
 
-use crate::journal::Change;
+use crate::record::Change;
 use crate::reference::Reference;
 
 /// Whoever may write to the namespace can forge a record.

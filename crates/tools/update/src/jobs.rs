@@ -1,13 +1,14 @@
 //! The services of a Compose project that run once, such as a migration of its database. They are Jobs.
 //!
-//! A Job cannot be changed, so it is replaced, which runs it again. The journal keeps the one that it replaces. That
-//! returns as finished: an old migration that meets newer data may destroy it.
+//! A Job cannot be changed, so it is replaced, which runs it again. The record keeps the one that it replaces. A
+//! rollback recreates that Job without running it again: an old migration that meets newer data may destroy it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use application::compose::FAILED_IMAGES;
+use application::verdict::WorkingPorts;
 use application::{Application, ObjectRef, Workload};
 use client::{JsonApi, Resource};
 use erased::Sort;
@@ -16,23 +17,24 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use undo::images::UPDATE_BACKUP;
 
-use crate::journal::{Baseline, Change, Journal, MANAGER};
+use crate::record::{Baseline, Change, MANAGER, Record};
 use crate::services::{prerequisites, runs_once};
+use crate::survey::Survey;
 use crate::workloads::{POLL_INTERVAL, STOP_TIMEOUT, Version};
 
 /// The parts of an update that must have succeeded, in this order, before the remaining workloads get their images.
 ///
-/// Each Job is a part, and so are the changed workloads that it depends on. Nothing else is watched meanwhile: the old
-/// version of an application may well fail on migrated data.
-pub fn stages(application: &Application, journal: &Journal) -> Vec<Journal> {
-    let is_changed = |workload: &&Workload| journal.changes.iter().any(|change| change.is_of(workload));
+/// Each Job is a part, and so are the workloads that it depends on, if they change or were stopped for the backup. Nothing
+/// else is watched meanwhile: the old version of an application may well fail on migrated data.
+pub fn stages(application: &Application, record: &Record) -> Vec<Record> {
+    let is_changed = |workload: &&Workload| record.changes.iter().any(|change| change.is_of(workload));
     let stage = |workloads: &[&Workload]| {
         let is_part = |change: &&Change| workloads.iter().any(|workload| change.is_of(workload));
         let names = BTreeSet::from_iter(workloads.iter().map(|workload| workload.object.to_string()));
-        Journal {
-            changes: journal.changes.iter().filter(is_part).cloned().collect(),
-            baseline: Baseline { workloads: &names & &journal.baseline.workloads, ..Baseline::default() },
-            ..journal.clone()
+        Record {
+            changes: record.changes.iter().filter(is_part).cloned().collect(),
+            baseline: Baseline { workloads: &names & &record.baseline.workloads, ..Baseline::default() },
+            ..record.clone()
         }
     };
 
@@ -44,37 +46,86 @@ pub fn stages(application: &Application, journal: &Journal) -> Vec<Journal> {
     let mut stages = Vec::new();
     for job in jobs {
         let mut before = prerequisites(application, job);
-        before.retain(|workload| is_changed(workload) && !runs_once(workload));
+        before.retain(|workload| (is_changed(workload) || record.backup.is_some()) && !runs_once(workload));
         stages.extend((!before.is_empty()).then(|| stage(&before)));
         stages.push(stage(&[job]));
     }
     stages
 }
 
-/// The Jobs that the journal changes, as they are now.
-pub async fn read(api: &JsonApi, journal: &Journal) -> Result<Vec<Job>> {
-    let changes = journal.changes.iter().filter(|change| change.is_of_job());
+/// The workloads that can run again as soon as the data is released, and their ports other than web pages. A Job may
+/// need one of them without naming it, such as a database in another project.
+pub fn unaffected(application: &Application, record: &Record) -> Record {
+    let mut workloads = record.baseline.workloads.clone();
+    for workload in &application.workloads {
+        let mut needed = prerequisites(application, workload).into_iter().chain([workload]);
+        if needed.any(|needed| record.changes_workload(needed)) {
+            workloads.remove(&workload.object.to_string());
+        }
+    }
+
+    let WorkingPorts { open, pages, .. } = &record.baseline.ports;
+    let mut open = open - pages;
+    open.retain(|port| port.split_once(':').is_some_and(|(workload, _)| workloads.contains(workload)));
+    let ports = WorkingPorts { open, ..WorkingPorts::default() };
+    Record {
+        changes: Vec::new(),
+        baseline: Baseline { workloads, ports, ..Baseline::default() },
+        ..record.clone()
+    }
+}
+
+/// The replicas of the changed workloads, if those must have no pods until a Job has run.
+///
+/// The hold on the data cannot keep them back, because the Job needs that data. Their old image must not run meanwhile,
+/// because a rollback would drop what it writes, and their new image needs the migrated data.
+pub fn waiting_workloads(survey: &Survey, record: &Record) -> BTreeMap<String, i32> {
+    let waits = |workload: &&Workload| {
+        !record.jobs.is_empty()
+            && workload.object.namespace == record.namespace
+            && record.changes_workload(workload)
+            && matches!(workload.object.kind.as_str(), "Deployment" | "StatefulSet")
+            && workload.desired_pods > 0
+    };
+    survey
+        .workloads()
+        .filter(waits)
+        .map(|workload| (workload.object.to_string(), workload.desired_pods))
+        .collect()
+}
+
+/// Gives the new images to the Jobs that had not ended before the update. Such a Job may be a server, and would replace
+/// its stopped pod with another of the old image.
+pub async fn replace_running(api: &JsonApi, record: &Record) -> Result<()> {
+    let mut running = record.clone();
+    running.jobs.retain(|job| job.status.as_ref().and_then(|status| status.active) > Some(0));
+    replace(api, &running, Version::New).await
+}
+
+/// The Jobs that the record changes, as they are now.
+pub async fn read(api: &JsonApi, record: &Record) -> Result<Vec<Job>> {
+    let changes = record.changes.iter().filter(|change| change.is_of_job());
     let mut jobs = Vec::new();
     for name in BTreeSet::from_iter(changes.map(|change| change.name.as_str())) {
-        let job = api.find_object(Some(&journal.namespace), name).await?;
+        let job = api.find_object(Some(&record.namespace), name).await?;
         jobs.push(job.with_context(|| format!("job/{name} was deleted"))?);
     }
     Ok(jobs)
 }
 
-/// Gives the journal's Jobs a version, unless they have it. Also completes an interrupted replacement.
+/// Gives the record's Jobs a version, unless they have it. Also completes an interrupted replacement.
 ///
 /// On the way back, it leaves alone a Job to which somebody else has given another image.
-pub async fn replace(api: &JsonApi, journal: &Journal, version: Version) -> Result<()> {
-    for stored in &journal.jobs {
+pub async fn replace(api: &JsonApi, record: &Record, version: Version) -> Result<()> {
+    for stored in &record.jobs {
         let name = stored.metadata.name.as_deref().unwrap_or_default();
         let changes =
-            Vec::from_iter(journal.changes.iter().filter(|change| change.is_of_job() && change.name == name));
+            Vec::from_iter(record.changes.iter().filter(|change| change.is_of_job() && change.name == name));
         if changes.is_empty() {
             continue;
         }
 
-        let live: Option<Job> = api.find_object(Some(&journal.namespace), name).await?;
+        let live: Option<Job> = api.find_object(Some(&record.namespace), name).await?;
         if let Some(live) = &live {
             let has = |version| with_images(live, &changes, version) == *live;
             let is_known = live.metadata.uid == stored.metadata.uid || has(Version::New) || has(Version::Old);
@@ -82,7 +133,7 @@ pub async fn replace(api: &JsonApi, journal: &Journal, version: Version) -> Resu
                 continue;
             }
             if !has(version) || live.metadata.deletion_timestamp.is_some() {
-                delete(api, journal, live, version).await.with_context(|| format!("replace job/{name}"))?;
+                delete(api, record, live, version).await.with_context(|| format!("replace job/{name}"))?;
             } else if version == Version::New {
                 continue;
             }
@@ -102,10 +153,10 @@ pub async fn replace(api: &JsonApi, journal: &Journal, version: Version) -> Resu
 }
 
 /// Brings back, unchanged, each Job that an interrupted replacement has deleted, so that the project is whole again.
-pub async fn complete_project(api: &JsonApi, journal: &Journal) -> Result<()> {
-    for stored in &journal.jobs {
+pub async fn complete_project(api: &JsonApi, record: &Record) -> Result<()> {
+    for stored in &record.jobs {
         if api
-            .find_object::<Job>(Some(&journal.namespace), stored.metadata.name.as_deref().unwrap_or_default())
+            .find_object::<Job>(Some(&record.namespace), stored.metadata.name.as_deref().unwrap_or_default())
             .await?
             .is_none()
         {
@@ -142,14 +193,13 @@ fn successor(stored: &Job, changes: &[&Change]) -> Job {
 }
 
 /// Returns once the Job and its pods are gone.
-async fn delete(api: &JsonApi, journal: &Journal, job: &Job, version: Version) -> Result<()> {
+async fn delete(api: &JsonApi, record: &Record, job: &Job, version: Version) -> Result<()> {
     let path = Resource::of::<Job>()
-        .object_path(Some(&journal.namespace), job.metadata.name.as_deref().unwrap_or_default())?;
+        .object_path(Some(&record.namespace), job.metadata.name.as_deref().unwrap_or_default())?;
     let path = format!("{path}?fieldManager={MANAGER}");
     if version == Version::New {
         // By this annotation, `isopod undo` tells the first write of an update from the last of the one before.
-        api.merge_patch(&path, &json!({"metadata": {"annotations": {UPDATE_BACKUP: journal.backup}}}))
-            .await?;
+        api.merge_patch(&path, &json!({"metadata": {"annotations": {UPDATE_BACKUP: record.backup}}})).await?;
     }
 
     let uid = job.metadata.uid.as_deref().unwrap_or_default();
@@ -211,13 +261,13 @@ mod tests {
             ("Deployment/web Deployment/db", ""),
         ] {
             let changes = changed.split(' ').filter_map(|word| word.split_once('/'));
-            let mut journal = Journal {
+            let mut record = Record {
                 changes: changes.map(|(kind, name)| change(kind, name)).collect(),
-                ..Journal::default()
+                ..Record::default()
             };
-            journal.baseline.workloads = ["deployment/web".to_owned()].into();
+            record.baseline.workloads = ["deployment/web".to_owned()].into();
 
-            let stages = stages(&survey.listing.applications[0], &journal);
+            let stages = stages(&survey.listing.applications[0], &record);
             let order = Vec::from_iter(stages.iter().flat_map(|stage| &stage.changes).map(Change::workload));
             assert_eq!(order.join(" "), want);
             assert!(
@@ -225,6 +275,44 @@ mod tests {
                 "web is not watched meanwhile"
             );
         }
+    }
+
+    /// An update of `web` and `migrate` that has stopped the unchanged `db` for its backup.
+    fn stopped_for_backup() -> Record {
+        let mut record = Record {
+            namespace: "home".into(),
+            changes: vec![change("Deployment", "web"), change("Job", "migrate")],
+            backup: Some("before".into()),
+            jobs: vec![Job::default()],
+            ..Record::default()
+        };
+        record.baseline.workloads = ["deployment/web", "deployment/db"].map(String::from).into();
+        record.baseline.ports.open =
+            ["deployment/web:22", "deployment/db:80", "deployment/db:5432"].map(String::from).into();
+        record.baseline.ports.pages = ["deployment/db:80".to_owned()].into();
+        record
+    }
+
+    #[test]
+    fn a_job_waits_for_the_database_that_the_backup_has_stopped() {
+        let survey = survey(&project_with_migration());
+        let (application, record) = (&survey.listing.applications[0], stopped_for_backup());
+        let database = BTreeSet::from(["deployment/db".to_owned()]);
+
+        let first = &stages(application, &record)[0];
+        assert!(first.changes.is_empty() && first.baseline.workloads == database);
+
+        let Baseline { workloads, ports, .. } = unaffected(application, &record).baseline;
+        assert_eq!((workloads, ports.open), (database, ["deployment/db:5432".to_owned()].into()));
+    }
+
+    #[test]
+    fn the_changed_services_have_no_pods_while_a_job_migrates_their_data() {
+        let survey = survey(&project_with_migration());
+        let record = stopped_for_backup();
+
+        assert_eq!(waiting_workloads(&survey, &record), [("deployment/web".to_owned(), 1)].into());
+        assert!(waiting_workloads(&survey, &Record { jobs: Vec::new(), ..record }).is_empty());
     }
 
     #[test]

@@ -1,15 +1,17 @@
 //! `isopod update`: finds newer images, and installs them so that they can be taken back.
 //!
 //! `survey` finds the images that applications run, and `registry` asks where their tags point now. `listing` prints
-//! that. For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, the
-//! crate `backup` saves the data, `jobs` runs a project's migrations, `workloads` changes the templates, and `watch`
-//! judges the outcome. If that is bad, the old images are set while the restore holds the pods back, so neither
-//! version sees the other's data.
+//! that. For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, `switch`
+//! saves the data and exchanges the images with the pods stopped, `jobs` runs a project's migrations, and `watch` judges
+//! the outcome. If that is bad, the old images are set while the restore holds the pods back, so neither version sees
+//! the other's data.
 //!
-//! Nothing in the application changes before the `journal` is stored, and each later step can be repeated.
+//! An update is one `entry` of the journal, which holds its `record`. Its stop and its rollback are steps of that entry.
+//! Nothing in the application changes before the entry is open, and each later step can be repeated.
 //!
 //! # Invariants
 //!
+//! - No pod of an old image runs between the last save of the data and the new images.
 //! - An old migration never runs again.
 //! - What could not be checked is unknown, never current.
 
@@ -17,20 +19,21 @@
 
 mod command;
 mod declarations;
+mod entry;
 mod execute;
 mod helm;
 mod jobs;
-mod journal;
 mod listing;
-mod lock;
 mod logins;
 mod notices;
 mod plan;
 mod pull;
+mod record;
 mod reference;
 mod registry;
 mod services;
 mod survey;
+mod switch;
 pub mod take_back;
 #[cfg(test)]
 mod testing;

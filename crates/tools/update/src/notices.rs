@@ -8,7 +8,13 @@ use application::image_version::digits;
 use client::JsonApi;
 use serde_json::Value;
 
-use crate::journal::Change;
+use crate::record::Change;
+
+pub const UPDATED: &str = "is updated";
+pub const NOT_UPDATED: &str = "could not be updated";
+pub const FAILED: &str = "has failed its update";
+pub const TAKEN_BACK: &str = "has failed its update, which was taken back";
+pub const UNFINISHED: &str = "has failed its update, which is unfinished";
 
 const VERSION_LABELS: [&str; 2] = ["org.opencontainers.image.version", "org.label-schema.version"];
 

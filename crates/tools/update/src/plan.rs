@@ -9,7 +9,7 @@ use backup::{ApplicationData, Members};
 use serde::Serialize;
 use terminal::{WithoutTerminal, command};
 
-use crate::journal::{Change, Journal, Phase};
+use crate::record::{Change, Phase, Record};
 use crate::reference::Reference;
 use crate::registry::Answers;
 use crate::services;
@@ -216,23 +216,23 @@ impl Plan {
     }
 
     /// `age` is that of an outdated backup.
-    pub fn continuing(journal: &Journal, age: Option<&str>) -> Plan {
+    pub fn continuing(record: &Record, age: Option<&str>) -> Plan {
         let warning = age
             .map(|age| format!("the backup is {age}, so its data returns only if you agree to that again"));
         Plan {
             warnings: Vec::from_iter(warning),
-            namespace: journal.namespace.clone(),
-            application: journal.application.clone(),
-            changes: journal.changes.clone(),
-            data: journal.data.clone(),
-            interrupted: Some(journal.phase),
-            backup: journal.backup.clone(),
+            namespace: record.namespace.clone(),
+            application: record.application.clone(),
+            changes: record.changes.clone(),
+            data: record.data.clone(),
+            interrupted: Some(record.phase),
+            backup: record.backup.clone(),
             ..Plan::default()
         }
     }
 
-    pub fn taking_back(journal: &Journal, age: Option<&str>) -> Plan {
-        Plan { is_given_up: true, ..Plan::continuing(journal, age) }
+    pub fn taking_back(record: &Record, age: Option<&str>) -> Plan {
+        Plan { is_given_up: true, ..Plan::continuing(record, age) }
     }
 
     fn steps(&self) -> Vec<String> {
@@ -247,14 +247,22 @@ impl Plan {
 
         let mut steps = Vec::new();
         match self.interrupted {
-            None => {
+            Some(Phase::Preparing) if self.is_given_up => {
+                return vec![
+                    "Start the application on the old images. No new image has used its data.".into(),
+                ];
+            }
+            None | Some(Phase::Preparing) if self.backup.is_none() => {
                 steps.push("Pull the new images, and keep the old ones on the nodes.".to_owned());
-                steps.extend((!self.data.is_empty()).then(|| format!("Back up {places}.")));
+                if !self.data.is_empty() {
+                    steps.push(format!("Back up {places}."));
+                    steps.push("Stop the pods that use this data, and save their last changes.".into());
+                }
             }
             Some(Phase::Updating) if self.is_given_up => {
                 return vec![format!("Bring back the old images{data}.")];
             }
-            Some(Phase::Updating) => {}
+            None | Some(Phase::Preparing | Phase::Updating) => {}
             Some(Phase::ReturningImages) => {
                 return vec!["The update has failed. Bring back the old images.".into()];
             }

@@ -9,7 +9,7 @@ use client::JsonApi;
 use recovery::pull::{self, Image, Progress, Puller, until_pulled};
 
 use crate::UserLogins;
-use crate::journal::{Change, Journal};
+use crate::record::{Change, Record};
 use crate::survey::{Survey, find_container};
 
 /// The pause between two pulls with the user's login.
@@ -32,13 +32,13 @@ impl Wanted {
 }
 
 /// Returns once every node of the changed workloads has the images.
-pub async fn provide(api: &JsonApi, survey: &Survey, journal: &Journal, wanted: Wanted) -> Result<()> {
+pub async fn provide(api: &JsonApi, survey: &Survey, record: &Record, wanted: Wanted) -> Result<()> {
     let policy = if wanted == Wanted::Tags { "Always" } else { "IfNotPresent" };
     let mut created = Vec::new();
 
-    for workload in survey.workloads().filter(|workload| workload.object.namespace == journal.namespace) {
+    for workload in survey.workloads().filter(|workload| workload.object.namespace == record.namespace) {
         let Some(spec) = &workload.template.spec else { continue };
-        let changes = Vec::from_iter(journal.changes.iter().filter(|change| change.is_of(workload)));
+        let changes = Vec::from_iter(record.changes.iter().filter(|change| change.is_of(workload)));
 
         let mut images = BTreeMap::new();
         for change in &changes {
@@ -57,7 +57,7 @@ pub async fn provide(api: &JsonApi, survey: &Survey, journal: &Journal, wanted: 
 
         for node in nodes.into_iter().filter(|_| !images.is_empty()) {
             let puller =
-                Puller { namespace: &journal.namespace, id: &journal.id(), spec, node, images: &images };
+                Puller { namespace: &record.namespace, id: &record.id(), spec, node, images: &images };
             let pod = puller.create(api).await;
             created.push(pod.with_context(|| format!("create a pod that pulls for {}", workload.object))?);
         }
@@ -79,6 +79,6 @@ pub async fn as_user(user: &impl UserLogins, node: &str, image: &str) -> Result<
 }
 
 /// Deletes the pods that hold the images.
-pub async fn release(api: &JsonApi, journal: &Journal) -> Result<()> {
-    pull::release(api, &journal.namespace, &journal.id()).await
+pub async fn release(api: &JsonApi, record: &Record) -> Result<()> {
+    pull::release(api, &record.namespace, &record.id()).await
 }

@@ -1,18 +1,17 @@
-//! `isopod undo` of an application whose update is unfinished. Only the update's own rollback can end its journal.
+//! `isopod undo` of an application whose update is unfinished. Only the update's own rollback can close its entry.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use application::verdict::Unfinished;
+use anyhow::{Context, Result, ensure};
+use application::jobs;
 use client::JsonApi;
+use recovery::connection::Connection;
 use terminal::{StandardStreams, Terminal as _};
 
 use crate::Config;
+use crate::entry::{self, Interrupted, UpdateEntry};
 use crate::execute::Update;
-use crate::journal::Journal;
-use crate::lock::Lock;
 use crate::plan::Plan;
-use crate::survey::Survey;
 use crate::watch::Patience;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -20,42 +19,43 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Returns false, and changes nothing, unless the application has an unfinished update.
 pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<bool> {
     let api = &JsonApi::new(client::connect(config.kube.clone())?);
-    let has_its_name = |work: &Unfinished| matches!(work, Unfinished::Update { application, .. } if application == request.name);
-    if !Unfinished::read_all(api).await.context("look for an interrupted update")?.iter().any(has_its_name) {
+    let jobs = match jobs::read(api).await {
+        Err(error) if error.code() == Some(403) => return Ok(false),
+        jobs => jobs.context("look for an interrupted update")?,
+    };
+    let mut named = entry::unfinished(&jobs).map(|(_, update)| update).filter(|update| {
+        update.application == request.name && request.namespace.is_none_or(|own| own == update.namespace)
+    });
+    let Some(update) = named.next() else { return Ok(false) };
+
+    // Without a namespace, the name must not also be that of another application.
+    let listing = application::list(api, request.namespace).await?;
+    ensure!(
+        named.next().is_none()
+            && listing.named(request.name).iter().all(|own| own.namespace == update.namespace),
+        "several namespaces have an application {}. Name one with -n",
+        request.name
+    );
+
+    let Some(interrupted) = Interrupted::find(api, &update.namespace, &update.application).await? else {
         return Ok(false);
-    }
-
-    let survey = Survey::read(api, request.namespace).await?;
-    let Ok(application) = survey.listing.find(request.name) else { return Ok(false) };
-    let lock = match request.consent.dry_run {
-        true => None,
-        false => Some(Lock::take(&config.kube, api, application).await?),
     };
-
-    let outcome = async {
-        let Some(journal) = Journal::load(api, application).await? else { return Ok(false) };
-        roll_back(config, api, request, lock.as_ref(), journal).await.map(|()| true)
-    };
-    let outcome = outcome.await;
-    if let Some(lock) = lock {
-        lock.release().await;
-    }
-    outcome
+    roll_back(config, api, request, interrupted).await.map(|()| true)
 }
 
-/// A dry run has no `lock`.
 async fn roll_back(
     config: &Config,
     api: &JsonApi,
     request: &undo::OfApplication<'_>,
-    lock: Option<&Lock>,
-    mut journal: Journal,
+    interrupted: Interrupted,
 ) -> Result<()> {
     let consent = request.consent;
-    let outdated_backup = journal.outdated_backup(jiff::Timestamp::now());
-    let is_approved =
-        consent.approve(&config.cluster, &Plan::taking_back(&journal, outdated_backup.as_deref()))?;
-    let Some(lock) = lock.filter(|_| is_approved) else { return Ok(()) };
+    let outdated_backup = interrupted.outdated_backup();
+    if !consent
+        .approve(&config.cluster, &Plan::taking_back(&interrupted.record, outdated_backup.as_deref()))?
+    {
+        return Ok(());
+    }
 
     // A rollback starts its pods in their order, so it waits even if the user wants no check.
     let wait_timeout = request.wait_timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(WAIT_TIMEOUT);
@@ -63,12 +63,12 @@ async fn roll_back(
     let update = Update {
         config,
         api,
-        lock,
+        entry: UpdateEntry::resume(Connection::new(config.kube.clone())?, &interrupted).await?,
         consent,
         patience: Patience { wait_timeout, watch: Duration::ZERO },
         keeps_data: config.backups.is_none() || outdated_backup.is_some() && cannot_ask,
         outdated_backup,
         is_given_up: true,
     };
-    update.finish(&mut journal).await
+    update.finish(interrupted.record).await.result
 }

@@ -12,7 +12,7 @@ use application::{Application, Readiness, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::journal::{Baseline, Change, Journal};
+use crate::record::{Baseline, Change, Record};
 use crate::services;
 use crate::survey::{Survey, find_container, has_ended};
 use crate::workloads::{Version, present_image};
@@ -65,22 +65,17 @@ pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baselin
 }
 
 /// Waits until the application has answered on this version for long enough, or the patience has run out.
-pub async fn watch(
-    api: &JsonApi,
-    journal: &Journal,
-    version: Version,
-    patience: Patience,
-) -> Result<Outcome> {
+pub async fn watch(api: &JsonApi, record: &Record, version: Version, patience: Patience) -> Result<Outcome> {
     let mut watch = Watch::new(patience.wait_timeout, patience.watch);
 
     loop {
         // A silent API server or node says nothing about the application, and must not cost its data.
-        match observe(api, journal, version).await {
+        match observe(api, record, version).await {
             Err(error) => watch.retry(error)?,
             Ok((survey, sample, earlier_faults)) => {
                 let is_foreign =
                     |change: &&Change| present_image(&survey, change) != Some(version.image(change));
-                if let Some(change) = journal.changes.iter().find(is_foreign) {
+                if let Some(change) = record.changes.iter().find(is_foreign) {
                     return Ok(Outcome::Superseded(change.workload()));
                 }
 
@@ -96,13 +91,9 @@ pub async fn watch(
 }
 
 /// Also returns the faults of the application that do not count against the version.
-async fn observe(
-    api: &JsonApi,
-    journal: &Journal,
-    version: Version,
-) -> Result<(Survey, Sample, Vec<String>)> {
-    let scope = Scope::new(Some(&journal.namespace), Depth::Ports);
-    let now = Observation::make_again(api, &scope, &journal.baseline.ports).await?;
+async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<(Survey, Sample, Vec<String>)> {
+    let scope = Scope::new(Some(&record.namespace), Depth::Ports);
+    let now = Observation::make_again(api, &scope, &record.baseline.ports).await?;
 
     let mut sample = Sample::default();
     let mut earlier_faults = Vec::new();
@@ -110,23 +101,23 @@ async fn observe(
         for fault in verdict.faults.iter().filter(|fault| fault.state != State::Unfinished) {
             let workload = application.workloads.iter().find(|workload| workload.object == fault.object);
             let counts = match &fault.port {
-                Some(port) => journal.baseline.includes(port),
-                None => workload.is_some_and(|workload| is_watched(workload, journal, version)),
+                Some(port) => record.baseline.includes(port),
+                None => workload.is_some_and(|workload| is_watched(workload, record, version)),
             };
 
             if counts {
                 sample.faults.push(fault.clone());
-            } else if application.name == journal.application {
+            } else if application.name == record.application {
                 earlier_faults.push(fault.text.clone());
             }
         }
     }
 
-    sample.look_for_rest(api, &journal.namespace, &now).await;
+    sample.look_for_rest(api, &record.namespace, &now).await;
 
     let survey = Survey { objects: now.objects, listing: now.listing, ..Survey::default() }.complete()?;
-    for workload in survey.workloads().filter(|workload| is_watched(workload, journal, version)) {
-        let changes = Vec::from_iter(journal.changes.iter().filter(|change| change.is_of(workload)));
+    for workload in survey.workloads().filter(|workload| is_watched(workload, record, version)) {
+        let changes = Vec::from_iter(record.changes.iter().filter(|change| change.is_of(workload)));
         sample.follow(workload, !changes.is_empty());
         sample.faults.extend(pending_change(&survey, workload, &changes, version));
     }
@@ -139,9 +130,9 @@ async fn observe(
     Ok((survey, sample, earlier_faults))
 }
 
-fn is_watched(workload: &Workload, journal: &Journal, version: Version) -> bool {
-    let has_worked = journal.baseline.workloads.contains(&workload.object.to_string());
-    let is_updated = version == Version::New && journal.changes.iter().any(|change| change.is_of(workload));
+fn is_watched(workload: &Workload, record: &Record, version: Version) -> bool {
+    let has_worked = record.baseline.workloads.contains(&workload.object.to_string());
+    let is_updated = version == Version::New && record.changes.iter().any(|change| change.is_of(workload));
 
     // On the way back, a migration does not run again.
     if workload.object.kind == "Job" {

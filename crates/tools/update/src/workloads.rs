@@ -1,4 +1,4 @@
-//! Changes the images of workloads, and ends the pods of a version that is taken back.
+//! Changes the images of workloads, and ends the pods of the version that is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,16 +6,16 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use application::compose::{FAILED_IMAGES, TAGGED_IMAGE};
 use application::image_names::without_digest;
-use application::{ObjectRef, Workload};
+use application::{Application, ObjectRef, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::object::Id;
 use recovery::typed::annotation;
-use serde_json::json;
+use serde_json::{Value, json};
 use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 
 use crate::UserLogins;
-use crate::journal::{Change, Journal, MANAGER};
+use crate::record::{Change, MANAGER, Record};
 use crate::reference::Reference;
 use crate::survey::{Survey, find_container, pull_policy};
 
@@ -75,18 +75,18 @@ pub async fn record_tags(
 
 /// Lets a project's tags mean the new images, as after a pull. Otherwise a service that `up` creates anew would run the
 /// old image on the new one's data.
-pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, journal: &Journal) -> Result<()> {
+pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, record: &Record) -> Result<()> {
     let survey = Survey::read(api, None).await?.complete()?;
     let is_updated = |workload: &Workload| {
-        workload.object.namespace == journal.namespace
-            && journal.changes.iter().any(|change| change.is_of(workload))
+        workload.object.namespace == record.namespace
+            && record.changes.iter().any(|change| change.is_of(workload))
     };
     let (updated, others): (Vec<&Workload>, Vec<&Workload>) =
         survey.workloads().partition(|workload| is_updated(workload));
 
     // Another service with that tag would get the new image at its next `up`, without a backup.
     let tag = |image: &str| Reference::parse(without_digest(image));
-    let mut changes = journal.changes.clone();
+    let mut changes = record.changes.clone();
     changes.retain(|change| {
         others.iter().flat_map(|other| &other.images).all(|theirs| tag(&theirs.image) != tag(&change.new))
     });
@@ -99,34 +99,116 @@ pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, journal: &Journal)
     record_tags(api, user, &Vec::from_iter(updated.into_iter().cloned()), &changes).await
 }
 
-/// Leaves Jobs and the superseded containers alone. `survey` is that of the journal's namespace.
-pub async fn set_images(api: &JsonApi, survey: &Survey, journal: &Journal, version: Version) -> Result<()> {
-    for workload in survey.workloads().filter(|workload| workload.object.kind != "Job") {
-        let own = journal.changes.iter().filter(|change| change.is_of(workload));
-        let changes = Vec::from_iter(own.filter(|change| !is_superseded(survey, change)));
-        if changes.is_empty() {
+/// Leaves Jobs and the superseded containers alone. `survey` is that of the record's namespace.
+pub async fn set_images(api: &JsonApi, survey: &Survey, record: &Record, version: Version) -> Result<()> {
+    send_all(api, patches(survey, record, version)).await
+}
+
+/// Sets the new images, and scales the record's waiting workloads to zero in the same request.
+pub async fn switch(api: &JsonApi, survey: &Survey, record: &Record) -> Result<()> {
+    send_all(api, switch_patches(survey, record)).await
+}
+
+/// Fails if the cluster would refuse [`switch`], as by a policy on images. It changes nothing.
+pub async fn try_switch(api: &JsonApi, survey: &Survey, record: &Record) -> Result<()> {
+    for (workload, patch) in switch_patches(survey, record) {
+        send(api, workload, &patch, "&dryRun=All").await?;
+    }
+    Ok(())
+}
+
+/// Gives the old digests to the containers that are about to be stopped, and pull their tag at every start. If the
+/// update is then cancelled, they would otherwise come back with the new image.
+pub async fn pin_old_images(api: &JsonApi, application: &Application, record: &Record) -> Result<()> {
+    for (workload, patch) in pin_patches(application, record) {
+        send(api, workload, &patch, "").await?;
+    }
+    Ok(())
+}
+
+fn pin_patches<'a>(application: &'a Application, record: &Record) -> Vec<(&'a Workload, Value)> {
+    let mut patches = Vec::new();
+    for workload in application.workloads.iter().filter(|workload| workload.desired_pods > 0) {
+        let mut mounts = application.data.iter().flat_map(|data| &data.mounts);
+        let follows_tag = |change: &&Change| {
+            change.is_of(workload)
+                && change.written != change.old
+                && pull_policy(workload, &change.container) == "Always"
+        };
+        let changes: Vec<&Change> = record.changes.iter().filter(follows_tag).collect();
+        if changes.is_empty() || !mounts.any(|mount| mount.workload == workload.object) {
             continue;
         }
 
-        let request = http::Request::patch(format!("{}?fieldManager={MANAGER}", workload.path()))
-            .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
-            .body(
-                serde_json::to_vec(&patch(workload, &changes, version, journal.backup.as_deref()))?.into(),
-            )?;
-        api.send(request).await.with_context(|| format!("change the images of {}", workload.object))?;
+        // It is an update to the old image, which keeps the pull policy and records no failure.
+        let to_old: Vec<Change> =
+            changes.into_iter().map(|change| Change { new: change.old.clone(), ..change.clone() }).collect();
+        let mut patch = patch(workload, &to_old.iter().collect::<Vec<_>>(), Version::New, None);
+        patch["metadata"]["annotations"] =
+            json!({REPLACED_IMAGES: patch["metadata"]["annotations"][REPLACED_IMAGES]});
+        patches.push((workload, patch));
+    }
+    patches
+}
 
-        let application::ObjectRef { kind, namespace, name } = &workload.object;
+/// Gives their replicas back to those of the record's changed workloads that [`switch`] has scaled to zero.
+pub async fn start_waiting(api: &JsonApi, record: &Record) -> Result<()> {
+    if record.waiting.is_empty() {
+        return Ok(());
+    }
+
+    let survey = Survey::read(api, Some(&record.namespace)).await?.complete()?;
+    for workload in survey.workloads().filter(|own| record.changes_workload(own) && own.desired_pods == 0) {
+        if let Some(replicas) = record.waiting.get(&workload.object.to_string()) {
+            let path = format!("{}?fieldManager={MANAGER}", workload.path());
+            let scaled = api.merge_patch(&path, &json!({"spec": {"replicas": replicas}})).await;
+            scaled.with_context(|| format!("start {}", workload.object))?;
+        }
+    }
+    Ok(())
+}
+
+fn patches<'a>(survey: &'a Survey, record: &Record, version: Version) -> Vec<(&'a Workload, Value)> {
+    let mut patches = Vec::new();
+    for workload in survey.workloads().filter(|workload| workload.object.kind != "Job") {
+        let own = record.changes.iter().filter(|change| change.is_of(workload));
+        let changes = Vec::from_iter(own.filter(|change| !is_superseded(survey, change)));
+        if !changes.is_empty() {
+            patches.push((workload, patch(workload, &changes, version, record.backup.as_deref())));
+        }
+    }
+    patches
+}
+
+fn switch_patches<'a>(survey: &'a Survey, record: &Record) -> Vec<(&'a Workload, Value)> {
+    let mut patches = patches(survey, record, Version::New);
+    for (workload, patch) in &mut patches {
+        if record.waiting.contains_key(&workload.object.to_string()) {
+            patch["spec"]["replicas"] = 0.into();
+        }
+    }
+    patches
+}
+
+async fn send_all(api: &JsonApi, patches: Vec<(&Workload, Value)>) -> Result<()> {
+    for (workload, patch) in patches {
+        send(api, workload, &patch, "").await?;
+
+        let ObjectRef { kind, namespace, name } = &workload.object;
         recovery::rollout::replace_stuck_pods(api, &Id::new(("apps", kind), namespace, name)).await?;
     }
     Ok(())
 }
 
-fn patch(
-    workload: &Workload,
-    changes: &[&Change],
-    version: Version,
-    backup: Option<&str>,
-) -> serde_json::Value {
+/// `options` continues the request's query.
+async fn send(api: &JsonApi, workload: &Workload, patch: &Value, options: &str) -> Result<()> {
+    let request = http::Request::patch(format!("{}?fieldManager={MANAGER}{options}", workload.path()))
+        .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
+        .body(serde_json::to_vec(patch)?.into())?;
+    api.send(request).await.map(drop).with_context(|| format!("change the images of {}", workload.object))
+}
+
+fn patch(workload: &Workload, changes: &[&Change], version: Version, backup: Option<&str>) -> Value {
     let mut spec = json!({});
     for (list, is_init) in [("containers", false), ("initContainers", true)] {
         let mut entries = Vec::new();
@@ -174,32 +256,39 @@ fn patch(
     patch
 }
 
-/// Which pods must end on the way back.
+/// Which pods must end.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Ending {
-    /// A pod from before the update may go on serving.
-    NewPods,
-    /// Its successor would follow the tag, perhaps to the new image.
-    AlsoUnpinnedPods,
+    /// For the switch to the new images.
+    Old,
+    /// For the way back. A pod from before the update may go on serving.
+    New,
+    /// For the way back with the data. The successor of such a pod would follow the tag, perhaps to the new image.
+    NewAndUnpinned,
 }
 
 impl Ending {
     fn applies_to(self, change: &Change, spec: Option<&PodSpec>) -> bool {
         let container = spec.and_then(|spec| find_container(spec, &change.container));
-        container.and_then(|container| container.image.as_ref()).is_some_and(|image| {
-            *image == change.new
-                || self == Ending::AlsoUnpinnedPods && *image == change.written && *image != change.old
-        })
+        let Some(image) = container.and_then(|container| container.image.as_ref()) else { return false };
+
+        match self {
+            Ending::Old => !change.is_of_job() && (*image == change.written || *image == change.old),
+            Ending::New => *image == change.new,
+            Ending::NewAndUnpinned => {
+                *image == change.new || *image == change.written && *image != change.old
+            }
+        }
     }
 }
 
-/// Returns once the pods of the version that is taken back are gone.
-pub async fn end_pods(api: &JsonApi, journal: &Journal, ending: Ending) -> Result<()> {
-    let workload = |change: &Change| ObjectRef::new(&change.kind, &journal.namespace, &change.name);
-    let workloads: Vec<ObjectRef> = journal.changes.iter().map(workload).collect();
+/// Returns once the chosen pods are gone, and nothing is left that would create others.
+pub async fn end_pods(api: &JsonApi, record: &Record, ending: Ending) -> Result<()> {
+    let workload = |change: &Change| ObjectRef::new(&change.kind, &record.namespace, &change.name);
+    let workloads: Vec<ObjectRef> = record.changes.iter().map(workload).collect();
 
     let is_outgoing = |own: &ObjectRef, spec: &PodSpec| {
-        journal.changes.iter().any(|change| workload(change) == *own && ending.applies_to(change, Some(spec)))
+        record.changes.iter().any(|change| workload(change) == *own && ending.applies_to(change, Some(spec)))
     };
     recovery::rollout::end_pods(api, &workloads, is_outgoing).await
 }
@@ -255,6 +344,52 @@ mod tests {
     }
 
     #[test]
+    fn every_pod_of_the_old_image_ends_before_the_data_is_released() {
+        for (image, ends) in [("app:1", true), ("app:1@sha256:old", true), ("app:1@sha256:new", false)] {
+            let survey = survey(&deployment("web", image, ""));
+            assert_eq!(
+                Ending::Old.applies_to(&change(), survey.objects.pods[0].spec.as_ref()),
+                ends,
+                "{image}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_switch_scales_down_only_the_workloads_that_wait_for_a_job() {
+        let survey = survey(&deployment("web", "app:1", ""));
+        let mut record = Record { changes: vec![change()], ..Record::default() };
+        assert_eq!(switch_patches(&survey, &record)[0].1["spec"].get("replicas"), None);
+
+        record.waiting.insert("deployment/web".into(), 2);
+        assert_eq!(switch_patches(&survey, &record)[0].1["spec"]["replicas"], 0);
+    }
+
+    #[test]
+    fn a_container_that_pulls_its_tag_at_every_start_is_pinned_before_it_is_stopped() {
+        for (policy, has_data, is_pinned) in
+            [("Always", true, true), ("IfNotPresent", true, false), ("Always", false, false)]
+        {
+            let mut objects = deployment("web", "app:1", "");
+            let spec = &mut objects[0]["spec"]["template"]["spec"];
+            spec["containers"][0]["imagePullPolicy"] = policy.into();
+            if has_data {
+                spec["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+                spec["volumes"] = json!([{"name": "data", "hostPath": {"path": "/srv/web"}}]);
+            }
+            let survey = survey(&objects);
+            let record = Record { changes: vec![change()], ..Record::default() };
+
+            let patches = pin_patches(&survey.listing.applications[0], &record);
+
+            let specs: Vec<&Value> =
+                patches.iter().map(|(_, patch)| &patch["spec"]["template"]["spec"]).collect();
+            let pinned = json!({"containers": [{"name": "main", "image": "app:1@sha256:old"}]});
+            assert_eq!(specs, Vec::from_iter(is_pinned.then_some(&pinned)), "{policy} {has_data}");
+        }
+    }
+
+    #[test]
     fn only_the_pinned_old_image_may_meet_the_restored_data() {
         for (image, ends, is_foreign) in [
             ("app:1@sha256:new", [true, true], false),
@@ -266,7 +401,7 @@ mod tests {
             let spec = survey.objects.pods[0].spec.as_ref();
 
             assert_eq!(
-                [Ending::NewPods, Ending::AlsoUnpinnedPods].map(|ending| ending.applies_to(&change(), spec)),
+                [Ending::New, Ending::NewAndUnpinned].map(|ending| ending.applies_to(&change(), spec)),
                 ends
             );
             assert_eq!(is_superseded(&survey, &change()), is_foreign, "{image}");

@@ -273,8 +273,11 @@ fn each_site_of_a_ready_pod_is_examined_once_and_only_at_the_clusters_own_addres
 
 #[test]
 fn unfinished_work_counts_for_its_own_application_and_names_its_command() {
-    let update =
-        |namespace: &str| Unfinished::Update { namespace: namespace.into(), application: "blog".into() };
+    let update = |namespace: &str| Unfinished::Update {
+        id: "change-1".into(),
+        namespace: namespace.into(),
+        application: "blog".into(),
+    };
     let job = |job: Value| Unfinished::Job(serde_json::from_value(job).unwrap());
 
     for (work, state, advice) in [

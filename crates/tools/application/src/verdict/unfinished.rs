@@ -5,81 +5,70 @@
 use std::fmt;
 
 use client::{ApiError, JsonApi};
-use serde::Deserialize;
 use terminal::{CommandLine, command};
 
 use crate::advice;
 use crate::jobs::{self, Job, Kind};
 use crate::model::Application;
-use crate::update_lease;
-
-const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-const UPDATE_PREFIX: &str = "isopod-update-";
+use crate::updates::UpdateSummary;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Unfinished {
-    Update { namespace: String, application: String },
+    /// An update's entry, which stands for its steps too.
+    Update {
+        id: String,
+        namespace: String,
+        application: String,
+    },
     Job(Box<Job>),
-}
-
-/// The part of an update's journal that says which application it concerns.
-#[derive(Deserialize)]
-struct UpdateJournal {
-    namespace: String,
-    application: String,
 }
 
 impl Unfinished {
     /// The work that is a problem, which an update is only once its command has ended. Empty if the user may not see it.
     pub async fn read(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
-        let begun = Unfinished::read_all(api).await?;
+        let mut jobs = read_jobs(api).await?;
         let mut running = Vec::new();
         let mut has_abandoned_update = false;
-        for work in &begun {
-            let Unfinished::Update { namespace, application } = work else { continue };
-            match update_lease::is_running(api, namespace, application).await? {
-                true => running.push(work.clone()),
+        for update in jobs.iter().filter(|job| job.is_open && job.update.is_some()) {
+            match jobs::is_running(api, update).await? {
+                true => running.push(update.id.clone()),
                 false => has_abandoned_update = true,
             }
         }
 
-        // An update that seems abandoned may have finished since its journal was read.
-        let mut found = if has_abandoned_update { Unfinished::read_all(api).await? } else { begun };
-        found.retain(|work| !running.contains(work));
-        Ok(found)
+        // An update that seems abandoned may have finished since the journal was read.
+        if has_abandoned_update {
+            jobs = read_jobs(api).await?;
+        }
+        jobs.retain(|job| !running.iter().any(|id| id == job.entry_id()));
+        Ok(Unfinished::among(&jobs))
     }
 
-    /// As [`Unfinished::read`], with the running updates. Updates come first, because continuing one also finishes its
-    /// restore.
+    /// As [`Unfinished::read`], with the running updates.
     pub async fn read_all(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
-        let listed = match api.listing_metadata().list(CONFIG_MAPS).await {
-            Err(error) if error.code() == Some(403) => return Ok(Vec::new()),
-            listed => listed?,
-        };
-        let names: Vec<&str> =
-            listed.iter().filter_map(|object| object["metadata"]["name"].as_str()).collect();
+        Ok(Unfinished::among(&read_jobs(api).await?))
+    }
 
-        let mut found = Vec::new();
-        for name in names.iter().filter(|name| name.starts_with(UPDATE_PREFIX)) {
-            let stored = api.find(&format!("{CONFIG_MAPS}/{name}")).await?.unwrap_or_default();
-            // The next update of its application reports a journal that is damaged.
-            if let Ok(UpdateJournal { namespace, application }) =
-                serde_json::from_str(stored["data"]["journal"].as_str().unwrap_or_default())
-            {
-                found.push(Unfinished::Update { namespace, application });
-            }
-        }
+    /// The unfinished work among `jobs`. Updates come first, because continuing one also finishes its restore.
+    fn among(jobs: &[Job]) -> Vec<Unfinished> {
+        let updates: Vec<(&Job, UpdateSummary)> = jobs
+            .iter()
+            .filter(|job| job.is_open)
+            .filter_map(|job| Some((job, UpdateSummary::of(job)?)))
+            .collect();
+        let others = jobs.iter().filter(|job| {
+            !job.is_finished() && updates.iter().all(|(update, _)| update.id != job.entry_id())
+        });
 
-        if names.contains(&jobs::CONFIG_MAP) || names.contains(&jobs::EARLIER_CONFIG_MAP) {
-            let unfinished = jobs::read(api).await?.into_iter().filter(|job| !job.is_finished());
-            found.extend(unfinished.map(|job| Unfinished::Job(Box::new(job))));
-        }
-        Ok(found)
+        let updates = updates.iter().cloned().map(|(job, UpdateSummary { namespace, application, .. })| {
+            Unfinished::Update { id: job.id.clone(), namespace, application }
+        });
+        updates.chain(others.map(|job| Unfinished::Job(Box::new(job.clone())))).collect()
     }
 
     pub fn concerns(&self, other: &Application) -> bool {
         match self {
-            Unfinished::Update { namespace, application } => {
+            Unfinished::Update { namespace, application, .. } => {
                 *namespace == other.namespace && *application == other.name
             }
             Unfinished::Job(job) => job.unfinished_places().any(|place| place.belongs_to(other)),
@@ -89,7 +78,9 @@ impl Unfinished {
     /// A sentence with the command that continues the work.
     pub fn advice(&self) -> String {
         let command = match self {
-            Unfinished::Update { namespace, application } => command!("update -n", namespace, application),
+            Unfinished::Update { namespace, application, .. } => {
+                command!("update -n", namespace, application)
+            }
             Unfinished::Job(job) if job.command.is_empty() => {
                 return "If it was interrupted, repeat that command".to_owned();
             }
@@ -103,10 +94,17 @@ impl Unfinished {
         match self {
             Unfinished::Job(job) if job.kind != Kind::Step => job.way_back(&[]),
             Unfinished::Job(_) => None,
-            Unfinished::Update { namespace, application } => {
-                Some(advice::isopod(command!("undo -n", namespace, application)))
+            Unfinished::Update { id, namespace, application } => {
+                Some(advice::isopod(command!("undo -n", namespace, application, "--change", id)))
             }
         }
+    }
+}
+
+async fn read_jobs(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
+    match jobs::read(api).await {
+        Err(error) if error.code() == Some(403) => Ok(Vec::new()),
+        jobs => jobs,
     }
 }
 

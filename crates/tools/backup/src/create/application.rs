@@ -4,7 +4,6 @@
 //! changes neither the status of the cluster's backups nor which of them expire.
 
 use anyhow::{Result, ensure};
-use application::Application;
 use jiff::Timestamp;
 use recovery::connection::Connection;
 use recovery::lock::{Lock, Overtaken};
@@ -35,21 +34,13 @@ pub(super) fn create(config: &Config, api: &Connection, options: &CreateOptions,
     let data = ApplicationData::all(&members.all);
     ensure!(!data.is_empty(), "the application {name} has neither volumes nor host paths to back up");
 
-    save(config, api, &data, true).map(drop)
-}
-
-/// Makes an ordinary backup of the `members` before an update, except that it expires. Returns its name, and fails
-/// unless it is complete. The update has warned of the places that backups do not cover.
-pub fn save_before_update(config: &Config, api: &Connection, members: &[&Application]) -> Result<String> {
-    let mut data = ApplicationData::all(members);
-    data.keep_covered(api)?;
-    save(config, api, &data, false)
+    repeat_if_overtaken(|| try_saving(config, api, &data))
 }
 
 /// A restore of the same files ends a running backup. The next attempt waits for that one.
-fn save(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bool) -> Result<String> {
+pub(super) fn repeat_if_overtaken(attempt: impl Fn() -> Result<()>) -> Result<()> {
     for _ in 0..ATTEMPTS {
-        match try_saving(config, api, data, is_manual) {
+        match attempt() {
             Err(error) if error.is::<Overtaken>() => say!("note: {Overtaken}"),
             outcome => return outcome,
         }
@@ -57,7 +48,7 @@ fn save(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bo
     anyhow::bail!("other commands have kept interrupting the backup. Repeat this one once they have ended")
 }
 
-fn try_saving(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bool) -> Result<String> {
+fn try_saving(config: &Config, api: &Connection, data: &ApplicationData) -> Result<()> {
     let restic = Restic::new(config)?;
     let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &data.extent())?;
     let status = Status::load(api)?;
@@ -70,13 +61,21 @@ fn try_saving(config: &Config, api: &Connection, data: &ApplicationData, is_manu
 
     run.save_namespace(&data.namespace)?;
     run.save_places(&Guard::of_places(&run.journal), &earlier, &status)?;
-    run.save_index(&earlier, &status, is_manual)?;
+    run.save_index(&earlier, &status, true)?;
 
     run.conclude(Ok(()))?;
-    if status.is_usual(&restic.location())
-        && let Err(error) = application_status::record(api, &run.backup, &run.index, restic.location())
-    {
-        say!("note: the console will not show this backup: {error:#}");
+    run.show_in_console(&status);
+    Ok(())
+}
+
+impl Run<'_> {
+    /// Records the finished backup as the application's newest.
+    pub(super) fn show_in_console(&self, status: &Status) {
+        let location = self.restic.location();
+        if status.is_usual(&location)
+            && let Err(error) = application_status::record(self.api, &self.backup, &self.index, location)
+        {
+            say!("note: the console will not show this backup: {error:#}");
+        }
     }
-    Ok(run.backup.name)
 }

@@ -17,7 +17,7 @@ use volume_copy::exclusions::Exclusions;
 
 use super::down_nodes::DownNodes;
 use super::room::{Allowance, Facts, Unsaved};
-use super::{Guard, Run, tolerate};
+use super::{Guard, Pass, Run, tolerate};
 use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
@@ -395,9 +395,14 @@ impl<'a> Run<'a> {
         let group = files::Group {
             restic: self.restic,
             backup: &self.backup,
+            backup_of: &|root| self.backup_of(root).clone(),
             earlier,
             room_in_index: stored_listing::room_in_index(self.index.inventory.len()),
-            turn: earlier.catalog.due_read_back(&self.backup),
+            // The upload has compared its share of the unchanged files already.
+            turn: earlier
+                .catalog
+                .due_read_back(&self.backup)
+                .filter(|_| !matches!(self.pass, Pass::Remainder)),
             roots,
             excluded: &Vec::from_iter(roots.iter().map(of_root)),
             connect,

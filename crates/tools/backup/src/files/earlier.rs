@@ -27,6 +27,11 @@ impl<'a> Earlier<'a> {
         Earlier { catalog, indexes: Mutex::default() }
     }
 
+    /// Also builds on the unfinished backup of this `name`, whose `index` is not in the repository.
+    pub fn with_unfinished(catalog: &'a Catalog, name: &str, index: Index) -> Earlier<'a> {
+        Earlier { catalog, indexes: Mutex::new([(name.to_owned(), index)].into()) }
+    }
+
     /// The cluster's newest copy that has a listing. That of an interrupted backup serves too, but none that a repair
     /// has rewritten.
     pub(super) fn parent(&self, restic: &Restic, lineage: &Lineage, root: &Root) -> Parent {
@@ -68,13 +73,14 @@ impl<'a> Earlier<'a> {
     }
 
     fn tree(&self, restic: &Restic, backup: &Backup, name: &str) -> Result<Option<StoredTree>> {
-        if backup.state() == State::Unfinished || backup.find(name).is_none() {
+        if backup.find(name).is_none() {
             return Ok(None);
         }
 
         let mut indexes = self.indexes.lock();
         let index = match indexes.entry(backup.name.clone()) {
             Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(_) if backup.state() == State::Unfinished => return Ok(None),
             Entry::Vacant(unknown) => unknown.insert(backup.index(restic)?),
         };
         Ok(index

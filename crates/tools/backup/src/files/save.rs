@@ -41,6 +41,8 @@ const REPEATABLE_BYTES_MAX: u64 = 256 << 20;
 pub struct Group<'a> {
     pub restic: &'a Restic,
     pub backup: &'a Backup,
+    /// The backup whose tags a root's snapshots get. That is `backup`, unless the copy is only a draft.
+    pub backup_of: &'a dyn Fn(&Root) -> Backup,
     pub earlier: &'a Earlier<'a>,
     /// The length up to which a root's listing goes into the index.
     pub room_in_index: usize,
@@ -142,7 +144,7 @@ impl Group<'_> {
         let mut contents = Vec::new();
         for root in self.roots {
             let Archive { bytes: expected, fingerprint, mut content } = download.next_archive()?;
-            let tags = self.backup.root_tags(root, expected, fingerprint);
+            let tags = (self.backup_of)(root).root_tags(root, expected, fingerprint);
             let bytes = if let Some((_, snapshot)) =
                 reusable(root).filter(|(known, _)| Some(*known) == fingerprint)
             {
@@ -308,7 +310,7 @@ impl Transfer<'_> {
         let snapshot = NewSnapshot {
             restic: self.group.restic,
             name: &root.stored_name(),
-            tags: &self.group.backup.root_tags(root, listing.room(), None),
+            tags: &(self.group.backup_of)(root).root_tags(root, listing.room(), None),
             parent: parent.as_deref(),
             listing: &listing,
             inodes: &saved.inodes,
@@ -357,7 +359,7 @@ impl Transfer<'_> {
         let listing_bytes = match &embedded {
             Some(bytes) => bytes.len() as u64,
             None => {
-                let tags = self.group.backup.listing_tags(&snapshot);
+                let tags = (self.group.backup_of)(&self.group.roots[root]).listing_tags(&snapshot);
                 self.group.restic.save_repeatable(&stored_listing::file_name(&file), &tags, write)?
             }
         };

@@ -213,6 +213,7 @@ impl Setup {
         Ok(Group {
             restic: &self.restic,
             backup,
+            backup_of: &|_| backup.clone(),
             earlier,
             room_in_index,
             turn,

@@ -1,29 +1,18 @@
-//! What an update has begun, so that a repeated command continues it.
-//!
-//! It is a ConfigMap in `kube-system`: the users of the application's namespace must not be able to tell an
-//! administrator's command what to restore.
+//! The plan and progress of an update, from which a repeated command continues it. The update's `entry` stores it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, Result, ensure};
 use application::Application;
-use application::verdict::{Port, Unfinished, WorkingPorts};
+use application::updates::{ImageChange, UpdateOutcome, UpdateSummary};
+use application::verdict::{Port, WorkingPorts};
 use backup::ApplicationData;
-use client::JsonApi;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 /// By this name, `isopod undo` knows that the changes of several workloads belong together.
 pub const MANAGER: &str = "isopod-update";
-const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-const KEY: &str = "journal";
-const FORMAT: u32 = 1;
-/// The format of a journal that has `jobs`. Version 0.5.0 has written both formats.
-const FORMAT_WITH_JOBS: u32 = 2;
 /// For so long after the backup, the consent to an update includes the return of its data.
 const FRESH_MINUTES: i64 = 30;
 
@@ -58,7 +47,7 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    /// Whether the port worked. A journal of 0.5.0 shows only whether any address, or any Service, did.
+    /// Whether the port worked. A record of 0.5.0 shows only whether any address, or any Service, did.
     pub fn includes(&self, port: &Port) -> bool {
         let recorded = if port.is_published { &self.addresses } else { &self.services };
         self.ports.open.contains(&port.key())
@@ -70,7 +59,10 @@ impl Baseline {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Phase {
+    /// No pod of a new image has used the data yet. Until the step that stops the pods has `has_changed`, the update can
+    /// be cancelled. Afterwards, that step holds the pods back until all workloads have their new images.
     #[default]
+    Preparing,
     Updating,
     ReturningImages,
     /// The user has agreed that the data returns too.
@@ -79,21 +71,25 @@ pub enum Phase {
     Restoring,
 }
 
+/// An unfinished update. Its stored form includes the fields of an [`UpdateSummary`], under the same names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Journal {
-    pub format: u32,
+pub struct Record {
     pub namespace: String,
     pub application: String,
     pub phase: Phase,
     pub changes: Vec<Change>,
-    /// What the backup holds.
+    /// The data that a rollback brings back. Empty if the update makes no backup.
     pub data: ApplicationData,
     pub backup: Option<String>,
     pub baseline: Baseline,
     /// The Jobs among the changes, as they were before the update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<Job>,
+    /// The workloads that are scaled to zero until the Jobs before them have run, such as `deployment/web`, each with
+    /// its usual number of replicas.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub waiting: BTreeMap<String, i32>,
 }
 
 impl Change {
@@ -117,21 +113,38 @@ impl Change {
     }
 }
 
-impl Journal {
-    pub fn new(application: &Application) -> Journal {
+impl Record {
+    pub fn new(application: &Application, changes: Vec<Change>, data: ApplicationData) -> Record {
         let Application { namespace, name, .. } = application;
-        Journal {
-            format: FORMAT,
-            namespace: namespace.clone(),
-            application: name.clone(),
-            ..Journal::default()
-        }
+        Record { namespace: namespace.clone(), application: name.clone(), changes, data, ..Record::default() }
     }
 
-    /// Keeps the Jobs that the update is going to replace.
-    pub fn keep_jobs(&mut self, jobs: Vec<Job>) {
-        self.format = if jobs.is_empty() { FORMAT } else { FORMAT_WITH_JOBS };
-        self.jobs = jobs;
+    /// What follows `isopod` in the command that continues the update.
+    pub fn command(&self) -> Vec<String> {
+        application::updates::command(&self.namespace, &self.application)
+    }
+
+    pub fn changes_workload(&self, workload: &application::Workload) -> bool {
+        self.changes.iter().any(|change| change.is_of(workload))
+    }
+
+    /// What stays in the journal once the update has ended.
+    pub fn summary(&self, outcome: Option<UpdateOutcome>) -> UpdateSummary {
+        let changes = self.changes.iter().filter(|change| !change.is_internal()).cloned();
+        UpdateSummary {
+            namespace: self.namespace.clone(),
+            application: self.application.clone(),
+            changes: changes
+                .map(|Change { kind, name, container, old, new, .. }| ImageChange {
+                    kind,
+                    name,
+                    container,
+                    old,
+                    new,
+                })
+                .collect(),
+            outcome,
+        }
     }
 
     /// For a command that continues this update: the age of its backup, if the application may have been in use since.
@@ -140,7 +153,7 @@ impl Journal {
         let backup = self
             .backup
             .as_deref()
-            .filter(|_| matches!(self.phase, Phase::Updating | Phase::ReturningData))?;
+            .filter(|_| matches!(self.phase, Phase::Preparing | Phase::Updating | Phase::ReturningData))?;
         let Some(began) = backup::time_in_name(backup) else { return Some("of unknown age".into()) };
 
         let age = now.duration_since(began).abs();
@@ -157,57 +170,12 @@ impl Journal {
     pub fn id(&self) -> String {
         format!("{:.16}", format!("{:x}", Sha256::digest(format!("{}/{}", self.namespace, self.application))))
     }
-
-    fn name(&self) -> String {
-        format!("isopod-update-{}", self.id())
-    }
-
-    pub async fn load(api: &JsonApi, application: &Application) -> Result<Option<Journal>> {
-        let name = Journal::new(application).name();
-        let stored: Option<ConfigMap> =
-            api.find_object(Some("kube-system"), &name).await.context("look for an interrupted update")?;
-        let Some(stored) = stored else { return Ok(None) };
-
-        let text = stored.data.unwrap_or_default().remove(KEY).unwrap_or_default();
-        Journal::parse(&text)
-            .map(Some)
-            .with_context(|| format!("cannot read the ConfigMap kube-system/{name}"))
-    }
-
-    /// Those of the `applications` whose updates are running or were interrupted. None if the user may not see that.
-    pub async fn unfinished<'a>(
-        api: &JsonApi,
-        applications: &'a [Application],
-    ) -> Result<Vec<&'a Application>> {
-        let mut begun = Unfinished::read_all(api).await.context("look for interrupted updates")?;
-        begun.retain(|work| matches!(work, Unfinished::Update { .. }));
-        Ok(applications
-            .iter()
-            .filter(|application| begun.iter().any(|work| work.concerns(application)))
-            .collect())
-    }
-
-    fn parse(text: &str) -> Result<Journal> {
-        let journal: Journal = serde_json::from_str(text)?;
-        ensure!(matches!(journal.format, FORMAT | FORMAT_WITH_JOBS), "it needs a later release of Isopod");
-        Ok(journal)
-    }
-
-    pub async fn save(&self, api: &JsonApi) -> Result<()> {
-        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": self.name()},
-            "data": {KEY: serde_json::to_string(self)?}});
-        let path = format!("{CONFIG_MAPS}/{}?fieldManager={}&force=true", self.name(), MANAGER);
-        api.apply(&path, &object).await.map(drop).context("record the update's progress")
-    }
-
-    pub async fn delete(&self, api: &JsonApi) -> Result<()> {
-        let path = format!("{CONFIG_MAPS}/{}", self.name());
-        api.delete(&path, None).await.map(drop).context("record the update's end")
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -219,44 +187,43 @@ mod tests {
             (Phase::Restoring, "2027-01-04T13:00:00Z", None),
             (Phase::ReturningImages, "2027-01-04T13:00:00Z", None),
         ] {
-            let journal =
-                Journal { phase, backup: Some("20270101-120000-ab12".into()), ..Journal::default() };
-            assert_eq!(journal.outdated_backup(now.parse().unwrap()).as_deref(), age, "{phase:?} {now}");
+            let record = Record { phase, backup: Some("20270101-120000-ab12".into()), ..Record::default() };
+            assert_eq!(record.outdated_backup(now.parse().unwrap()).as_deref(), age, "{phase:?} {now}");
         }
     }
 
     #[test]
-    fn the_first_format_is_found_and_read() {
-        let stored = r#"{"format":1,"namespace":"home","application":"blog","phase":"returningData",
+    fn the_records_of_0_5_0_and_0_6_0_are_read_without_a_loss() {
+        let of_0_5_0 = r#"{"format":1,"namespace":"home","application":"blog","phase":"returningData",
             "changes":[{"kind":"Deployment","name":"web","container":"main","written":"app:1","old":"app:1@sha256:a",
                 "new":"app:1@sha256:b","nodes":["one"],"movesTag":true}],
             "data":{"application":"blog","namespace":"home","claims":["db"],"hostPaths":["/srv/html"]},
             "backup":"20270101-120000-ab12","baseline":{"workloads":["deployment/web"],"services":["web"],"addresses":["http://a/"]}}"#;
-        let journal = Journal::parse(stored).unwrap();
-
-        assert_eq!(journal.name(), "isopod-update-d83c7874a137c8bb");
-        assert_eq!(json!(journal), serde_json::from_str::<serde_json::Value>(stored).unwrap());
-        assert!(Journal::parse(&stored.replace(r#""format":1"#, r#""format":3"#)).is_err());
-    }
-
-    #[test]
-    fn the_verdict_recognizes_a_journal_and_its_ports_are_read_again() {
-        let blog = Application { namespace: "home".into(), name: "blog".into(), ..Application::default() };
-        let stored: serde_json::Value =
-            serde_json::from_str(include_str!("../released/journal-with-ports.json")).unwrap();
-
-        assert_eq!(json!(Journal::parse(&stored.to_string()).unwrap()), stored);
-        let text = |key: &str| stored[key].as_str().unwrap().to_owned();
-        let work = Unfinished::Update { namespace: text("namespace"), application: text("application") };
-        assert!(work.concerns(&blog));
-    }
-
-    #[test]
-    fn the_format_with_jobs_is_read() {
-        let stored = r#"{"format":2,"namespace":"home","application":"blog","phase":"updating","changes":[],
+        let with_jobs = r#"{"format":2,"namespace":"home","application":"blog","phase":"updating","changes":[],
             "data":{"application":"blog","namespace":"home","claims":[],"hostPaths":[]},"backup":null,
             "baseline":{"workloads":["job/migrate"],"services":[],"addresses":[]},
             "jobs":[{"apiVersion":"batch/v1","kind":"Job","metadata":{"name":"migrate"}}]}"#;
-        assert_eq!(Journal::parse(stored).unwrap().jobs[0].metadata.name.as_deref(), Some("migrate"));
+
+        for text in [of_0_5_0, with_jobs, include_str!("../released/record-of-0.6.0.json")] {
+            let mut stored: Value = serde_json::from_str(text).unwrap();
+            let record = Record::deserialize(&stored).unwrap();
+
+            stored.as_object_mut().unwrap().remove("format");
+            assert_eq!(json!(record), stored);
+            assert_eq!(record.id(), "d83c7874a137c8bb");
+        }
+    }
+
+    #[test]
+    fn a_stored_record_can_be_read_as_the_summary_that_replaces_it() {
+        let stored: Value = serde_json::from_str(include_str!("../released/record.json")).unwrap();
+        let record = Record::deserialize(&stored).unwrap();
+
+        assert_eq!(json!(record), stored);
+        assert_eq!(UpdateSummary::deserialize(&stored).unwrap(), record.summary(None));
+        assert_eq!(
+            json!(record.summary(Some(UpdateOutcome::ImagesAndDataTakenBack))),
+            serde_json::from_str::<Value>(include_str!("../released/summary.json")).unwrap()
+        );
     }
 }

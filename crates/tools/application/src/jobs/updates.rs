@@ -61,3 +61,8 @@ impl UpdateSummary {
         UpdateSummary::deserialize(job.update.as_ref()?).ok()
     }
 }
+
+/// What follows `isopod` in the command that continues an application's update.
+pub fn command(namespace: &str, application: &str) -> Vec<String> {
+    ["update", "-n", namespace, application].map(str::to_owned).into()
+}

@@ -1,0 +1,342 @@
+//! The backup to which a failed update returns. Its data is as of a moment at which the application's pods were stopped.
+//!
+//! The files are uploaded while the pods run, so that the outage lasts only as long as it takes to save the remainder.
+//! That first copy of the files goes into a _draft_: a backup without an index, which is not listed and is deleted
+//! afterwards. Places that a rollback leaves alone, such as a shared media folder, are saved only once.
+//!
+//! Hooks need running pods, so they run for the draft. If a post hook deletes a dump again, only the draft has the dump.
+//! The draft then stays as a backup of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use application::Application;
+use application::check::Check;
+use application::jobs::Kind;
+use jiff::{SignedDuration, Timestamp};
+use recovery::connection::Connection;
+use recovery::executor::{Executor, Stop, Work};
+use recovery::lock::Lock;
+use recovery::mounts::{Holder, Mount};
+use recovery::roots::Root;
+use recovery::volumes::Volume;
+use recovery::{holds, say};
+
+use super::application::repeat_if_overtaken;
+use super::places::Shape;
+use super::{CreateOptions, Guard, Pass, Run};
+use crate::application_data::ApplicationData;
+use crate::catalog::{Backup, Catalog};
+use crate::config::Config;
+use crate::files::{Earlier, Files};
+use crate::index::{Content, Index};
+use crate::lineage::Lineage;
+use crate::restic::Restic;
+use crate::status::Status;
+
+const POST_HOOK: &str = "post.hook.backup.velero.io/command";
+
+/// The update's part in [`save_before_update`]. The functions are called in the order of their fields.
+pub struct Switch<'a> {
+    /// The update's command ends through this check.
+    pub check: &'a Check,
+    /// What follows `isopod` in the command that continues the update.
+    pub command: Vec<String>,
+    /// The ID of the update's entry in the journal.
+    pub part_of: String,
+    /// The data that a rollback brings back. Only its pods are stopped.
+    pub data: &'a ApplicationData,
+    /// Runs after the upload. Returns the UIDs of other applications' pods, which keep running.
+    pub before_stop: &'a dyn Fn() -> Result<BTreeSet<String>>,
+    /// Gets the name of the complete backup. If the command fails or is killed up to here, the old pods start again.
+    pub once_saved: &'a dyn Fn(&str) -> Result<()>,
+    /// Exchanges the images. No pod starts on the data before this has succeeded.
+    pub while_stopped: &'a dyn Fn() -> Result<()>,
+}
+
+/// Backs up the `members`, and lets the update exchange the images before any pod has used the saved data again.
+///
+/// The backup expires like a scheduled one. The update has warned of the places that backups do not cover.
+pub fn save_before_update(
+    config: &Config,
+    api: &Connection,
+    members: &[&Application],
+    switch: &Switch<'_>,
+) -> Result<()> {
+    let mut saved = ApplicationData::all(members);
+    saved.keep_covered(api)?;
+    repeat_if_overtaken(|| try_saving(config, api, &saved, switch))
+}
+
+fn try_saving(config: &Config, api: &Connection, saved: &ApplicationData, switch: &Switch<'_>) -> Result<()> {
+    let restic = Restic::new(config)?;
+    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &saved.extent())?;
+    let status = Status::load(api)?;
+    let mut upload = Upload::run(config, api, &restic, lock, saved, switch.data, &status)?;
+
+    let mut holders = Vec::new();
+    let places = upload.returning_places(&mut holders)?;
+    let roots: Vec<&Root> = places.iter().map(|(root, _)| root).collect();
+    let spared_pods = (switch.before_stop)()?;
+    let has_post_hook = holds::users_of(api, &roots)?.iter().any(|pod| pod.annotation(POST_HOOK).is_some());
+
+    let mut work =
+        Work { spared_pods, ..Work::new(Kind::Step, switch.command.clone(), roots, Stop::AllPods) };
+    work.job.part_of = Some(switch.part_of.clone());
+    let mut keeps_draft = false;
+    let lock = Lock::reserve(api, config.server())?;
+    Executor::on_server(api, switch.check, &lock).run(
+        work,
+        |_, _| {
+            upload.save_remainder(&places, &status)?;
+            keeps_draft = has_post_hook && upload.keep_draft_with_deleted_files()?;
+            (switch.once_saved)(&upload.run.backup.name)
+        },
+        |_| (switch.while_stopped)(),
+    )?;
+    // A volume that only one pod may use must be free for the new pod.
+    drop(holders);
+
+    upload.run.show_in_console(&status);
+    if !keeps_draft {
+        let ids: Vec<&str> = upload.draft.snapshots.iter().map(|snapshot| snapshot.id.as_str()).collect();
+        restic.forget_unless_busy(&ids);
+    }
+    Ok(())
+}
+
+/// A backup that lacks only the final state of the data that can return.
+struct Upload<'a> {
+    run: Run<'a>,
+    /// The first copy of that data, and the index that describes the copy.
+    draft: Backup,
+    draft_index: Index,
+    /// All backups after the upload, including the draft.
+    catalog: Catalog,
+}
+
+impl<'a> Upload<'a> {
+    /// Does all that needs no stopped pods.
+    fn run(
+        config: &'a Config,
+        api: &'a Connection,
+        restic: &'a Restic,
+        lock: Lock,
+        saved: &'a ApplicationData,
+        returning: &'a ApplicationData,
+        status: &Status,
+    ) -> Result<Upload<'a>> {
+        let lineage = Lineage::load(api)?;
+        let began = Timestamp::now();
+        // The draft is the older of the two, so that it is never `latest`.
+        let [mut draft, backup] = [began - SignedDuration::from_secs(1), began]
+            .map(|time| Backup { application: Some(saved.label()), ..Backup::begin(lineage.clone(), time) });
+
+        let pass = Pass::Upload { draft: Box::new(draft.clone()), returning };
+        let mut run = Run { application: Some(saved), pass, ..Run::new(config, api, restic, backup) };
+        let earlier = run.prepare(&lock, status, &CreateOptions::default())?;
+        drop(lock);
+
+        run.save_namespace(&saved.namespace)?;
+        run.save_places(&Guard::of_places(&run.journal), &earlier, status)?;
+        run.pass = Pass::Remainder;
+        let draft_index = split_off(&mut run.index, returning);
+        run.refuse_flaw()?;
+
+        // Restic does not store again what its index lists, even if the file with that data is lost.
+        restic.check_structure()?;
+        let catalog = Catalog::read(restic)?;
+        if let Some(stored) = catalog.0.iter().find(|stored| stored.name == draft.name) {
+            draft = stored.clone();
+        }
+        Ok(Upload { run, draft, draft_index, catalog })
+    }
+
+    /// The roots in the draft, each with its first copy. `holders` keep CSI and NFS volumes mounted without their pods.
+    fn returning_places(&self, holders: &mut Vec<Holder<'a>>) -> Result<Vec<(Root, Content)>> {
+        let mut places = Vec::new();
+        for saved in &self.draft_index.volumes {
+            let mut volume = saved.volume.clone();
+            if volume.needs_mount() {
+                let mount = Mount::hold(self.run.api, &volume, None, holders);
+                volume = mount.with_context(|| format!("cannot keep {volume} mounted"))?.volume;
+            }
+            places.push((Root::Volume(volume), saved.content.clone()));
+        }
+
+        let paths = self.draft_index.paths.iter();
+        places.extend(paths.map(|saved| (Root::Host(saved.host.clone()), saved.content.clone())));
+        Ok(places)
+    }
+
+    /// Saves what has changed since the upload, and completes the backup. The pods must be stopped.
+    fn save_remainder(&mut self, places: &[(Root, Content)], status: &Status) -> Result<()> {
+        let mut by_node: BTreeMap<&str, (Vec<Root>, Vec<Shape>)> = BTreeMap::new();
+        for (root, content) in places {
+            let (roots, shapes) = by_node.entry(root.node()).or_default();
+            roots.push(root.clone());
+            shapes.push(match content.identity.clone() {
+                Some(identity) => Shape::Mount { identity, is_used_elsewhere: false },
+                None if content.is_single_file => Shape::File,
+                None => Shape::Directory,
+            });
+        }
+
+        let excluded = places.iter().map(|(root, content)| (root.key(), content.excluded.clone())).collect();
+        let parents = Earlier::with_unfinished(&self.catalog, &self.draft.name, self.draft_index.clone());
+        for (roots, shapes) in by_node.values() {
+            self.run.save_group(roots, shapes, &excluded, &parents, &Guard::Locked)?;
+        }
+        self.run.refuse_flaw()?;
+
+        // Only a repository with known damage is worth reading back while the application is down.
+        if status.damaged_repository().is_some() {
+            self.run.save_index(&self.catalog, status, false)?;
+        } else {
+            self.run.write_index(false)?;
+        }
+        self.run.conclude(Ok(()))
+    }
+
+    /// Makes the draft a backup if it has a file that the final copy lacks. Returns whether it has done so.
+    fn keep_draft_with_deleted_files(&self) -> Result<bool> {
+        let Some(deleted) = self.find_deleted_file()? else { return Ok(false) };
+
+        let Run { config, api, restic, application, .. } = self.run;
+        let mut run =
+            Run { index: self.draft_index.clone(), ..Run::new(config, api, restic, self.draft.clone()) };
+        run.save_namespace(application.map_or("", |data| &data.namespace))?;
+        run.write_index(false)?;
+
+        say!(
+            "note: backup {} was made before the pods stopped. It stays too, because a post hook may have deleted {deleted}",
+            self.draft.name
+        );
+        Ok(true)
+    }
+
+    fn find_deleted_file(&self) -> Result<Option<String>> {
+        let restic = self.run.restic;
+        let catalog = Catalog::read(restic)?;
+        let backup = catalog.named(&self.run.backup.name)?;
+
+        for (label, first) in self.draft_index.contents() {
+            let mut contents = self.run.index.contents().map(|(_, content)| content);
+            let last =
+                contents.find(|last| last.file == first.file).context("a place was not saved again")?;
+            let before = Files { restic, backup: &self.draft, content: first }.listing()?;
+            let after = Files { restic, backup, content: last }.listing()?;
+
+            let remaining: BTreeSet<_> = after.files().map(|(_, file)| file.path()).collect();
+            if let Some((_, file)) = before.files().find(|(_, file)| !remaining.contains(file.path())) {
+                return Ok(Some(format!("{} in {label}", volume_copy::listing::shown(file.path()))));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Run<'_> {
+    /// The backup that gets this pass's copy of a root.
+    pub(super) fn backup_of(&self, root: &Root) -> &Backup {
+        match &self.pass {
+            Pass::Upload { draft, returning } if returns(root, returning, &self.index.static_volumes) => {
+                draft
+            }
+            _ => &self.backup,
+        }
+    }
+
+    fn refuse_flaw(&mut self) -> Result<()> {
+        self.index.failures.append(&mut self.place_failures);
+        match self.index.flaw() {
+            Some(flaw) => bail!("the backup would be {flaw}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether a rollback of `data` writes to the root. `static_volumes` lead from claims to host paths.
+fn returns(root: &Root, data: &ApplicationData, static_volumes: &[Volume]) -> bool {
+    let has_claim = |volume: &Volume| {
+        let (namespace, claim) = volume.claim();
+        namespace == data.namespace && data.claims.contains(claim)
+    };
+
+    match root {
+        Root::Volume(volume) => has_claim(volume),
+        Root::Host(host) => {
+            let of_claims = static_volumes.iter().filter(|volume| has_claim(volume)).map(|volume| volume.path());
+            let mut paths = data.host_paths.iter().map(String::as_str).chain(of_claims);
+            paths.any(|path| Path::new(&host.path).starts_with(path))
+        }
+    }
+}
+
+/// Moves the copies of the data that can return into an index of their own.
+fn split_off(index: &mut Index, data: &ApplicationData) -> Index {
+    let Index { volumes, paths, static_volumes, .. } = index;
+    let volumes: Vec<_> = volumes
+        .extract_if(.., |saved| returns(&Root::Volume(saved.volume.clone()), data, static_volumes))
+        .collect();
+    let paths: Vec<_> = paths
+        .extract_if(.., |saved| returns(&Root::Host(saved.host.clone()), data, static_volumes))
+        .collect();
+
+    let mut keys: BTreeSet<String> = paths.iter().map(|saved| saved.host.key()).collect();
+    keys.extend(volumes.iter().map(|saved| saved.volume.name().to_owned()));
+    Index {
+        format: index.format,
+        volumes,
+        paths,
+        inventory: index.inventory.iter().filter(|entry| keys.contains(&entry.key)).cloned().collect(),
+        host_paths: index.host_paths.clone(),
+        static_volumes: index.static_volumes.clone(),
+        identities: index.identities.clone(),
+        ..Index::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use recovery::roots::HostPath;
+    use recovery::testing::typed;
+    use serde_json::json;
+
+    use super::*;
+    use crate::index::{SavedPath, SavedVolume};
+
+    fn volume(claim: &str, path: &str) -> Volume {
+        typed(json!({"metadata": {"name": claim},
+            "spec": {"claimRef": {"namespace": "home", "name": claim}, "hostPath": {"path": path}}}))
+    }
+
+    #[test]
+    fn only_the_data_that_can_return_is_saved_again() {
+        let data = ApplicationData {
+            application: "blog".into(),
+            namespace: "home".into(),
+            claims: ["db".into(), "photos".into()].into(),
+            host_paths: ["/srv/blog".into()].into(),
+        };
+        let volumes = ["db", "shared"]
+            .map(|claim| SavedVolume { volume: volume(claim, "/v"), content: Content::default() });
+        let paths = ["/srv/blog", "/srv/blog/disk", "/srv/blogs", "/srv/photos"].map(|path| SavedPath {
+            host: HostPath { node: "a".into(), path: path.into() },
+            content: Content::default(),
+        });
+        let mut index = Index {
+            volumes: volumes.into(),
+            paths: paths.into(),
+            static_volumes: vec![volume("photos", "/srv/photos")],
+            ..Index::default()
+        };
+
+        let draft = split_off(&mut index, &data);
+
+        let labels = |index: &Index| index.contents().map(|(label, _)| label).collect::<Vec<_>>();
+        assert_eq!(labels(&draft), ["home/db", "a:/srv/blog", "a:/srv/blog/disk", "a:/srv/photos"]);
+        assert_eq!(labels(&index), ["home/shared", "a:/srv/blogs"]);
+    }
+}

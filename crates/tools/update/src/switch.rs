@@ -1,0 +1,163 @@
+//! Takes an update from the user's consent to the moment at which the new images may start.
+//!
+//! With a backup, the pods that use the data are stopped for its last part. They stay held until every workload has its
+//! new image and no old pod is left, so the backup has every write that the old version has acknowledged. Without a
+//! backup, nothing is stopped, and each workload rolls by its own strategy.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use application::Application;
+use application::check::Check;
+use backup::Switch;
+use recovery::wait::Wait;
+use terminal::print_line;
+use tokio::task::block_in_place;
+
+use crate::execute::Update;
+use crate::pull::{self, Wanted};
+use crate::record::{Baseline, Phase, Record};
+use crate::survey::Survey;
+use crate::workloads::{self, Ending};
+use crate::{UserLogins, declarations, jobs, watch};
+
+impl Update<'_> {
+    /// Pulls the images, and records what works now. It changes nothing that runs.
+    pub async fn prepare(&self, user: &impl UserLogins, record: &mut Record) -> Result<()> {
+        let survey = self.survey_unchanged(record).await?;
+        let members = self.members(&survey, record)?;
+
+        print_line!("pulling the new images");
+        self.pull(user, &survey, members[0], record).await?;
+        workloads::record_tags(self.api, user, &members[0].workloads, &record.changes).await?;
+
+        // After an interruption, the pods may not have started again yet.
+        if record.baseline == Baseline::default() {
+            record.baseline = watch::baseline(self.api, &members).await?;
+        }
+        record.jobs = jobs::read(self.api, record).await?;
+        self.entry.check_room(record).await?;
+        self.entry.store(record)
+    }
+
+    async fn pull(
+        &self,
+        user: &impl UserLogins,
+        survey: &Survey,
+        application: &Application,
+        record: &Record,
+    ) -> Result<()> {
+        pull::release(self.api, record).await?;
+        let is_project = application.deployer.is_some();
+        for change in record.changes.iter().filter(|_| is_project) {
+            for node in &change.nodes {
+                pull::as_user(user, node, &change.new).await?;
+            }
+        }
+
+        pull::provide(self.api, survey, record, Wanted::OldAndNew).await?;
+        if is_project {
+            declarations::check(self.api, &record.changes).await?;
+        }
+        Ok(())
+    }
+
+    /// Brings a prepared update into the phase [`Phase::Updating`].
+    pub async fn switch(&self, check: &Check, record: &mut Record) -> Result<()> {
+        if record.backup.is_some() {
+            self.exchange_images(record).await?;
+        } else if record.data.is_empty() {
+            self.entry.store(&Record { phase: Phase::Updating, ..record.clone() })?;
+        } else {
+            self.save_and_exchange_images(check, record).await?;
+        }
+
+        record.phase = Phase::Updating;
+        Ok(())
+    }
+
+    async fn save_and_exchange_images(&self, check: &Check, record: &mut Record) -> Result<()> {
+        let config =
+            self.config.backups.as_ref().context(
+                "only root on a server can back up the data. To do without a backup, add --no-backup",
+            )?;
+        let survey = self.survey_unchanged(record).await?;
+        let members = self.members(&survey, record)?;
+        let (command, data) = (record.command(), record.data.clone());
+        let record = RefCell::new(record);
+
+        let before_stop = || {
+            let survey = self.survey_unchanged(&record.borrow()).wait()?;
+            let mut record = record.borrow_mut();
+            record.waiting = jobs::waiting_workloads(&survey, &record);
+            workloads::try_switch(self.api, &survey, &record).wait()?;
+            print_line!("stopping the application, to save its last changes");
+            self.entry.check()?;
+            workloads::pin_old_images(self.api, self.members(&survey, &record)?[0], &record).wait()?;
+            Ok(self.pods_of_others(&survey))
+        };
+        let once_saved = |backup: &str| {
+            record.borrow_mut().backup = Some(backup.to_owned());
+            self.entry.store(&record.borrow())
+        };
+        let switch = Switch {
+            check,
+            command,
+            part_of: self.entry.id(),
+            data: &data,
+            before_stop: &before_stop,
+            once_saved: &once_saved,
+            while_stopped: &|| self.exchange_images(&record.borrow()).wait(),
+        };
+
+        let saved =
+            block_in_place(|| backup::save_before_update(config, &self.connection()?, &members, &switch));
+        match record.borrow().backup {
+            Some(_) => saved,
+            None => saved.context("back up its data (--no-backup does without)"),
+        }
+    }
+
+    /// Gives the workloads their new images while the data is held, and ends all pods of the old ones. That includes
+    /// pods without a volume, which would write to the database again as soon as that is released.
+    async fn exchange_images(&self, record: &Record) -> Result<()> {
+        self.entry.check()?;
+        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        workloads::switch(self.api, &survey, record).await?;
+        jobs::replace_running(self.api, record).await?;
+        workloads::end_pods(self.api, record, Ending::Old).await?;
+
+        self.entry.store(&Record { phase: Phase::Updating, ..record.clone() })
+    }
+
+    /// Reads all namespaces. Fails if the images are no longer those from which the user has agreed to update.
+    async fn survey_unchanged(&self, record: &Record) -> Result<Survey> {
+        let own = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        for change in &record.changes {
+            ensure!(
+                workloads::present_image(&own, change)
+                    .is_some_and(|image| image == change.written || image == change.old),
+                "somebody else has changed {} meanwhile. Repeat the command",
+                change.workload()
+            );
+        }
+        Survey::read(self.api, None).await?.complete()
+    }
+
+    /// The application, followed by those whose data is saved with it.
+    fn members<'s>(&self, survey: &'s Survey, record: &Record) -> Result<Vec<&'s Application>> {
+        let own = backup::find_application(&survey.listing, Some(&record.namespace), &record.application)?;
+        let all = survey.listing.applications.iter();
+        let companions = all.filter(|other| other.name != own.name && self.entry.includes(other));
+        Ok([own].into_iter().chain(companions).collect())
+    }
+
+    /// The UIDs of the pods that belong to other applications. Such a pod only reads the data that can return, or has
+    /// mounted a directory above it.
+    fn pods_of_others(&self, survey: &Survey) -> BTreeSet<String> {
+        let others = survey.listing.applications.iter().filter(|other| !self.entry.includes(other));
+        let workloads = others.flat_map(|other| &other.workloads);
+        workloads.flat_map(|workload| workload.restarts.keys().cloned()).collect()
+    }
+}
