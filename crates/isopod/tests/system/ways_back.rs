@@ -44,9 +44,12 @@ pub fn a_site_returns_with_its_database_and_their_images(cluster: &Cluster) {
     until_true("the first page", || lab.page(PORT) == FIRST_PAGE);
 
     undo_of_the_site_brings_back_the_database(&lab);
+    cluster.kubectl("-n shop create deployment retired --image registry.test/busybox:site --replicas 0");
     lab.succeed("backup create");
     restore_of_the_site_rolls_back_the_database(&lab);
+    restore_of_the_site_creates_what_it_lacks_but_not_its_neighbour(&lab);
 
+    lab.succeed("backup create");
     cluster.kubectl("delete namespace shop");
     lab.succeed("backup restore latest -n shop --yes");
     assert_eq!(lab.images_in("shop"), "registry.test/busybox:site registry.test/busybox:database");
@@ -75,6 +78,17 @@ fn restore_of_the_site_rolls_back_the_database(lab: &Lab<'_>) {
     lab.succeed("backup restore latest web --yes");
 
     assert_eq!(lab.page(PORT), FIRST_PAGE);
+}
+
+fn restore_of_the_site_creates_what_it_lacks_but_not_its_neighbour(lab: &Lab<'_>) {
+    lab.cluster.kubectl("-n shop exec db-0 -- cp /start /data/index.html");
+    lab.cluster.kubectl("-n shop delete deployment/web deployment/retired service/db --cascade=foreground");
+
+    let printed = lab.succeed("backup restore latest web --yes");
+
+    assert!(printed.contains("create deployment/web") && printed.contains("create service/db"), "{printed}");
+    assert_eq!(lab.page(PORT), FIRST_PAGE);
+    assert_eq!(lab.cluster.kubectl("-n shop get deployments -o name").trim(), "deployment.apps/web");
 }
 
 fn a_namespace_and_its_copy_ignore_moved_tags(lab: &Lab<'_>) {

@@ -103,6 +103,15 @@ impl Settings {
         self.directory.as_deref().map_or(guessed, Path::new)
     }
 
+    /// The first of its Compose files that is in its directory.
+    pub fn compose_file(&self) -> Option<&str> {
+        let is_compose_file = |file: &&str| {
+            (file.ends_with(".yaml") || file.ends_with(".yml"))
+                && Path::new(file).parent() == Some(self.directory())
+        };
+        self.files.iter().map(String::as_str).find(is_compose_file)
+    }
+
     /// Whether the path is in the project's directory.
     pub fn contains(&self, path: &str) -> bool {
         let directory = self.directory();

@@ -33,8 +33,19 @@ impl<'a> Members<'a> {
             named.push(find_application(listing, Some(&application.namespace), name)?);
         }
 
+        Members::read_after(api, listing, named, &[]).await
+    }
+
+    /// The members once a restore has created the `returning` objects, which `listing` has already.
+    pub(crate) async fn read_after(
+        api: &JsonApi,
+        listing: &'a Listing,
+        named: Vec<&'a Application>,
+        returning: &[serde_json::Value],
+    ) -> Result<Members<'a>> {
         let has_candidates = neighbours(listing, &named).any(|other| !other.data.is_empty());
-        let settings = if has_candidates { read_settings(api, listing).await? } else { Settings::new() };
+        let mut settings = if has_candidates { read_settings(api, listing).await? } else { Settings::new() };
+        settings.extend(settings_among(returning));
         Ok(Members::find(listing, named, &settings))
     }
 
@@ -42,7 +53,11 @@ impl<'a> Members<'a> {
         Members { all: vec![application], named: 1, shared: Vec::new() }
     }
 
-    fn find(listing: &'a Listing, mut all: Vec<&'a Application>, settings: &Settings) -> Members<'a> {
+    pub(crate) fn find(
+        listing: &'a Listing,
+        mut all: Vec<&'a Application>,
+        settings: &Settings,
+    ) -> Members<'a> {
         let named = all.len();
         loop {
             let is_used = |server: &&Application| all.iter().any(|member| uses(member, server, settings));

@@ -17,6 +17,8 @@ pub(super) struct Demands {
     /// The claims and host paths that the command has given back to their pods.
     pub released: Vec<Storage>,
     pub resources: Vec<ReadyResource>,
+    /// Whether the command has found nothing to do, so that a crash loop is not worth waiting for.
+    pub is_unchanged: bool,
 }
 
 impl Demands {

@@ -157,6 +157,11 @@ impl Check {
         self.demands.borrow_mut().resources.extend(resources);
     }
 
+    /// Records that the command has found nothing to do. An application that keeps crashing then fails it at once.
+    pub fn note_unchanged(&self) {
+        self.demands.borrow_mut().is_unchanged = true;
+    }
+
     pub fn promise(&self) -> Promise {
         self.promise
     }
@@ -224,6 +229,7 @@ impl Check {
 
     async fn wait(&self, baselines: &BTreeMap<String, Baseline>) -> Result<Report> {
         let mut watch = Watch::new(self.timeout(), STEADY_FOR);
+        watch.is_unchanged = self.demands.borrow().is_unchanged;
         let mut has_explained = false;
 
         loop {

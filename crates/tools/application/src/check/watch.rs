@@ -16,6 +16,8 @@ const CRASH_PATIENCE: Duration = Duration::from_secs(60);
 const CRASHES_MIN: i32 = 3;
 /// A page that has failed for so long while all pods were at rest is not going to recover.
 const REST_PATIENCE: Duration = Duration::from_secs(60);
+/// Takes the place of both after a command that has changed nothing, and so has started nothing that could repair them.
+const UNCHANGED_PATIENCE: Duration = Duration::from_secs(5);
 /// How much longer to wait for an address. The node's rules follow a new pod only after it is ready.
 const ADDRESS_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -77,6 +79,8 @@ pub struct Watch {
     good_since: Option<Duration>,
     at_rest_since: Option<Duration>,
     restarts: Restarts,
+    /// Whether the command has found nothing to do.
+    pub(super) is_unchanged: bool,
 }
 
 impl Watch {
@@ -89,6 +93,7 @@ impl Watch {
             good_since: None,
             at_rest_since: None,
             restarts: Restarts::new(),
+            is_unchanged: false,
         }
     }
 
@@ -124,8 +129,12 @@ impl Watch {
         if !sample.faults.is_empty() {
             self.good_since = None;
             let has_failed = sample.faults.iter().any(|fault| fault.state == State::Failed);
-            let has_rested = self.at_rest_since.is_some_and(|since| now - since >= REST_PATIENCE);
-            let is_hopeless = has_failed || has_rested || sample.is_crashing() && now >= CRASH_PATIENCE;
+            let (rest_patience, keeps_crashing) = match self.is_unchanged {
+                true => (UNCHANGED_PATIENCE, !sample.crashing.is_empty() && now >= UNCHANGED_PATIENCE),
+                false => (REST_PATIENCE, sample.is_crashing() && now >= CRASH_PATIENCE),
+            };
+            let has_rested = self.at_rest_since.is_some_and(|since| now - since >= rest_patience);
+            let is_hopeless = has_failed || has_rested || keeps_crashing;
             return (is_late || is_hopeless).then_some(sample.faults);
         }
 
@@ -154,8 +163,9 @@ mod tests {
     /// Each character is an observation, ten seconds after the last: good, bad, crashing, failed, good after a restart,
     /// good except for its address, or with a page that fails while the pods are idle or at work.
     /// Returns the position of the last one that was needed, and whether the application answers.
-    fn decide(observations: &str) -> Option<(usize, bool)> {
-        let mut watch = Watch::new(Duration::from_secs(100), Duration::from_secs(30));
+    fn decide(observations: &str, is_unchanged: bool) -> Option<(usize, bool)> {
+        let mut watch =
+            Watch { is_unchanged, ..Watch::new(Duration::from_secs(100), Duration::from_secs(30)) };
         let web = ObjectRef::new("Deployment", "shop", "web");
         let mut restarts = 0;
 
@@ -198,7 +208,16 @@ mod tests {
             ("bfff", (1, false)),
             ("grgrgrgrgrgrgr", (11, false)),
         ] {
-            assert_eq!(decide(observations), Some(expected), "{observations}");
+            assert_eq!(decide(observations, false), Some(expected), "{observations}");
+        }
+    }
+
+    #[test]
+    fn a_command_that_has_changed_nothing_waits_for_a_slow_start_but_not_for_a_crash_loop() {
+        for (observations, expected) in
+            [("cccccccc", (1, false)), ("iiiiiiii", (1, false)), ("bbbbgggg", (7, true))]
+        {
+            assert_eq!(decide(observations, true), Some(expected), "{observations}");
         }
     }
 }

@@ -1,12 +1,11 @@
-//! `isopod backup restore BACKUP APPLICATION`, and the way back of an update. Both are a `rollback` of the
-//! application's claims and bind mounts.
+//! Rolls back the data of an application: the places that the user has named, or all of them for the way back of an
+//! update. `whole_application` builds on this.
 
 use std::path::Path;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use application::advice;
-use application::{Application, FindError, Listing, Storage};
-use erased::Sort;
+use application::{Application, Listing, Storage};
 use recovery::connection::Connection;
 use recovery::rebind::find_claim;
 use recovery::roots::HostPath;
@@ -15,18 +14,17 @@ use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use super::flags::claim_name;
-use super::latest;
 use super::request::{ChosenFiles, Request};
 use super::rollback::{self, Handover, Purpose};
 use super::running_cluster::{with_health_check, with_lock};
-use super::source::{Restore, Source, read_objects, with_catalog};
+use super::source::{Restore, Source, with_catalog};
+use super::{latest, other_claims, saved_application};
 use crate::application_data::{ApplicationData, find_application, is_among, read_applications};
-use crate::catalog::{Backup, Catalog, LATEST};
+use crate::catalog::Backup;
 use crate::config::Config;
 use crate::index::Index;
 use crate::lineage::Lineage;
 use crate::members::{Members, neighbours};
-use crate::restic::Restic;
 
 /// With a `handover`, the caller has asked the user, and checks the outcome.
 pub(super) fn run(
@@ -39,8 +37,15 @@ pub(super) fn run(
     handover: Option<&Handover<'_>>,
 ) -> Result<()> {
     let listing = read_applications(api)?;
-    let application = find_application(&listing, request.namespace.as_deref(), name)
-        .map_err(|error| explain_absence(error, config, api, request, name))?;
+    let deleted;
+    let application = match find_application(&listing, request.namespace.as_deref(), name) {
+        // Its files can still go to a directory, or into another application's claim.
+        Err(absence) if handover.is_none() => {
+            deleted = saved_application::find(config, api, request, name, absence)?;
+            &deleted
+        }
+        found => found?,
+    };
 
     let found = match written.has_places() {
         true => Members::alone(application),
@@ -48,27 +53,11 @@ pub(super) fn run(
     };
 
     let select = |source: &Source<'_>| {
-        let members = saved_together(source, &listing, &found);
-        found.inclusions().for_each(|line| terminal::note!("note: {line}"));
-        let (data, left_out) = ApplicationData::own(&listing, &members);
-        for line in left_out {
-            terminal::note!("warning: not restored, unless you name it with --claim or --bind-mount: {line}");
-        }
-        for place in saved_but_kept(&source.index, &ApplicationData::only_read(&members), &data) {
-            let (backup, name) = (&source.backup.name, &application.name);
-            let command =
-                advice::isopod(command!("backup restore", backup, "-n", data.namespace, name, ..place));
-            terminal::note!(
-                "warning: what the application only reads stays as it is. To restore it, run: {command}"
-            );
-        }
-        warn_of_missing_files(config, application, &request.backup);
-        warn_of_dependencies(&found, &members, source.backup);
-
-        let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
-        let own_secrets = secrets.map(|secret| secret.name.clone()).collect();
+        let (members, data) = own_data(source, &listing, &found);
+        warn_of_kept_data(source, &members, &data);
         refuse_deleted_claims(api, source, &data)?;
-        Ok(ChosenFiles { own_secrets, ..select_saved(source, &data)? })
+        let files = require_places(select_saved(source, &data), source, &data)?;
+        Ok(ChosenFiles { own_secrets: secrets_of(&members), ..files })
     };
 
     let (data, _) = ApplicationData::own(&listing, &found.all);
@@ -76,7 +65,41 @@ pub(super) fn run(
     rollback.run(request, &with_stored_names(written, application), select)
 }
 
-/// As `isopod backup restore BACKUP APPLICATION`, without a question, for the undo of an update.
+/// The applications whose data returns together, and that data. Tells the user what is included and left out.
+pub(super) fn own_data<'a>(
+    source: &Source<'_>,
+    listing: &'a Listing,
+    found: &Members<'a>,
+) -> (Vec<&'a Application>, ApplicationData) {
+    let members = saved_together(source, listing, found);
+    found.inclusions().for_each(|line| terminal::note!("note: {line}"));
+    let (data, left_out) = ApplicationData::own(listing, &members);
+    for line in left_out {
+        terminal::note!("warning: not restored, unless you name it with --claim or --bind-mount: {line}");
+    }
+
+    warn_of_dependencies(found, &members, source.backup);
+    (members, data)
+}
+
+/// Names the command for each saved place that the `members` only read, and that is not among the `restored` ones.
+pub(super) fn warn_of_kept_data(source: &Source<'_>, members: &[&Application], restored: &ApplicationData) {
+    let Application { name, namespace, .. } = members[0];
+    for place in saved_but_kept(&source.index, &ApplicationData::only_read(members), restored) {
+        let command =
+            advice::isopod(command!("backup restore", source.backup.name, "-n", namespace, name, ..place));
+        terminal::note!(
+            "warning: what the application only reads stays as it is. To restore it, run: {command}"
+        );
+    }
+}
+
+pub(super) fn secrets_of(members: &[&Application]) -> Vec<String> {
+    let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
+    secrets.map(|secret| secret.name.clone()).collect()
+}
+
+/// Rolls back all of an application's data without a question, for the undo of an update.
 pub fn roll_back_application(
     config: &Config,
     api: &Connection,
@@ -95,7 +118,7 @@ pub fn roll_back_application(
 }
 
 /// The members that were `found`, and the others whose data the application's own backup was made to include.
-fn saved_together<'a>(
+pub(super) fn saved_together<'a>(
     source: &Source<'_>,
     listing: &'a Listing,
     found: &Members<'a>,
@@ -156,84 +179,10 @@ fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: 
     }
 }
 
-/// A deleted application has no place to roll back. It returns with its namespace's objects.
-fn explain_absence(
-    error: anyhow::Error,
-    config: &Config,
-    api: &Connection,
-    request: &Request,
-    name: &str,
-) -> anyhow::Error {
-    if !matches!(error.downcast_ref(), Some(FindError::NotFound(_))) {
-        return error;
-    }
-    find_in_backups(config, api, request, name)
-        .map_or_else(|unreadable| unreadable, |advice| anyhow!("{error}\n{advice}"))
-}
-
-/// A sentence about the application in the chosen backup. [`LATEST`] may also be one of only that application.
-fn find_in_backups(config: &Config, api: &Connection, request: &Request, name: &str) -> Result<String> {
-    let restic = Restic::new(config)?;
-    let catalog = Catalog::read(&restic)?;
-    let scope = request.namespace.as_deref();
-
-    let own = Lineage::load(api)?;
-    let chosen = catalog.select(&request.backup, Some(&own));
-    let is_its_own = |backup: &&Backup| {
-        let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
-        label.is_some_and(|(namespace, saved)| saved == name && scope.is_none_or(|scope| scope == namespace))
-    };
-    let mut candidates = match catalog.finished().rfind(is_its_own).filter(|_| request.backup == LATEST) {
-        Some(own) => chosen.into_iter().chain([own]).collect(),
-        None => vec![chosen?],
-    };
-    candidates.order_by_key(|backup| std::cmp::Reverse(backup.began));
-
-    for backup in &candidates {
-        let objects = read_objects(&restic, backup, |object| !recovery::values::has_values(object))?;
-        if let Some(advice) = advise_on_deleted(&objects, scope, name, &backup.name) {
-            return Ok(advice);
-        }
-    }
-    Ok(format!("Backup {} has no application of that name either", candidates[0].name))
-}
-
-fn advise_on_deleted(saved: &[Value], scope: Option<&str>, name: &str, backup: &str) -> Option<String> {
-    let listing = application::derive(&application::Objects::from_values(saved));
-    let found =
-        listing.named(name).into_iter().filter(|found| scope.is_none_or(|scope| scope == found.namespace));
-
-    let commands =
-        Vec::from_iter(found.map(|found| restore_of_namespace(backup, &ApplicationData::all(&[found]))));
-    (!commands.is_empty()).then(|| {
-        format!(
-            "Backup {backup} has it. To restore what its namespace lacks, run: {}",
-            commands.join("\nor: ")
-        )
-    })
-}
-
 /// The command that brings back an application's deleted objects with their files.
 fn restore_of_namespace(backup: &str, saved: &ApplicationData) -> String {
     let host_paths = if saved.host_paths.is_empty() { "" } else { "--host-paths" };
     advice::isopod(command!("backup restore", backup, "-n", saved.namespace).words(host_paths))
-}
-
-/// A rollback of the data leaves alone the files that define a Compose project.
-fn warn_of_missing_files(config: &Config, application: &Application, backup: &str) {
-    let Some(project) = &application.project else { return };
-    if project.files_node.as_ref().or(project.node.as_ref()) != Some(&config.node_name) {
-        return;
-    }
-
-    for file in project.files.iter().filter(|file| !Path::new(file).exists()) {
-        let Application { name, namespace, .. } = application;
-        let command = command!("backup restore", backup, "-n", namespace, name, "--bind-mount", file);
-        terminal::note!(
-            "warning: the project's file {file} is missing. To get it, run: {}",
-            advice::isopod(command)
-        );
-    }
 }
 
 /// Brings back the data that [`crate::save_before_update`] has saved, without a question. What is replaced goes to the
@@ -249,7 +198,9 @@ pub fn roll_back(
     let request =
         Request { backup: backup.to_owned(), consent: terminal::Consent::YES, ..Request::default() };
     let rollback = Rollback { config, api, cluster, data, handover: Some(handover) };
-    rollback.run(&request, &ChosenFiles::default(), |source| select_saved(source, data))
+    rollback.run(&request, &ChosenFiles::default(), |source| {
+        require_places(select_saved(source, data), source, data)
+    })
 }
 
 struct Rollback<'a> {
@@ -308,7 +259,7 @@ fn allow_static_claims(source: &Source<'_>, files: &ChosenFiles, request: &mut R
 
 /// A backup that was made for another application counts only if it has all of this one's places. A backup of the
 /// cluster may lack the newer ones, and the application's own may have only the data of its database.
-fn has_data(source: &Source<'_>, data: &ApplicationData) -> bool {
+pub(super) fn has_data(source: &Source<'_>, data: &ApplicationData) -> bool {
     let claims = data.claims.iter().map(|claim| has_claim(source, &data.namespace, claim));
     let paths = data.host_paths.iter().map(|path| !saved_within(source, &data.namespace, path).is_empty());
     let found: Vec<bool> = claims.chain(paths).collect();
@@ -328,7 +279,7 @@ fn has_claim(source: &Source<'_>, namespace: &str, claim: &str) -> bool {
 }
 
 /// The namespace's saved host paths at and below `path`.
-fn saved_within<'a>(source: &'a Source<'_>, namespace: &str, path: &str) -> Vec<&'a HostPath> {
+pub(super) fn saved_within<'a>(source: &'a Source<'_>, namespace: &str, path: &str) -> Vec<&'a HostPath> {
     let entries = source.index.inventory.iter().filter(|entry| entry.namespaces.contains(namespace));
     let hosts = entries.filter_map(|entry| entry.host.as_ref());
     hosts.filter(|host| Path::new(&host.path).starts_with(path) && source.copy_at(host).is_ok()).collect()
@@ -359,12 +310,12 @@ fn refuse_deleted_claims(api: &Connection, source: &Source<'_>, data: &Applicati
 
 /// What the application had according to the saved objects of its namespace.
 fn saved_data(objects: &[Value], name: &str) -> ApplicationData {
-    let listing = application::derive(&application::Objects::from_values(objects));
+    let listing = saved_application::derive(objects);
     listing.named(name).first().map(|saved| ApplicationData::all(&[*saved])).unwrap_or_default()
 }
 
 /// Selects those of the application's claims and host paths that the backup has, with the disks inside them.
-fn select_saved(source: &Source<'_>, data: &ApplicationData) -> Result<ChosenFiles> {
+pub(super) fn select_saved(source: &Source<'_>, data: &ApplicationData) -> ChosenFiles {
     let name = &source.backup.name;
     let mut files = ChosenFiles::default();
     for claim in &data.claims {
@@ -386,8 +337,24 @@ fn select_saved(source: &Source<'_>, data: &ApplicationData) -> Result<ChosenFil
     }
     files.bind_mounts.sort();
     files.bind_mounts.dedup();
+    files
+}
 
-    ensure!(files.has_places(), "backup {name} has no files of the application {}", data.application);
+/// Fails unless the backup has some `files` of the application.
+pub(super) fn require_places(
+    files: ChosenFiles,
+    source: &Source<'_>,
+    data: &ApplicationData,
+) -> Result<ChosenFiles> {
+    let saved: Vec<&str> = source.backup.claims_in(&data.namespace).into_keys().collect();
+    let live: Vec<&str> = data.claims.iter().map(String::as_str).collect();
+    ensure!(
+        files.has_places(),
+        "backup {} has no files of the application {}{}",
+        source.backup.name,
+        data.application,
+        other_claims::advise(&saved, &live).map(|advice| format!("\n{advice}")).unwrap_or_default()
+    );
     Ok(files)
 }
 
@@ -410,8 +377,19 @@ fn with_stored_names(files: &ChosenFiles, application: &Application) -> ChosenFi
         _ => written.clone(),
     };
 
+    // A name that stands for the claims of several replicas fits neither side of `OLD=NEW`.
+    let one_claim = |written: &String| match &claims(written)[..] {
+        [only] => only.clone(),
+        _ => written.clone(),
+    };
+    let targets = |written: &String| match files.saved_names.contains_key(written) {
+        true => vec![one_claim(written)],
+        false => claims(written),
+    };
+
     ChosenFiles {
-        claims: files.claims.iter().flat_map(claims).collect(),
+        claims: files.claims.iter().flat_map(targets).collect(),
+        saved_names: files.saved_names.iter().map(|(new, old)| (one_claim(new), one_claim(old))).collect(),
         bind_mounts: files.bind_mounts.iter().map(path).collect(),
         ..files.clone()
     }
@@ -438,14 +416,6 @@ mod tests {
 
         assert_eq!(saved_data(&objects, "db").claims, ["db-data".to_owned()].into());
         assert!(saved_data(&objects, "web").is_empty());
-
-        assert!(
-            advise_on_deleted(&objects, None, "db", "7")
-                .unwrap()
-                .ends_with("isopod backup restore 7 -n home")
-        );
-        assert_eq!(advise_on_deleted(&objects, None, "typo", "7"), None);
-        assert_eq!(advise_on_deleted(&objects, Some("other"), "db", "7"), None);
     }
 
     #[test]

@@ -30,7 +30,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// What the user sees of a plan. The plan itself holds Secrets.
 #[derive(serde::Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Proposal<'a> {
+pub struct Proposal<'a> {
     steps: Vec<String>,
     notes: &'a [String],
     warnings: &'a [String],
@@ -53,23 +53,47 @@ impl terminal::Plan for Proposal<'_> {
     }
 }
 
+impl<'a> Proposal<'a> {
+    /// Unless it `is_detailed`, it may count the objects to create instead of naming them.
+    pub fn new(plan: &'a Plan, is_detailed: bool) -> Proposal<'a> {
+        Proposal {
+            steps: plan.describe(is_detailed),
+            notes: &plan.notes,
+            warnings: &plan.warnings,
+            not_restored: plan.gaps(),
+            displaces: !plan.displaced.is_empty()
+                || !plan.refills.is_empty()
+                || !plan.replaced_pods.is_empty()
+                || plan.values.replaced() > 0
+                || plan.mounted.iter().any(|claim| claim.is_replaced),
+        }
+    }
+}
+
 /// Returns false after a dry run. A plan without steps needs no answer: it only completes an interrupted restore.
 pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
-    let proposal = Proposal {
-        steps: plan.describe(consent.dry_run || consent.is_json()),
-        notes: &plan.notes,
-        warnings: &plan.warnings,
-        not_restored: plan.gaps(),
-        displaces: !plan.displaced.is_empty()
-            || !plan.refills.is_empty()
-            || plan.values.replaced() > 0
-            || plan.mounted.iter().any(|claim| claim.is_replaced),
-    };
+    let proposal = Proposal::new(plan, consent.dry_run || consent.is_json());
     Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
 }
 
 pub fn copy_for<'a>(restore: &Restore<'a>, transfer: &Transfer) -> Option<&'a VolumeCopy<'a>> {
     restore.source.copy_of(transfer.saved()?.place.name())
+}
+
+/// Reads all saved files of the plan, for a restore that changes something else first.
+pub fn verify(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
+    let Restore { source, request, .. } = *restore;
+    let transfers = plan.new_volumes.iter().chain(&plan.lost_volumes);
+    transfers
+        .filter_map(|transfer| copy_for(restore, transfer))
+        .try_for_each(|copy| source.verify(copy, request))?;
+
+    for (saved, host) in &plan.paths {
+        let files = source.copy_at(&saved.place)?.files(source.restic);
+        Target { files, root: Root::Host(host.clone()), occupant: None }
+            .verify(&Selection::default(), request)?;
+    }
+    Ok(())
 }
 
 /// Reads the saved files, so that a damaged repository changes nothing. Then replaces Secrets, makes pods wait for

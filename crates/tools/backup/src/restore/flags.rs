@@ -14,15 +14,16 @@ use super::request::{ChosenFiles, Request, Subject};
 pub struct Flags {
     /// A name from isopod backup list, or latest
     backup: String,
-    /// Roll back only the volumes and bind mounts of this application
+    /// Roll back this application's data, and create the objects and files that it lacks
     #[arg(conflicts_with_all = ["into", "to", "keep_node", "keep_path", "force", "values_of", "new_volume"])]
     application: Option<String>,
     /// Restore only what this namespace lacks, into the running cluster
     #[arg(short, long, value_parser = namespace)]
     namespace: Option<String>,
-    /// Restore only the files of this claim, in place of those that it has; may be repeated
-    #[arg(long, group = "files", value_name = "NAME", value_parser = claim)]
-    claim: Vec<String>,
+    /// Restore only the files of this claim, in place of those that it has; OLD=NEW gives the claim NEW the saved
+    /// files of OLD; may be repeated
+    #[arg(long, group = "files", value_name = "[OLD=]NAME", value_parser = claim)]
+    claim: Vec<ClaimFlag>,
     /// Like --claim, for a host path that the namespace's pods mount
     #[arg(long, group = "files", conflicts_with = "into", value_name = "[NODE:]PATH")]
     bind_mount: Vec<String>,
@@ -75,20 +76,27 @@ pub struct Flags {
     consent: terminal::Consent,
 }
 
+/// One `--claim`. The names are equal unless it is written as `OLD=NEW`.
+#[derive(Clone, Debug)]
+struct ClaimFlag {
+    saved: String,
+    target: String,
+}
+
 impl Flags {
     /// `is_stopped` is true if this machine has no running cluster, or only one whose restore is unfinished.
     pub(super) fn into_request(
         self,
         is_stopped: impl FnOnce() -> anyhow::Result<bool>,
     ) -> anyhow::Result<Request> {
-        let files = ChosenFiles {
+        let mut files = ChosenFiles {
             application: self.application,
-            claims: self.claim,
             bind_mounts: self.bind_mount,
             paths: self.path,
             to_dir: self.to_dir,
-            own_secrets: Vec::new(),
+            ..ChosenFiles::default()
         };
+        self.claim.into_iter().try_for_each(|claim| add_claim(&mut files, claim))?;
 
         let subject = if files.application.is_some() || files.has_places() {
             Subject::Files(files)
@@ -115,6 +123,7 @@ impl Flags {
             keep_path: self.keep_path,
             new_volume: self.new_volume,
             host_paths: self.host_paths,
+            own_paths: Vec::new(),
             data_dirs: Vec::new(),
             overwrite: self.overwrite,
             partial: self.partial,
@@ -131,8 +140,29 @@ fn inner_path(text: &str) -> Result<PathBuf, &'static str> {
     is_valid.then_some(path).ok_or("expected a path within the volume, such as 2024/a.jpg")
 }
 
-fn claim(text: &str) -> Result<String, std::convert::Infallible> {
-    Ok(claim_name(text))
+fn claim(text: &str) -> Result<ClaimFlag, &'static str> {
+    let (saved, target) = text.split_once('=').unwrap_or((text, text));
+    let is_valid = [saved, target].iter().all(|name| !name.is_empty() && !name.contains('='));
+    let claim = ClaimFlag { saved: claim_name(saved), target: claim_name(target) };
+    is_valid.then_some(claim).ok_or("expected the name of a claim, or OLD=NEW")
+}
+
+fn add_claim(files: &mut ChosenFiles, ClaimFlag { saved, target }: ClaimFlag) -> anyhow::Result<()> {
+    if files.claims.contains(&target) {
+        let earlier = files.saved_name(&target);
+        ensure!(earlier == saved, "the claim {target} cannot get the files of both {earlier} and {saved}");
+        return Ok(());
+    }
+
+    if saved != target {
+        ensure!(
+            files.to_dir.is_none(),
+            "--to-dir writes to no claim. Name only the saved one: --claim {saved}"
+        );
+        files.saved_names.insert(target.clone(), saved);
+    }
+    files.claims.push(target);
+    Ok(())
 }
 
 /// Also takes a volume's name in a Compose file, such as `db_data`.
@@ -161,6 +191,7 @@ mod tests {
             "blog -n home --bind-mount /srv/blog --path a.jpg --overwrite",
             "-n shop --into copy --no-isolation",
             "-n shop --values-of secret/db",
+            "-n shop --claim old-data=data --claim photos --path a.jpg",
             "--to two --keep-node one --keep-path /srv --new-volume shop/db --host-paths=/mnt --partial",
         ] {
             let words = ["restore", "latest", "--yes"].into_iter().chain(flags.split(' '));
@@ -169,6 +200,37 @@ mod tests {
 
             assert_eq!(request.arguments("7").join(" "), format!("7 {flags}"));
         }
+    }
+
+    #[test]
+    fn a_claim_gets_the_files_of_only_one_saved_claim() {
+        let parse = |flags: &str| -> anyhow::Result<Request> {
+            let words = "restore latest -n shop".split(' ').chain(flags.split(' '));
+            let matches = Flags::augment_args(clap::Command::new("restore")).try_get_matches_from(words)?;
+            Flags::from_arg_matches(&matches)?.into_request(|| Ok(false))
+        };
+
+        let swap = parse("--claim a=b --claim b=a --claim a=b --claim c=c").unwrap();
+        assert_eq!(swap.arguments("7").join(" "), "7 -n shop --claim a=b --claim b=a --claim c");
+        for flags in [
+            "--claim a=",
+            "--claim =b",
+            "--claim a=b=c",
+            "--claim a=c --claim b=c",
+            "--claim b --claim a=b",
+            "--claim a=b --to-dir out",
+        ] {
+            assert!(parse(flags).is_err(), "{flags}");
+        }
+    }
+
+    #[test]
+    fn an_applications_own_paths_need_no_flag_unless_they_can_control_the_machine() {
+        let paths = ["/srv/blog", "/etc/cron.d", "/home/ann/.ssh"];
+        let request = Request { own_paths: paths.map(String::from).into(), ..Request::default() };
+
+        assert_eq!(paths.map(|path| request.allows(path)), [true, false, false]);
+        assert!(!request.allows("/srv/blog/other"));
     }
 
     #[test]

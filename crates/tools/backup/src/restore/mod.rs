@@ -2,7 +2,7 @@
 //!
 //! The `flags` become a `request`, whose subject chooses the planner. `survey` gathers facts, `plan` decides, and
 //! `sequence` carries the plan out, with the steps in `execute`, `mending` and `mounted`. A `rollback` changes only the
-//! files of places that exist. Both work within one `entry` of the journal.
+//! files of places that exist. Both work within one `entry` of the journal, and a `whole_application` needs both.
 //!
 //! A node creates a volume only if it has none of that name, and only when all of its files have arrived.
 //! `volume_copy::occupant` decides whether the files in a place stay. `in_place` replaces them, once `keeping` has saved
@@ -18,6 +18,7 @@ mod images;
 mod in_place;
 mod isolation;
 mod keeping;
+mod lacking;
 mod latest;
 mod lost_volumes;
 mod mending;
@@ -25,6 +26,7 @@ mod mounted;
 mod namespace;
 mod occupied;
 mod older_images;
+mod other_claims;
 mod own_storage;
 mod pins;
 mod plan;
@@ -32,11 +34,13 @@ mod project_folders;
 mod request;
 mod rollback;
 mod running_cluster;
+mod saved_application;
 mod sequence;
 mod source;
 mod survey;
 mod versions;
 mod way_back;
+mod whole_application;
 
 use ::application::advice;
 use anyhow::{Result, ensure};
@@ -65,6 +69,9 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
     let cluster = &machine.name();
 
     match &request.subject {
+        Subject::Files(files @ ChosenFiles { application: Some(name), .. }) if !files.has_places() => {
+            whole_application::run(config, &machine.connect()?, cluster, request, name)
+        }
         Subject::Files(files @ ChosenFiles { application: Some(name), .. }) => {
             application::run(config, &machine.connect()?, cluster, request, name, files, None)
         }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::in_place::{self, Target};
 use super::pins::Pins;
-use super::plan::{self, Plan, Stored, Transfer};
+use super::plan::{self, Contents, Plan, Stored, Transfer};
 use super::request::Subject;
 use super::sequence::{self, Arrivals, Counts};
 use super::source::{Restore, Source};
@@ -50,34 +50,14 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     if let Subject::Values(wanted) = &request.subject {
         return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, wanted)?, wanted);
     }
-    let releases = recovery::helm::omit_installed_releases(&mut stored.objects, &live.objects);
 
-    let facts = survey::facts(restore, &contents, Some(&stored), Vec::new())?;
-    let mut plan = plan::decide(&contents, &facts, Some(&stored), request)?;
-    ensure!(
-        source.backup.is_of_whole_cluster() || plan.unresolved.is_empty(),
-        "nothing was changed, because backup {} has only one application's files, and the namespace needs more:\n  {}",
-        source.backup.name,
-        plan.unresolved.join("\n  ")
-    );
-    older_images::settle_namespace(restore, &contents, &facts, &mut plan)?;
-    plan.notes.extend(releases);
-    plan.add_values(&stored.pods, &live, &contents.backup, request);
-
-    let refills = refills(restore, &plan)?;
-    mounted::check(restore, &plan.mounted)?;
-    plan.warnings.extend(restore.backup_warning());
-    if !execute::approve(request.consent, cluster, &plan)? {
+    let creation = Creation::plan(restore, &contents, stored, &live)?;
+    if !execute::approve(request.consent, cluster, &creation.plan)? {
         return Ok(());
     }
 
-    refills.iter().try_for_each(|target| target.verify(&in_place::everything(), request))?;
-    let Counts { created, replaced } =
-        sequence::run(restore, cluster, &plan, &stored.pods, |earlier_pods| {
-            prepare(restore, &plan, &refills, &stored, earlier_pods)
-        })?;
-
-    let is_whole = execute::check_files(restore, &plan)?;
+    let (Counts { created, replaced }, is_whole) = creation.carry_out(restore, cluster)?;
+    let Creation { plan, stored, .. } = &creation;
     let has_storage = plan.restores_storage() || source.has_written_mounts.get();
     if created == 0 && replaced == 0 && !has_storage {
         let earlier = source.catalog.before_claims_were_recreated(source.backup, from);
@@ -86,6 +66,53 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         say!("{}", conclusion(&stored.name, has_storage, created, replaced, is_whole));
     }
     Ok(())
+}
+
+/// The creation of what some saved objects of a namespace lack, with a plan that is ready to be shown.
+pub struct Creation<'a> {
+    pub plan: Plan,
+    stored: Stored,
+    refills: Vec<Target<'a>>,
+}
+
+impl<'a> Creation<'a> {
+    pub fn plan(
+        restore: &Restore<'a>,
+        contents: &Contents,
+        mut stored: Stored,
+        live: &Live,
+    ) -> Result<Creation<'a>> {
+        let Restore { source, request, .. } = *restore;
+        let releases = recovery::helm::omit_installed_releases(&mut stored.objects, &live.objects);
+
+        let facts = survey::facts(restore, contents, Some(&stored), Vec::new())?;
+        let mut plan = plan::decide(contents, &facts, Some(&stored), request)?;
+        ensure!(
+            source.backup.is_of_whole_cluster() || plan.unresolved.is_empty(),
+            "nothing was changed, because backup {} has only one application's files, and the namespace needs more:\n  {}",
+            source.backup.name,
+            plan.unresolved.join("\n  ")
+        );
+        older_images::settle_namespace(restore, contents, &facts, &mut plan)?;
+        plan.notes.extend(releases);
+        plan.add_values(&stored.pods, live, &contents.backup, request);
+
+        let refills = refills(restore, &plan)?;
+        mounted::check(restore, &plan.mounted)?;
+        plan.warnings.extend(restore.backup_warning());
+        Ok(Creation { plan, stored, refills })
+    }
+
+    /// Carries out the plan, which the user has approved. Also returns whether all files are back.
+    pub fn carry_out(&self, restore: &Restore<'_>, cluster: &str) -> Result<(Counts, bool)> {
+        let Creation { plan, stored, refills } = self;
+        refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
+        let counts = sequence::run(restore, cluster, plan, &stored.pods, |earlier_pods| {
+            prepare(restore, plan, refills, stored, earlier_pods)
+        })?;
+
+        Ok((counts, execute::check_files(restore, plan)?))
+    }
 }
 
 /// The addresses and the port on which the API servers listen.

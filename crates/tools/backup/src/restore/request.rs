@@ -1,5 +1,6 @@
 //! What a restore is asked to do, by its flags or by another command.
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -22,6 +23,9 @@ pub struct Request {
     pub keep_path: Vec<PathBuf>,
     pub new_volume: Vec<String>,
     pub host_paths: Vec<PathBuf>,
+    /// The host paths of a named application that return to their own nodes. Only system directories among them need
+    /// `--host-paths`.
+    pub own_paths: Vec<String>,
     /// The server's data directory, as it is written and with its links resolved.
     pub data_dirs: Vec<PathBuf>,
     pub overwrite: bool,
@@ -33,7 +37,7 @@ pub struct Request {
 /// What is to come back. Each has its own planner.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Subject {
-    /// Earlier files of claims and bind mounts. No object is revived.
+    /// Earlier files of claims and bind mounts. Only a whole application also gets its missing objects.
     Files(ChosenFiles),
     /// The values of these Secrets and ConfigMaps, such as `secret/db`.
     Values(Vec<String>),
@@ -50,7 +54,10 @@ pub enum Subject {
 pub struct ChosenFiles {
     /// Stands for all of its places, unless some are named.
     pub application: Option<String>,
+    /// The claims that get files.
     pub claims: Vec<String>,
+    /// For each of the `claims` that gets another claim's files, the name of that claim in the backup.
+    pub saved_names: BTreeMap<String, String>,
     pub bind_mounts: Vec<String>,
     /// The files and directories within those places; all if it is empty.
     pub paths: Vec<PathBuf>,
@@ -58,11 +65,27 @@ pub struct ChosenFiles {
     pub to_dir: Option<PathBuf>,
     /// The Secrets of an application whose data returns as a whole. Those that were created again return with it.
     pub own_secrets: Vec<String>,
+    /// Whether the places are all of the application's, and not ones that the user has named.
+    pub is_whole_application: bool,
 }
 
 impl ChosenFiles {
     pub fn has_places(&self) -> bool {
         !self.claims.is_empty() || !self.bind_mounts.is_empty()
+    }
+
+    /// The claim in the backup whose files `claim` gets.
+    pub fn saved_name<'a>(&'a self, claim: &'a str) -> &'a str {
+        self.saved_names.get(claim).map_or(claim, String::as_str)
+    }
+
+    /// The values of `--claim`, such as `data` or `old-data=data`.
+    fn claim_arguments(&self) -> Vec<String> {
+        let argument = |claim: &String| match self.saved_names.get(claim) {
+            Some(saved) => format!("{saved}={claim}"),
+            None => claim.clone(),
+        };
+        self.claims.iter().map(argument).collect()
     }
 }
 
@@ -118,8 +141,9 @@ impl Request {
         words.extend(files.application.clone());
 
         // An application's places are chosen again, and only then do its Secrets return with them.
-        let [claims, mounts] = [&files.claims, &files.bind_mounts]
-            .map(|places| if files.own_secrets.is_empty() { &places[..] } else { &[] });
+        let claims = files.claim_arguments();
+        let [claims, mounts] = [&claims, &files.bind_mounts]
+            .map(|places| if files.is_whole_application { &[] } else { &places[..] });
         for (flag, values) in [
             ("-n", self.namespace.as_slice()),
             ("--into", self.into.as_slice()),
@@ -176,7 +200,7 @@ impl Request {
         controls_accounts(path) || self.data_dirs.iter().any(overlaps)
     }
 
-    /// Whether the restore may write to this host path. Nothing in the cluster or the backup can grant that.
+    /// Whether the restore may write to this host path. Only the user can allow a system directory.
     pub fn allows(&self, path: &str) -> bool {
         let is_plain = path != "/" && !Path::new(path).components().any(|part| part == Component::ParentDir);
 
@@ -187,6 +211,7 @@ impl Request {
             path.starts_with('/') && !is_system(path)
         } else {
             self.host_paths.iter().any(|chosen| is_chosen_by(path, chosen))
+                || self.own_paths.iter().any(|own| own == path) && !is_system(path)
         };
         is_plain && is_allowed
     }

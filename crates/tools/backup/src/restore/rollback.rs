@@ -27,7 +27,7 @@ use terminal::{WithoutTerminal, command, shell_word};
 use super::in_place::{self, Target};
 use super::request::{ChosenFiles, Request};
 use super::source::{Restore, Source};
-use super::{own_storage, survey, way_back};
+use super::{other_claims, own_storage, survey, way_back};
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::status::Status;
@@ -37,7 +37,7 @@ const UPDATED_FILES: &str = "those files are as the update's images left them. I
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Plan {
+pub struct Plan {
     places: Vec<PlaceChanges>,
     deletes_extra_files: bool,
     keeps_replaced_files: bool,
@@ -57,6 +57,9 @@ struct Plan {
 #[serde(rename_all = "camelCase")]
 struct PlaceChanges {
     place: String,
+    /// The claim whose saved files it gets, if that has another name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    saved_claim: Option<String>,
     as_of: jiff::Timestamp,
     /// Why the saved files are not as of one instant.
     inconsistent: Option<String>,
@@ -77,6 +80,7 @@ impl PlaceChanges {
             .with_context(|| format!("cannot compare {place} with the backup"))?;
         Ok(PlaceChanges {
             place,
+            saved_claim: None,
             as_of: files.backup.began,
             inconsistent: files.content.report.inconsistent.clone(),
             changes,
@@ -193,8 +197,10 @@ impl Plan {
 impl terminal::Plan for Plan {
     fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for PlaceChanges { place, as_of, inconsistent, changes } in &self.places {
-            lines.push(format!("{place} gets the files of {}:", as_of.strftime("%F %R UTC")));
+        for PlaceChanges { place, saved_claim, as_of, inconsistent, changes } in &self.places {
+            let origin =
+                saved_claim.as_ref().map(|claim| format!("the claim {claim} as of ")).unwrap_or_default();
+            lines.push(format!("{place} gets the files of {origin}{}:", as_of.strftime("%F %R UTC")));
             let extra = if self.deletes_extra_files { "delete" } else { "keep" };
             for (verb, tally) in [
                 ("add", &changes.added),
@@ -307,72 +313,126 @@ pub enum Purpose<'a> {
 }
 
 pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: Purpose<'_>) -> Result<()> {
-    let Restore { api, request, .. } = *restore;
-    let mut targets = targets(restore, chosen, purpose)?;
-    let mut holders = Vec::new();
-    for Target { root, .. } in &mut targets {
-        let Some(volume) = root.mounted() else { continue };
-        let mount = Mount::hold(api, volume, None, &mut holders)
-            .with_context(|| format!("cannot restore {volume}"))?;
-        *root = Root::Volume(mount.volume);
-    }
-    let selection = &selection(chosen, purpose, &targets)?;
-
-    let mut plan = Plan::of_files(restore, &targets, selection, purpose)?;
-    if let Purpose::Handover(handover) = purpose {
-        if handover.has_begun && !plan.resumes {
-            return Ok(());
-        }
-        // Files that are still unchanged can change until their pods have stopped.
-        plan.resumes = true;
-    }
-
-    let values = match purpose {
-        Purpose::WayBack(job) => way_back::values_before(api, job)?,
-        _ if selection.paths.is_empty() => changed_values(restore, chosen, &targets)?,
-        _ => Values::default(),
+    let Some(rollback) = Prepared::new(restore, chosen, purpose, Returning::default())? else {
+        return Ok(());
     };
-    plan.add_effects(restore, &targets, &values)?;
-    if !request.consent.approve(cluster, &plan)? {
-        restore.advise_on_values(&values);
-        if request.consent.dry_run {
-            return Ok(());
+    if restore.request.consent.approve(cluster, &rollback.plan)? {
+        return rollback.carry_out(restore);
+    }
+
+    rollback.skip(restore);
+    if restore.request.consent.dry_run {
+        return Ok(());
+    }
+    if matches!(purpose, Purpose::Restore) {
+        restore.check.note_unchanged();
+    }
+    in_own_entry(restore, &rollback.targets, purpose, false, || Ok(()))
+}
+
+/// A rollback whose plan is ready to be shown.
+pub struct Prepared<'a> {
+    pub plan: Plan,
+    pub targets: Vec<Target<'a>>,
+    chosen: &'a ChosenFiles,
+    purpose: Purpose<'a>,
+    selection: Selection,
+    values: Values,
+    /// The pods that keep the CSI and NFS volumes among the targets mounted.
+    holders: Vec<mounts::Holder<'a>>,
+}
+
+impl<'a> Prepared<'a> {
+    /// Compares the chosen places with the backup. `besides` are the places that get saved files from another part of the
+    /// same restore, which their Secrets go with too. Returns `None` if an earlier attempt of a handover has done all.
+    pub fn new(
+        restore: &Restore<'a>,
+        chosen: &'a ChosenFiles,
+        purpose: Purpose<'a>,
+        besides: Returning,
+    ) -> Result<Option<Prepared<'a>>> {
+        let Restore { api, source, request, .. } = *restore;
+        let mut targets = targets(restore, chosen, purpose)?;
+        let mut holders = Vec::new();
+        for Target { root, .. } in &mut targets {
+            let Some(volume) = root.mounted() else { continue };
+            let mount = Mount::hold(api, volume, None, &mut holders)
+                .with_context(|| format!("cannot restore {volume}"))?;
+            *root = Root::Volume(mount.volume);
         }
-        return in_own_entry(restore, &targets, purpose, false, || Ok(()));
-    }
+        let selection = selection(chosen, purpose, &targets)?;
 
-    let stop = if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods };
-    if stop == Stop::AllPods {
-        targets.iter().try_for_each(|target| target.verify(selection, request))?;
-    }
-
-    let is_handover = matches!(purpose, Purpose::Handover(_));
-    in_own_entry(restore, &targets, purpose, true, || {
-        restore.lock.check()?;
-        let mut work = work(restore, chosen, &targets, selection, stop, purpose);
-        work.job.values = values.in_journal();
-        let while_stopped = || {
-            // The executor does not count a job that stops no pods as a change.
-            if !values.is_empty() {
-                restore.begin_changes()?;
+        let mut plan = Plan::of_files(restore, &targets, &selection, purpose)?;
+        if let Purpose::Handover(handover) = purpose {
+            if handover.has_begun && !plan.resumes {
+                return Ok(None);
             }
-            restore.write_values(&values)?;
-            if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
+            // Files that are still unchanged can change until their pods have stopped.
+            plan.resumes = true;
+        }
+
+        let values = match purpose {
+            Purpose::WayBack(job) => way_back::values_before(api, job)?,
+            _ if selection.paths.is_empty() => changed_values(restore, chosen, &targets, besides)?,
+            _ => Values::default(),
         };
-        in_place::run(restore, work, &targets, selection, &while_stopped)?;
-        restore.begin_changes()?;
-        drop(holders);
+        plan.add_effects(restore, &targets, &values)?;
+
+        // The targets of the claims come first.
+        for (place, claim) in plan.places.iter_mut().zip(&chosen.claims) {
+            place.saved_claim = chosen.saved_names.get(claim).cloned();
+        }
+        if !chosen.saved_names.is_empty() && selection.paths.is_empty() {
+            let saved = source.objects_of(request.namespace.as_deref().unwrap_or_default())?;
+            plan.warnings.extend(other_claims::warn_of_passwords(chosen, &saved));
+        }
+        Ok(Some(Prepared { plan, targets, chosen, purpose, selection, values, holders }))
+    }
+
+    /// Ends a rollback that is not carried out, because it has nothing to do or is a dry run.
+    pub fn skip(&self, restore: &Restore<'_>) {
+        restore.advise_on_values(&self.values);
+    }
+
+    /// Carries out the plan, which the user has approved.
+    pub fn carry_out(self, restore: &Restore<'_>) -> Result<()> {
+        let Restore { api, request, .. } = *restore;
+        let Prepared { plan, targets, chosen, purpose, selection, values, holders } = self;
+        let selection = &selection;
+
+        let stop = if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods };
+        if stop == Stop::AllPods {
+            targets.iter().try_for_each(|target| target.verify(selection, request))?;
+        }
+
+        let is_handover = matches!(purpose, Purpose::Handover(_));
+        in_own_entry(restore, &targets, purpose, true, || {
+            restore.lock.check()?;
+            let mut work = work(restore, chosen, &targets, selection, stop, purpose);
+            work.job.values = values.in_journal();
+            let while_stopped = || {
+                // The executor does not count a job that stops no pods as a change.
+                if !values.is_empty() {
+                    restore.begin_changes()?;
+                }
+                restore.write_values(&values)?;
+                if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
+            };
+            in_place::run(restore, work, &targets, selection, &while_stopped)?;
+            restore.begin_changes()?;
+            drop(holders);
+
+            if !is_handover {
+                values.restart(api, restore.check).wait()?;
+            }
+            Ok(())
+        })?;
 
         if !is_handover {
-            values.restart(api, restore.check).wait()?;
+            values.check(api).wait()?;
         }
         Ok(())
-    })?;
-
-    if !is_handover {
-        values.check(api).wait()?;
     }
-    Ok(())
 }
 
 /// Runs `work` in the restore's entry of the journal, unless the rollback is a part of another command.
@@ -449,7 +509,12 @@ fn selection(chosen: &ChosenFiles, purpose: Purpose<'_>, targets: &[Target<'_>])
 }
 
 /// Decides about the Secrets and ConfigMaps that may not match the earlier files.
-fn changed_values(restore: &Restore<'_>, chosen: &ChosenFiles, targets: &[Target<'_>]) -> Result<Values> {
+fn changed_values(
+    restore: &Restore<'_>,
+    chosen: &ChosenFiles,
+    targets: &[Target<'_>],
+    mut files: Returning,
+) -> Result<Values> {
     let Restore { api, source, request, .. } = *restore;
     let from = request.namespace.as_deref().unwrap_or_default();
     let scope = request.into.as_deref().unwrap_or(from);
@@ -457,14 +522,10 @@ fn changed_values(restore: &Restore<'_>, chosen: &ChosenFiles, targets: &[Target
     recovery::recreate::move_to_namespace(&mut saved, from, scope);
 
     let live = Live::read(api, [scope].into()).wait()?;
-    let files = Returning {
-        claims: chosen
-            .claims
-            .iter()
-            .map(|claim| Id::new(("", "PersistentVolumeClaim"), scope, claim))
-            .collect(),
-        host_paths: targets.iter().map(|target| target.root.path().to_owned()).collect(),
-    };
+    let claims = chosen.claims.iter().filter(|claim| !chosen.saved_names.contains_key(*claim));
+    files.claims.extend(claims.map(|claim| Id::new(("", "PersistentVolumeClaim"), scope, claim)));
+    files.host_paths.extend(targets.iter().map(|target| target.root.path().to_owned()));
+
     let remedy =
         |object: &Value| request.restore_of_values(&source.backup.name, &[Id::of(object).to_string()]);
     Ok(compare_values(&saved, &live, &files, &chosen.own_secrets, remedy))
@@ -521,10 +582,10 @@ fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>
 
     let mut targets = Vec::new();
     for claim in &chosen.claims {
-        let files = files_of_claim(source, request, claim)?;
-        let live = find_claim(api, (scope, claim))?.with_context(|| {
-            format!("there is no claim {scope}/{claim}. Bring it back with isopod undo, or leave out --claim, or add --to-dir")
-        })?;
+        let saved = chosen.saved_name(claim);
+        let files = files_of_claim(source, request, saved)?;
+        let live = find_claim(api, (scope, claim))?
+            .with_context(|| other_claims::explain_absence(scope, saved, claim, &objects.claims))?;
         ensure!(
             holds::outlasts_pods(&live),
             "the claim {scope}/{claim} would be deleted as soon as its pods stop. To get the files, add --to-dir"
@@ -568,7 +629,7 @@ fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>
             .iter()
             .any(|place| place.namespaces.contains(scope) && matches!(place.root, Some(Root::Host(_))));
         ensure!(
-            !has_host_paths || inventory.covers(scope, &host.path),
+            chosen.is_whole_application || !has_host_paths || inventory.covers(scope, &host.path),
             "nothing was changed, because no workload in {scope} uses {} now. If the directory has moved, stop its \
              pods, and name the new one with --to-dir",
             host.path
@@ -592,7 +653,7 @@ pub fn has_selected_files(source: &Source<'_>, request: &Request, chosen: &Chose
     // Damage must not pass for absence, and so lead to an older backup.
     source.objects_of(request.namespace.as_deref().unwrap_or_default())?;
 
-    let claims = chosen.claims.iter().map(|claim| files_of_claim(source, request, claim));
+    let claims = chosen.claims.iter().map(|claim| files_of_claim(source, request, chosen.saved_name(claim)));
     let mounts =
         chosen.bind_mounts.iter().map(|written| Ok(files_of_mount(source, request, chosen, written)?.1));
     let selection = Selection { paths: chosen.paths.clone(), remove_extra: false };
@@ -638,7 +699,10 @@ fn files_of_claim<'a>(source: &'a Source<'a>, request: &Request, claim: &str) ->
         .map(|copy| copy.files(source.restic))
         .or(on_host.map(|copy| copy.files(source.restic)));
     files.with_context(|| {
-        format!("backup {} has no files of {scope}/{claim}. See {}", source.backup.name, list_command(source))
+        let saved: Vec<&str> = source.backup.claims_in(scope).into_keys().collect();
+        let other = other_claims::advise(&saved, &[claim]).map(|advice| format!("\n{advice}"));
+        let (name, list) = (&source.backup.name, list_command(source));
+        format!("backup {name} has no files of {scope}/{claim}. See {list}{}", other.unwrap_or_default())
     })
 }
 
@@ -729,8 +793,13 @@ mod tests {
         ] {
             let mut changes = Changes::default();
             (changes.added.count, changes.replaced.count, changes.extra.count) = (added, replaced, extra);
-            let place =
-                PlaceChanges { place: "a".into(), as_of: Default::default(), inconsistent: None, changes };
+            let place = PlaceChanges {
+                place: "a".into(),
+                saved_claim: None,
+                as_of: Default::default(),
+                inconsistent: None,
+                changes,
+            };
             let plan = Plan { places: vec![place], deletes_extra_files: is_whole, ..Plan::default() };
 
             assert_eq!(plan.stops_pods(), stops_pods);

@@ -317,7 +317,7 @@ impl<'a> Source<'a> {
 }
 
 /// Opens the repository for `work`, during which no backup is deleted.
-pub fn with_catalog(config: &Config, work: impl FnOnce(&Restic, &Catalog) -> Result<()>) -> Result<()> {
+pub fn with_catalog<T>(config: &Config, work: impl FnOnce(&Restic, &Catalog) -> Result<T>) -> Result<T> {
     let restic = Restic::new(config)?;
     let _reading = RepositoryUse::read(config)?;
     work(&restic, &Catalog::read(&restic)?)

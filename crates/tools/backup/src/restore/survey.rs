@@ -57,6 +57,7 @@ pub fn contents(source: &Source<'_>) -> Contents {
         static_volumes: source.index.static_volumes.clone(),
         inventory: source.index.inventory.clone(),
         denied: BTreeMap::new(),
+        share: None,
     }
 }
 

@@ -163,8 +163,10 @@ struct Survey<'a> {
 
 impl<'a> Survey<'a> {
     fn state_of_path(&self, saved: &Saved<HostPath>) -> Option<State> {
-        let Survey { restore, facts, plan, .. } = *self;
-        if plan.paths.iter().any(|(written, _)| written.place == saved.place) {
+        let Survey { restore, contents, facts, plan } = *self;
+        let is_rolled_back =
+            contents.share.iter().any(|share| share.rolled_back_paths.contains(&saved.place));
+        if is_rolled_back || plan.paths.iter().any(|(written, _)| written.place == saved.place) {
             return Some(State::Saved);
         }
         if facts.silent.contains_key(&saved.place.node) {
@@ -188,6 +190,10 @@ impl<'a> Survey<'a> {
     /// Returns the claim's saved volume too. `volume` is the name of the PersistentVolume that the claim has afterwards.
     fn state_of_claim(&self, claim: (&str, &str), volume: &str) -> Option<(&'a Saved<Volume>, State)> {
         let Survey { restore, contents, facts, plan } = *self;
+        if contents.share.iter().flat_map(|share| &share.rolled_back_claims).any(|name| name == claim.1) {
+            let saved = contents.volumes.iter().find(|saved| saved.place.claim() == claim)?;
+            return Some((saved, State::Saved));
+        }
         if let Some(mounted) = plan.mounted.iter().find(|mounted| mounted.key() == claim) {
             let state = if self.is_filled(mounted) { State::Saved } else { State::Changed };
             return Some((&mounted.saved, state));

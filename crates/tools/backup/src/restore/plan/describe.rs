@@ -83,6 +83,12 @@ impl Plan {
             ));
         }
 
+        steps.extend(self.replaced_pods.iter().map(|pod| {
+            format!(
+                "restart pod/{}, which runs on a lost directory. The files that it has open are lost",
+                pod.name()
+            )
+        }));
         steps.extend(self.mounted.iter().filter_map(|claim| claim.step()));
         steps.extend(self.moved_volumes.iter().map(|volume| format!("point {volume} to {}", volume.node())));
         steps.extend(

@@ -39,6 +39,7 @@ pub fn expected(contents: &Contents, live: &Objects, stored: Option<&Stored>) ->
 
     let is_claimed = |volume: &&Volume| claims.iter().any(|claim| claim.volume_name() == volume.name());
     paths.extend(contents.static_volumes.iter().filter(is_claimed).map(|volume| normalized(volume.path())));
+    paths.retain(|path| contents.share.as_ref().is_none_or(|share| !share.settled_paths.contains(path)));
     paths
 }
 
@@ -136,11 +137,7 @@ impl Planner<'_> {
             }
         };
 
-        let is_compose_file = |file: &&String| {
-            (file.ends_with(".yaml") || file.ends_with(".yml"))
-                && Path::new(file).parent() == Some(project.directory())
-        };
-        self.plan.compose_files.extend(project.files.iter().find(is_compose_file).cloned());
+        self.plan.compose_files.extend(project.compose_file().map(str::to_owned));
         self.plan.project_files.extend(project.files.iter().cloned());
 
         let Some(node) = project.node else { return Ok(None) };

@@ -15,8 +15,14 @@ pub fn directory_for(volume: &Volume, saved: &Saved<Volume>) -> String {
 impl Planner<'_> {
     pub(super) fn add_lost_volumes(&mut self) -> Result<()> {
         let volumes = self.facts.live.volumes.iter().filter(|volume| !is_being_reclaimed(volume));
+        let Planner { contents, request, .. } = *self;
+        let is_requested = |volume: &Volume| {
+            let (namespace, claim) = volume.claim();
+            request.covers(namespace)
+                && contents.share.as_ref().is_none_or(|share| share.claims.contains(claim))
+        };
 
-        for volume in volumes.filter_map(Volume::of).filter(|volume| self.request.covers(volume.claim().0)) {
+        for volume in volumes.filter_map(Volume::of).filter(is_requested) {
             if self.facts.lost.contains(&volume) {
                 self.add_lost_volume(volume)?;
             } else if self.facts.silent.contains_key(volume.node()) {

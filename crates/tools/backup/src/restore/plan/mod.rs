@@ -1,5 +1,6 @@
 //! What a restore does in a running cluster, decided from the backup's contents and facts about the present. Pure.
 
+pub mod application;
 mod describe;
 pub mod host_paths;
 mod lost_volumes;
@@ -13,8 +14,8 @@ pub mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ::application::advice;
 use anyhow::{Context, Result, ensure};
-use application::advice;
 use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -62,9 +63,36 @@ pub struct Contents {
     pub inventory: Vec<Entry>,
     /// The paths that the namespace asks for and [`Contents::narrow`] denies it, each with a namespace that it was saved for.
     pub denied: BTreeMap<String, String>,
+    /// `None` unless the plan is for one application.
+    pub share: Option<Share>,
+}
+
+/// The part of a namespace's storage that a plan for one application is about.
+#[derive(Clone, Default)]
+pub struct Share {
+    /// The claims that lack their volumes or their files.
+    pub claims: BTreeSet<String>,
+    /// The saved host paths that the plan is to bring back.
+    pub paths: BTreeSet<String>,
+    /// The application's other saved host paths. They are rolled back beforehand, or stay as they are.
+    pub settled_paths: BTreeSet<String>,
+    /// The claims and host paths that have the saved files by the time that the plan is carried out.
+    pub rolled_back_claims: Vec<String>,
+    pub rolled_back_paths: Vec<HostPath>,
 }
 
 impl Contents {
+    /// Leaves out the storage of the namespace's other applications.
+    pub fn keep_only(&mut self, share: Share) {
+        self.static_volumes.retain(|volume| share.claims.contains(volume.claim().1));
+        self.denied.retain(|path, _| share.paths.contains(path));
+        self.inventory.retain(|entry| {
+            let is_saved = |host: &&HostPath| self.paths.iter().any(|saved| saved.place == **host);
+            entry.host.as_ref().filter(is_saved).is_none_or(|host| share.paths.contains(&host.path))
+        });
+        self.share = Some(share);
+    }
+
     pub fn volume(&self, name: &str) -> Option<&Saved<Volume>> {
         self.volumes.iter().find(|saved| saved.place.name() == name)
     }
@@ -231,6 +259,8 @@ pub struct Plan {
     /// The pods that still run on the lost directories of those. They are not stopped, because the files that they have
     /// open may be newer than the backup.
     pub stale_pods: Vec<Pod>,
+    /// Such pods in the restore of an application, which promises the backup's files. It stops them at its end.
+    pub replaced_pods: Vec<Pod>,
     /// Static volumes of lost nodes, as they must be.
     pub moved_volumes: Vec<Volume>,
     /// Released volumes, each to be kept for the claim that returns.

@@ -84,7 +84,8 @@ impl Plan {
         addition
     }
 
-    fn returning(&self) -> Returning {
+    /// The places that get the saved files.
+    pub fn returning(&self) -> Returning {
         let created = self.new_volumes.iter().map(|transfer| transfer.volume.claim());
         let refilled = self.refills.iter().map(|(_, volume)| volume.claim());
         let mounted =

@@ -1,0 +1,93 @@
+//! What a user is told about `--claim OLD=NEW`, which restores a saved claim into a claim of another name. Pure.
+
+use std::collections::BTreeSet;
+
+use recovery::claims::needed_claims;
+use recovery::object::{Id, SECRET};
+use recovery::references::references;
+use recovery::typed::Claim;
+use serde_json::Value;
+use terminal::command;
+
+use super::request::ChosenFiles;
+
+/// A sentence with the flag that gives one of the `live` claims the files of one of the `saved` ones. `None` if either
+/// list is empty.
+pub fn advise(saved: &[&str], live: &[&str]) -> Option<String> {
+    let (old, new) = match (saved, live) {
+        ([], _) | (_, []) => return None,
+        ([old], [new]) => {
+            let flag = command!("--claim", format!("{old}={new}"));
+            return Some(format!("To give the claim {new} the saved files of {old}, use {flag}"));
+        }
+        _ => (terminal::names(saved), terminal::names(live)),
+    };
+    Some(format!(
+        "To restore a claim into one of another name, use --claim OLD=NEW. OLD can be {old}. NEW can be {new}"
+    ))
+}
+
+/// The error for a `claim` that does not exist, and was to get the files of `saved`. `live` are the cluster's claims.
+pub fn explain_absence(namespace: &str, saved: &str, claim: &str, live: &[Claim]) -> String {
+    let others: Vec<&str> =
+        live.iter().filter(|other| other.namespace() == namespace).map(Claim::name).collect();
+    let remedy = match saved == claim {
+        true => "Bring it back with isopod undo, or leave out --claim, or add --to-dir",
+        false => "Deploy its application first",
+    };
+    let advice = advise(&[saved], &others).map(|advice| format!("\n{advice}"));
+    format!("there is no claim {namespace}/{claim}. {remedy}{}", advice.unwrap_or_default())
+}
+
+/// A warning for each claim that gets another claim's files, if the `saved` workloads of those files read Secrets. The
+/// new claim's workloads have their own, and a database accepts only the passwords that are in its files.
+pub fn warn_of_passwords(chosen: &ChosenFiles, saved: &[Value]) -> Vec<String> {
+    let warning = |(claim, old): (&String, &String)| {
+        let users =
+            saved.iter().filter(|user| needed_claims(user).iter().any(|needed| needed.id.name == *old));
+        let is_secret = |id: &Id| (id.group.as_str(), id.kind.as_str()) == SECRET;
+        let read = users.flat_map(references).map(|reference| reference.id).filter(is_secret);
+        let secrets: Vec<String> =
+            read.map(|id| id.to_string()).collect::<BTreeSet<_>>().into_iter().collect();
+
+        (!secrets.is_empty()).then(|| {
+            format!(
+                "the files of {old} were used with the passwords in {}. The workloads of {claim} may need the same",
+                terminal::names(&secrets)
+            )
+        })
+    };
+    chosen.saved_names.iter().filter_map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use recovery::testing::typed;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_claim_that_is_gone_leads_to_the_claims_of_its_namespace() {
+        let claim =
+            |namespace: &str, name: &str| typed(json!({"metadata": {"namespace": namespace, "name": name}}));
+        let live = [claim("work", "mail"), claim("home", "new"), claim("home", "photos")];
+
+        assert!(!explain_absence("home", "old", "old", &live[..1]).contains('='));
+        assert!(explain_absence("home", "old", "old", &live[..2]).ends_with("--claim old=new"));
+        assert!(explain_absence("home", "old", "old", &live).contains("--claim OLD=NEW"));
+    }
+
+    #[test]
+    fn files_that_go_to_another_claim_name_the_secrets_that_they_were_used_with() {
+        let pod = |name: &str| {
+            json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"envFrom": [{"secretRef": {"name": name}}]}],
+                "volumes": [{"persistentVolumeClaim": {"claimName": name}}]}})
+        };
+        let chosen =
+            ChosenFiles { saved_names: [("new".into(), "old".into())].into(), ..ChosenFiles::default() };
+
+        let warnings = warn_of_passwords(&chosen, &[pod("old"), pod("other")]).concat();
+        assert!(warnings.contains("secret/old") && !warnings.contains("other"), "{warnings}");
+    }
+}

@@ -1,0 +1,453 @@
+//! `isopod backup restore BACKUP APPLICATION`: rolls back the data that an application has, and creates what it lacks.
+//!
+//! The two parts have one plan, one question and one entry in the journal. The rollback comes first, so that no
+//! workload that returns ever starts on newer files. A pod that lacks a claim or a Secret waits for the second part.
+
+use std::path::Path;
+
+use anyhow::Result;
+use application::jobs::Scope;
+use application::{Application, Listing, advice};
+use recovery::claims::needed_claims;
+use recovery::connection::Connection;
+use recovery::helm;
+use recovery::object::{CLAIM, Id, NAMESPACE, POD, kind, name};
+use recovery::rebind::find_claim;
+use recovery::say;
+use recovery::typed::Claim;
+use recovery::values::{Live, Returning, has_values};
+use recovery::volumes::host_mounts;
+use recovery::wait::Wait;
+use recovery::workloads::Workload;
+use serde_json::Value;
+use terminal::{Plan as _, WithoutTerminal, command};
+
+use super::application::{has_data, own_data, require_places, secrets_of, select_saved, warn_of_kept_data};
+use super::execute::{self, Proposal};
+use super::lacking::{SavedObjects, SavedPaths, Storage, counterpart};
+use super::namespace::Creation;
+use super::plan::{Share, Stored};
+use super::project_folders::MissingFolders;
+use super::request::{ChosenFiles, Request};
+use super::rollback::{self, Prepared, Purpose};
+use super::running_cluster::with_health_check;
+use super::source::{Restore, Source, with_catalog};
+use super::{latest, other_claims, saved_application, survey};
+use crate::application_data::{ApplicationData, find_application, read_applications};
+use crate::catalog::Backup;
+use crate::config::Config;
+use crate::lineage::Lineage;
+use crate::members::Members;
+
+pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, name: &str) -> Result<()> {
+    let live = read_applications(api)?;
+    let wanted = match find_application(&live, request.namespace.as_deref(), name) {
+        Ok(found) => found.clone(),
+        Err(absence) => saved_application::find(config, api, request, name, absence)?,
+    };
+    let request = Request { namespace: Some(wanted.namespace.clone()), ..request.clone() };
+    let mut request = request.with_data_dirs(config)?;
+    let needs = Needs::read(api, &live, &wanted)?;
+
+    with_catalog(config, |restic, catalog| {
+        let own_cluster = Lineage::load(api)?;
+        let source =
+            latest::open(restic, catalog, Some(&own_cluster), &request, |source| needs.are_met_by(source))?;
+        let work = Work::read(config, api, &source, &live, &wanted, &mut request)?;
+
+        let request = request.with_files(&work.files);
+        with_health_check(config, api, source, &request, Some(&wanted.name), |restore| {
+            work.run(restore, cluster)
+        })
+    })
+}
+
+/// What a backup must have to be the application's `latest`.
+struct Needs<'a> {
+    application: &'a Application,
+    /// The data that it has now. `None` if it is deleted, except perhaps for claims.
+    data: Option<ApplicationData>,
+    /// The claims that its workloads name, and that do not exist.
+    absent_claims: Vec<String>,
+}
+
+impl<'a> Needs<'a> {
+    fn read(api: &Connection, live: &Listing, application: &'a Application) -> Result<Needs<'a>> {
+        let mut needs = Needs { application, data: None, absent_claims: Vec::new() };
+        let Some(present) = counterpart(live, application).filter(|present| is_deployed(present)) else {
+            return Ok(needs);
+        };
+
+        let members = Members::read(api, live, present, &[]).wait()?;
+        let (data, _) = ApplicationData::own(live, &members.all);
+        for claim in &data.claims {
+            needs
+                .absent_claims
+                .extend(find_claim(api, (&data.namespace, claim))?.is_none().then(|| claim.clone()));
+        }
+        Ok(Needs { data: Some(data), ..needs })
+    }
+
+    fn are_met_by(&self, source: &Source<'_>) -> Result<bool> {
+        let data = self.data.as_ref().filter(|data| !data.is_empty());
+        if data.is_some_and(|data| !has_data(source, data)) {
+            return Ok(false);
+        }
+
+        let objects = source.objects_of(&self.application.namespace)?;
+        if data.is_some() {
+            let claims = Claim::among(&objects)?;
+            return Ok(self
+                .absent_claims
+                .iter()
+                .all(|absent| claims.iter().any(|claim| claim.name() == absent)));
+        }
+
+        let saved = saved_application::derive(&objects);
+        Ok(counterpart(&saved, self.application).filter(|saved| is_deployed(saved)).is_some_and(
+            |application| {
+                source.backup.is_of_whole_cluster()
+                    || has_data(source, &ApplicationData::own(&saved, &[application]).0)
+            },
+        ))
+    }
+}
+
+/// Whether the application is more than the claims that its deployer has left behind.
+fn is_deployed(application: &Application) -> bool {
+    !application.workloads.is_empty() || application.project.is_some()
+}
+
+/// What a restore has to do for an application.
+struct Work {
+    /// The application as it will be, followed by the others whose data returns with it.
+    members: Vec<Application>,
+    objects: SavedObjects,
+    /// The places to roll back.
+    files: ChosenFiles,
+    paths: SavedPaths,
+    /// The storage that comes back with the objects.
+    share: Share,
+}
+
+impl Work {
+    /// Also lets the `request` write to the application's own host paths.
+    fn read(
+        config: &Config,
+        api: &Connection,
+        source: &Source<'_>,
+        live: &Listing,
+        wanted: &Application,
+        request: &mut Request,
+    ) -> Result<Work> {
+        let objects = SavedObjects::read(api, source, live, wanted)?;
+        let future = list_with(api, live, &objects)?;
+        let application = match counterpart(&future, wanted) {
+            Some(found) => found,
+            None => find_application(&future, Some(&wanted.namespace), &wanted.name)?,
+        };
+        let found = Members::read_after(api, &future, vec![application], &objects.returning).wait()?;
+        let (members, own) = own_data(source, &future, &found);
+
+        let mut present: Vec<&Application> =
+            members.iter().filter_map(|member| counterpart(live, member)).collect();
+        let nothing = Application { namespace: wanted.namespace.clone(), ..Application::default() };
+        present.insert(0, &nothing);
+        let storage = Storage {
+            all: &ApplicationData::all(&members),
+            own: &own,
+            live: &ApplicationData::all(&present),
+        };
+        let mut share = Share { claims: objects.claims_without_files(api)?, ..Share::default() };
+        let paths = SavedPaths::read(config, api, source, &storage, &mut share, request)?;
+
+        let existing = ApplicationData { claims: &own.claims - &share.claims, ..own.clone() };
+        let mut files = ChosenFiles {
+            application: Some(own.application.clone()),
+            own_secrets: secrets_of(&members),
+            is_whole_application: true,
+            bind_mounts: paths.rolled_back.iter().map(ToString::to_string).collect(),
+            ..select_saved(source, &existing)
+        };
+        let lacks_nothing = objects.returning.is_empty() && share.claims.is_empty() && share.paths.is_empty();
+        if lacks_nothing && (objects.all.is_empty() || !own.is_empty()) {
+            files = require_places(files, source, &own)?;
+        }
+
+        let mut restored = own.clone();
+        restored.claims.extend(share.claims.iter().cloned());
+        restored.host_paths.extend(share.paths.iter().chain(&paths.missing).cloned());
+        warn_of_kept_data(source, &members, &restored);
+
+        Ok(Work { members: members.into_iter().cloned().collect(), objects, files, paths, share })
+    }
+
+    fn run(&self, restore: &Restore<'_>, cluster: &str) -> Result<()> {
+        let creation = self.plan_creation(restore)?;
+        let besides = creation.as_ref().map_or_else(Returning::default, |creation| creation.plan.returning());
+        let rollback = match self.files.has_places() {
+            true => Prepared::new(restore, &self.files, Purpose::Restore, besides)?,
+            false => None,
+        };
+
+        let plan = Plan {
+            files: rollback.as_ref().map(|rollback| &rollback.plan),
+            creation: creation.as_ref().map(|creation| Proposal::new(&creation.plan, true)),
+            creates: creation.as_ref().is_some_and(|creation| self.has_work(creation)),
+            omissions: self.omissions(restore.source.backup),
+        };
+        let (rolls_back, creates) = (plan.files.is_some_and(|files| !files.is_empty()), plan.creates);
+        let is_approved = restore.request.consent.approve(cluster, &plan)?;
+        if let Some(rollback) = rollback.as_ref().filter(|_| !is_approved || !rolls_back) {
+            rollback.skip(restore);
+        }
+        if restore.request.consent.dry_run {
+            return Ok(());
+        }
+        if !is_approved {
+            self.advise_after_nothing(restore)?;
+        }
+
+        // The entry is found again by its subjects, so they leave out the files that only a first attempt has to write.
+        let roots = rollback.iter().flat_map(|rollback| &rollback.targets).map(|target| &target.root);
+        let mut extent = restore
+            .extent_of_roots(roots.filter(|root| !self.paths.missing.contains(root.path())), is_approved)?;
+        let Application { namespace, name, .. } = &self.members[0];
+        extent.subjects.insert(format!("the application {namespace}/{name}"));
+        extent.scopes.extend(self.members.iter().map(Scope::of));
+
+        let creation = creation.filter(|_| creates);
+        let rollback = rollback.filter(|_| rolls_back);
+        if let Some(creation) = creation.as_ref().filter(|_| rolls_back) {
+            execute::verify(restore, &creation.plan)?;
+        }
+
+        let folders = self.missing_folders(restore, creation.as_ref());
+        let outcome = restore.in_entry(extent, || {
+            rollback.map_or(Ok(()), |rollback| rollback.carry_out(restore))?;
+            let Some(creation) = creation else { return Ok(()) };
+
+            let (counts, is_whole) = creation.carry_out(restore, cluster)?;
+            recovery::pods::stop_all(restore.api, restore.check, &creation.plan.replaced_pods)?;
+
+            let extent = if is_whole { "" } else { " in part" };
+            say!(
+                "restored the application {name}{extent}: created {}",
+                terminal::count(counts.created, "object")
+            );
+            Ok(())
+        });
+        folders.give_to_owners();
+        outcome
+    }
+
+    /// `None` if the application lacks neither objects nor volumes.
+    fn plan_creation<'a>(&self, restore: &Restore<'a>) -> Result<Option<Creation<'a>>> {
+        let Restore { api, source, request, .. } = *restore;
+        let Work { objects, share, .. } = self;
+        if objects.returning.is_empty() && share.claims.is_empty() && share.paths.is_empty() {
+            return Ok(None);
+        }
+
+        let namespace = &self.members[0].namespace;
+        let saved = source.objects_of(namespace)?;
+        let mut contents = survey::contents(source);
+        contents.narrow(namespace, &saved, request)?;
+        contents.keep_only(Share {
+            rolled_back_claims: self.files.claims.clone(),
+            rolled_back_paths: self.paths.rolled_back.clone(),
+            ..share.clone()
+        });
+
+        let chosen = self.objects_to_plan(&saved);
+        if !request.consent.dry_run {
+            restore.recall(&objects.returning);
+            restore.require_resources(&objects.returning);
+        }
+        let stored = Stored::new(chosen, namespace, &contents, request)?;
+        let live = Live::read(api, [namespace.as_str()].into()).wait()?;
+
+        let mut creation = Creation::plan(restore, &contents, stored, &live)?;
+        let plan = &mut creation.plan;
+
+        // A site without files of its own may migrate the database that is rolled back.
+        for workload in Workload::among(&objects.returning)?.iter().filter(|_| self.files.has_places()) {
+            let has_files =
+                !needed_claims(&workload.object).is_empty() || !host_mounts(&workload.pod).is_empty();
+            plan.on_saved_files.extend((!has_files).then(|| Id::of(&workload.object)));
+        }
+        plan.replaced_pods = plan.stale_pods.extract_if(.., |pod| pod.controller().is_some()).collect();
+        Ok(Some(creation))
+    }
+
+    /// The returning objects, and those of the other `saved` ones that the planner needs to know.
+    fn objects_to_plan(&self, saved: &[Value]) -> Vec<Value> {
+        let Work { members, objects, files, share, .. } = self;
+        let is_returning = |id: &Id| objects.returning.iter().any(|object| Id::of(object) == *id);
+
+        let listing = saved_application::derive(saved);
+        let workloads = listing.applications.iter().flat_map(|application| &application.workloads);
+        let staying =
+            workloads.filter(|workload| members.iter().any(|member| member.contains(&workload.object)));
+        let pods: Vec<&str> = staying.flat_map(|workload| &workload.pods).map(String::as_str).collect();
+
+        let has_records = objects.returning.iter().any(helm::is_record);
+        let is_needed = |object: &&Value| match kind(object) {
+            _ if is_returning(&Id::of(object)) => true,
+            NAMESPACE => true,
+            CLAIM => share.claims.contains(name(object)),
+            // The saved pods have the hooks.
+            POD => pods.contains(&name(object)),
+            // The records that exist show whether the missing ones still fit the release.
+            _ if helm::is_record(object) => has_records && objects.existing.contains(&Id::of(object)),
+            // A rollback, if there is one, decides about the values of all Secrets.
+            _ => has_values(object) && !files.has_places() && objects.existing.contains(&Id::of(object)),
+        };
+        saved.iter().filter(is_needed).cloned().collect()
+    }
+
+    fn has_work(&self, Creation { plan, .. }: &Creation<'_>) -> bool {
+        !(self.objects.returning.is_empty()
+            && plan.steps().is_empty()
+            && plan.mounted.is_empty()
+            && plan.gaps().is_empty())
+    }
+
+    /// A sentence about each kind of saved object that stays deleted.
+    fn omissions(&self, backup: &Backup) -> Vec<String> {
+        let Application { namespace, name, .. } = &self.members[0];
+        let removed = &self.objects.removed;
+        let mut omissions = Vec::new();
+
+        if !removed.is_empty() {
+            let names: Vec<String> = removed.iter().map(ToString::to_string).collect();
+            omissions.push(format!(
+                "these stay deleted, because {name} may have been deployed without them since the backup: {}. If it \
+                 needs them, deploy it again",
+                names.join(", ")
+            ));
+        }
+        let claims = removed.iter().filter(|id| id.kind == CLAIM.1).map(|id| id.name.as_str());
+        omissions.extend(other_claims::advise(&claims.collect::<Vec<_>>(), &self.claims()));
+
+        for other in &self.objects.deleted_dependencies {
+            let command = advice::isopod(command!("backup restore", backup.name, "-n", namespace, other));
+            omissions.push(format!(
+                "{name} seems to use {other}, which stays deleted. To restore it, run: {command}"
+            ));
+        }
+        omissions
+    }
+
+    fn claims(&self) -> Vec<&str> {
+        let claims = self.members[0].parts.iter().filter(|part| part.kind == CLAIM.1);
+        claims.map(|claim| claim.name.as_str()).collect()
+    }
+
+    /// If the application is already as the backup has it, that backup may have been made after the damage.
+    fn advise_after_nothing(&self, restore: &Restore<'_>) -> Result<()> {
+        let Restore { source, check, .. } = *restore;
+        let Application { namespace, name, .. } = &self.members[0];
+        check.note_unchanged();
+
+        let data = ApplicationData::all(&self.members.iter().collect::<Vec<_>>());
+        let is_earlier = |other: &&Backup| {
+            other.began < source.backup.began
+                && other.is_past_of(&source.backup.lineage)
+                && other.application.as_ref().is_none_or(|label| *label == data.label())
+        };
+        let Some(earlier) = source.catalog.finished().rfind(is_earlier) else { return Ok(()) };
+
+        let command = advice::isopod(command!("backup restore", earlier.name, "-n", namespace, name));
+        check.advise(format!(
+            "Backup {} has the same files, so it may have been made after the damage. To try an older backup, run: \
+             {command}",
+            source.backup.name
+        ));
+
+        // After an application has got a new name, the newest backup has only its fresh files.
+        let mut gone = Vec::new();
+        for claim in earlier.claims_in(namespace).into_keys() {
+            gone.extend(find_claim(restore.api, (namespace, claim))?.is_none().then_some(claim));
+        }
+        if let Some(advice) = other_claims::advise(&gone, &self.claims()) {
+            terminal::note!(
+                "note: if {name} has had another name, backup {} may have its files. {advice}",
+                earlier.name
+            );
+        }
+        Ok(())
+    }
+
+    /// The folders of a Compose project that the restore is about to create on this machine.
+    fn missing_folders(&self, restore: &Restore<'_>, creation: Option<&Creation<'_>>) -> MissingFolders {
+        let projects = self.members.iter().filter_map(|member| member.project.as_ref());
+        let compose_files: Vec<&Path> =
+            projects.filter_map(|project| project.compose_file()).map(Path::new).collect();
+
+        let created = creation.iter().flat_map(|creation| &creation.plan.paths).map(|(_, host)| host);
+        let local =
+            self.paths.rolled_back.iter().chain(created).filter(|host| host.node == restore.config.node_name);
+        MissingFolders::find(&compose_files, &local.map(|host| Path::new(&host.path)).collect::<Vec<_>>())
+    }
+}
+
+/// The applications of all namespaces, as they are once the returning objects exist.
+fn list_with(api: &Connection, live: &Listing, saved: &SavedObjects) -> Result<Listing> {
+    if saved.returning.is_empty() {
+        return Ok(live.clone());
+    }
+
+    let mut objects = application::Objects::read_thinned(api, None).wait()?;
+    saved.returning.iter().for_each(|object| objects.add(object));
+
+    // A project that has lost its settings gets the saved ones.
+    let namespace = saved.all.iter().find(|object| kind(object) == NAMESPACE);
+    let has_project =
+        |name: &str| live.applications.iter().any(|other| other.namespace == name && other.project.is_some());
+    namespace
+        .filter(|namespace| !has_project(name(namespace)))
+        .into_iter()
+        .for_each(|namespace| objects.add(namespace));
+    Ok(application::derive(&objects))
+}
+
+/// The two parts of the restore, as the user sees them.
+#[derive(serde::Serialize)]
+struct Plan<'a> {
+    #[serde(flatten)]
+    files: Option<&'a rollback::Plan>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    creation: Option<Proposal<'a>>,
+    /// Whether `creation` has anything to do.
+    #[serde(skip)]
+    creates: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    omissions: Vec<String>,
+}
+
+impl terminal::Plan for Plan<'_> {
+    fn lines(&self) -> Vec<String> {
+        let mut lines = self.files.map(|files| files.lines()).unwrap_or_default();
+        lines.extend(self.creates.then(|| "Bring back what the application lacks:".to_owned()));
+        lines.extend(self.creation.iter().flat_map(|creation| creation.lines()));
+        lines.extend(self.omissions.iter().map(|omission| format!("note: {omission}")));
+        lines
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.creates && self.files.is_none_or(|files| files.is_empty())
+    }
+
+    fn without_terminal(&self) -> WithoutTerminal {
+        let rules = [
+            self.files.map(|files| files.without_terminal()),
+            self.creation.as_ref().map(Proposal::without_terminal),
+        ];
+        if rules.contains(&Some(WithoutTerminal::Refuse)) {
+            WithoutTerminal::Refuse
+        } else {
+            WithoutTerminal::Proceed
+        }
+    }
+}
