@@ -1,11 +1,8 @@
 //! An application's list of changes, as users see it. The crate `undo` builds the list, and reads only that.
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use serde::Serialize;
 use terminal::printable;
-
-use crate::command::clock;
 
 /// All that one command has done to an application.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -81,7 +78,7 @@ impl ChangeState {
 }
 
 /// One row for each change.
-pub(crate) fn table(changes: &[Change], zone: &TimeZone) -> String {
+pub(crate) fn table(changes: &[Change], clock: impl Fn(Timestamp) -> String) -> String {
     if changes.is_empty() {
         return String::new();
     }
@@ -90,7 +87,7 @@ pub(crate) fn table(changes: &[Change], zone: &TimeZone) -> String {
     for change in changes {
         let author = change.author.as_ref().map(|author| format!(", by {author}")).unwrap_or_default();
         let details = format!("{}{author}", change.summary);
-        rows.push([&change.id, &clock(change.time, zone), change.state.word(), &details].map(printable));
+        rows.push([&change.id, &clock(change.time), change.state.word(), &details].map(printable));
     }
     terminal::table(&rows) + "\n"
 }
@@ -115,6 +112,6 @@ CHANGE      TIME                      STATE        DETAILS
 4711        1970-01-01T00:00:00.000   taken back   changed service/web (port), by bob (\\u001b[2J)
 change-1f   1970-01-01T00:00:00.000   done         undo of 4711
 ";
-        assert_eq!(table(&[edit, undo], &TimeZone::UTC), expected);
+        assert_eq!(table(&[edit, undo], |time| time.strftime("%FT%T%.3f").to_string()), expected);
     }
 }

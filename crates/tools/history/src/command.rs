@@ -182,10 +182,10 @@ impl Arguments {
     }
 
     fn list_only(&self, changes: &[Change]) -> Result<Output, CommandError> {
-        let selected = self.select(changes);
+        let (selected, zone) = (self.select(changes), local_zone());
         let text = match self.output {
             Some(format) => encode(&serde_json::to_value(selected)?, format)?,
-            None => changes::table(selected, &local_zone()),
+            None => changes::table(selected, |time| clock(time, &zone)),
         };
 
         let note = match selected.len() {
@@ -267,7 +267,7 @@ impl Arguments {
             None => table(&entries, self.diff.unwrap_or(!query.name.is_empty()), &zone),
         };
         if is_abridged && !self.select(changes).is_empty() {
-            text += &format!("\n{}", changes::table(self.select(changes), &zone));
+            text += &format!("\n{}", changes::table(self.select(changes), |time| clock(time, &zone)));
         }
 
         let has_details = self.output.is_none() && self.diff != Some(false);

@@ -346,6 +346,10 @@ impl Arguments {
                 None if is_approved => carry_out(config, &api, check, &mut plan, job).await,
                 None => Ok(()),
             };
+            // A rollback that finds the files as they were has no step that would record its change of the objects.
+            if let Some(entry) = entry.as_mut().filter(|entry| outcome.is_ok() && !entry.job().has_changed) {
+                block_in_place(|| entry.record(|job| job.has_changed = true))?;
+            }
             outcome.and(entry.map_or(Ok(()), |entry| entry::close(config, entry)))
         };
         let Checked { all_answer, .. } = Check::around(&api, promise, self.wait_timeout, work).await?;

@@ -58,7 +58,7 @@ pub enum Request {
     /// The list of changes of the application with this namespace and name.
     Changes(String, String),
     /// When the files of a host path were modified, if this machine has them.
-    Files(crate::changes::Mounted),
+    Files(crate::host_files::Mounted),
 }
 
 #[derive(Debug)]
@@ -75,7 +75,7 @@ pub enum Reply {
     Verdicts(Box<Observation>),
     Unfinished(Vec<Unfinished>),
     Changes(Vec<history::Change>),
-    Files(Vec<crate::changes::Modified>),
+    Files(Vec<crate::host_files::Modified>),
     /// The object, or the program, does not exist.
     Missing,
     /// The port refused the connection.

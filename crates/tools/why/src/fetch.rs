@@ -147,7 +147,7 @@ async fn changes(api: &JsonApi, namespace: &str, name: &str) -> Result<Reply, Ap
 }
 
 /// A file system can hang, so the files are read on a thread that the program can leave behind.
-async fn files(mounted: crate::changes::Mounted) -> Reply {
+async fn files(mounted: crate::host_files::Mounted) -> Reply {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || sender.send(mounted.read()));
     receiver.await.map_or(Reply::Missing, Reply::Files)

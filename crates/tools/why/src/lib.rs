@@ -36,6 +36,7 @@ mod checks;
 mod facts;
 mod faults;
 mod fetch;
+mod host_files;
 mod inputs;
 mod json;
 mod kinds;

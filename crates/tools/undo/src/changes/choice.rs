@@ -51,7 +51,8 @@ impl Changes {
             let is_open = matches!(item.change.state, ChangeState::Done | ChangeState::Unfinished);
             let has_way_back = match self.choice_at(index) {
                 Choice::Files { jobs, .. } => jobs.iter().any(|job| job.way_back_from_trash().is_some()),
-                Choice::Objects(_) | Choice::UnfinishedUpdate => true,
+                Choice::Objects(_) => !item.is_creation,
+                Choice::UnfinishedUpdate => true,
                 Choice::Nothing(_) | Choice::Refuse(_) => false,
             };
             Change {

@@ -39,6 +39,8 @@ pub(super) struct Item {
     writes: Vec<usize>,
     /// The revision of the write before which its undo returns the objects. `None` if no object differs afterwards.
     pub returns_to: Option<u64>,
+    /// Whether the application had no workload before the change. Undo removes no application.
+    pub is_creation: bool,
     /// The objects that differ after the change.
     pub objects: BTreeSet<Id>,
     /// The IDs of those of its jobs that have been taken back.
@@ -59,6 +61,7 @@ impl Changes {
 
         add_commands(&mut items, story);
         add_undos(&mut items, story);
+        note_creations(&mut items, story);
         items.retain(|item| application.is_none_or(|application| item.concerns(application)));
         items.order_by_key(|item| item.change.time);
 
@@ -306,6 +309,14 @@ fn add_undos(items: &mut Vec<Item>, story: &Story) {
         item.objects.extend(objects);
     }
     items.retain(|item| !item.jobs.is_empty() || !item.writes.is_empty());
+}
+
+fn note_creations(items: &mut [Item], story: &Story) {
+    let ids = story.ids();
+    for item in items {
+        let position = item.returns_to.and_then(|revision| story.position_of(revision));
+        item.is_creation = position.is_some_and(|position| !story.has_workload_before(&ids, position));
+    }
 }
 
 /// Finds what the undos have taken back that do not say so: the latest changes whose objects were as before again.

@@ -103,6 +103,7 @@ fn the_list_has_each_command_once_and_an_entry_owns_the_writes_of_its_time() {
         (ChangeKind::Undo, ChangeState::Done, "undo of restore"),
     ];
     assert_eq!(rows, expected);
+    assert_eq!(shown[0].way_back, None);
     assert_eq!(shown[1].way_back.as_deref(), Some("isopod undo -n shop shop --change update"));
 
     let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("update") else { panic!() };

@@ -254,12 +254,12 @@ impl Story {
         self.entries.iter().position(|entry| entry.revision == revision)
     }
 
-    fn has_workload_before(&self, ids: &BTreeSet<Id>, position: usize) -> bool {
+    pub fn has_workload_before(&self, ids: &BTreeSet<Id>, position: usize) -> bool {
         let time = self.entries[position].time;
         ids.iter().filter_map(|id| self.state(id, position, time)).any(is_workload)
     }
 
-    fn ids(&self) -> BTreeSet<Id> {
+    pub fn ids(&self) -> BTreeSet<Id> {
         self.entries.iter().map(timeline::id).chain(self.live.keys().cloned()).collect()
     }
 

@@ -1,7 +1,6 @@
 //! The files that a pod mounts from its node, and that were edited after the workload's last good start.
 //!
-//! The history knows nothing of such edits. The files are read on this machine with the user's own rights, so they are
-//! named only if the pod runs here.
+//! The history knows nothing of such edits. The files are named only if the pod runs on this machine.
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
@@ -11,41 +10,26 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::facts::{Facts, Flow, Reply, Request};
+use crate::host_files::{Modified, Mounted};
 use crate::inputs;
 use crate::json::Read;
 use crate::kinds::NODE;
 use crate::words::span;
 
-/// How many directory entries of one mount are examined, the nearest to its top first.
-const ENTRIES_MAX: usize = 500;
 const NAMED_MAX: usize = 2;
-/// In a directory that the program may write to, only files with these extensions count. The others may be its data.
-const OF_SETTINGS: [&str; 9] = ["cfg", "cnf", "conf", "env", "ini", "toml", "xml", "yaml", "yml"];
 /// The host's own files change all the time.
 const SYSTEM_PATHS: [&str; 6] = ["/dev", "/proc", "/run", "/sys", "/var/log", "/var/run"];
 
-/// A host path that a pod mounts.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Mounted {
-    /// That of the pod's node. This machine is that node only if it has the same.
-    boot_id: String,
-    path: PathBuf,
-    is_read_only: bool,
-}
-
-/// A file, and when it was last modified.
-pub type Modified = (PathBuf, Timestamp);
-
 /// A sentence for each of the newest files that were edited after `since`.
 pub fn edited(facts: &Facts, pod: &Value, since: Timestamp) -> Flow<Vec<String>> {
-    let mut mounts = host_paths(pod);
+    let mounts = host_paths(pod);
     if mounts.is_empty() || facts.is_for_others {
         return Ok(Vec::new());
     }
     let Some(node) = facts.get(NODE, "", pod.text("spec.nodeName"))? else { return Ok(Vec::new()) };
 
     let mut files: Vec<&Modified> = Vec::new();
-    for (path, is_read_only) in mounts.drain(..) {
+    for (path, is_read_only) in mounts {
         let boot_id = node.text("status.nodeInfo.bootID").to_owned();
         if let Reply::Files(found) = facts.ask(Request::Files(Mounted { boot_id, path, is_read_only }))? {
             files.extend(found.iter().filter(|(_, time)| *time > since));
@@ -74,64 +58,4 @@ fn host_paths(pod: &Value) -> Vec<(PathBuf, bool)> {
         is_users.then(|| (path, mount.flag("readOnly")))
     });
     paths.collect()
-}
-
-impl Mounted {
-    /// Reads the times of the files that may hold settings. It blocks, and leaves out what it cannot read.
-    pub fn read(&self) -> Vec<Modified> {
-        let own = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        if self.boot_id.is_empty() || own.trim() != self.boot_id { Vec::new() } else { self.read_here() }
-    }
-
-    fn read_here(&self) -> Vec<Modified> {
-        let mut paths = vec![self.path.clone()];
-        let mut files = Vec::new();
-
-        let mut next = 0;
-        while let Some(path) = paths.get(next).cloned() {
-            let is_top = next == 0;
-            next += 1;
-            let Ok(metadata) = (if is_top { path.metadata() } else { path.symlink_metadata() }) else {
-                continue;
-            };
-
-            let has_settings =
-                path.extension().is_some_and(|own| OF_SETTINGS.iter().any(|known| own == *known));
-            if metadata.is_dir() {
-                let entries = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-                let room = ENTRIES_MAX.saturating_sub(paths.len());
-                paths.extend(entries.take(room));
-            } else if metadata.is_file() && (is_top || self.is_read_only || has_settings) {
-                let time = metadata.modified().ok().and_then(|time| Timestamp::try_from(time).ok());
-                files.extend(time.map(|time| (path, time)));
-            }
-        }
-        files
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_writable_directory_shows_only_its_settings_and_another_machine_nothing() {
-        let root = tempfile::tempdir().unwrap();
-        std::fs::create_dir(root.path().join("sites")).unwrap();
-        for name in ["start", "sites/blog.conf"] {
-            std::fs::write(root.path().join(name), "").unwrap();
-        }
-
-        for (path, is_read_only, expected) in [
-            ("", true, vec!["start", "sites/blog.conf"]),
-            ("", false, vec!["sites/blog.conf"]),
-            ("start", false, vec!["start"]),
-        ] {
-            let mounted = Mounted { boot_id: "other".into(), path: root.path().join(path), is_read_only };
-            let found: Vec<PathBuf> = mounted.read_here().into_iter().map(|(path, _)| path).collect();
-
-            assert_eq!(found, expected.iter().map(|name| root.path().join(name)).collect::<Vec<_>>());
-            assert!(mounted.read().is_empty());
-        }
-    }
 }

@@ -14,7 +14,6 @@ use history::{Action, Category, Change, Entry, FieldChange};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-pub use self::files::{Modified, Mounted};
 use crate::answer::{Object, Step, Verdict};
 use crate::checks::{pod, service};
 use crate::facts::{Facts, Flow, Optional, Reply, Request, Stop};
