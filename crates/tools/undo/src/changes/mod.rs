@@ -10,8 +10,7 @@ mod summary;
 mod tests;
 
 use application::Application;
-use application::jobs::{self, Job, Scope};
-use application::verdict::Unfinished;
+use application::jobs::{self, Job};
 use client::JsonApi;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -47,25 +46,6 @@ pub(crate) async fn read_journal(api: &JsonApi) -> Result<Vec<Job>, Error> {
     }
 }
 
-/// An entry that stands for the application's unfinished update, if version 0.6.0 has recorded that outside the journal.
-async fn update_of_0_6_0(api: &JsonApi, jobs: &[Job], own: &Application) -> Result<Option<Job>, Error> {
-    let scope = Scope::of(own);
-    if jobs.iter().any(|job| job.is_open && job.update.is_some() && job.scopes.contains(&scope)) {
-        return Ok(None);
-    }
-
-    let work = Unfinished::read_all(api).await.map_err(cannot("look for an interrupted update".into()))?;
-    let is_found = work.iter().any(|work| matches!(work, Unfinished::Update { .. }) && work.concerns(own));
-    Ok(is_found.then(|| Job {
-        id: "update-of-0.6.0".into(),
-        time: jiff::Timestamp::now(),
-        is_open: true,
-        scopes: [scope].into(),
-        update: Some(serde_json::Value::Null),
-        ..Job::default()
-    }))
-}
-
 impl Changes {
     /// A server without a history still has the changes in the journal.
     pub(crate) async fn read(
@@ -79,9 +59,7 @@ impl Changes {
             read => read?,
         };
 
-        let mut jobs = jobs.to_vec();
-        jobs.extend(update_of_0_6_0(&api, &jobs, application).await?);
-        Ok(Changes::new(&story, begins, &jobs, Some(application)))
+        Ok(Changes::new(&story, begins, jobs, Some(application)))
     }
 
     /// The entries of the journal, whichever applications they concern.
