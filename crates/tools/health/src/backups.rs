@@ -1,9 +1,9 @@
 //! Backups that have failed, lack something or are overdue, and what restores have left to do.
 
-use application::jobs::{self, Job};
+use application::jobs;
 use application::verdict::Unfinished;
 use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, Status, Subject, UnprotectedPlace, newer_files};
-use client::{ApiError, JsonApi};
+use client::JsonApi;
 use jiff::Timestamp;
 use membership::tasks::Task;
 use recovery::rebind::EARLIER_CONFIG_MAP;
@@ -41,11 +41,11 @@ pub async fn check(api: &JsonApi, system_namespace: &Value, listings: &Listings,
 
 /// Reports the restores and moves that no application's verdict has shown, as when its workloads have yet to return.
 async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
-    let is_listed = findings.problems.iter().any(|known| known.step.cause == Some(why::UNFINISHED_RESTORE));
-    let unfinished = findings.read("backups", "backup/restore/", find_unfinished(api).await).flatten();
+    let unfinished =
+        findings.read("backups", "backup/restore/", Unfinished::read(api).await).unwrap_or_default();
 
     let rebinding = api.find(&format!("{CONFIG_MAPS}/{EARLIER_CONFIG_MAP}")).await;
-    if findings.read("backups", "restore/", rebinding).flatten().is_some() && unfinished.is_none() {
+    if findings.read("backups", "restore/", rebinding).flatten().is_some() && unfinished.is_empty() {
         let step = Step::broken(
             "volume-moving",
             config_map(EARLIER_CONFIG_MAP),
@@ -55,9 +55,13 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
         findings.add("restore/journal/".into(), Step { verdict: Verdict::Unknown, ..step });
     }
 
-    if let Some(job) = unfinished.filter(|_| !is_listed) {
-        let abandon = job.way_to_abandon();
-        let work = Unfinished::Job(Box::new(job));
+    for work in unfinished {
+        let is_update = matches!(work, Unfinished::Update { .. });
+        if is_update || findings.problems.iter().any(|known| known.step.fix == Some(work.advice())) {
+            continue;
+        }
+
+        let abandon = if let Unfinished::Job(job) = &work { job.way_to_abandon() } else { None };
         let object = config_map(jobs::CONFIG_MAP);
         let step = Step::broken(why::UNFINISHED_RESTORE, object.clone(), format!("In the journal, {work}."));
 
@@ -68,24 +72,6 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
             .problems
             .insert("backup/restore/".into(), "A restore is unfinished: see isopod why.".into());
     }
-}
-
-/// The job to report. One that keeps pods from their places comes first. Any other is a problem only once its command
-/// has ended, because a copy or a move can run for hours beside working applications.
-async fn find_unfinished(api: &JsonApi) -> Result<Option<Job>, ApiError> {
-    let mut unfinished = jobs::read(api).await?;
-    unfinished.retain(|job| !job.is_finished() && job.update.is_none());
-    if let Some(job) = unfinished.iter().find(|job| job.unfinished_places().next().is_some()) {
-        return Ok(Some(job.clone()));
-    }
-
-    for job in unfinished {
-        // Its command may have closed it since the journal was read.
-        if !jobs::is_running(api, &job).await? && jobs::read(api).await?.contains(&job) {
-            return Ok(Some(job));
-        }
-    }
-    Ok(None)
 }
 
 fn config_map(name: &str) -> Object {

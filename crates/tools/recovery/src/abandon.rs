@@ -10,7 +10,7 @@ use application::jobs::{Job, Place};
 
 use crate::connection::Connection;
 use crate::journal::Journal;
-use crate::lock::Lock;
+use crate::lock::{Extent, Lock};
 use crate::rebind::find_claim;
 use crate::roots::{HostPath, Root};
 use crate::{cancel, holds};
@@ -54,6 +54,13 @@ impl Abandonment {
             advice::isopod(terminal::CommandLine::arguments(&first.command))
         );
         Ok(Abandonment { jobs })
+    }
+
+    /// What must be locked meanwhile: the entry and its places.
+    pub fn extent(&self) -> Extent {
+        let places = self.jobs.iter().flat_map(|job| job.places.clone()).collect();
+        let id = self.jobs.first().map(|job| job.entry_id().to_owned()).unwrap_or_default();
+        Job { id, places, ..Job::default() }.extent()
     }
 
     fn half_written(&self) -> impl Iterator<Item = (&Job, &Place)> {

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use crate::cancel;
 use crate::connection::Connection;
+use crate::interrupt::Interruptible;
 use crate::journal::Journal;
 use crate::lock::{self, Extent, Lock, Share};
 use crate::records::is_forbidden;
@@ -20,6 +21,7 @@ pub struct Entry {
     job: Job,
     /// `None` for a user who may not take the lock or write the journal. The entry is then not stored.
     share: Option<Share>,
+    interruptible: Interruptible,
 }
 
 impl Entry {
@@ -64,12 +66,15 @@ impl Entry {
         job.began.get_or_insert(now);
         (job.is_open, job.is_cancelled) = (true, false);
 
-        let mut entry = Entry { api: api.clone(), job, share };
+        let interruptible = Interruptible::new(api, &job, share.is_some(), None)?;
+        let entry = Entry { api: api.clone(), job, share, interruptible };
         match entry.save(|_| ()) {
-            Err(error) if is_forbidden(&error) => entry.share = None,
-            saved => saved?,
+            Err(error) if is_forbidden(&error) => {
+                let interruptible = Interruptible::new(api, &entry.job, false, None)?;
+                Ok(Entry { share: None, interruptible, ..entry })
+            }
+            saved => saved.map(|()| entry),
         }
-        Ok(entry)
     }
 
     pub fn job(&self) -> &Job {
@@ -130,6 +135,7 @@ impl Entry {
     }
 
     fn save(&self, change_others: impl FnOnce(&mut Journal)) -> Result<()> {
+        self.interruptible.update(&self.job);
         let Some(share) = &self.share else { return Ok(()) };
         share.verify()?;
 

@@ -17,6 +17,7 @@ use jiff::Timestamp;
 pub use crate::cancel::clean_up;
 use crate::cancel::{self, cancel, release_paths};
 use crate::connection::Connection;
+use crate::interrupt::Interruptible;
 use crate::journal::Journal;
 use crate::local_volumes::LocalVolumes;
 use crate::lock::{self, Lock, Share};
@@ -38,12 +39,16 @@ enum Permit<'a> {
     Client(Journal),
 }
 
-/// A job's lock on its places. `None` for a user who may not take it, and so must not write the journal either.
-struct Locked(Option<Share>);
+/// What the executor keeps while it runs a job.
+struct Running {
+    /// The lock on the job's places. `None` for a user who may not take it, and so must not write the journal either.
+    share: Option<Share>,
+    interruptible: Interruptible,
+}
 
-impl Locked {
+impl Running {
     fn save(&self, api: &Connection, journal: &mut Journal) -> Result<()> {
-        let Some(share) = &self.0 else { return Ok(()) };
+        let Some(share) = &self.share else { return Ok(()) };
         share.verify()?;
         journal.save(api)
     }
@@ -126,7 +131,7 @@ impl<'a> Executor<'a> {
         }
         job.takes_back = job.takes_back.or(takes_back.map(str::to_owned));
 
-        let mut locked = self.lock_places(&mut job)?;
+        let mut share = self.lock_places(&mut job)?;
         if stop != Stop::NoPods {
             cover(api, self.check, &job)?;
         }
@@ -138,14 +143,17 @@ impl<'a> Executor<'a> {
                 job.has_changed || journal.unfinished(&place.key).is_none() && holds::is_held(api, place)?;
         }
         let found = take_over(&mut journal, &mut job)?;
-        locked.0.iter_mut().try_for_each(|share| share.add_job(api, &job.id))?;
-        let locked = &locked;
-        self.record(locked, &mut journal, &job)?;
+        share.iter_mut().try_for_each(|share| share.add_job(api, &job.id))?;
+
+        let lock = if let Permit::Server(lock) = self.permit { Some(lock) } else { None };
+        let interruptible = Interruptible::new(api, &job, share.is_some(), lock)?;
+        let running = &Running { share, interruptible };
+        self.record(running, &mut journal, &job)?;
 
         let steps = || {
             if stop != Stop::NoPods {
                 job.places.iter().try_for_each(|place| holds::hold(api, place))?;
-                self.stop_pods(&job, &roots, stop, &spared_pods)?;
+                self.stop_pods(running, &job, &roots, stop, &spared_pods)?;
             }
             save(&mut job, found)?;
             if job.keeps_on_nodes {
@@ -153,20 +161,20 @@ impl<'a> Executor<'a> {
             }
 
             job.has_changed |= stop != Stop::NoPods;
-            self.record(locked, &mut journal, &job)?;
+            self.record(running, &mut journal, &job)?;
             write(&mut job)?;
-            self.release(locked, &mut journal, &mut job, takes_back)
+            self.release(running, &mut journal, &mut job, takes_back)
         };
         match steps() {
-            Ok(()) => self.offer_way_back(locked, &journal, &job),
-            Err(error) => return Err(self.give_up(locked, &mut journal, &job, stop, error)),
+            Ok(()) => self.offer_way_back(running, &journal, &job),
+            Err(error) => return Err(self.give_up(running, &mut journal, &job, stop, error)),
         }
         Ok(())
     }
 
     /// Waits for the commands that use the job's places, and fails if one of them has outdated the plan. A job that is an
     /// entry by itself also locks its applications.
-    fn lock_places(&self, job: &mut Job) -> Result<Locked> {
+    fn lock_places(&self, job: &mut Job) -> Result<Option<Share>> {
         let api = self.api;
         if job.part_of.is_none() && job.scopes.is_empty() && !lock::has_scopes(api)? {
             job.scopes = self.applications_of(job)?;
@@ -179,7 +187,7 @@ impl<'a> Executor<'a> {
                 Journal::load_if_allowed(api)?.refuse_changes_since(planned_on, job)?
             }
         }
-        Ok(Locked(share))
+        Ok(share)
     }
 
     fn applications_of(&self, job: &Job) -> Result<BTreeSet<Scope>> {
@@ -200,14 +208,16 @@ impl<'a> Executor<'a> {
             .collect())
     }
 
-    fn record(&self, locked: &Locked, journal: &mut Journal, job: &Job) -> Result<()> {
+    fn record(&self, running: &Running, journal: &mut Journal, job: &Job) -> Result<()> {
+        running.interruptible.update(job);
         journal.put(job);
-        locked.save(self.api, journal)
+        running.save(self.api, journal)
     }
 
     /// Pods without a controller are created again at once, and wait for the places like all others.
     fn stop_pods(
         &self,
+        running: &Running,
         job: &Job,
         roots: &[&Root],
         stop: Stop,
@@ -229,8 +239,10 @@ impl<'a> Executor<'a> {
             rebind::complete(api, lock)?;
         } else {
             successors.pods.iter().for_each(warn_of_missing_controller);
+            running.interruptible.set_successors(Some(successors.clone()));
             pods::stop_all(api, check, &users)?;
             rebind::apply(api, successors)?;
+            running.interruptible.set_successors(None);
         }
 
         let mut mounted = roots.iter().filter_map(|root| root.mounted());
@@ -239,7 +251,7 @@ impl<'a> Executor<'a> {
 
     fn release(
         &self,
-        locked: &Locked,
+        running: &Running,
         journal: &mut Journal,
         job: &mut Job,
         takes_back: Option<&str>,
@@ -254,6 +266,7 @@ impl<'a> Executor<'a> {
             place.kept_before = None;
         }
         job.has_changed = true;
+        running.interruptible.update(job);
         journal.put(job);
 
         if let Some(original) = takes_back.and_then(|id| journal.find(id)).cloned() {
@@ -261,14 +274,14 @@ impl<'a> Executor<'a> {
             journal.abandon(|other, _| other.id == original.id);
             close_entry_of(journal, &original, job);
         }
-        locked.save(self.api, journal)?;
+        running.save(self.api, journal)?;
 
         // Last, because a repeated restore would write an unfinished volume again, whatever pods have put there.
         job.places.iter().try_for_each(|place| holds::release_claim(self.api, place))
     }
 
-    fn offer_way_back(&self, locked: &Locked, journal: &Journal, job: &Job) {
-        let is_recorded = locked.0.is_some();
+    fn offer_way_back(&self, running: &Running, journal: &Journal, job: &Job) {
+        let is_recorded = running.share.is_some();
         let way_back = if is_recorded { job.way_back(&journal.jobs) } else { job.way_back_from_trash() };
         let Some(command) = way_back else { return };
         say!("the replaced files are in the trash. To bring them back, run: {command}");
@@ -279,17 +292,17 @@ impl<'a> Executor<'a> {
     /// Cancels a job that has changed nothing. Adds to the error what has become of the pods.
     fn give_up(
         &self,
-        locked: &Locked,
+        running: &Running,
         journal: &mut Journal,
         job: &Job,
         stop: Stop,
         error: anyhow::Error,
     ) -> anyhow::Error {
         if job.has_changed {
-            if let Err(also) = self.record(locked, journal, job) {
+            if let Err(also) = self.record(running, journal, job) {
                 terminal::note!("warning: failed to record how far the restore has come: {also:#}");
             }
-            self.offer_way_back(locked, journal, job);
+            self.offer_way_back(running, journal, job);
             return error.context(
                 "the restore is unfinished, and pods wait for it. Remove the cause and repeat the command",
             );
@@ -300,9 +313,9 @@ impl<'a> Executor<'a> {
             Permit::Client(_) => Ok(()),
         };
         let cancelled = cancelled
-            .and_then(|()| locked.0.iter().try_for_each(Share::verify))
+            .and_then(|()| running.share.iter().try_for_each(Share::verify))
             .and_then(|()| cancel(self.api, journal, job))
-            .and_then(|()| locked.save(self.api, journal));
+            .and_then(|()| running.save(self.api, journal));
         match cancelled {
             Ok(()) if stop == Stop::NoPods && job.kind != Kind::Move => error,
             Ok(()) => error.context("no file was changed, and the pods start again"),

@@ -15,10 +15,11 @@ use crate::mounts;
 use crate::roots::Root;
 use crate::typed::{Claim, PersistentVolume, Pod};
 use crate::volumes::{Volume, host_mounts};
-use crate::wait::Wait;
+use crate::wait::{Wait, unless_frozen};
 
 pub fn set_on_path(api: &Connection, node: &str, path: &str, hold: Hold) -> Result<()> {
-    client::hold(api.connect(node)?, Path::new(path), hold)
+    let connection = api.connect(node)?;
+    unless_frozen(|| client::hold(connection, Path::new(path), hold))
         .with_context(|| format!("cannot set whether pods on node {node} may use {path}"))
 }
 

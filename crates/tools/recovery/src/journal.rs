@@ -52,9 +52,9 @@ impl Journal {
         self.jobs.iter().filter(move |step| step.part_of.as_deref() == Some(id))
     }
 
-    /// Whether the job or any of its steps has changed something.
+    /// Whether the job or any of its steps has changed something. A rebinding alone may only have restarted pods.
     pub fn has_changed(&self, job: &Job) -> bool {
-        job.has_changed || self.steps_of(&job.id).any(|step| step.has_changed)
+        job.has_changed || self.steps_of(&job.id).any(|step| step.has_changed && step.rebinding.is_none())
     }
 
     /// Whether the job is unfinished, and ending it would leave everything as it was before. An entry ends after its
@@ -84,6 +84,7 @@ impl Journal {
         let extent = job.extent();
         let outdates = |other: &&Job| {
             other.has_changed
+                && other.rebinding.is_none()
                 && earlier.find(&other.id).is_none_or(|known| known.time != other.time)
                 && job.part_of.as_deref() != Some(other.entry_id())
                 && other.extent().overlaps(&extent)

@@ -33,6 +33,7 @@ pub mod executor;
 pub mod helm;
 pub mod holds;
 pub mod identity;
+mod interrupt;
 pub mod journal;
 pub mod local_volumes;
 pub mod lock;

@@ -39,7 +39,7 @@ pub struct Lock {
 
 struct State {
     /// The journal as it was before the command made its plan.
-    planned_on: Journal,
+    planned_on: Mutex<Journal>,
     has_begun: AtomicBool,
     shares: Mutex<Vec<Share>>,
     rebinding: Mutex<Option<Share>>,
@@ -48,8 +48,12 @@ struct State {
 impl Lock {
     /// Locks the whole cluster.
     pub fn take(api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
+        Lock::take_extent(api, server, Extent::cluster())
+    }
+
+    pub fn take_extent(api: &Connection, server: LocalServer<'_>, extent: Extent) -> Result<Lock> {
         release_killed_predecessor(api, server, CHANGES, "lock")?;
-        let share = Share::take(api, CHANGES, &[], Extent::cluster())?;
+        let share = Share::take(api, CHANGES, &[], extent)?;
         Ok(Lock::reserve(api, server)?.with(share))
     }
 
@@ -63,7 +67,7 @@ impl Lock {
         let (has_begun, shares, rebinding) = Default::default();
         Ok(Lock {
             api: api.clone(),
-            state: Arc::new(State { planned_on: Journal::load(api)?, has_begun, shares, rebinding }),
+            state: Arc::new(State { planned_on: Journal::load(api)?.into(), has_begun, shares, rebinding }),
             journal_key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
         })
     }
@@ -120,12 +124,21 @@ impl Lock {
     /// extent, and is about to make its first change.
     pub fn refuse_outdated_plan(&self, job: &Job) -> Result<()> {
         if !self.is_taken() {
-            Journal::load(&self.api)?.refuse_changes_since(&self.state.planned_on, job)?;
+            let journal = Journal::load(&self.api)?;
+            journal.refuse_changes_since(&unpoisoned(&self.state.planned_on), job)?;
             self.state.has_begun.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
+    /// Notes the state of the journal anew, for a command that makes another plan.
+    pub fn plan_again(&self) -> Result<()> {
+        let journal = Journal::load(&self.api)?;
+        *unpoisoned(&self.state.planned_on) = journal;
+        Ok(())
+    }
+
+    /// Whether this command has saved a rebinding, and not completed it.
     pub(crate) fn has_rebinding(&self) -> bool {
         unpoisoned(&self.state.rebinding).is_some()
     }
@@ -194,6 +207,13 @@ pub fn take_as_client(api: &Connection, command: &[String], extent: Extent) -> R
             Ok(None)
         }
         share => share.map(Some),
+    }
+}
+
+/// Releases all locks of this process, which is about to exit. Other machines would else wait for them to expire.
+pub(crate) fn release_all(api: &Connection) {
+    for name in [CHANGES, TRANSFERS] {
+        let _ = lease::release(api, name, Holder::is_this_process).wait();
     }
 }
 

@@ -26,7 +26,7 @@ use crate::volumes::Volume;
 use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
 
 /// The objects that must exist once some volumes, claims or pods have been replaced.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Rebinding {
     /// The ID of the journal's entry that it is a step of.
     #[serde(skip)]

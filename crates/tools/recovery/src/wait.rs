@@ -1,5 +1,7 @@
 //! Blocking, for threads that belong to a Tokio runtime.
 
+use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -8,14 +10,50 @@ use tokio::runtime::Handle;
 pub const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long an interrupted command waits for the answers to the requests that it has sent.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
+
+static IS_FROZEN: AtomicBool = AtomicBool::new(false);
+static CALLS_IN_PROGRESS: AtomicUsize = AtomicUsize::new(0);
+thread_local! {
+    static HAS_FROZEN_OTHERS: Cell<bool> = const { Cell::new(false) };
+}
+
 pub trait Wait: Future + Sized {
     /// Blocks until the future has its output.
     fn wait(self) -> Self::Output {
-        Handle::current().block_on(self)
+        unless_frozen(|| Handle::current().block_on(self))
     }
 }
 
 impl<F: Future> Wait for F {}
+
+/// Calls `call`. After [`freeze_other_threads`], this neither begins a call nor returns from one.
+pub(crate) fn unless_frozen<T>(call: impl FnOnce() -> T) -> T {
+    let must_stop = || IS_FROZEN.load(Ordering::SeqCst) && !HAS_FROZEN_OTHERS.get();
+
+    CALLS_IN_PROGRESS.fetch_add(1, Ordering::SeqCst);
+    let outcome = (!must_stop()).then(call);
+    CALLS_IN_PROGRESS.fetch_sub(1, Ordering::SeqCst);
+
+    match outcome {
+        Some(outcome) if !must_stop() => outcome,
+        _ => loop {
+            std::thread::park();
+        },
+    }
+}
+
+/// Stops all other threads for good at their next request, so that the caller can end their work undisturbed.
+pub(crate) fn freeze_other_threads() {
+    HAS_FROZEN_OTHERS.set(true);
+    IS_FROZEN.store(true, Ordering::SeqCst);
+
+    let began = Instant::now();
+    while CALLS_IN_PROGRESS.load(Ordering::SeqCst) > 0 && began.elapsed() < FREEZE_TIMEOUT {
+        std::thread::sleep(POLL_INTERVAL / 10);
+    }
+}
 
 pub fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
     let outcome = tokio::time::timeout(limit, work).wait();

@@ -22,6 +22,13 @@ pub(super) struct Demands {
 }
 
 impl Demands {
+    /// Whether the user has asked for the application, or the command has given back any of its storage.
+    pub fn concern(&self, application: &Application) -> bool {
+        let is_released = |storage| self.released.iter().any(|released| released.contains(storage));
+        self.named.contains(&application.object())
+            || application.data.iter().any(|data| is_released(&data.storage))
+    }
+
     /// Whether the workload uses released storage, and waits for no other claim. An undo of one claim may be only the
     /// first of several.
     pub fn has_released(&self, application: &Application, workload: &Workload, objects: &Objects) -> bool {

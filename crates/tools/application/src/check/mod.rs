@@ -17,7 +17,7 @@ mod tests;
 mod watch;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -37,6 +37,7 @@ pub use self::watch::{Sample, Watch};
 use crate::data::Storage;
 use crate::object_ref::ObjectRef;
 use crate::verdict::{Depth, Observation, Scope};
+use crate::{holders, jobs};
 
 /// A database has to stop, and may then take long to start.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -59,6 +60,8 @@ pub struct Check {
     /// By namespace. `None` if the user may not read its workloads.
     baselines: RefCell<BTreeMap<String, Option<Baseline>>>,
     demands: RefCell<Demands>,
+    /// The applications that were left to the check of another command, which was changing them.
+    left_to_others: RefCell<BTreeSet<ObjectRef>>,
     remedies: RefCell<Vec<String>>,
     ways_back: RefCell<Vec<BoxFuture<'static, Option<String>>>>,
 }
@@ -96,8 +99,8 @@ impl Check {
     }
 
     fn new(api: &JsonApi, promise: Promise, timeout: Option<Duration>) -> Check {
-        let (baselines, demands, remedies, ways_back) = Default::default();
-        Check { api: api.clone(), promise, timeout, baselines, demands, remedies, ways_back }
+        let (baselines, demands, left_to_others, remedies, ways_back) = Default::default();
+        Check { api: api.clone(), promise, timeout, baselines, demands, left_to_others, remedies, ways_back }
     }
 
     /// How long a workload may take to answer. Even without the check, a command starts pods in their order.
@@ -271,13 +274,28 @@ impl Check {
         }
     }
 
+    /// A neighbour that another command has stopped must neither delay nor fail this command.
+    async fn leave_out_busy_neighbours(&self, now: &mut Observation, demands: &Demands) {
+        let busy = holders::scopes_of_others(&self.api).await;
+        let mut left_to_others = self.left_to_others.borrow_mut();
+
+        now.remove(|application| {
+            let is_busy = busy.contains(&jobs::Scope::of(application)) && !demands.concern(application);
+            if is_busy && left_to_others.insert(application.object()) {
+                note!("note: {} is not checked, because another command is changing it", application.name);
+            }
+            left_to_others.contains(&application.object())
+        });
+    }
+
     async fn observe(&self, baselines: &BTreeMap<String, Baseline>) -> Result<Report> {
         let demands = self.demands.borrow().clone();
         let mut report = Report::default();
 
         for (namespace, baseline) in baselines {
             let scope = Scope::new(Some(namespace), Depth::Ports);
-            let now = Observation::make_again(&self.api, &scope, &baseline.ports).await?;
+            let mut now = Observation::make_again(&self.api, &scope, &baseline.ports).await?;
+            self.leave_out_busy_neighbours(&mut now, &demands).await;
 
             if let Some(gap) = now
                 .listing

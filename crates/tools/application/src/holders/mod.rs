@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 pub use self::extent::{Extent, Record};
 pub use self::process::Process;
+use crate::scope::Scope;
 
 /// The Lease of the commands that change volumes, applications or backups.
 pub const CHANGES: &str = "isopod-backup";
@@ -117,6 +118,17 @@ pub fn store_in(lease: &mut Lease, holders: &[Holder], now: Timestamp) {
     spec.renew_time = Some(MicroTime(now));
     spec.lease_duration_seconds = Some(SILENCE_MAX.as_secs() as i32);
     annotations.insert(ANNOTATION.into(), serde_json::json!(holders).to_string());
+}
+
+/// The scopes that the jobs of other processes have locked. A user who cannot read the Lease sees none.
+pub(crate) async fn scopes_of_others(api: &JsonApi) -> Vec<Scope> {
+    let lease = api.find_object::<Lease>(Some("kube-system"), CHANGES).await.ok().flatten();
+    let mut holders = stored_in(&lease.unwrap_or_default());
+    holders.retain(|holder| {
+        let is_recent = holder.renewed > Timestamp::now() - REPORTED_SILENCE_MAX;
+        holder.extent.job.is_some() && !holder.is_this_process() && holder.is_alive().unwrap_or(is_recent)
+    });
+    holders.into_iter().flat_map(|holder| holder.extent.scopes).collect()
 }
 
 /// The first chosen holder of the Lease `name`, if that still runs. A killed command stays in the Lease, so this waits

@@ -112,6 +112,15 @@ impl Observation {
         self.listing.applications.iter().zip(&self.verdicts)
     }
 
+    /// Leaves out the chosen applications.
+    pub(crate) fn remove(&mut self, mut is_chosen: impl FnMut(&Application) -> bool) {
+        let all = std::mem::take(&mut self.listing.applications)
+            .into_iter()
+            .zip(std::mem::take(&mut self.verdicts));
+        (self.listing.applications, self.verdicts) =
+            all.filter(|(application, _)| !is_chosen(application)).unzip();
+    }
+
     /// The ports of all its applications.
     pub fn ports(&self) -> impl Iterator<Item = &Port> {
         self.verdicts.iter().flat_map(|verdict| &verdict.ports)

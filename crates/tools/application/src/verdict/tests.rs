@@ -300,6 +300,42 @@ fn unfinished_work_counts_for_its_own_application_and_names_its_command() {
 }
 
 #[test]
+fn an_open_entry_is_reported_once_and_concerns_the_applications_in_its_scopes() {
+    let job = |id: &str, fields: Value| crate::jobs::Job {
+        id: id.into(),
+        ..serde_json::from_value(fields).unwrap()
+    };
+
+    for (scope, text, state) in [
+        (json!({"namespace": "home"}), "a restore of the namespace home", "Unfinished"),
+        (json!({"namespace": "shop"}), "a restore of the namespace shop", "Answers"),
+        (
+            json!({"application": {"namespace": "home", "name": "blog"}}),
+            "a restore of home/blog",
+            "Unfinished",
+        ),
+        (json!({"application": {"namespace": "home", "name": "wiki"}}), "a restore of home/wiki", "Answers"),
+    ] {
+        let jobs = [
+            job("change-1", json!({"isOpen": true, "command": ["whole"], "scopes": [scope]})),
+            job("step", json!({"partOf": "change-1", "command": ["part"], "places": [{"isFinished": true}]})),
+            job(
+                "rebinding",
+                json!({"partOf": "change-1", "isOpen": true, "rebinding": {"text": "", "signature": ""}}),
+            ),
+            job("change-2", json!({"isCancelled": true})),
+        ];
+        let [work] = &Unfinished::among(&jobs)[..] else { panic!("not reported once: {text}") };
+
+        assert!(work.to_string().starts_with(text) && work.advice().ends_with(": isopod whole"), "{work}");
+        assert_eq!(
+            Site::replying(Status(200)).with(|site| site.unfinished.push(work.clone())).state(),
+            state
+        );
+    }
+}
+
+#[test]
 fn a_workload_is_ready_once_its_strategy_has_replaced_its_pods() {
     let deployment = |observed: i32, replicas: i32, ready: i32| {
         let status = json!({"observedGeneration": observed, "replicas": replicas, "readyReplicas": ready, "updatedReplicas": 1});

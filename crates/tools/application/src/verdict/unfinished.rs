@@ -8,7 +8,7 @@ use client::{ApiError, JsonApi};
 use terminal::{CommandLine, command};
 
 use crate::advice;
-use crate::jobs::{self, Job, Kind};
+use crate::jobs::{self, Job, Kind, Scope};
 use crate::model::Application;
 use crate::updates::UpdateSummary;
 
@@ -24,46 +24,52 @@ pub enum Unfinished {
 }
 
 impl Unfinished {
-    /// The work that is a problem, which an update is only once its command has ended. Empty if the user may not see it.
+    /// The work that is a problem; empty if the user may not see it. Running work counts only while it keeps pods from
+    /// their files, because a copy or a move can take hours beside working applications. A running update never counts.
     pub async fn read(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
         let mut jobs = read_jobs(api).await?;
         let mut running = Vec::new();
-        let mut has_abandoned_update = false;
-        for update in jobs.iter().filter(|job| job.is_open && job.update.is_some()) {
-            match jobs::is_running(api, update).await? {
-                true => running.push(update.id.clone()),
-                false => has_abandoned_update = true,
+        let mut has_abandoned_work = false;
+        for entry in jobs.iter().filter(|job| job.is_open && job.part_of.is_none()) {
+            let mut own = jobs.iter().filter(|job| job.entry_id() == entry.id);
+            if entry.update.is_none() && own.any(|job| job.unfinished_places().next().is_some()) {
+                continue;
+            }
+
+            match jobs::is_running(api, entry).await? {
+                true => running.push(entry.id.clone()),
+                false => has_abandoned_work = true,
             }
         }
 
-        // An update that seems abandoned may have finished since the journal was read.
-        if has_abandoned_update {
+        // Work that seems abandoned may have finished since the journal was read.
+        if has_abandoned_work {
             jobs = read_jobs(api).await?;
         }
         jobs.retain(|job| !running.iter().any(|id| id == job.entry_id()));
         Ok(Unfinished::among(&jobs))
     }
 
-    /// As [`Unfinished::read`], with the running updates.
+    /// As [`Unfinished::read`], with the running work.
     pub async fn read_all(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
         Ok(Unfinished::among(&read_jobs(api).await?))
     }
 
-    /// The unfinished work among `jobs`. Updates come first, because continuing one also finishes its restore.
-    fn among(jobs: &[Job]) -> Vec<Unfinished> {
+    /// The unfinished work among `jobs`, with one item for each entry. Updates come first, because continuing one also
+    /// finishes its restore.
+    pub fn among(jobs: &[Job]) -> Vec<Unfinished> {
         let updates: Vec<(&Job, UpdateSummary)> = jobs
             .iter()
             .filter(|job| job.is_open)
             .filter_map(|job| Some((job, UpdateSummary::of(job)?)))
             .collect();
-        let others = jobs.iter().filter(|job| {
-            !job.is_finished() && updates.iter().all(|(update, _)| update.id != job.entry_id())
-        });
+        let mut others = one_for_each_entry(jobs);
+        others.retain(|job| updates.iter().all(|(update, _)| update.id != job.entry_id()));
 
         let updates = updates.iter().cloned().map(|(job, UpdateSummary { namespace, application, .. })| {
             Unfinished::Update { id: job.id.clone(), namespace, application }
         });
-        updates.chain(others.map(|job| Unfinished::Job(Box::new(job.clone())))).collect()
+        updates.chain(others.into_iter().map(|job| Unfinished::Job(Box::new(job)))).collect()
     }
 
     pub fn concerns(&self, other: &Application) -> bool {
@@ -71,7 +77,14 @@ impl Unfinished {
             Unfinished::Update { namespace, application, .. } => {
                 *namespace == other.namespace && *application == other.name
             }
-            Unfinished::Job(job) => job.unfinished_places().any(|place| place.belongs_to(other)),
+            // A restore of lost volumes locks the whole cluster, but leaves most applications alone.
+            Unfinished::Job(job) => {
+                job.unfinished_places().any(|place| place.belongs_to(other))
+                    || job
+                        .scopes
+                        .iter()
+                        .any(|scope| *scope != Scope::Cluster && scope.contains(&Scope::of(other)))
+            }
         }
     }
 
@@ -108,15 +121,47 @@ async fn read_jobs(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     }
 }
 
+/// A job that stands for each entry with work left. It is the step that knows the way back, if there is one, with the
+/// command, scopes and subjects of its entry.
+fn one_for_each_entry(jobs: &[Job]) -> Vec<Job> {
+    let mut found: Vec<Job> = Vec::new();
+    for unfinished in jobs.iter().filter(|job| !job.is_finished()) {
+        let id = unfinished.entry_id();
+        if found.iter().any(|known| known.entry_id() == id) {
+            continue;
+        }
+
+        let entry = jobs.iter().find(|job| job.id == id).unwrap_or(unfinished);
+        let steps = jobs.iter().filter(|job| job.part_of.as_deref() == Some(id) && !job.is_cancelled);
+        let step = steps.filter(|step| step.rebinding.is_none()).max_by_key(|step| !step.is_finished());
+        found.push(Job {
+            command: entry.command.clone(),
+            scopes: entry.scopes.clone(),
+            subjects: entry.subjects.clone(),
+            ..step.unwrap_or(entry).clone()
+        });
+    }
+    found
+}
+
+/// What the job changes, such as `shop/data` or `the namespace shop`.
+fn subject_of(job: &Job) -> String {
+    let place = job.unfinished_places().next().map(|place| &place.label);
+    let named = job.subjects.first().or(place).cloned();
+    named.or_else(|| job.scopes.first().map(Scope::to_string)).unwrap_or_else(|| "some objects".into())
+}
+
 impl fmt::Display for Unfinished {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Unfinished::Update { application, .. } => write!(f, "an update of {application}")?,
             Unfinished::Job(job) => {
-                let work = if job.kind == Kind::Move { "move" } else { "restore" };
-                let place = job.unfinished_places().next().map(|place| &place.label);
-                let label = place.or(job.subjects.first()).map_or("some objects", String::as_str);
-                write!(f, "a {work} of {label}")?;
+                let work = match job.kind {
+                    Kind::Move => "a move",
+                    _ if job.command.first().is_some_and(|word| word == "undo") => "an undo",
+                    _ => "a restore",
+                };
+                write!(f, "{work} of {}", subject_of(job))?;
             }
         }
         f.write_str(" is unfinished: it still runs, or was interrupted")

@@ -6,26 +6,31 @@ use std::cell::RefCell;
 use anyhow::{Result, ensure};
 use application::advice;
 use application::check::Check;
+use application::jobs::Scope;
 use recovery::connection::Connection;
 use recovery::executor;
-use recovery::lock::Lock;
+use recovery::journal::Outdated;
+use recovery::lock::{self, Extent, Lock};
 use recovery::typed::PersistentVolume;
 use recovery::volumes::Volume;
 use recovery::wait::Wait;
 
-use super::request::Request;
+use super::request::{Request, Subject};
 use super::source::{Restore, Source, with_catalog};
 use super::{latest, versions};
 use crate::config::Config;
 use crate::lineage::Lineage;
 use crate::status::Status;
 
+/// How many plans a restore makes before it gives way to commands that keep changing the same files.
+const PLANS_MAX: usize = 5;
+
 /// Chooses the backup for a restore that names no application.
 pub fn with_chosen_backup(
     config: &Config,
     connect: impl FnOnce() -> Result<Connection>,
     request: &Request,
-    act: impl FnOnce(&Restore<'_>) -> Result<()>,
+    act: impl Fn(&Restore<'_>) -> Result<()>,
 ) -> Result<()> {
     with_catalog(config, |restic, catalog| {
         let api = connect()?;
@@ -52,21 +57,56 @@ pub fn with_health_check(
     source: Source<'_>,
     request: &Request,
     required: Option<&str>,
-    act: impl FnOnce(&Restore<'_>) -> Result<()>,
+    act: impl Fn(&Restore<'_>) -> Result<()>,
 ) -> Result<()> {
+    let extent = &requested_extent(request);
+    if !request.consent.dry_run {
+        lock::await_idle(api, extent)?;
+    }
+
     let versions = versions::Versions::read(&source, request)?;
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         if let Some((namespace, name)) = request.scope().zip(required) {
             check.require(namespace, name);
         }
-        with_lock(config, api, check, source, request, act)
+        with_lock(config, api, check, source, request, |restore| in_turn(restore, extent, &act))
     });
 
     versions.report(api, request);
     outcome
 }
 
-/// Runs `act` with the lock, after cleaning up what interrupted commands have left.
+/// The part of the cluster that the request names. The plan may find more.
+fn requested_extent(request: &Request) -> Extent {
+    let Some(namespace) = request.scope() else { return Extent::cluster() };
+    let Subject::Files(files) = &request.subject else {
+        return Extent::of_scopes([Scope::Namespace(namespace.into())]);
+    };
+
+    let scope = |name: &String| Scope::Application { namespace: namespace.into(), name: name.clone() };
+    Extent {
+        volumes: files.claims.iter().map(|claim| format!("{namespace}/{claim}")).collect(),
+        ..Extent::of_scopes(files.application.iter().map(scope))
+    }
+}
+
+/// With `--yes`, the user has agreed to any plan, so one that another command has outdated is made again.
+fn in_turn(restore: &Restore<'_>, extent: &Extent, act: impl Fn(&Restore<'_>) -> Result<()>) -> Result<()> {
+    let consent = restore.request.consent;
+    for _ in 1..PLANS_MAX {
+        match act(restore) {
+            Err(error) if error.is::<Outdated>() && consent.yes && !consent.is_json() => {
+                terminal::note!("note: another command has run meanwhile, so the plan is made again");
+                lock::await_idle(restore.api, extent)?;
+                restore.lock.plan_again()?;
+            }
+            outcome => return outcome,
+        }
+    }
+    act(restore)
+}
+
+/// Runs `act` with a reserved lock, after cleaning up what interrupted commands have left.
 pub fn with_lock(
     config: &Config,
     api: &Connection,

@@ -22,7 +22,7 @@ const FINALIZER: &str = "isopod.io/new-volume";
 const CREATION_PATIENCE: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NewClaim {
     /// The UID of the claim that has to go.
     pub replaces: String,
