@@ -231,16 +231,21 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
     Ok(steps)
 }
 
+/// A command that does more than bring back files, so that its job cannot be taken back alone.
+#[derive(Clone, Copy)]
+pub struct LargerCommand<'a> {
+    /// The ID of its open entry, if it has one.
+    pub entry: Option<&'a str>,
+    /// Whether it has changed something that the present files no longer fit. The job then cannot be cancelled.
+    pub has_changed: bool,
+}
+
 /// Stops the pods, and has the nodes move the files. Returns the pods that it has stopped.
-///
-/// `is_step` is true if the command has changed other things first, so that its job can be neither cancelled nor taken
-/// back alone. `part_of` is the ID of that command's open entry, if it has one.
 pub fn run(
     api: &Connection,
     check: &Check,
     returns: &[Return],
-    is_step: bool,
-    part_of: Option<&str>,
+    part_of: Option<LargerCommand<'_>>,
 ) -> Result<Vec<Value>> {
     let executor = Executor::as_client(api, check)?;
     let pods = users(api, returns)?;
@@ -258,7 +263,7 @@ pub fn run(
     let journal = Journal::load(api)?;
     let taken_back = journal.jobs.iter().rfind(|job| job.names_in_trash() == names);
     let kind = match taken_back {
-        _ if is_step => Kind::Step,
+        _ if part_of.is_some() => Kind::Step,
         Some(_) => Kind::WayBack,
         None => Kind::Restore,
     };
@@ -267,9 +272,10 @@ pub fn run(
     let mut work = Work::new(kind, command, roots, Stop::AllPods);
     let has_all_names = |job: &&Job| job.is_finished() || job.is_taken_back_by_id() && !job.awaits_names();
     work.takes_back = taken_back.filter(has_all_names).map(|job| job.id.as_str());
-    work.job.part_of = part_of.map(str::to_owned);
+    work.job.part_of = part_of.and_then(|command| command.entry).map(str::to_owned);
     work.job.is_from_trash = true;
-    work.job.has_changed = is_step || returns.iter().any(|planned| planned.files.stage != Stage::Kept);
+    work.job.has_changed = part_of.is_some_and(|command| command.has_changed)
+        || returns.iter().any(|planned| planned.files.stage != Stage::Kept);
 
     executor.run(work, |_, _| Ok(()), |job| move_files(api, returns, job))?;
     Ok(pods.into_iter().map(Value::from).collect())

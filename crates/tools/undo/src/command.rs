@@ -325,7 +325,9 @@ impl Arguments {
                 Some(job) => entry::open(config, &api, job).await?,
                 None => None,
             };
-            if let Some(entry) = entry.as_mut().filter(|_| is_approved && rollback.is_none()) {
+            // The executor records a change of files itself, once the pods have stopped.
+            let begins_with_objects = is_approved && rollback.is_none() && !plan.begins_with_files();
+            if let Some(entry) = entry.as_mut().filter(|_| begins_with_objects) {
                 block_in_place(|| entry.record(|job| job.has_changed = true))?;
             }
             let job = entry.as_ref().map(|entry| entry.job());
@@ -496,7 +498,7 @@ async fn carry_out(
     plan.values.ways_back().iter().for_each(|line| print(line));
 
     if !plan.refills.is_empty() {
-        data::refill(config, check, &plan.refills, entry)?;
+        data::refill(config, check, plan, entry)?;
     }
     print_report(&execute(api, plan, check).await?)?;
 

@@ -9,7 +9,7 @@ use application::{Application, ObjectRef};
 use backup::restore::{Handover, WayBack};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
-use recovery::bring_back::{self, Return};
+use recovery::bring_back::{self, LargerCommand, Return};
 use recovery::connection::Connection;
 use recovery::object::{kind, name, namespace};
 use recovery::rollout;
@@ -41,16 +41,19 @@ pub fn bring_back(
 }
 
 /// Moves files from the trash into the claims that were created again.
-pub fn refill(config: &Config, check: &Check, refills: &[Refill], entry: Option<&Job>) -> Result<()> {
+pub fn refill(config: &Config, check: &Check, plan: &Plan, entry: Option<&Job>) -> Result<()> {
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
         let mut returns = Vec::new();
-        for Refill { claim, node, directory } in refills {
+        for Refill { claim, node, directory } in &plan.refills {
             let planned = Return::to_claim(api, node, directory, &claim.namespace, &claim.name)?;
             returns
                 .push(planned.with_context(|| format!("{claim} has changed meanwhile. Repeat the command"))?);
         }
-        bring_back::run(api, check, &returns, true, entry.map(|entry| entry.id.as_str())).map(drop)
+
+        let entry = entry.map(|entry| entry.id.as_str());
+        let undo = LargerCommand { entry, has_changed: !plan.begins_with_files() };
+        bring_back::run(api, check, &returns, Some(undo)).map(drop)
     })
 }
 

@@ -574,8 +574,7 @@ async fn restore(
     }
 
     let work = async |check: &Check| {
-        let stopped =
-            tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns, false, None))?;
+        let stopped = tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns, None))?;
 
         let namespaces = stopped.iter().map(recovery::object::namespace).collect();
         for line in recovery::values::Live::read(api, namespaces).await?.other_values(&stopped) {

@@ -130,7 +130,7 @@ impl WayBack<'_> {
             Executor::as_client(api, check)?.run(work, |_, _| Ok(()), |_| Ok(()))?;
             values.offer_ways_back(check);
         } else {
-            bring_back::run(api, check, &returns, false, None)?;
+            bring_back::run(api, check, &returns, None)?;
         }
 
         values.restart(api, check).wait()?;

@@ -219,6 +219,11 @@ impl Plan {
             })
     }
 
+    /// Whether the first change is to files. The undo can then be cancelled while their pods stop.
+    pub fn begins_with_files(&self) -> bool {
+        !self.refills.is_empty() && self.values.is_empty()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.directories.is_empty()
             && self.values.is_empty()
