@@ -163,3 +163,23 @@ pub async fn find_running(
     }
     Ok(None)
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_first_format_of_the_holders_is_read_and_written() {
+        let listed = json!([{"id": "7-1-0", "command": ["update", "blog"],
+            "process": {"machine": "a", "id": 7, "table": "boot pid:[1]", "user": 0, "started": "42"},
+            "since": "2027-01-04T09:12:40Z", "renewed": "2027-01-04T09:12:42Z",
+            "extent": {"job": "change-1", "scopes": [{"namespace": "home"}], "volumes": ["home/posts"],
+                "paths": [["a", "/srv"]], "record": "rebinding"}}]);
+        let lease = json!({"metadata": {"annotations": {"isopod.io/holders": listed.to_string()}},
+            "spec": {"holderIdentity": "isopod-commands"}});
+
+        assert_eq!(json!(stored_in(&serde_json::from_value(lease).unwrap())), listed);
+    }
+}
