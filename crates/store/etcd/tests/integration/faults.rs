@@ -42,7 +42,7 @@ impl Written {
 }
 
 #[derive(Default)]
-struct Journal {
+struct Ledger {
     writers: BTreeMap<u64, Written>,
     /// What was acknowledged at which revision.
     acknowledged: BTreeMap<Revision, Changes>,
@@ -98,7 +98,7 @@ async fn write(engine: &Engine, changes: &Changes) -> Result<Revision, Error> {
 
 async fn run_writer(
     engine: Engine,
-    journal: Arc<Mutex<Journal>>,
+    journal: Arc<Mutex<Ledger>>,
     writer: u64,
     mut random: Random,
     writes: u64,
@@ -127,7 +127,7 @@ async fn run_writer(
     }
 }
 
-async fn run_watcher(engine: Engine, journal: Arc<Mutex<Journal>>, from: Revision) {
+async fn run_watcher(engine: Engine, journal: Arc<Mutex<Ledger>>, from: Revision) {
     let mut stream = engine.watch_ranges(vec![KeyRange::prefix("/")], from, false);
     drop(engine);
     while let Some(Ok(batch)) = stream.next().await {
@@ -139,7 +139,7 @@ async fn run_watcher(engine: Engine, journal: Arc<Mutex<Journal>>, from: Revisio
 }
 
 /// Compares the recovered state with the journal, and resolves in-flight writes.
-async fn verify(engine: &Engine, journal: &mut Journal) {
+async fn verify(engine: &Engine, journal: &mut Ledger) {
     let (revision, compacted) = (engine.current_revision(), engine.compacted());
     let known = journal.acknowledged.keys().chain(journal.seen.keys()).max().copied().unwrap_or(1);
     assert!(revision >= known, "the revision went back from {known} to {revision}");
@@ -191,7 +191,7 @@ async fn verify(engine: &Engine, journal: &mut Journal) {
 }
 
 /// Runs a load on `disk` until it is done or the disk fails.
-async fn load(disk: &FakeDisk, seed: u64, journal: &Arc<Mutex<Journal>>) {
+async fn load(disk: &FakeDisk, seed: u64, journal: &Arc<Mutex<Ledger>>) {
     let Ok(engine) = open(disk, &small()) else { return };
     let resume = journal.lock().seen.keys().max().map_or(0, |last| last + 1);
     let resume = resume.max(engine.compacted() + 1);
@@ -214,7 +214,7 @@ async fn load(disk: &FakeDisk, seed: u64, journal: &Arc<Mutex<Journal>>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_loss_at_any_point_under_load() {
     let (started, points) = (Instant::now(), fault_points(60));
-    let (mut disk, mut journal) = (FakeDisk::default(), Arc::new(Mutex::new(Journal::default())));
+    let (mut disk, mut journal) = (FakeDisk::default(), Arc::new(Mutex::new(Ledger::default())));
     let (mut writes, mut in_opening) = (0, 0);
     for point in 0..points {
         let mut random = Random(point * 0x9e37_79b9 + 77);

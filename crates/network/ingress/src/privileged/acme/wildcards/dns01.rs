@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use dns_challenge::{Place, Record, Solver};
 use instant_acme::{AuthorizationStatus, ChallengeType, Order};
 
-use super::journal::Journal;
+use super::journal::PendingRecords;
 use crate::privileged::acme::order::Proof;
 
 const VALIDATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -14,7 +14,7 @@ const VALIDATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The proof for a domain, for its wildcard, or for both. These share one name, and need a value each.
 pub struct Dns01<'a> {
     solver: &'a Solver,
-    journal: &'a Journal,
+    journal: &'a PendingRecords,
     place: Place,
     added: Vec<Record>,
     /// Why the CA was told to validate records that had not been seen at all servers.
@@ -22,7 +22,7 @@ pub struct Dns01<'a> {
 }
 
 impl<'a> Dns01<'a> {
-    pub fn new(solver: &'a Solver, journal: &'a Journal, place: Place) -> Dns01<'a> {
+    pub fn new(solver: &'a Solver, journal: &'a PendingRecords, place: Place) -> Dns01<'a> {
         Dns01 { solver, journal, place, added: vec![], doubt: None }
     }
 

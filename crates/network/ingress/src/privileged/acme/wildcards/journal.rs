@@ -37,21 +37,21 @@ pub struct Remains {
     pub failures: Vec<String>,
 }
 
-pub struct Journal(pub Client);
+pub struct PendingRecords(pub Client);
 
 fn entries(map: &ConfigMap) -> Result<Vec<Entry>> {
     let Some(text) = map.data.as_ref().and_then(|data| data.get(KEY)) else { return Ok(vec![]) };
     serde_json::from_str(text).with_context(|| format!("the ConfigMap {NAMESPACE}/{CONFIG_MAP} is malformed"))
 }
 
-impl Journal {
-    /// Stores a record, and then adds it. After a failure, [`Journal::clean_up`] takes care of it.
+impl PendingRecords {
+    /// Stores a record, and then adds it. After a failure, [`PendingRecords::clean_up`] takes care of it.
     pub async fn add(&self, solver: &Solver, record: &Record) -> Result<()> {
         self.set(record, Some(now())).await.context("record the TXT record before adding it")?;
         solver.add(record).await
     }
 
-    /// Removes a record that [`Journal::add`] has added.
+    /// Removes a record that [`PendingRecords::add`] has added.
     pub async fn remove(&self, solver: &Solver, record: &Record) -> Result<()> {
         solver.remove(record).await?;
         self.set(record, None).await.context("record the removal of a TXT record")

@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::dns01::Dns01;
-use self::journal::Journal;
+use self::journal::PendingRecords;
 pub use self::plan::Directory;
 use self::plan::{Plan, SECRET_PREFIX, Wildcard};
 use crate::NAMESPACE;
@@ -102,7 +102,7 @@ pub async fn run(
         server_names: WatchedServerNames::new(&client, &changed),
         other_directories,
         issuance: Issuance::new(config, client.clone(), LEDGER),
-        journal: Journal(client.clone()),
+        journal: PendingRecords(client.clone()),
         report: Box::new(report),
         events: Reporter::new(client.recorder("acme", "")),
         classes: client.informer(),
@@ -144,7 +144,7 @@ struct Issuer {
     server_names: WatchedServerNames,
     other_directories: ReadDirectories,
     issuance: Issuance,
-    journal: Journal,
+    journal: PendingRecords,
     report: Box<dyn Fn(Vec<String>) + Send + Sync>,
     events: Reporter,
     client: Client,
