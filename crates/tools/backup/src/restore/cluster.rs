@@ -360,8 +360,6 @@ fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
     executor::clean_up(api, lock).context(UNFINISHED)?;
 
     let finish = || {
-        // The snapshot was this restore's first change.
-        restore.begin_changes()?;
         let plan = plan_volumes(restore, &machine.name())?;
         carry_out(restore, &machine.name(), &plan)?;
         record(restore).map(|()| plan)

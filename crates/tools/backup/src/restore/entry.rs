@@ -81,6 +81,8 @@ impl Restore<'_> {
             source: Some(self.source.backup.name.clone()),
             subjects: extent.subjects,
             scopes: extent.scopes,
+            // The snapshot is in place already. A continued entry keeps what it has changed before.
+            has_changed: self.request.is_whole_cluster(),
             ..interrupted.unwrap_or_default()
         };
         self.entry.replace(Some(Entry::open_as_planned(self.api, self.lock, job)?));
