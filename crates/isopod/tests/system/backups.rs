@@ -248,7 +248,7 @@ fn an_interrupted_restore_without_a_backup_is_taken_back(m: &Nodes<'_>, restore:
 
 fn a_killed_copy_is_unfinished_until_it_is_abandoned_or_repeated(m: &Nodes<'_>) {
     // The copy has no step of the executor, so only its open entry shows that it has begun.
-    m.run("a", r#"sed -i 's/isFinished\\":false/isOpen\\":true/' deadly/restic; isopod backup create"#);
+    m.run("a", r#"sed -i 's/isFinished\(.*\)false/isOpen\1true/' deadly/restic; isopod backup create"#);
     let copy = "isopod backup restore latest -n default --into copy --yes";
     let kill = format!("! PATH=$PWD/deadly:$PATH {copy}");
 
