@@ -267,7 +267,8 @@ fn returns(root: &Root, data: &ApplicationData, static_volumes: &[Volume]) -> bo
     match root {
         Root::Volume(volume) => has_claim(volume),
         Root::Host(host) => {
-            let of_claims = static_volumes.iter().filter(|volume| has_claim(volume)).map(|volume| volume.path());
+            let of_claims =
+                static_volumes.iter().filter(|volume| has_claim(volume)).map(|volume| volume.path());
             let mut paths = data.host_paths.iter().map(String::as_str).chain(of_claims);
             paths.any(|path| Path::new(&host.path).starts_with(path))
         }

@@ -358,23 +358,27 @@ impl Work {
         };
         let Some(earlier) = source.catalog.finished().rfind(is_earlier) else { return Ok(()) };
 
-        let command = advice::isopod(command!("backup restore", earlier.name, "-n", namespace, name));
-        check.advise(format!(
-            "Backup {} has the same files, so it may have been made after the damage. To try an older backup, run: \
-             {command}",
-            source.backup.name
-        ));
-
-        // After an application has got a new name, the newest backup has only its fresh files.
+        let saved_claims = earlier.claims_in(namespace);
+        let has_claim = |claim: &String| saved_claims.contains_key(claim.as_str());
+        let was_deployed = self.files.claims.iter().any(has_claim) || self.files.claims.is_empty();
         let mut gone = Vec::new();
-        for claim in earlier.claims_in(namespace).into_keys() {
+        for claim in saved_claims.keys().copied().filter(|_| !was_deployed) {
             gone.extend(find_claim(restore.api, (namespace, claim))?.is_none().then_some(claim));
         }
+
+        // After an application has got a new name, the newest backup has only its fresh files.
         if let Some(advice) = other_claims::advise(&gone, &self.claims()) {
             terminal::note!(
                 "note: if {name} has had another name, backup {} may have its files. {advice}",
                 earlier.name
             );
+        } else {
+            let command = advice::isopod(command!("backup restore", earlier.name, "-n", namespace, name));
+            check.advise(format!(
+                "Backup {} has the same files, so it may have been made after the damage. To try an older backup, \
+                 run: {command}",
+                source.backup.name
+            ));
         }
         Ok(())
     }
