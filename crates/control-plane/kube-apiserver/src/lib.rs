@@ -359,6 +359,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let group_features = served.features(config.security.group_features);
     let (clock, event_ttl) = (config.clock.clone(), config.event_ttl);
     let registry = Registry::with_group_features(store, clock, served, group_features, event_ttl);
+    registry.cache.read_past_from(config.store.clone());
     let kubelets = proxy::Kubelets::new(&config.kubelet)?;
     let proxy_client = &config.security;
     let identity =

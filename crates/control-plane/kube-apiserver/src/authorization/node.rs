@@ -350,6 +350,11 @@ fn node_object(node: &str, request: &RequestInfo) -> Result<(), String> {
     }
 }
 
+/// The items of an array that may be absent.
+fn list(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
 /// Everything in its own namespace that a pod refers to.
 fn references(pod: &Value) -> impl Iterator<Item = (Kind, String)> {
     let mut out: Vec<(Kind, String)> = Vec::new();
@@ -364,7 +369,6 @@ fn references(pod: &Value) -> impl Iterator<Item = (Kind, String)> {
             out.push((kind, name.to_owned()));
         }
     };
-    let list = |v: &'_ Value| v.as_array().cloned().unwrap_or_default();
     add(Kind::ServiceAccount, &spec["serviceAccountName"]);
     for secret in list(&spec["imagePullSecrets"]) {
         add(Kind::Secret, &secret["name"]);

@@ -93,11 +93,18 @@ impl Collection {
         self.candidates(filter).filter(is_wanted)
     }
 
-    fn candidates<'a>(&'a self, Filter { prefix, required, .. }: Filter<'a>) -> Objects<'a> {
-        // Without a namespace, each namespace may have an object of one name.
-        let name_is_key =
-            || !prefix.is_empty() || self.values().next().is_none_or(|any| any.namespace().is_empty());
+    /// The only object that `filter` can want, if it selects by name and that object exists.
+    pub(super) fn named(&self, Filter { prefix, required, .. }: Filter<'_>) -> Option<&Arc<Encoded>> {
+        let (_, name) = required.filter(|(field, _)| *field == NAME_FIELD && self.is_name_key(prefix))?;
+        self.get(&[prefix, name].concat())
+    }
 
+    /// Whether a name and `prefix` make a key. Without a namespace, each namespace may have an object of one name.
+    fn is_name_key(&self, prefix: &str) -> bool {
+        !prefix.is_empty() || self.values().next().is_none_or(|any| any.namespace().is_empty())
+    }
+
+    fn candidates<'a>(&'a self, Filter { prefix, required, .. }: Filter<'a>) -> Objects<'a> {
         match required.filter(|(field, value)| is_indexed(field, value)) {
             Some((NODE_FIELD, node)) => {
                 let keys = self.keys_by_node.get(node).into_iter().flatten();
@@ -105,7 +112,7 @@ impl Collection {
                     keys.filter(move |key| key.starts_with(prefix)).filter_map(|key| self.by_key.get(key)),
                 )
             }
-            Some((NAME_FIELD, name)) if name_is_key() => {
+            Some((NAME_FIELD, name)) if self.is_name_key(prefix) => {
                 Box::new(self.get(&[prefix, name].concat()).into_iter())
             }
             _ => self.under(prefix),

@@ -10,13 +10,14 @@
 pub mod collection;
 pub mod events;
 mod mailbox;
+mod past;
 pub mod resource;
 pub(crate) mod ring;
 mod subscribers;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use apimachinery::object::{Encoded, Message};
@@ -27,9 +28,11 @@ use parking_lot::Mutex;
 use storage::{Event, EventBatch, KeyRange, KeyValue, RangeRequest, Store};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 pub use collection::Filter;
 pub use events::{CachedEvent, EventKind, Frame};
+use past::{LaterPast, Past};
 use resource::Incoming;
 pub use resource::{
     Decoder, Next, ParseError, ResourceCache, ResourceKind, Snapshot, Start, Unreadable, Unwatchable, Watcher,
@@ -55,6 +58,8 @@ type Owing = Vec<(Instant, Arc<ResourceCache>)>;
 /// All resource caches and the task that feeds them.
 pub struct Cache {
     store: Arc<dyn Store>,
+    /// See [`Cache::read_past_from`].
+    history: OnceLock<Arc<dyn Store>>,
     resources: ArcSwap<HashMap<String, Arc<ResourceCache>>>,
     /// Held while a cache is added and filled, and while a listing of the whole store is handed out to all.
     registering: tokio::sync::Mutex<()>,
@@ -71,6 +76,7 @@ impl Cache {
     pub fn new(store: Arc<dyn Store>) -> Arc<Cache> {
         Arc::new(Cache {
             store,
+            history: OnceLock::new(),
             resources: ArcSwap::default(),
             registering: tokio::sync::Mutex::new(()),
             progress: watch::Sender::new(0),
@@ -80,6 +86,12 @@ impl Cache {
             messages: Notify::new(),
             freed: Arc::default(),
         })
+    }
+
+    /// Lets watches outlast a restart, by the history of `store`. That must be the store below any encryption, which
+    /// would take old values for current ones.
+    pub fn read_past_from(&self, store: Arc<dyn Store>) {
+        self.history.get_or_init(|| store);
     }
 
     /// Adds the cache of a resource before [`Cache::run`] starts, or returns the one that is there.
@@ -123,7 +135,7 @@ impl Cache {
             all
         });
         if let Some(cache) = gone {
-            cache.reset(Vec::new(), self.revision());
+            cache.reset(Vec::new(), self.revision(), LaterPast::default());
         }
     }
 
@@ -236,11 +248,29 @@ impl Cache {
         }
     }
 
-    async fn follow(&self) -> Result<(), storage::Error> {
+    /// Reads into `past` what changed before the revision `listed`. Until then, watches from that time are refused.
+    async fn read_past(self: Arc<Cache>, listed: storage::Revision, past: LaterPast) {
+        let Some(store) = self.history.get() else { return };
+        match Past::read(&**store, listed, |key| Some(self.route(key)?.1)).await {
+            Ok(read) => drop(past.set(read)),
+            Err(error) => {
+                tracing::info!(%error, "failed to read the store's history; watchers will list again")
+            }
+        }
+    }
+
+    async fn follow(self: &Arc<Cache>) -> Result<(), storage::Error> {
         let found = self.store.range(RangeRequest::new(KeyRange::prefix(ROOT))).await?;
         let revision = found.revision as u64;
         // A cache that was added in between would miss its share.
         let registering = self.registering.lock().await;
+
+        // The history is read while the listing is decoded, which occupies this thread.
+        let past = LaterPast::default();
+        let _reading =
+            AbortOnDropHandle::new(tokio::spawn(self.clone().read_past(found.revision, past.clone())));
+        tokio::task::yield_now().await;
+
         let mut by_prefix: HashMap<String, Vec<Arc<KeyValue>>> = HashMap::new();
         for kv in found.kvs {
             if let Some((cache, _)) = self.route(&kv.key) {
@@ -248,11 +278,12 @@ impl Cache {
             }
         }
         for (prefix, cache) in self.resources.load().iter() {
-            cache.reset(by_prefix.remove(prefix).unwrap_or_default(), revision);
+            cache.reset(by_prefix.remove(prefix).unwrap_or_default(), revision, past.clone());
         }
         self.advance(revision);
         self.synced.store(true, Ordering::Release);
         drop(registering);
+
         let mut events = self.store.watch(KeyRange::prefix(ROOT), found.revision + 1).await?;
         let mut owing: Owing = Vec::new();
         loop {

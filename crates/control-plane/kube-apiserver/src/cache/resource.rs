@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use super::collection::{Collection, Filter};
 use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
 use super::mailbox;
+use super::past::LaterPast;
 use super::ring::Ring;
 pub use super::subscribers::Matches;
 use super::subscribers::{Subscriber, Subscribers};
@@ -124,6 +125,8 @@ struct State {
     /// The last revision of each key that changed before [`ResourceCache::fill`] came with its listing.
     changed_early: HashMap<Arc<str>, u64>,
     ring: Ring,
+    /// What changed before `listed`.
+    past: LaterPast,
     /// Revision of the newest event or listing applied.
     revision: u64,
     subscribers: Subscribers,
@@ -188,6 +191,11 @@ impl ResourceCache {
     fn check_readable(&self, state: &State, prefix: &str) -> Result<(), Unreadable> {
         let first = state.unreadable.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).next();
         first.filter(|key| key.starts_with(prefix)).map_or(Ok(()), |key| Err(self.unreadable(key)))
+    }
+
+    #[cfg(test)]
+    pub(super) fn knows_past(&self) -> bool {
+        self.state.read().past.get().is_some()
     }
 
     pub fn len(&self) -> usize {
@@ -315,7 +323,7 @@ impl ResourceCache {
     }
 
     /// Replaces everything; watchers end, since what they missed is not known.
-    pub(super) fn reset(&self, kvs: Vec<Arc<KeyValue>>, revision: u64) {
+    pub(super) fn reset(&self, kvs: Vec<Arc<KeyValue>>, revision: u64, past: LaterPast) {
         let decoded = self.decode_listing(&kvs);
         let unreadable =
             decoded.iter().filter(|(_, object)| object.is_none()).map(|(key, _)| key.clone()).collect();
@@ -328,6 +336,7 @@ impl ResourceCache {
             objects,
             unreadable,
             listed: Some(revision),
+            past,
             revision,
             next_subscriber,
             ..State::default()
@@ -507,8 +516,12 @@ impl ResourceCache {
             }
             Start::Now => {}
             Start::After(revision) => {
-                let frames =
-                    state.ring.since(revision, accept).map_err(|oldest| Unwatchable::TooOld { oldest })?;
+                let frames = state.ring.since(revision, accept).or_else(|oldest| {
+                    let filter = Filter { prefix: &prefix, matches: Some(&accept), required };
+                    let later = state.unchanged_until(&self.kind.prefix, filter, revision).ok_or(oldest)?;
+                    state.ring.since(later, accept)
+                });
+                let frames = frames.map_err(|oldest| Unwatchable::TooOld { oldest })?;
                 missed = WatchBatch::new(&frames, |event| event.kind_for(accept));
             }
         }
@@ -533,6 +546,16 @@ enum Change {
 }
 
 impl State {
+    /// A later revision up to which the objects that `filter` wants are known to have stayed as they were at `revision`.
+    fn unchanged_until(&self, resource: &str, filter: Filter<'_>, revision: u64) -> Option<u64> {
+        let past = self.past.get().filter(|past| revision >= past.after)?;
+
+        if self.objects.named(filter).is_some_and(|object| object.resource_version <= revision) {
+            return Some(self.revision);
+        }
+        self.listed.filter(|listed| revision < *listed && past.is_quiet_since(resource, revision))
+    }
+
     /// Takes in events in the order of their revisions. Returns when to notify watchers, if that is not done yet
     /// and not owed already.
     fn publish(&mut self, events: Vec<CachedEvent>) -> Option<Instant> {
@@ -672,7 +695,7 @@ mod tests {
 
     fn cache() -> Arc<ResourceCache> {
         let cache = unfilled();
-        cache.reset(Vec::new(), 1);
+        cache.reset(Vec::new(), 1, LaterPast::default());
         cache
     }
 
@@ -877,7 +900,7 @@ mod tests {
         cache.state.write().busy_until = Some(Instant::now() + Duration::from_secs(3600));
         cache.apply([put(2)]);
 
-        cache.reset(Vec::new(), 9);
+        cache.reset(Vec::new(), 9, LaterPast::default());
         cache.progress.store(9, Ordering::Release);
         assert_eq!(received(&mut watcher), [2]);
         assert!(watcher.progress() <= 2);
