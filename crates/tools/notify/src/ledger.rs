@@ -328,6 +328,15 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_group_keeps_its_members() {
+        let stored = include_str!("../released/ledger-with-group.json");
+        let ledger: Ledger = serde_json::from_str(stored).unwrap();
+
+        assert_eq!(ledger.0.values().map(|entry| entry.members.len()).collect::<Vec<_>>(), [3]);
+        assert_eq!(serde_json::json!(ledger), serde_json::from_str::<serde_json::Value>(stored).unwrap());
+    }
+
+    #[test]
     fn a_problem_that_lasts_is_posted_again_every_day() {
         let posts = posts(&"x".repeat(3000), 0);
         assert_eq!(Vec::from_iter(posts.match_indices('P').map(|(minute, _)| minute)), [5, 1445, 2885]);
