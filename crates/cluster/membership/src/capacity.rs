@@ -27,6 +27,8 @@ pub struct Capacity {
     pub store_disk: Option<Usage>,
     /// The bytes of an external etcd, and its quota.
     pub store_quota: Option<Usage>,
+    /// Why `store_disk` or `store_quota` could not be measured.
+    pub store_failure: Option<String>,
     /// The value of `--cluster-cidr`, which the nodes' pod ranges are taken from.
     pub cluster_cidrs: Vec<String>,
 }

@@ -22,7 +22,10 @@ pub fn serve(handle: &Handle, config: &Config, external: Option<Remote>) {
 
     let gauge = config.membership.capacity.clone();
     gauge.set(move || {
-        let disk = store_dir.as_deref().and_then(|directory| Space::of(directory).ok());
+        let disk = store_dir.as_deref().map(Space::of).transpose();
+        let store_failure = disk.as_ref().err().map(ToString::to_string);
+        let disk = disk.unwrap_or_default();
+
         Capacity {
             connections: Some(Usage {
                 used: count_connections(),
@@ -30,6 +33,7 @@ pub fn serve(handle: &Handle, config: &Config, external: Option<Remote>) {
             }),
             store_disk: disk
                 .map(|disk| Usage { used: disk.bytes.saturating_sub(disk.free_bytes), limit: disk.bytes }),
+            store_failure,
             ..fixed.clone()
         }
     });
@@ -42,7 +46,10 @@ pub fn serve(handle: &Handle, config: &Config, external: Option<Remote>) {
             }
             if let Some(etcd) = external {
                 // A proxy in front of etcd may not pass this request on.
-                capacity.store_quota = etcd.quota().await.ok().and_then(usage_of);
+                match etcd.quota().await {
+                    Ok(quota) => capacity.store_quota = usage_of(quota),
+                    Err(error) => capacity.store_failure = Some(error.to_string()),
+                }
             }
             serde_json::to_value(capacity).map_err(Status::internal)
         }

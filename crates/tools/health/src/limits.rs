@@ -124,6 +124,15 @@ pub fn of_servers(capacities: &[Capacity], nodes: &[Node]) -> Vec<Limit> {
     limits
 }
 
+/// Says which servers could not measure their store's space, and keeps an earlier warning about it from ending.
+pub fn note_unmeasured(findings: &mut Findings, capacities: &[Capacity]) {
+    for Capacity { server, store_failure, .. } in capacities {
+        let Some(failure) = store_failure else { continue };
+        findings.unobserved.push(format!("Server {server} could not measure its store's space: {failure}."));
+        findings.notices.undecided.push(format!("{PREFIX}store-space/"));
+    }
+}
+
 fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ipv4" } else { "ipv6" }
 }
