@@ -26,7 +26,7 @@ use crate::interfaces::{Objects, RequestInfo};
 use crate::metrics;
 use classes::{Classes, LevelSpec};
 use level_metrics::{LevelMetrics, Rejection};
-use queues::{Entered, Queues};
+use queues::{Demand, Entered, Queues};
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 /// The maximum queue wait: a quarter of the default request timeout.
@@ -253,8 +253,9 @@ impl FlowControl {
         let nominal = level.nominal.load(Ordering::Relaxed);
         let most = ((f64::from(nominal) * SEATS_FRACTION) as u32).clamp(1, SEATS_MAX);
         let seats = u32::try_from(objects.div_ceil(OBJECTS_PER_SEAT)).unwrap_or(u32::MAX).clamp(1, most);
+        let demand = if info.verb == "watch" { Demand::Watch } else { Demand::Seats(seats) };
         let flow = class.flow(user, info);
-        (ids, Box::pin(self.enter(&state, level, level_metrics, seats, flow)).await.map(Some))
+        (ids, Box::pin(self.enter(&state, level, level_metrics, demand, flow)).await.map(Some))
     }
 
     fn permit(
@@ -276,10 +277,10 @@ impl FlowControl {
         state: &Arc<State>,
         level: &Arc<Level>,
         level_metrics: &Arc<LevelMetrics>,
-        seats: u32,
+        demand: Demand,
         flow: u64,
     ) -> Result<Permit, Status> {
-        let since = Instant::now();
+        let (since, seats) = (Instant::now(), demand.seats());
         let permit = |queue| self.permit(level, level_metrics, queue, seats, since.elapsed(), false);
         let (receiver, queue) = {
             let mut queues = level.queues.lock();
@@ -287,7 +288,7 @@ impl FlowControl {
             let executing = level.executing.load(Ordering::Acquire);
             let idle = executing == 0 || executing + seats <= limit;
             let (sender, receiver) = oneshot::channel();
-            match queues.enter(flow, seats, idle, sender) {
+            match queues.enter(flow, demand, idle, sender) {
                 Entered::Runs(queue) => {
                     level.executing.fetch_add(seats, Ordering::AcqRel);
                     drop(queues);
@@ -404,7 +405,7 @@ impl Drop for Waiting {
             self.level.executing.fetch_sub(self.seats, Ordering::AcqRel);
             self.level.queues.lock().done(self.queue, self.seats, Duration::ZERO);
         } else {
-            self.level.queues.lock().sweep(|sender| sender.is_closed());
+            self.level.queues.lock().sweep(self.queue, |sender| sender.is_closed());
         }
         // Narrower requests may have waited behind this one.
         self.control.dispatch(&self.level);
@@ -514,7 +515,13 @@ mod tests {
         let control = control(5);
         let state = control.state();
         let enter = |seats| {
-            Box::pin(control.enter(&state, &state.levels["small"], &state.level_metrics["small"], seats, 0))
+            Box::pin(control.enter(
+                &state,
+                &state.levels["small"],
+                &state.level_metrics["small"],
+                Demand::Seats(seats),
+                0,
+            ))
         };
         let _running = enter(1).await.unwrap();
         let mut wide = enter(2);

@@ -1,5 +1,9 @@
 //! The queues of one priority level: shuffle sharding and start-time fair queuing. Pure; the caller owns the clock and
 //! the waiters.
+//!
+//! Each queue has a second line for watches, without a limit. After a restart all clients send their watches at once,
+//! and refusing one costs nearly as much as starting it, again and again. A watch that waits needs no more memory than
+//! one that is open.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,6 +18,9 @@ struct Waiter<T> {
 
 struct Queue<T> {
     waiting: VecDeque<Waiter<T>>,
+    watches: VecDeque<Waiter<T>>,
+    /// Whether the request that began last was a watch. The two lines take turns.
+    was_watch: bool,
     /// When, in virtual time, the queue's next request may begin.
     start: f64,
     executing: u32,
@@ -21,7 +28,48 @@ struct Queue<T> {
 
 impl<T> Default for Queue<T> {
     fn default() -> Queue<T> {
-        Queue { waiting: VecDeque::new(), start: 0.0, executing: 0 }
+        let (waiting, watches) = Default::default();
+        Queue { waiting, watches, was_watch: false, start: 0.0, executing: 0 }
+    }
+}
+
+impl<T> Queue<T> {
+    fn len(&self) -> usize {
+        self.waiting.len() + self.watches.len()
+    }
+
+    fn is_idle(&self) -> bool {
+        self.len() == 0 && self.executing == 0
+    }
+
+    fn is_watch_next(&self) -> bool {
+        self.waiting.is_empty() || !self.was_watch && !self.watches.is_empty()
+    }
+
+    fn front(&self) -> Option<&Waiter<T>> {
+        if self.is_watch_next() { self.watches.front() } else { self.waiting.front() }
+    }
+
+    fn pop(&mut self) -> Option<Waiter<T>> {
+        self.was_watch = self.is_watch_next();
+        if self.was_watch { self.watches.pop_front() } else { self.waiting.pop_front() }
+    }
+}
+
+/// What a request asks of its priority level.
+#[derive(Clone, Copy)]
+pub enum Demand {
+    Seats(u32),
+    /// The beginning of a watch, which takes one seat.
+    Watch,
+}
+
+impl Demand {
+    pub fn seats(self) -> u32 {
+        match self {
+            Demand::Seats(seats) => seats,
+            Demand::Watch => 1,
+        }
     }
 }
 
@@ -56,9 +104,7 @@ impl<T> Queues<T> {
         if queues > self.queues.len() {
             self.queues.resize_with(queues, Queue::default);
         } else {
-            while self.queues.len() > queues
-                && self.queues.last().is_some_and(|q| q.waiting.is_empty() && q.executing == 0)
-            {
+            while self.queues.len() > queues && self.queues.last().is_some_and(Queue::is_idle) {
                 self.queues.pop();
             }
         }
@@ -71,32 +117,39 @@ impl<T> Queues<T> {
         self.waiting
     }
 
-    /// The least loaded queue in the flow's hand.
-    fn choose(&self, flow: u64) -> Option<usize> {
+    /// The queue in the flow's hand with the least load in the request's line.
+    fn choose(&self, flow: u64, demand: Demand) -> Option<usize> {
         let dealt = deal(flow, self.open, self.hand_size);
         dealt.into_iter().min_by_key(|i| {
             let queue = &self.queues[*i];
-            (queue.waiting.iter().map(|w| w.seats as usize).sum::<usize>() + queue.executing as usize, *i)
+            let ahead = match demand {
+                Demand::Seats(_) => queue.waiting.iter().map(|w| w.seats as usize).sum(),
+                Demand::Watch => queue.watches.len(),
+            };
+            (ahead + queue.executing as usize, *i)
         })
     }
 
     /// Submits a request: it runs immediately if there is room and nothing is queued ahead of it.
-    pub fn enter(&mut self, flow: u64, seats: u32, room: bool, token: T) -> Entered {
-        let Some(chosen) = self.choose(flow) else {
+    pub fn enter(&mut self, flow: u64, demand: Demand, room: bool, token: T) -> Entered {
+        let seats = demand.seats();
+        let Some(chosen) = self.choose(flow, demand) else {
             return if room { Entered::Runs(None) } else { Entered::Full };
         };
         if room && self.waiting == 0 {
             self.begin(chosen, seats);
             return Entered::Runs(Some(chosen));
         }
+
         let queue = &mut self.queues[chosen];
-        if queue.waiting.len() >= self.length_max {
-            return Entered::Full;
-        }
-        if queue.waiting.is_empty() && queue.executing == 0 {
+        if queue.is_idle() {
             queue.start = queue.start.max(self.now);
         }
-        queue.waiting.push_back(Waiter { seats, token });
+        match demand {
+            Demand::Watch => queue.watches.push_back(Waiter { seats, token }),
+            Demand::Seats(_) if queue.waiting.len() >= self.length_max => return Entered::Full,
+            Demand::Seats(_) => queue.waiting.push_back(Waiter { seats, token }),
+        }
         self.waiting += 1;
         Entered::Waits(chosen)
     }
@@ -111,8 +164,7 @@ impl<T> Queues<T> {
 
     /// The next request to dispatch, if it fits, preceded in the result by the queue it came from.
     pub fn next(&mut self, fits: impl Fn(u32) -> bool) -> Option<(usize, u32, T)> {
-        let finish =
-            |q: &Queue<T>| q.waiting.front().map(|w| q.start + f64::from(w.seats) * EXPECTED_SECONDS);
+        let finish = |q: &Queue<T>| q.front().map(|w| q.start + f64::from(w.seats) * EXPECTED_SECONDS);
         let (i, _) = self
             .queues
             .iter()
@@ -120,10 +172,10 @@ impl<T> Queues<T> {
             .filter_map(|(i, q)| Some((i, finish(q)?)))
             .min_by(|a, b| a.1.total_cmp(&b.1))?;
         // A wide request blocks those behind it; otherwise it would starve.
-        if !fits(self.queues[i].waiting.front()?.seats) {
+        if !fits(self.queues[i].front()?.seats) {
             return None;
         }
-        let waiter = self.queues[i].waiting.pop_front()?;
+        let waiter = self.queues[i].pop()?;
         self.waiting -= 1;
         self.begin(i, waiter.seats);
         Some((i, waiter.seats, waiter.token))
@@ -136,12 +188,16 @@ impl<T> Queues<T> {
         queue.start += f64::from(seats) * (took.as_secs_f64() - EXPECTED_SECONDS);
     }
 
-    /// Removes cancelled requests.
-    pub fn sweep(&mut self, gone: impl Fn(&T) -> bool) {
-        for queue in &mut self.queues {
-            queue.waiting.retain(|w| !gone(&w.token));
+    /// Removes cancelled requests from queue `i`. A watch goes only from the front, because its line can be long.
+    pub fn sweep(&mut self, i: usize, gone: impl Fn(&T) -> bool) {
+        let Some(queue) = self.queues.get_mut(i) else { return };
+        let before = queue.len();
+
+        queue.waiting.retain(|w| !gone(&w.token));
+        while queue.watches.front().is_some_and(|w| gone(&w.token)) {
+            queue.watches.pop_front();
         }
-        self.waiting = self.queues.iter().map(|q| q.waiting.len()).sum();
+        self.waiting -= before - queue.len();
     }
 }
 
@@ -187,10 +243,10 @@ mod tests {
         queues.set(8, 1, 50);
         // One flow sends twenty requests before another sends two.
         for i in 0..20 {
-            assert!(matches!(queues.enter(1, 1, false, ("greedy", i)), Entered::Waits(1)));
+            assert!(matches!(queues.enter(1, Demand::Seats(1), false, ("greedy", i)), Entered::Waits(1)));
         }
         for i in 0..2 {
-            assert!(matches!(queues.enter(2, 1, false, ("modest", i)), Entered::Waits(2)));
+            assert!(matches!(queues.enter(2, Demand::Seats(1), false, ("modest", i)), Entered::Waits(2)));
         }
         let order: Vec<&str> =
             std::iter::from_fn(|| queues.next(|_| true)).map(|(_, _, (who, _))| who).collect();
@@ -202,23 +258,45 @@ mod tests {
     fn wide_requests_are_not_overtaken() {
         let mut queues = Queues::default();
         queues.set(1, 1, 50);
-        queues.enter(0, 5, false, "wide");
-        queues.enter(0, 1, false, "narrow");
+        queues.enter(0, Demand::Seats(5), false, "wide");
+        queues.enter(0, Demand::Seats(1), false, "narrow");
         assert!(queues.next(|seats| seats <= 2).is_none());
         assert_eq!(queues.next(|_| true).unwrap().2, "wide");
-        queues.sweep(|token| *token == "narrow");
+        queues.sweep(0, |token| *token == "narrow");
         assert_eq!(queues.waiting(), 0);
-        assert!(matches!(queues.enter(0, 1, true, "next"), Entered::Runs(Some(0))));
+        assert!(matches!(queues.enter(0, Demand::Seats(1), true, "next"), Entered::Runs(Some(0))));
+    }
+
+    #[test]
+    fn a_crowd_of_watches_is_neither_refused_nor_keeps_other_requests_out() {
+        let mut queues = Queues::default();
+        queues.set(1, 1, 2);
+        for _ in 0..1000 {
+            assert!(matches!(queues.enter(0, Demand::Watch, false, "watch"), Entered::Waits(0)));
+        }
+        let entered = [(); 3].map(|()| queues.enter(0, Demand::Seats(1), false, "write"));
+        assert!(matches!(entered, [Entered::Waits(0), Entered::Waits(0), Entered::Full]));
+
+        let order = [(); 5].map(|()| queues.next(|_| true).unwrap().2);
+        assert_eq!(order, ["watch", "write", "watch", "write", "watch"]);
+
+        queues.sweep(0, |_| true);
+        assert_eq!(queues.waiting(), 0);
+    }
+
+    #[test]
+    fn a_level_without_queues_refuses_watches_too() {
+        assert!(matches!(Queues::default().enter(0, Demand::Watch, false, ()), Entered::Full));
     }
 
     #[test]
     fn a_removed_queue_is_drained_and_takes_no_new_requests() {
         let mut queues = Queues::default();
         queues.set(1, 1, 50);
-        queues.enter(0, 1, false, "early");
+        queues.enter(0, Demand::Seats(1), false, "early");
 
         queues.set(0, 1, 50);
-        assert!(matches!(queues.enter(0, 1, false, "late"), Entered::Full));
+        assert!(matches!(queues.enter(0, Demand::Seats(1), false, "late"), Entered::Full));
         assert_eq!(queues.next(|_| true).unwrap().2, "early");
     }
 }
