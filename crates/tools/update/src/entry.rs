@@ -13,7 +13,6 @@ use client::JsonApi;
 use jiff::Timestamp;
 use recovery::connection::Connection;
 use recovery::entry::Entry;
-use serde::Deserialize;
 use serde_json::json;
 use tokio::task::block_in_place;
 
@@ -51,7 +50,7 @@ impl Interrupted {
         let found =
             unfinished(jobs).find(|(_, own)| own.namespace == namespace && own.application == application);
         let Some((job, _)) = found else { return Ok(None) };
-        let mut record = Record::deserialize(job.update.as_ref().unwrap_or_default())
+        let mut record: Record = apimachinery::object::typed(job.update.as_ref().unwrap_or_default())
             .with_context(|| format!("cannot read the unfinished update {}", job.id))?;
 
         // The old pods have started again since such a backup, so it is no point of return.
