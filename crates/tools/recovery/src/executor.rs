@@ -9,9 +9,10 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use application::check::{Check, Promise};
 use application::jobs::{Job, Kind, Place, Scope};
+use application::verdict::Unfinished;
 use jiff::Timestamp;
 
 pub use crate::cancel::clean_up;
@@ -362,6 +363,7 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
         if !earlier.has_changed {
             continue;
         }
+        refuse_stop_of_update(journal, earlier, job.part_of.as_deref(), &place.label)?;
         ensure!(
             !place.was_empty || begun.was_empty,
             "{} is being rolled back. Finish that first, with --claim or --bind-mount",
@@ -400,6 +402,25 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
     Ok(found)
 }
 
+/// Fails if `earlier` is the step in which an update exchanges images, unless that update is the entry `own_entry`.
+/// That step writes no files, so no restore can complete it, and its end would start the new images unwatched.
+fn refuse_stop_of_update(
+    journal: &Journal,
+    earlier: &Job,
+    own_entry: Option<&str>,
+    label: &str,
+) -> Result<()> {
+    let id = earlier.entry_id();
+    if earlier.source.is_some() || own_entry == Some(id) {
+        return Ok(());
+    }
+
+    let entry = journal.find(id).map(std::slice::from_ref).unwrap_or_default();
+    let Some(update @ Unfinished::Update { .. }) = Unfinished::among(entry).pop() else { return Ok(()) };
+    let way_back = update.way_back().map(|command| format!(". Or take it back: {command}"));
+    bail!("{label} keeps its files, because {update}. {}{}", update.advice(), way_back.unwrap_or_default())
+}
+
 /// Whether a job does the work of an earlier one again, and so keeps its way back. The user may have added a flag, or
 /// chosen another backup.
 fn continues(job: &Job, earlier: &Job) -> bool {
@@ -414,13 +435,21 @@ fn continues(job: &Job, earlier: &Job) -> bool {
 }
 
 /// Closes the entry of a `step` whose places `successor` has taken over or taken back, if that was all of the entry's
-/// work. An update has images to set too, and the restore of a namespace has objects to create.
+/// work. An update has images to set too, and the restore of a namespace or an application has objects to create.
 fn close_entry_of(journal: &mut Journal, step: &Job, successor: &Job) {
     let Some(id) = step.part_of.as_ref().filter(|_| step.part_of != successor.part_of) else { return };
-    let is_of_applications =
-        |entry: &Job| entry.scopes.iter().all(|scope| matches!(scope, Scope::Application { .. }));
+    let Some(mut entry) = journal.find(id).filter(|entry| entry.is_open).cloned() else { return };
 
-    if journal.find(id).is_some_and(|entry| entry.update.is_none() && is_of_applications(entry)) {
+    let is_of_applications = entry.scopes.iter().all(|scope| matches!(scope, Scope::Application { .. }));
+    let has_only_files =
+        entry.subjects.iter().all(|subject| step.places.iter().any(|place| place.label == *subject));
+    let is_taken_back = successor.kind == Kind::WayBack || successor.takes_back.is_some();
+    let is_superseded = entry.update.is_none() && is_of_applications && (has_only_files || is_taken_back);
+
+    // The step may move to the successor's entry, and the server would then cancel this entry as a change of nothing.
+    entry.has_changed |= step.has_changed;
+    journal.replace(entry);
+    if is_superseded {
         journal.close_superseded(id);
     }
 }
@@ -501,6 +530,64 @@ mod tests {
 
         assert_eq!(take_over(&mut interrupted(false), &mut again).unwrap(), Found::Untouched);
         assert!(again.can_be_cancelled() && again.backup.is_none());
+    }
+
+    /// A journal with this open entry, whose interrupted step has changed the claim `shop/db`.
+    fn with_step(entry: Job, source: Option<&str>) -> Journal {
+        let scopes = [Scope::Application { namespace: "shop".into(), name: "site".into() }].into();
+        let step =
+            Job { id: "step".into(), has_changed: true, source: source.map(Into::into), ..step_of("entry") };
+        Journal::from(vec![Job { id: "entry".into(), is_open: true, scopes, ..entry }, step])
+    }
+
+    fn step_of(entry: &str) -> Job {
+        let mut step = Job { part_of: Some(entry.into()), ..job(entry, &["a"]) };
+        step.places[0].label = "shop/db".into();
+        step
+    }
+
+    fn update() -> Job {
+        let update = Some(serde_json::json!({"namespace": "shop", "application": "site"}));
+        Job { update, ..Job::default() }
+    }
+
+    #[test]
+    fn only_an_update_itself_takes_over_the_step_that_exchanges_its_images() {
+        let refusal =
+            take_over(&mut with_step(update(), None), &mut step_of("other")).unwrap_err().to_string();
+        assert!(refusal.contains("continue it: isopod update -n shop site"), "{refusal}");
+        assert!(refusal.ends_with("isopod undo -n shop site --change entry"), "{refusal}");
+
+        assert!(take_over(&mut with_step(update(), None), &mut step_of("entry")).is_ok());
+    }
+
+    #[test]
+    fn a_restore_can_complete_the_files_of_an_updates_rollback() {
+        let mut journal = with_step(update(), Some("before"));
+
+        assert_eq!(take_over(&mut journal, &mut step_of("other")).unwrap(), Found::OwnAttempt);
+        assert!(journal.find("entry").unwrap().is_open);
+    }
+
+    #[test]
+    fn an_entry_with_more_than_files_to_restore_outlasts_its_step_unless_that_is_taken_back() {
+        for (subjects, kind, stays_open) in [
+            (&["shop/db"][..], Kind::Restore, false),
+            (&["shop/db", "the application shop/site"], Kind::Restore, true),
+            (&["shop/db", "the application shop/site"], Kind::WayBack, false),
+        ] {
+            let entry =
+                Job { subjects: subjects.iter().map(ToString::to_string).collect(), ..Job::default() };
+            let mut journal = with_step(entry, Some("monday"));
+            let mut successor = Job { kind, ..step_of("other") };
+
+            take_over(&mut journal, &mut successor).unwrap();
+            journal.put(&successor);
+
+            let entry = journal.find("entry").unwrap();
+            assert_eq!(entry.is_open, stays_open, "{subjects:?} {kind:?}");
+            assert!(!journal.can_cancel(entry) && !entry.is_cancelled, "{subjects:?} {kind:?}");
+        }
     }
 
     #[test]
