@@ -88,6 +88,10 @@ pub struct Job {
     /// has all of these subjects continues the entry.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub subjects: BTreeSet<String>,
+    /// The keys of the places that a whole cluster's restore has given the backup's files so far. Their pods start
+    /// before the restore ends, so a repeated command cannot recognize these places by their files.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub filled: BTreeSet<String>,
     /// The name of the change that this entry takes back. That is an entry's ID, if the journal has the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takes_back: Option<String>,

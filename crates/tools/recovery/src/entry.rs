@@ -161,6 +161,7 @@ fn inherit(job: &mut Job, earlier: Job) {
     job.has_changed |= earlier.has_changed;
     job.began = earlier.began.or(job.began);
     job.scopes.extend(earlier.scopes);
+    job.filled.extend(earlier.filled);
     job.source = job.source.take().or(earlier.source);
     job.takes_back = job.takes_back.take().or(earlier.takes_back);
     job.update = job.update.take().or(earlier.update);

@@ -22,7 +22,7 @@ use self::lease::Lease;
 pub use self::lease::{IfBusy, Share};
 use crate::connection::Connection;
 use crate::journal::Journal;
-use crate::records::{SYSTEM, is_forbidden};
+use crate::records::is_forbidden;
 use crate::server::LocalServer;
 use crate::wait::Wait;
 
@@ -106,10 +106,11 @@ impl Lock {
         self.state.has_begun.load(Ordering::Relaxed)
     }
 
-    /// Every backup's snapshot has the Leases that the backup itself held.
+    /// Removes the holders that a backup's snapshot has brought back, such as that backup itself. A command that runs on
+    /// this machine keeps its locks, because it may be another attempt at the same restore.
     pub fn remove_restored(api: &Connection) -> Result<()> {
         for name in [CHANGES, TRANSFERS] {
-            api.delete_named::<Lease>(SYSTEM, name).wait()?;
+            lease::remove(api, name, |holder| holder.is_alive() != Some(true)).wait()?;
         }
         Ok(())
     }

@@ -114,6 +114,19 @@ impl Restore<'_> {
         }
     }
 
+    /// Records that the place with this key has got the backup's files. See [`Job::filled`].
+    pub fn record_filled(&self, key: &str) -> Result<()> {
+        match self.entry.borrow_mut().as_mut().filter(|_| self.request.is_whole_cluster()) {
+            Some(entry) => entry.record(|job| job.filled.extend([key.to_owned()])),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether any attempt at this restore has called [`Restore::record_filled`] for the place with this key.
+    pub fn has_filled(&self, key: &str) -> bool {
+        self.entry.borrow().as_ref().is_some_and(|entry| entry.job().filled.contains(key))
+    }
+
     /// Also closes the other interrupted entries whose work this restore has done.
     fn close(&self, entry: Entry) -> Result<()> {
         let own = entry.job();

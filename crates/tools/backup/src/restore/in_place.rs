@@ -82,6 +82,7 @@ impl Target<'_> {
         source.damaged.set(source.damaged.get() + changes.damaged.count);
         let label = self.root.to_string();
         report(&label, &label, &self.files, &changes, request)?;
+        restore.record_filled(&place.key)?;
         self.advise_compose(restore)
     }
 

@@ -46,6 +46,9 @@ pub fn run(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Ve
     for transfer in &plan.lost_volumes {
         mend(restore, transfer, stored_pods, &mut restored)
             .inspect_err(|_| hooks::warn_of_skipped(&hooks::due(stored_pods, &restored, |_| false)))?;
+        if restored.last() == Some(&transfer.volume) {
+            restore.record_filled(transfer.volume.name())?;
+        }
     }
     Ok(restored)
 }

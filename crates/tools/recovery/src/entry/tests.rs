@@ -103,6 +103,32 @@ fn a_repeated_command_takes_over_its_abandoned_entry() {
 }
 
 #[test]
+fn a_continued_entry_knows_the_places_that_it_has_filled() {
+    with_store(|api| {
+        let mut first = Entry::open(api, restore("blog")).unwrap();
+        first.record(|job| job.filled = ["pvc-1".into()].into()).unwrap();
+        drop(first);
+
+        let again = Entry::open(api, restore("blog")).unwrap();
+        assert_eq!(json!(stored(api, &again.job().id))["filled"], json!(["pvc-1"]));
+    });
+}
+
+#[test]
+fn a_restored_cluster_drops_all_locks_but_those_of_commands_that_run_on_this_machine() {
+    with_store(|api| {
+        let restored = Entry::open(api, restore("wiki")).unwrap();
+        move_to_another_machine(api);
+        let running = Entry::open(api, restore("blog")).unwrap();
+
+        Lock::remove_restored(api).unwrap();
+
+        running.check().unwrap();
+        assert!(restored.check().is_err());
+    });
+}
+
+#[test]
 fn clean_up_cancels_only_abandoned_entries_that_have_changed_nothing() {
     with_store(|api| {
         let [running, unchanged, changed] =

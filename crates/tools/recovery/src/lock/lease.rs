@@ -156,9 +156,13 @@ async fn renew(api: &JsonApi, name: &str, id: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// Removes the chosen holders from a Lease.
+/// As [`remove`], but gives up soon if the API is unavailable.
 pub async fn release(api: &JsonApi, name: &str, is_chosen: impl Fn(&Holder) -> bool) -> Result<(), ApiError> {
-    let api = &api.with_timeout(RELEASE_TIMEOUT);
+    remove(&api.with_timeout(RELEASE_TIMEOUT), name, is_chosen).await
+}
+
+/// Removes the chosen holders from a Lease.
+pub async fn remove(api: &JsonApi, name: &str, is_chosen: impl Fn(&Holder) -> bool) -> Result<(), ApiError> {
     loop {
         let (lease, mut holders) = read(api, name).await?;
         if !holders.iter().any(&is_chosen) {

@@ -4,7 +4,7 @@
 //! that are still exactly as they were saved. On any other files, it gets no [pin](super::pins). If another image is
 //! known to have run since, the workload also stays stopped until the user starts it.
 //!
-//! `places` finds the state of the files, and `later` what has run on them. Neither needs a record of its own.
+//! `places` finds the state of the files, and `later` what has run on them.
 
 mod later;
 mod places;

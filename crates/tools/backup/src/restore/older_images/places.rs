@@ -117,7 +117,8 @@ pub fn namespaces_with_written_files(contents: &Contents, plan: &Plan) -> BTreeS
     scopes
 }
 
-/// The states of the places that the `workloads` write to. A place whose pods must wait for its files has none.
+/// The states of the places that the `workloads` write to. A place whose pods must wait for its files has none. Nor has
+/// a place that an earlier attempt has filled, because only the restored pods have changed its files.
 pub fn survey(
     restore: &Restore<'_>,
     contents: &Contents,
@@ -178,6 +179,10 @@ impl<'a> Survey<'a> {
         let host = kept().find(|host| **host == saved.place);
         let host = host.or_else(|| kept().find(|host| host.path == saved.place.path))?;
 
+        if restore.has_filled(&host.key()) {
+            return None;
+        }
+
         let root = Root::Host(host.clone());
         let destination = match !facts.paths.get(host)?.is_admitted && host.node == facts.own_node {
             true => Destination::Local(Path::new(&host.path)),
@@ -195,7 +200,11 @@ impl<'a> Survey<'a> {
             return Some((saved, State::Saved));
         }
         if let Some(mounted) = plan.mounted.iter().find(|mounted| mounted.key() == claim) {
-            let state = if self.is_filled(mounted) { State::Saved } else { State::Changed };
+            let state = match self.is_filled(mounted) {
+                true => State::Saved,
+                false if restore.has_filled(volume) => return None,
+                false => State::Changed,
+            };
             return Some((&mounted.saved, state));
         }
         if let Some((saved, _)) = plan.refills.iter().find(|(_, refilled)| refilled.claim() == claim) {
@@ -214,6 +223,9 @@ impl<'a> Survey<'a> {
         let saved = contents.volumes.iter().find(|saved| saved.place.claim() == (scope, claim.1));
         let saved = saved.or_else(|| contents.volume(original?.1))?;
 
+        if transfer.is_none() && restore.has_filled(volume) {
+            return None;
+        }
         // Files from the trash or from another directory are in place only later.
         if transfer.is_some() || facts.silent.contains_key(live.node()) {
             return Some((saved, State::Changed));
