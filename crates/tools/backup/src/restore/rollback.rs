@@ -412,14 +412,11 @@ impl<'a> Prepared<'a> {
             work.job.values = values.in_journal();
             let while_stopped = || {
                 // The executor does not count a job that stops no pods as a change.
-                if !values.is_empty() {
-                    restore.begin_changes()?;
-                }
+                restore.begin_changes()?;
                 restore.write_values(&values)?;
                 if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
             };
             in_place::run(restore, work, &targets, selection, &while_stopped)?;
-            restore.begin_changes()?;
             drop(holders);
 
             if !is_handover {
