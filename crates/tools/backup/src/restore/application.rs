@@ -271,7 +271,7 @@ pub(super) fn has_data(source: &Source<'_>, data: &ApplicationData) -> bool {
 }
 
 fn has_claim(source: &Source<'_>, namespace: &str, claim: &str) -> bool {
-    let copied = source.copies.iter().map(|copy| &copy.saved.volume);
+    let copied = source.copies.iter().filter(|copy| !copy.is_origin).map(|copy| &copy.saved.volume);
     let on_hosts = source.index.static_volumes.iter().filter(|volume| {
         source.paths.iter().any(|copy| Path::new(&copy.saved.host.path) == Path::new(volume.path()))
     });

@@ -69,6 +69,8 @@ pub struct Source<'a> {
 pub struct VolumeCopy<'a> {
     pub backup: &'a Backup,
     pub saved: SavedVolume,
+    /// Whether it stands in for a volume that the chosen backup lacks. See [`Source::add_origins`].
+    pub is_origin: bool,
     is_verified: Cell<bool>,
 }
 
@@ -106,7 +108,8 @@ impl<'a> Source<'a> {
     /// exactly the volumes that are needed.
     pub fn read(restic: &'a Restic, catalog: &'a Catalog, backup: &'a Backup) -> Result<Source<'a>> {
         let index = backup.index(restic)?;
-        let copy = |backup, saved| VolumeCopy { backup, saved, is_verified: Cell::new(false) };
+        let copy =
+            |backup, saved| VolumeCopy { backup, saved, is_origin: false, is_verified: Cell::new(false) };
         let mut copies: Vec<VolumeCopy<'a>> =
             index.volumes.iter().map(|saved| copy(backup, saved.clone())).collect();
 
@@ -207,7 +210,12 @@ impl<'a> Source<'a> {
                 backup.index(self.restic)?.volumes.into_iter().find(|saved| saved.volume.name() == original);
             if let Some(saved) = saved {
                 let saved = SavedVolume { volume, ..saved };
-                self.copies.push(VolumeCopy { backup, saved, is_verified: Cell::new(false) });
+                self.copies.push(VolumeCopy {
+                    backup,
+                    saved,
+                    is_origin: true,
+                    is_verified: Cell::new(false),
+                });
             }
         }
         Ok(())
@@ -292,7 +300,7 @@ impl<'a> Source<'a> {
         {
             let volume = Volume::for_copy(&saved.host.key(), &saved.host.node);
             let saved = SavedVolume { volume, content: saved.content.clone() };
-            self.copies.push(VolumeCopy { backup, saved, is_verified: Cell::new(false) });
+            self.copies.push(VolumeCopy { backup, saved, is_origin: false, is_verified: Cell::new(false) });
         }
     }
 

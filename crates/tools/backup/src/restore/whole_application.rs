@@ -45,19 +45,22 @@ pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, 
         Ok(found) => found.clone(),
         Err(absence) => saved_application::find(config, api, request, name, absence)?,
     };
-    let request = Request { namespace: Some(wanted.namespace.clone()), ..request.clone() };
-    let mut request = request.with_data_dirs(config)?;
+    let files = ChosenFiles { application: Some(wanted.name.clone()), ..ChosenFiles::default() };
+    let request = Request { namespace: Some(wanted.namespace.clone()), ..request.with_files(&files) };
+    let request = request.with_data_dirs(config)?;
     let needs = Needs::read(api, &live, &wanted)?;
 
     with_catalog(config, |restic, catalog| {
         let own_cluster = Lineage::load(api)?;
         let source =
             latest::open(restic, catalog, Some(&own_cluster), &request, |source| needs.are_met_by(source))?;
-        let work = Work::read(config, api, &source, &live, &wanted, &mut request)?;
 
-        let request = request.with_files(&work.files);
         with_health_check(config, api, source, &request, Some(&wanted.name), |restore| {
-            work.run(restore, cluster)
+            // The commands that this one has waited for may have changed the application.
+            let live = read_applications(api)?;
+            let mut request = request.clone();
+            let work = Work::read(config, api, restore.source, &live, &wanted, &mut request)?;
+            work.run(&Restore { request: &request.with_files(&work.files), ..*restore }, cluster)
         })
     })
 }
