@@ -4,6 +4,7 @@
 //! job stays in it for a while, because it knows the way back.
 
 pub mod earlier_updates;
+pub mod orphans;
 pub mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +79,9 @@ pub struct Job {
     /// Whether the job ended before its first change, and so is a change of nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_cancelled: bool,
+    /// Whether the entry was closed before its work was complete. Such an undo has not taken its change back.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
     /// When the entry was opened. Version 0.6.0 recorded only `time`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub began: Option<Timestamp>,
@@ -256,7 +260,7 @@ impl Job {
 
     /// Whether one of the `jobs` has taken it back, and has finished.
     pub fn is_taken_back_in(&self, jobs: &[Job]) -> bool {
-        let finished = jobs.iter().filter(|job| job.is_finished() && !job.is_cancelled);
+        let finished = jobs.iter().filter(|job| job.is_finished() && !job.is_cancelled && !job.has_failed);
         finished.filter_map(|job| job.takes_back.as_deref()).any(|id| id == self.id || id == self.entry_id())
     }
 

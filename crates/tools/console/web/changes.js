@@ -9,13 +9,19 @@ import { fill, h, note, refill } from "./dom.js";
  * @property {string} time
  * @property {string} summary
  * @property {string} [author]
- * @property {"done" | "unfinished" | "cancelled" | "takenBack"} state
+ * @property {"done" | "unfinished" | "cancelled" | "failed" | "takenBack"} state
  * @property {string} [wayBack] The command that takes it back.
  */
 
 const ASK_EVERY = 30_000;
 const SHOWN_MAX = 10;
-const STATES = { done: "", unfinished: "unfinished", cancelled: "cancelled", takenBack: "taken back" };
+const STATES = {
+  done: "",
+  unfinished: "unfinished",
+  cancelled: "cancelled",
+  failed: "failed",
+  takenBack: "taken back",
+};
 
 /** @param {Change} change */
 function row({ id, time, summary, author, state, wayBack }) {

@@ -1,6 +1,6 @@
 //! Backups that have failed, lack something or are overdue, and what restores have left to do.
 
-use application::jobs;
+use application::jobs::{self, Job, orphans, updates};
 use application::verdict::Unfinished;
 use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, Status, Subject, UnprotectedPlace, newer_files};
 use client::JsonApi;
@@ -56,12 +56,16 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
     }
 
     for work in unfinished {
-        let is_update = matches!(work, Unfinished::Update { .. });
-        if is_update || findings.problems.iter().any(|known| known.step.fix == Some(work.advice())) {
+        if findings.problems.iter().any(|known| known.step.fix == Some(work.advice())) {
             continue;
         }
 
-        let abandon = if let Unfinished::Job(job) = &work { job.way_to_abandon() } else { None };
+        // An update is reported with its application, as long as that exists.
+        let abandon = way_to_abandon(api, &work).await;
+        if matches!(work, Unfinished::Update { .. }) && abandon.is_none() {
+            continue;
+        }
+
         let object = config_map(jobs::CONFIG_MAP);
         let step = Step::broken(why::UNFINISHED_RESTORE, object.clone(), format!("In the journal, {work}."));
 
@@ -71,6 +75,21 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
             .notices
             .problems
             .insert("backup/restore/".into(), "A restore is unfinished: see isopod why.".into());
+    }
+}
+
+/// The command that gives the work up, if it is a restore or its application is gone.
+async fn way_to_abandon(api: &JsonApi, work: &Unfinished) -> Option<String> {
+    let job = match work {
+        Unfinished::Job(job) => (**job).clone(),
+        Unfinished::Update { id, namespace, application } => {
+            Job { id: id.clone(), command: updates::command(namespace, application), ..Job::default() }
+        }
+    };
+
+    match orphans::is_orphan(api, &job).await {
+        Ok(true) => Some(orphans::way_to_abandon(job.entry_id())),
+        _ => job.way_to_abandon(),
     }
 }
 

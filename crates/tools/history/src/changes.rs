@@ -51,6 +51,8 @@ pub enum ChangeState {
     Unfinished,
     /// Its command ended before it had changed anything.
     Cancelled,
+    /// Its command failed or was given up, and may have done a part of its work.
+    Failed,
     TakenBack,
 }
 
@@ -72,6 +74,7 @@ impl ChangeState {
             ChangeState::Done => "done",
             ChangeState::Unfinished => "unfinished",
             ChangeState::Cancelled => "cancelled",
+            ChangeState::Failed => "failed",
             ChangeState::TakenBack => "taken back",
         }
     }

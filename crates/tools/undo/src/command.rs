@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 use application::check::{Check, Checked, Promise};
-use application::jobs::{Job, Scope};
+use application::jobs::{Job, Scope, orphans};
 use application::{Application, Storage, advice};
 use client::JsonApi;
 use jiff::Timestamp;
@@ -158,8 +158,9 @@ impl Arguments {
             if self.change.is_some() {
                 let undo =
                     advice::isopod(command!("undo", ..CommandLine::flags("-n", &self.namespace), object));
+                let orphans = orphans::advice(&api, Some(target.scope()), object).await;
                 bail!(
-                    "nothing was changed, because {object} has been deleted. To bring it back, run: {undo}"
+                    "nothing was changed, because {object} has been deleted. To bring it back, run: {undo}{orphans}"
                 );
             }
             return self.revert(&kube, config, &target, &jobs, None).await;
@@ -177,8 +178,9 @@ impl Arguments {
             Choice::Objects(_) if target.deletion.is_some() => {
                 ensure!(
                     self.change.as_ref().is_some_and(|id| changes.is_last(id)),
-                    "nothing was changed, because {name} has been deleted since. To bring it back, run: {}",
-                    advice::isopod(command!("undo -n", namespace, name))
+                    "nothing was changed, because {name} has been deleted since. To bring it back, run: {}{}",
+                    advice::isopod(command!("undo -n", namespace, name)),
+                    orphans::advice(&api, Some(namespace), name).await
                 );
                 self.revert(&kube, config, &target, &jobs, None).await
             }
@@ -279,8 +281,7 @@ impl Arguments {
         let api = JsonApi::new(kube.clone());
         let mut plan = plan_when_settled(kube, &api, target).await?;
 
-        let recorded = target.reversal.as_ref().and_then(|reversal| reversal.backup.clone());
-        let backup = images::backup_before(&plan.reverts).map(|annotated| recorded.unwrap_or(annotated));
+        let backup = data::backup_before(&plan.reverts, target.reversal.as_ref());
         let update = target.application.as_ref().zip(backup);
         let restore =
             update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
@@ -352,7 +353,8 @@ impl Arguments {
             if let Some(entry) = entry.as_mut().filter(|entry| outcome.is_ok() && !entry.job().has_changed) {
                 block_in_place(|| entry.record(|job| job.has_changed = true))?;
             }
-            outcome.and(entry.map_or(Ok(()), |entry| entry::close(config, entry)))
+            let closed = entry.map_or(Ok(()), |entry| entry::close(config, entry, outcome.is_err()));
+            outcome.and(closed)
         };
         let Checked { all_answer, .. } = Check::around(&api, promise, self.wait_timeout, work).await?;
 

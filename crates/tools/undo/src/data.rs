@@ -11,16 +11,17 @@ use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::bring_back::{self, LargerCommand, Return};
 use recovery::connection::Connection;
-use recovery::object::{kind, name, namespace};
+use recovery::object::{annotation, kind, name, namespace};
 use recovery::rollout;
 use recovery::wait::Wait;
 use terminal::{Consent, Terminal};
 use tokio::task::block_in_place;
 
 use crate::Config;
-use crate::images;
-use crate::plan::Plan;
+use crate::changes::Reversal;
+use crate::images::{self, UPDATE_BACKUP};
 use crate::plan::volumes::Refill;
+use crate::plan::{Plan, Revert};
 
 /// Brings back what the jobs have replaced, in their order.
 pub fn bring_back(
@@ -64,6 +65,20 @@ pub fn backup_of(config: &Config, namespace: &str, claims: &[&str]) -> String {
         block_in_place(|| backup::restore::find_backup_of_claims(backups, &api, namespace, claims)).ok()?
     });
     found.unwrap_or_else(|| "latest".to_owned())
+}
+
+/// The backup from before the update that the `reverts` take back. Anybody who may edit a workload can set its
+/// annotation, so that counts only where the list of changes knows no better.
+pub fn backup_before(reverts: &[Revert], reversal: Option<&Reversal>) -> Option<String> {
+    let mut names = reverts.iter().map(|Revert { earlier, live }| {
+        (annotation(earlier, UPDATE_BACKUP), annotation(live, UPDATE_BACKUP))
+    });
+
+    match reversal.filter(|reversal| !reversal.is_update_without_entry) {
+        Some(reversal) => reversal.backup.clone().filter(|_| names.any(|(earlier, live)| earlier != live)),
+        // A backup's name begins with its time. A revert that leads to a later name installs an update again.
+        None => names.find(|(earlier, live)| earlier < live)?.1.map(str::to_owned),
+    }
 }
 
 /// Whether to restore the data from before an update too. That takes rows away from the application, so `--yes` does
@@ -119,4 +134,32 @@ pub fn end_new_pods(api: &JsonApi, plan: &Plan) -> Result<()> {
     };
     let workloads: Vec<ObjectRef> = outgoing.iter().map(|(workload, _)| workload.clone()).collect();
     rollout::end_pods(api, &workloads, is_outgoing).wait()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_backup_of_the_update_that_is_undone_is_advised() {
+        let after = |backup: &str| json!({"metadata": {"annotations": {UPDATE_BACKUP: backup}}});
+        let recorded = Reversal { backup: Some("recorded".into()), ..Reversal::default() };
+        let unrecorded = Reversal { is_update_without_entry: true, ..Reversal::default() };
+
+        for (case, reversal, earlier, expected) in [
+            ("an update with an entry", Some(&recorded), "1", Some("recorded")),
+            ("an update that is undone already", Some(&recorded), "2", None),
+            ("an update without an entry", Some(&unrecorded), "1", Some("2")),
+            ("an edit that has set the annotation", Some(&Reversal::default()), "1", None),
+            ("the undo of an update", Some(&Reversal::default()), "3", None),
+            ("a time before an update", None, "1", Some("2")),
+            ("a time after an update", None, "2", None),
+            ("a time before the undo of an update", None, "3", None),
+        ] {
+            let reverts = [Revert { earlier: after(earlier), live: after("2") }];
+            assert_eq!(backup_before(&reverts, reversal).as_deref(), expected, "{case}");
+        }
+    }
 }

@@ -59,19 +59,19 @@ pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Ent
 }
 
 /// Closes the entry, unless pods still wait for one of its steps. After any other failure, the user has been told what
-/// is missing, and may never be able to complete it.
-pub fn close(config: &Config, entry: Entry) -> Result<()> {
+/// is missing, and may never be able to complete it. The entry then records the failure, so that its change still counts.
+pub fn close(config: &Config, entry: Entry, has_failed: bool) -> Result<()> {
     block_in_place(|| {
         let jobs = Journal::load(&Connection::new(config.kube.clone())?)?.jobs;
         let mut steps = jobs.iter().filter(|step| step.part_of.as_ref() == Some(&entry.job().id));
-        if steps.all(Job::is_finished) { entry.close() } else { Ok(()) }
+        if steps.all(Job::is_finished) { entry.close_with(|job| job.has_failed = has_failed) } else { Ok(()) }
     })
 }
 
 /// Closes the entry of an interrupted attempt, for an undo that finds nothing more that it can do.
 pub async fn close_interrupted(config: &Config, api: &JsonApi, job: Option<Job>) -> Result<()> {
     let Some(job) = job.filter(|job| job.is_open) else { return Ok(()) };
-    open(config, api, job).await?.map_or(Ok(()), |entry| close(config, entry))
+    open(config, api, job).await?.map_or(Ok(()), |entry| close(config, entry, true))
 }
 
 #[cfg(test)]

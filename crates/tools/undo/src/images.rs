@@ -9,8 +9,6 @@ use recovery::object::{annotation, copy, remove};
 use serde_json::Value;
 use terminal::command;
 
-use crate::plan::Revert;
-
 /// On a workload: a JSON object that leads from each image as its template had it before the last update, to the same
 /// name with the digest that ran.
 pub const REPLACED_IMAGES: &str = "isopod.io/replaced-images";
@@ -28,14 +26,6 @@ const CONTAINER_LISTS: [&str; 4] = [
     "/spec/jobTemplate/spec/template/spec/containers",
     "/spec/jobTemplate/spec/template/spec/initContainers",
 ];
-
-/// The backup from before the update that the `reverts` take back.
-pub(crate) fn backup_before(reverts: &[Revert]) -> Option<String> {
-    let backup = reverts.iter().find_map(|Revert { earlier, live }| {
-        annotation(live, UPDATE_BACKUP).filter(|own| annotation(earlier, UPDATE_BACKUP) != Some(own))
-    });
-    backup.map(str::to_owned)
-}
 
 /// The command that restores an application's data from the backup of its update.
 pub fn restore_command(backup: &str, namespace: &str, application: &str) -> String {
@@ -114,14 +104,6 @@ mod tests {
         let record = is_updated.then_some(r#"{"app:1":"app:1@sha256:old"}"#);
         json!({"metadata": {"annotations": {"isopod.io/replaced-images": record}},
             "spec": {"template": {"spec": {"containers": [{"image": image}]}}}})
-    }
-
-    #[test]
-    fn only_the_backup_of_the_update_that_is_undone_is_advised() {
-        let after = |backup: &str| json!({"metadata": {"annotations": {UPDATE_BACKUP: backup}}});
-        let backup = |earlier| backup_before(&[Revert { earlier: after(earlier), live: after("2") }]);
-
-        assert_eq!([backup("1"), backup("2")], [Some("2".to_owned()), None]);
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, ensure};
-use application::jobs;
+use anyhow::{Context as _, Result, bail, ensure};
+use application::jobs::{self, orphans};
 use application::updates::UpdateSummary;
 use application::{Application, Readiness};
 use backup::Members;
@@ -84,7 +84,12 @@ impl Arguments {
         );
 
         let survey = context.survey(self.namespace.as_deref()).await?;
-        let application = survey.listing.find(name)?;
+        let application = match survey.listing.find(name) {
+            Ok(application) => application,
+            Err(error) => {
+                bail!("{error}{}", orphans::advice(&context.api, self.namespace.as_deref(), name).await)
+            }
+        };
         if is_deployed_by_other(application) {
             let mut plan =
                 Plan::new(&survey, application, &context.ask(&survey, &[application]).await, &self.choice);
@@ -162,8 +167,9 @@ impl Arguments {
         unfinished.retain(|update| self.namespace.as_ref().is_none_or(|own| *own == update.namespace));
         for UpdateSummary { namespace, application: name, .. } in unfinished {
             let command = application::advice::isopod(command!("update -n", namespace, name));
+            let orphans = orphans::advice(&context.api, Some(&namespace), &name).await;
             terminal::note!(
-                "warning: the update of {name} is unfinished. Unless it is still running, run: {command}"
+                "warning: the update of {name} is unfinished. Unless it is still running, run: {command}{orphans}"
             );
         }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use application::advice;
 use application::jobs::Job;
+use application::updates::UpdateOutcome;
 use application::verdict::Unfinished;
 use history::{Change, ChangeKind, ChangeState};
 use jiff::SignedDuration;
@@ -40,15 +41,16 @@ pub struct Reversal {
     pub only: Option<BTreeSet<Id>>,
     /// Whether the undo may overwrite what another undo has written. Otherwise, it would go forward again.
     pub may_overwrite_undo: bool,
-    /// For an update, the backup with the data from before it.
+    /// For an update with an entry, the backup with the data from before it.
     pub backup: Option<String>,
+    /// Whether the change is an update that the journal does not show. Only its workloads name its backup then.
+    pub is_update_without_entry: bool,
 }
 
 impl Changes {
     /// The changes as users see them.
     pub(super) fn shown(&self) -> Vec<Change> {
         let with_way_back = |(index, item): (usize, &Item)| {
-            let is_open = matches!(item.change.state, ChangeState::Done | ChangeState::Unfinished);
             let has_way_back = match self.choice_at(index) {
                 Choice::Files { jobs, .. } => jobs.iter().any(|job| job.way_back_from_trash().is_some()),
                 Choice::Objects(_) => !item.is_creation,
@@ -56,7 +58,7 @@ impl Changes {
                 Choice::Nothing(_) | Choice::Refuse(_) => false,
             };
             Change {
-                way_back: (is_open && has_way_back).then(|| self.undo_command(item)),
+                way_back: (item.is_in_effect() && has_way_back).then(|| self.undo_command(item)),
                 ..item.change.clone()
             }
         };
@@ -127,7 +129,7 @@ impl Changes {
             return self.choice_at(index);
         }
 
-        let target = item.change.takes_back.as_ref().and_then(|name| self.find(name));
+        let target = self.target_of(item);
         let mut earlier = std::iter::successors(self.last_before(index), |later| self.last_before(*later));
         let previous = earlier.find(|earlier| {
             let change = &self.items[*earlier].change;
@@ -142,7 +144,7 @@ impl Changes {
             (ChangeState::Unfinished, None) if item.reversible_jobs().next().is_some() => {
                 refuse_unfinished(item)
             }
-            (ChangeState::Unfinished, None) => Choice::Objects(None),
+            (ChangeState::Unfinished | ChangeState::Failed, None) => Choice::Objects(None),
             // An undo of a single object, or an interrupted one without an entry.
             (_, None) if item.jobs.is_empty() && previous.is_none_or(|at| self.items[at].is_of_objects()) => {
                 Choice::Objects(None)
@@ -177,6 +179,12 @@ impl Changes {
             _ if item.change.time < self.begins => Choice::Refuse(format!(
                 "nothing was changed: the history no longer has the objects from before {what}"
             )),
+            _ if item.update().is_some_and(|update| update.outcome == Some(UpdateOutcome::Held)) => {
+                Choice::Refuse(format!(
+                    "nothing was changed: the history of objects does not show what {what} has written. {}",
+                    self.advise_list()
+                ))
+            }
             _ => Choice::Nothing(format!("There is nothing to take back: nothing is left of {what}.")),
         }
     }
@@ -225,26 +233,33 @@ impl Changes {
             };
         }
 
+        // The undo of this change or of a later one leads to the same state as this undo. Any other undo must stay.
+        let has_other_undo = self.later_in_effect(index).any(|undo| {
+            self.target_of(undo).is_none_or(|target| target < index) && !undo.objects.is_subset(&item.objects)
+        });
         let concerns_later_change = |undo: &Item| {
-            let target = undo.change.takes_back.as_ref().and_then(|name| self.find(name));
+            let target = self.target_of(undo);
             target.is_some_and(|target| target > index)
-                || undo.change.state == ChangeState::Unfinished && target == Some(index)
+                || undo.change.state != ChangeState::Done && target == Some(index)
         };
         let mut undos = self.later_in_effect(index).filter(|later| overlaps(later));
         Choice::Objects(Some(Reversal {
             id: item.change.id.clone(),
             revision: item.returns_to.unwrap_or_default(),
-            only: (!later.is_empty()).then(|| item.objects.clone()),
+            only: (!later.is_empty() || has_other_undo).then(|| item.objects.clone()),
             may_overwrite_undo: undos.all(concerns_later_change),
             backup: item.jobs.iter().find(|job| job.update.is_some()).and_then(|entry| entry.source.clone()),
+            is_update_without_entry: item.change.kind == ChangeKind::Update && item.jobs.is_empty(),
         }))
     }
 
+    /// The position of the change that an undo takes back.
+    fn target_of(&self, undo: &Item) -> Option<usize> {
+        self.find(undo.change.takes_back.as_ref()?)
+    }
+
     fn later_in_effect(&self, index: usize) -> impl Iterator<Item = &Item> {
-        self.items[index + 1..].iter().filter(|later| {
-            matches!(later.change.state, ChangeState::Done | ChangeState::Unfinished)
-                && !later.is_passed_over()
-        })
+        self.items[index + 1..].iter().filter(|later| later.is_in_effect() && !later.is_passed_over())
     }
 
     fn taken_back_already(&self, item: &Item) -> Choice {
@@ -310,6 +325,11 @@ impl Changes {
 }
 
 impl Item {
+    /// Whether all or a part of it may still be live.
+    fn is_in_effect(&self) -> bool {
+        matches!(self.change.state, ChangeState::Done | ChangeState::Unfinished | ChangeState::Failed)
+    }
+
     /// Whether its undo reverts objects, as opposed to bringing back files.
     fn is_of_objects(&self) -> bool {
         self.reversible_jobs().next().is_none()

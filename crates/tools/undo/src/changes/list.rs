@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use application::Application;
 use application::jobs::{Job, Kind, Scope};
 use application::updates::{UpdateOutcome, UpdateSummary};
+use application::{Application, ObjectRef};
 use erased::Sort;
 use history::{Change, ChangeKind, ChangeState, Entry};
 use jiff::{SignedDuration, Timestamp};
@@ -57,7 +57,7 @@ impl Changes {
         application: Option<&Application>,
     ) -> Changes {
         let mut items = entries(jobs);
-        items.retain(|item| application.is_none_or(|application| item.is_in_namespace_of(application)));
+        items.retain(|item| application.is_none_or(|application| item.may_have_written_to(application)));
 
         add_commands(&mut items, story);
         add_undos(&mut items, story);
@@ -102,6 +102,7 @@ impl Item {
         let state = match jobs.iter().all(Job::is_finished) {
             false => ChangeState::Unfinished,
             true if entry.is_cancelled => ChangeState::Cancelled,
+            true if entry.has_failed => ChangeState::Failed,
             true => ChangeState::Done,
         };
 
@@ -166,11 +167,17 @@ impl Item {
         self.jobs.iter().flat_map(|job| &job.scopes)
     }
 
-    /// Whether the entry may have written to the application's objects.
-    fn is_in_namespace_of(&self, application: &Application) -> bool {
-        let namespace = Scope::Namespace(application.namespace.clone());
-        self.scopes().any(|scope| namespace.contains(scope) || scope.contains(&namespace))
+    /// Whether the entry may have written to the application's objects. Commands on other applications can run at the
+    /// same time, so the time of a write does not show that.
+    fn may_have_written_to(&self, application: &Application) -> bool {
+        let own = Scope::of(application);
+        let mut values = self.jobs.iter().flat_map(|job| &job.values);
+
+        self.scopes().any(|scope| scope.contains(&own))
             || self.jobs.iter().any(|job| job.concerns(application))
+            || values.any(|values| {
+                application.contains(&ObjectRef::new(&values.kind, &values.namespace, &values.name))
+            })
     }
 
     fn concerns(&self, application: &Application) -> bool {
@@ -346,7 +353,7 @@ fn infer_targets(items: &mut [Item], story: &Story) {
     }
 }
 
-/// An undo counts only if it is finished, and has not been taken back itself.
+/// An undo counts only if it has succeeded, and has not been taken back itself.
 fn mark_taken_back(items: &mut [Item]) {
     for index in (0..items.len()).rev() {
         let undo = &items[index];
@@ -372,7 +379,7 @@ fn mark_taken_back(items: &mut [Item]) {
     }
 
     for item in items.iter_mut().filter(|item| item.taken_back_by.is_some()) {
-        if item.change.state == ChangeState::Done {
+        if matches!(item.change.state, ChangeState::Done | ChangeState::Failed) {
             item.change.state = ChangeState::TakenBack;
         }
     }

@@ -181,6 +181,79 @@ fn an_undo_can_be_taken_back_by_its_name() {
 }
 
 #[test]
+fn a_way_back_leaves_the_undo_of_another_change_in_effect() {
+    for has_entry in [true, false] {
+        let mut project = Project::new();
+        let password = project.up(&[variables("b"), web("app@1")]);
+        let image = project.up(&[variables("b"), web("app@2")]);
+        project.undo("back", &password, |stage| stage.write(REVERT_MANAGER, &variables("a")));
+        project.jobs.retain(|_| has_entry);
+
+        assert_eq!(project.named(&image), format!("revert {image} only statefulset/web"));
+    }
+}
+
+#[test]
+fn a_failed_undo_leaves_its_change_in_effect_and_can_be_repeated() {
+    for is_half_done in [false, true] {
+        let mut project = Project::new();
+        let change = project.up(&[variables("b"), web("app@2")]);
+        project.undo("back", &change, |stage| {
+            stage.write(REVERT_MANAGER, &variables(if is_half_done { "a" } else { "b" }));
+        });
+        project.jobs[0].has_failed = true;
+
+        let shown = project.changes().shown();
+        assert_eq!([shown[1].state, shown[2].state], [ChangeState::Done, ChangeState::Failed]);
+        assert!(shown[1].way_back.is_some());
+        assert_eq!(project.last(), format!("revert {change}"));
+    }
+}
+
+#[test]
+fn only_an_update_without_an_entry_leaves_its_backup_to_the_annotation() {
+    let mut project = Project::new();
+    project.stage.second += 3600;
+    project.stage.update("app@2", UPDATE_BACKUP);
+    let update = project.changes().shown().pop().unwrap().id;
+    project.undo("back", &update, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+
+    for (id, expected) in [(update.as_str(), true), ("back", false)] {
+        let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named(id) else {
+            panic!("{id}")
+        };
+        assert_eq!((reversal.is_update_without_entry, reversal.backup), (expected, None), "{id}");
+    }
+}
+
+fn held_update(application: &str) -> Job {
+    let summary = serde_json::json!({"namespace": "shop", "application": application, "outcome": "held"});
+    Job { update: Some(summary), ..Job::default() }
+}
+
+#[test]
+fn an_entry_of_another_application_gets_none_of_the_writes() {
+    let mut project = Project::new();
+    project.entry("own", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
+    project.jobs.push(Job {
+        id: "other".into(),
+        began: Some(at(project.stage.second)),
+        is_open: true,
+        scopes: [Scope::Application { namespace: "shop".into(), name: "wiki".into() }].into(),
+        ..held_update("wiki")
+    });
+
+    assert_eq!([project.named("own"), project.named("other")], ["revert own", "unknown"]);
+}
+
+#[test]
+fn the_way_back_of_an_update_that_held_fails_if_its_writes_are_not_found() {
+    let mut project = Project::new();
+    project.entry("update", held_update("shop"), |_| {});
+    assert_eq!(project.named("update"), "refuse");
+}
+
+#[test]
 fn an_id_means_the_same_change_or_none_when_older_changes_expire() {
     let mut project = Project::new();
     let [older, newer] = ["app@2", "app@3"].map(|image| project.up(&[variables("a"), web(image)]));
