@@ -4,13 +4,13 @@ use anyhow::{Result, ensure};
 use application::jobs::Job;
 use jiff::Timestamp;
 
-use crate::cancel;
 use crate::connection::Connection;
 use crate::interrupt::Interruptible;
 use crate::journal::Journal;
 use crate::lock::{self, Extent, Lock, Share};
 use crate::records::is_forbidden;
 use crate::volumes::short_hash;
+use crate::{cancel, holds};
 
 /// An open entry of the journal, and the lock on its scopes. If it is dropped without [`Entry::close`], the entry stays
 /// open as unfinished work, until the server sees that it has changed nothing.
@@ -104,7 +104,8 @@ impl Entry {
         let has_changed = journal.has_changed(&self.job);
         (self.job.is_open, self.job.has_changed, self.job.is_cancelled) = (false, has_changed, !has_changed);
 
-        let taken_back = self.job.takes_back.as_ref().filter(|_| self.job.has_changed);
+        let taken_back =
+            self.job.takes_back.as_ref().filter(|_| self.job.has_changed && !self.job.has_failed);
         self.save(|journal| taken_back.into_iter().for_each(|id| journal.close_superseded(id)))
     }
 
@@ -130,6 +131,14 @@ impl Entry {
                 cancel::cancel(&self.api, &mut journal, step)?;
             }
             journal.save(&self.api)?;
+        }
+
+        // The executor releases claims only after it has stored its step as finished.
+        for place in journal.steps_of(&self.job.id).flat_map(|step| &step.places) {
+            if !journal.unfinished_places().any(|other| other.claim == place.claim) {
+                self.check()?;
+                holds::release_claim(&self.api, place)?;
+            }
         }
         Ok(())
     }

@@ -190,6 +190,48 @@ fn two_commands_that_end_parts_of_one_job_keep_each_others_writes() {
 }
 
 #[test]
+fn the_claims_of_a_finished_step_are_released_unless_another_job_writes_to_them() {
+    const CLAIMS: &str = "/api/v1/namespaces/home/persistentvolumeclaims";
+    let place = |name: &str, is_finished| Place {
+        key: name.into(),
+        claim: Some(("home".into(), name.into())),
+        is_finished,
+        ..Place::default()
+    };
+
+    with_store(|api| {
+        let entry = Entry::open(api, restore("blog")).unwrap();
+        let names = ["free", "taken"];
+        for name in names {
+            let metadata = json!({"name": name, "namespace": "home"});
+            let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata});
+            api.post(CLAIMS, &claim).wait().unwrap();
+        }
+        let versions = || {
+            names.map(|name| {
+                let claim = api.find(&format!("{CLAIMS}/{name}")).wait().unwrap().unwrap();
+                claim["metadata"]["resourceVersion"].clone()
+            })
+        };
+        let before = versions();
+
+        let mut journal = Journal::load(api).unwrap();
+        let (part_of, places) = (Some(entry.job().id.clone()), names.map(|name| place(name, true)).into());
+        journal.put(&Job { id: "stop".into(), part_of, has_changed: true, places, ..Job::default() });
+        journal.put(&Job { id: "other".into(), places: vec![place("taken", false)], ..Job::default() });
+        journal.save(api).unwrap();
+        entry.release_steps().unwrap();
+
+        let after = versions();
+        assert_eq!(
+            [after[0] != before[0], after[1] != before[1]],
+            [true, false],
+            "which claims were patched"
+        );
+    });
+}
+
+#[test]
 fn a_user_without_rights_in_kube_system_gets_an_entry_that_is_not_stored() {
     let refuse = |method: &str, _: &str, _| if method == "GET" { Err(403) } else { Err(500) };
 
