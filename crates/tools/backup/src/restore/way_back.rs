@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use application::check::{Check, Promise};
-use application::jobs::{Job, Kind, ReplacedBackup};
+use application::jobs::{self, Job, Kind, ReplacedBackup};
 use application::verdict::Unfinished;
 use recovery::bring_back::{self, Return};
 use recovery::connection::Connection;
 use recovery::executor::{self, Executor, Stop, Work};
+use recovery::journal::Journal;
 use recovery::values::{Live, Values};
 use recovery::wait::Wait;
 use terminal::{Consent, Steps, WithoutTerminal};
@@ -40,18 +41,24 @@ impl WayBack<'_> {
 
             job.caveat.iter().for_each(|caveat| terminal::note!("warning: {caveat}"));
             match &job.backup {
-                _ if job.can_be_cancelled() => self.cancel(check),
+                _ if job.can_be_cancelled() => self.cancel(check, job),
                 Some(backup) => self.restore_backup(check, job, backup),
                 None => self.bring_back_from_nodes(check, job),
             }
         })
     }
 
-    fn cancel(&self, check: &Check) -> Result<()> {
+    fn cancel(&self, check: &Check, job: &Job) -> Result<()> {
+        ensure!(
+            !jobs::is_running(self.api, job).wait()?,
+            "nothing was changed, because the restore still runs. Interrupt it or let it end, and repeat the command"
+        );
+
         let steps =
             vec!["Cancel the interrupted restore, which has changed nothing, and start its pods.".into()];
         if self.consent.approve(self.cluster, &Steps::new("Cancel it?", steps))? {
             drop(Executor::as_client(self.api, check)?);
+            require_cancelled(&Journal::load(self.api)?, &job.id)?;
         }
         Ok(())
     }
@@ -138,8 +145,34 @@ impl WayBack<'_> {
     }
 }
 
+/// The executor's clean-up passes over a job that a command has continued, or whose places it cannot release.
+fn require_cancelled(journal: &Journal, id: &str) -> Result<()> {
+    ensure!(
+        journal.find(id).is_some_and(|job| job.is_cancelled),
+        "the restore was not cancelled: it has gone on, or its pods cannot start yet. Repeat the command"
+    );
+    Ok(())
+}
+
 /// The plan that gives Secrets and ConfigMaps the values that they had before the job.
 pub(super) fn values_before(api: &Connection, job: &Job) -> Result<Values> {
     let live = Live::read(api, job.values.iter().map(|values| values.namespace.as_str()).collect()).wait()?;
     Ok(Values::taking_back(&job.values, &live))
+}
+
+#[cfg(test)]
+mod tests {
+    use application::jobs::Place;
+
+    use super::*;
+
+    #[test]
+    fn a_cancellation_fails_if_the_restore_has_gone_on() {
+        let running = Job { id: "step".into(), places: vec![Place::default()], ..Job::default() };
+        let finished = Job { places: Vec::new(), has_changed: true, ..running.clone() };
+
+        for (job, is_ok) in [(running.clone(), false), (finished, false), (running.cancelled(), true)] {
+            assert_eq!(require_cancelled(&vec![job].into(), "step").is_ok(), is_ok);
+        }
+    }
 }
