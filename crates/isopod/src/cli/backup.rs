@@ -34,7 +34,7 @@ pub enum Command {
     },
     /// Restore and start a whole cluster; in a running cluster, restore files, an application's data, a namespace or the volumes that are lost
     Restore(Box<backup::restore::Flags>),
-    /// Give up an unfinished restore, and keep what it has restored so far
+    /// Give up an unfinished restore, or a deleted application's update or undo, and keep what it has done so far
     Abandon(backup::AbandonOptions),
     /// Delete backups from the repository
     #[command(aliases = ["rm", "remove"])]

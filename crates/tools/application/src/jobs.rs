@@ -418,6 +418,15 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_entry_keeps_every_field_that_0_6_0_lacks() {
+        let text = include_str!("../released/journal-entry-with-scopes.json");
+        let [job] = &stored_in(&config_map("change-2c", text))[..] else { panic!("not one job") };
+
+        assert!(!job.is_finished() && job.scopes.contains(&Scope::Namespace("home".into())));
+        assert_eq!(serde_json::json!(job), serde_json::from_str::<serde_json::Value>(text).unwrap());
+    }
+
+    #[test]
     fn a_stored_unfinished_job_keeps_its_optional_fields() {
         let text = include_str!("../released/unfinished-journal-entry.json");
         let [job] = &stored_in(&config_map("replaced-2e", text))[..] else { panic!("not one job") };

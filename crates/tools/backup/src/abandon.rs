@@ -12,13 +12,13 @@ use crate::config::Config;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct AbandonOptions {
-    /// The unfinished restore, as isopod status names it
+    /// The unfinished change, as isopod status names it
     pub entry: String,
     #[command(flatten)]
     pub consent: Consent,
 }
 
-/// Ends an unfinished restore without doing the rest of its work.
+/// Ends an unfinished restore, or the update or undo of a deleted application, without doing the rest of its work.
 pub fn abandon(config: &Config, api: &Connection, cluster: &str, options: &AbandonOptions) -> Result<()> {
     let AbandonOptions { entry, consent } = options;
     ensure!(
@@ -29,7 +29,7 @@ pub fn abandon(config: &Config, api: &Connection, cluster: &str, options: &Aband
     );
 
     let plan = Abandonment::plan(api, entry)?;
-    if !consent.approve(cluster, &Steps::new("Abandon the restore?", plan.steps()))? {
+    if !consent.approve(cluster, &Steps::new("Abandon it?", plan.steps()))? {
         return Ok(());
     }
 
@@ -38,10 +38,10 @@ pub fn abandon(config: &Config, api: &Connection, cluster: &str, options: &Aband
     let present = Abandonment::plan(api, entry)?;
     ensure!(
         present.steps() == plan.steps(),
-        "nothing was changed, because the restore has gone on meanwhile. Repeat the command"
+        "nothing was changed, because {entry} has gone on meanwhile. Repeat the command"
     );
 
     present.run(api, &lock)?;
-    say!("abandoned the restore {entry}");
+    say!("abandoned {entry}");
     Ok(())
 }
