@@ -226,6 +226,7 @@ fn copies() -> Vec<Row> {
         row(RootOnServer, Plans, "backup restore", "latest shop --overwrite", "restored")
             .before("isopod compose exec $SELECTOR web touch /a/later")
             .pods(Pods::AreChecked),
+        row(RootOnServer, Plans, "backup abandon", "change-0", "").fails("no unfinished restore is called"),
         row(
             RootOnServer,
             Plans,
