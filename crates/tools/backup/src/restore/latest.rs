@@ -1,10 +1,14 @@
 //! Chooses the backup. `latest` is the newest one that has what was asked for.
 
-use anyhow::Result;
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail};
+use application::advice;
 use recovery::connection::Connection;
 use recovery::object::Id;
 use recovery::rebind::find_claim;
 use recovery::typed::Claim;
+use terminal::command;
 
 use super::request::{Request, Subject};
 use super::rollback;
@@ -23,14 +27,55 @@ pub fn open<'a>(
     has_all: impl Fn(&Source<'a>) -> Result<bool>,
 ) -> Result<Source<'a>> {
     if let Some(namespace) = request.namespace.as_deref().filter(|_| request.backup == LATEST) {
+        let mut newer = Vec::new();
         for backup in catalog.candidates(own, namespace) {
             let source = Source::read(restic, catalog, backup)?;
-            if has_all(&source)? {
-                return source.announce(request);
+            if !has_all(&source)? {
+                newer.push(backup);
+                continue;
             }
+
+            if request.subject == Subject::Namespace
+                && let Some(warning) = passing_over(&newer, backup)?
+            {
+                terminal::note!("warning: {warning}");
+            }
+            return source.announce(request);
         }
     }
     Source::open(restic, catalog, catalog.select(&request.backup, own)?, request)
+}
+
+/// The warning for a namespace's restore from `chosen`, if single applications have `newer` backups, the newest first.
+///
+/// It fails if `chosen` is an application's backup too. That backup is complete only for an earlier state of the
+/// namespace, so the restore would leave applications out.
+fn passing_over(newer: &[&Backup], chosen: &Backup) -> Result<Option<String>> {
+    let mut newest = BTreeMap::new();
+    for backup in newer {
+        if let Some(application) = backup.application.as_deref().and_then(|label| label.split_once('/')) {
+            newest.entry(application).or_insert(&backup.name);
+        }
+    }
+    if newest.is_empty() {
+        return Ok(None);
+    }
+
+    let restore = |((namespace, name), backup): ((&str, &str), &String)| {
+        format!("\n  {}", advice::isopod(command!("backup restore", backup, "-n", namespace, name)))
+    };
+    let commands: String = newest.into_iter().map(restore).collect();
+    let text = format!(
+        "the backups after {} each have only a part of the namespace. These commands restore their applications:{commands}",
+        chosen.name
+    );
+
+    if !chosen.is_of_whole_cluster() {
+        bail!(
+            "nothing was changed, because {text}\nFor the earlier state, name that backup instead of latest"
+        );
+    }
+    Ok(Some(text))
 }
 
 /// Whether a backup has what a restore without an application's name asks for.
@@ -79,4 +124,32 @@ pub fn with_claims(catalog: &Catalog, own: &Lineage, namespace: &str, claims: &[
         claims.iter().all(|claim| saved.contains_key(claim))
     };
     catalog.candidates(Some(own), namespace).find(has_all).map(|backup| backup.name.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backup(name: &str, application: Option<&str>) -> Backup {
+        let begun = Backup::begin(Lineage::original("a"), jiff::Timestamp::UNIX_EPOCH);
+        Backup { name: name.into(), application: application.map(Into::into), ..begun }
+    }
+
+    #[test]
+    fn a_namespaces_restore_never_passes_over_newer_backups_of_its_applications_in_silence() {
+        let newer = [backup("4", Some("a/todo")), backup("3", Some("a/notes")), backup("2", Some("a/todo"))];
+        let newer: Vec<&Backup> = newer.iter().collect();
+        let commands = |text: String| {
+            let lines = text.lines().filter_map(|line| line.split_once("isopod backup restore "));
+            lines.map(|(_, arguments)| arguments.to_owned()).collect::<Vec<_>>()
+        };
+
+        let warning = passing_over(&newer, &backup("1", None)).unwrap().unwrap();
+        assert_eq!(commands(warning), ["3 -n a notes", "4 -n a todo"]);
+
+        let refusal = passing_over(&newer, &backup("1", Some("a/notes"))).unwrap_err();
+        assert_eq!(commands(refusal.to_string()), ["3 -n a notes", "4 -n a todo"]);
+
+        assert_eq!(passing_over(&[&backup("2", None)], &backup("1", Some("a/notes"))).unwrap(), None);
+    }
 }
