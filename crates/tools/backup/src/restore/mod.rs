@@ -27,6 +27,7 @@ mod namespace;
 mod occupied;
 mod older_images;
 mod other_claims;
+mod other_images;
 mod own_storage;
 mod pins;
 mod plan;

@@ -27,7 +27,7 @@ use terminal::{WithoutTerminal, command, shell_word};
 use super::in_place::{self, Target};
 use super::request::{ChosenFiles, Request};
 use super::source::{Restore, Source};
-use super::{other_claims, own_storage, survey, way_back};
+use super::{other_claims, other_images, own_storage, survey, way_back};
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::status::Status;
@@ -377,6 +377,10 @@ impl<'a> Prepared<'a> {
             _ => Values::default(),
         };
         plan.add_effects(restore, &targets, &values)?;
+        // A handover exchanges the images itself, and a way back has its own caveat.
+        if matches!(purpose, Purpose::Restore) && !plan.stopped_pods.is_empty() {
+            plan.warnings.extend(other_images::warnings(restore, &plan.stopped_pods)?);
+        }
 
         // The targets of the claims come first.
         for (place, claim) in plan.places.iter_mut().zip(&chosen.claims) {

@@ -97,7 +97,7 @@ impl Versions {
         for (namespace, earlier) in self.replaced_in(&pods) {
             terminal::note!(
                 "warning: the data in {namespace} was saved with the image {earlier}, but another one runs now, which \
-                 may have migrated it. To have both as they were, set that image, and restore the data again"
+                 may have migrated it, or may be too old for it. To have both as they were, set that image, and restore the data again"
             );
         }
     }
