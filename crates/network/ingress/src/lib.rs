@@ -45,6 +45,7 @@
 
 mod config;
 mod confined;
+pub mod console;
 pub mod explain;
 mod privileged;
 mod standalone;

@@ -1,4 +1,4 @@
-//! `isopod console`.
+//! `isopod console` without a subcommand: serves the page on this machine's loopback.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -10,17 +10,8 @@ use console::Console;
 use terminal::print_line;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::Flags;
 use crate::cli::installation::Installation;
-
-#[derive(Debug, clap::Args)]
-pub struct Flags {
-    /// Port on 127.0.0.1 [default: any free one]
-    #[arg(long, default_value_t = 0, hide_default_value = true)]
-    port: u16,
-    /// Only print the link
-    #[arg(long)]
-    no_browser: bool,
-}
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let cluster = installation.client().await?;

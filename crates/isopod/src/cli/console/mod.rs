@@ -1,0 +1,30 @@
+//! `isopod console`: serves the console on loopback, or manages its permanent address and its logins.
+
+mod local;
+
+use anyhow::{Result, ensure};
+
+use crate::cli::installation::Installation;
+
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct Flags {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Port on 127.0.0.1 [default: any free one]
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    port: u16,
+    /// Only print the link
+    #[arg(long)]
+    no_browser: bool,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {}
+
+pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
+    let Some(command) = &flags.command else { return local::run(installation, flags).await };
+    ensure!(flags.port == 0 && !flags.no_browser, "--port and --no-browser do not go with a subcommand");
+
+    match *command {}
+}
