@@ -36,7 +36,8 @@ pub struct Flags {
     /// Erase the files that are replaced in a claim, --bind-mount or --to-dir, instead of keeping them
     #[arg(long, requires = "scope")]
     overwrite: bool,
-    /// Restore only the values of this secret/NAME or configmap/NAME, and keep a copy of the present ones; may be repeated
+    /// Restore only the values of this secret/NAME or configmap/NAME, and keep a copy of the present ones;
+    /// secret/OLD=secret/NEW gives NEW the saved values of OLD; may be repeated
     #[arg(long, requires = "namespace", value_name = "KIND/NAME")]
     #[arg(conflicts_with_all = ["files", "overwrite", "host_paths", "to", "keep_node", "keep_path", "new_volume"])]
     values_of: Vec<String>,

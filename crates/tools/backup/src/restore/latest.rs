@@ -10,7 +10,7 @@ use recovery::rebind::find_claim;
 use recovery::typed::Claim;
 use terminal::command;
 
-use super::request::{Request, Subject};
+use super::request::{Request, Subject, saved_and_target};
 use super::rollback;
 use super::source::Source;
 use crate::catalog::{Backup, Catalog, LATEST};
@@ -86,7 +86,7 @@ pub fn has_requested(source: &Source<'_>, api: &Connection, request: &Request) -
         Subject::Values(wanted) => {
             let saved: Vec<String> =
                 source.objects_of(scope)?.iter().map(|object| Id::of(object).to_string()).collect();
-            Ok(wanted.iter().all(|name| saved.contains(name)))
+            Ok(wanted.iter().all(|value| saved.iter().any(|name| name == saved_and_target(value).0)))
         }
         _ if !source.backup.is_of_whole_cluster() => has_missing_files(source, api, request, scope),
         _ => Ok(!source.objects_of(scope)?.is_empty()),

@@ -39,25 +39,51 @@ pub fn explain_absence(namespace: &str, saved: &str, claim: &str, live: &[Claim]
     format!("there is no claim {namespace}/{claim}. {remedy}{}", advice.unwrap_or_default())
 }
 
-/// A warning for each claim that gets another claim's files, if the `saved` workloads of those files read Secrets. The
-/// new claim's workloads have their own, and a database accepts only the passwords that are in its files.
-pub fn warn_of_passwords(chosen: &ChosenFiles, saved: &[Value]) -> Vec<String> {
-    let warning = |(claim, old): (&String, &String)| {
-        let users =
-            saved.iter().filter(|user| needed_claims(user).iter().any(|needed| needed.id.name == *old));
-        let is_secret = |id: &Id| (id.group.as_str(), id.kind.as_str()) == SECRET;
-        let read = users.flat_map(references).map(|reference| reference.id).filter(is_secret);
-        let secrets: Vec<String> =
-            read.map(|id| id.to_string()).collect::<BTreeSet<_>>().into_iter().collect();
+/// A warning for each claim that gets another claim's files, if the `saved` workloads of those files read other Secrets
+/// than the `live` workloads of the claim do. A database accepts only the passwords that are in its files. `remedy` spells
+/// the command for a value of `--values-of`.
+pub fn warn_of_passwords(
+    chosen: &ChosenFiles,
+    saved: &[Value],
+    live: &[Value],
+    remedy: impl Fn(String) -> String,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (claim, old) in &chosen.saved_names {
+        let before = secrets_beside(old, saved);
+        let now = secrets_beside(claim, live);
+        let old_secrets: Vec<&String> = before.difference(&now).collect();
+        let new_secrets: Vec<&String> = now.difference(&before).collect();
+        if old_secrets.is_empty() {
+            continue;
+        }
 
-        (!secrets.is_empty()).then(|| {
-            format!(
-                "the files of {old} were used with the passwords in {}. The workloads of {claim} may need the same",
-                terminal::names(&secrets)
-            )
-        })
-    };
-    chosen.saved_names.iter().filter_map(warning).collect()
+        let pair = match (&old_secrets[..], &new_secrets[..]) {
+            ([old], [new]) => format!("{old}={new}"),
+            _ => "secret/OLD=secret/NEW".to_owned(),
+        };
+        warnings.push(format!(
+            "the files of {old} were used with the passwords in {}. If the workloads of {claim} need the same, run \
+             afterwards: {}",
+            terminal::names(&old_secrets),
+            remedy(pair)
+        ));
+    }
+    warnings
+}
+
+/// The Secrets that those of the `workloads` read which mount `claim`, such as `secret/db`.
+fn secrets_beside(claim: &str, workloads: &[Value]) -> BTreeSet<String> {
+    let users =
+        workloads.iter().filter(|user| needed_claims(user).iter().any(|needed| needed.id.name == claim));
+    let is_secret = |id: &Id| (id.group.as_str(), id.kind.as_str()) == SECRET;
+
+    users
+        .flat_map(references)
+        .map(|reference| reference.id)
+        .filter(is_secret)
+        .map(|id| id.to_string())
+        .collect()
 }
 
 #[cfg(test)]
@@ -79,15 +105,19 @@ mod tests {
     }
 
     #[test]
-    fn files_that_go_to_another_claim_name_the_secrets_that_they_were_used_with() {
+    fn files_that_go_to_another_claim_lead_to_the_command_for_their_passwords() {
         let pod = |name: &str| {
             json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"envFrom": [{"secretRef": {"name": name}}]}],
                 "volumes": [{"persistentVolumeClaim": {"claimName": name}}]}})
         };
         let chosen =
             ChosenFiles { saved_names: [("new".into(), "old".into())].into(), ..ChosenFiles::default() };
+        let saved = [pod("old"), pod("other")];
 
-        let warnings = warn_of_passwords(&chosen, &[pod("old"), pod("other")]).concat();
-        assert!(warnings.contains("secret/old") && !warnings.contains("other"), "{warnings}");
+        let warnings = warn_of_passwords(&chosen, &saved, &[pod("new"), pod("other")], |pair| pair).concat();
+        assert!(warnings.ends_with(": secret/old=secret/new") && !warnings.contains("other"), "{warnings}");
+
+        let without_pods = warn_of_passwords(&chosen, &saved, &[], |pair| pair).concat();
+        assert!(without_pods.ends_with(": secret/OLD=secret/NEW"), "{without_pods}");
     }
 }

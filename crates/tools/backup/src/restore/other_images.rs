@@ -1,20 +1,29 @@
 //! Finds the workloads that would start on a backup's files with another image than the backup was made with.
 //!
-//! Digests do not tell which image is newer. So the plan names both images, and the user decides.
+//! Digests do not tell which image is newer, but updates and earlier backups do. An image that is known to be older
+//! refuses the rollback. For any other, the plan names both images, and the user decides.
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use application::image_names::{digest_in, pinned, short};
+use application::updates::{ImageChange, UpdateSummary};
 use application::{Application, ObjectRef, advice};
+use recovery::journal::Journal;
+use recovery::object::namespace;
 use recovery::typed::Pod;
 use recovery::wait::Wait;
+use serde_json::Value;
 use terminal::command;
 
 use super::saved_application;
-use super::source::Restore;
+use super::source::{Restore, Source, read_objects};
 use super::versions::digests_of;
 use crate::application_data::read_applications;
+use crate::index::CLUSTER_FILE;
+
+/// How many backups before the restored one are searched for the image that runs now. Each takes a call of restic.
+const EARLIER_BACKUPS_MAX: usize = 7;
 
 /// The applications of one namespace with their pods, at a backup or now.
 struct State {
@@ -23,6 +32,13 @@ struct State {
 }
 
 impl State {
+    fn saved(objects: &[Value]) -> Result<State> {
+        Ok(State {
+            applications: saved_application::derive(objects).applications,
+            pods: Pod::among(objects)?,
+        })
+    }
+
     /// The pods of a workload. Its namespace is ignored, because a copy has another one than its backup.
     fn pods_of(&self, wanted: &ObjectRef) -> Vec<&Pod> {
         let workloads = self.applications.iter().flat_map(|application| &application.workloads);
@@ -31,49 +47,134 @@ impl State {
 
         self.pods.iter().filter(|pod| names.contains(pod.name()) && !pod.has_ended()).collect()
     }
+
+    /// Whether the container of `mismatch` ran its live image in this state.
+    fn ran_live_image(&self, mismatch: &Mismatch) -> bool {
+        let mut containers = self.pods_of(&mismatch.workload).into_iter().flat_map(digests_of);
+        containers.any(|(_, container, digest)| {
+            container.name == mismatch.container && digest == mismatch.live_digest
+        })
+    }
 }
 
-/// The warnings for the plan of a rollback that restarts the `stopped` pods, each written as `namespace/name`.
-pub fn warnings(restore: &Restore<'_>, stopped: &[String]) -> Result<Vec<String>> {
+/// A container that runs another image than at the backup.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Mismatch {
+    workload: ObjectRef,
+    container: String,
+    live_digest: String,
+    saved_digest: String,
+    /// A clause that names the workload and both images.
+    finding: String,
+    /// The command that gives the container the backup's image.
+    remedy: String,
+}
+
+impl Mismatch {
+    /// Whether an update went from the live image to the backup's.
+    fn reverses(&self, update: &ImageChange) -> bool {
+        digest_in(&update.old) == Some(&self.live_digest)
+            && digest_in(&update.new) == Some(&self.saved_digest)
+    }
+
+    fn warning(&self) -> String {
+        format!(
+            "{}. A newer image may migrate the restored files, and an older one may damage them. If the backup's \
+             image is the newer one, set it before you restore: {}",
+            self.finding, self.remedy
+        )
+    }
+
+    fn refusal(&self) -> String {
+        format!(
+            "{}, which came later. The older image could damage the restored files. First run: {}",
+            self.finding, self.remedy
+        )
+    }
+}
+
+/// Returns the warnings for the plan of a rollback that restarts the `stopped` pods, each written as `namespace/name`.
+/// Fails if the rollback `replaces_all_files` of a place, and an image that is known to be older would start on them.
+pub fn check(restore: &Restore<'_>, stopped: &[String], replaces_all_files: bool) -> Result<Vec<String>> {
     let Restore { api, source, request, .. } = *restore;
     let Some((from, scope)) = request.namespace.as_deref().zip(request.scope()) else {
         return Ok(Vec::new());
     };
 
-    let objects = source.objects_of(from)?;
-    let saved =
-        State { applications: saved_application::derive(&objects).applications, pods: Pod::among(&objects)? };
-
     let mut applications = read_applications(api)?.applications;
     applications.retain(|application| application.namespace == scope);
     let live = State { applications, pods: api.list_in::<Pod>(scope).wait()? };
+    let mismatches = compare(&State::saved(&source.objects_of(from)?)?, &live, stopped);
 
-    Ok(compare(&saved, &live, stopped))
+    if replaces_all_files && !mismatches.is_empty() {
+        let journal = Journal::load(api)?;
+        let updates = journal.jobs.iter().filter_map(UpdateSummary::of).flat_map(|update| update.changes);
+        refuse_older(&mismatches, &updates.collect::<Vec<_>>(), &earlier_states(source, from))?;
+    }
+    Ok(mismatches.iter().map(Mismatch::warning).collect())
+}
+
+/// The namespace `scope` in the last backups before the restored one. An unreadable backup prevents no restore.
+fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<State> {
+    let restored = source.backup;
+    let earlier = source.catalog.finished().rev().filter(|other| {
+        other.began < restored.began
+            && other.is_past_of(&restored.lineage)
+            && other.namespace().is_none_or(|own| own == scope)
+            && other.find(CLUSTER_FILE).is_some()
+    });
+
+    let states = earlier.take(EARLIER_BACKUPS_MAX).filter_map(|backup| {
+        let objects = read_objects(source.restic, backup, |object| namespace(object) == scope);
+        let state = objects.and_then(|objects| State::saved(&objects));
+        state
+            .inspect_err(|error| terminal::note!("warning: cannot tell which images ran earlier: {error:#}"))
+            .ok()
+    });
+    states.collect()
+}
+
+/// Fails if a live image came before the backup's image, by one of the `updates` or in one of the `earlier` backups.
+fn refuse_older(mismatches: &BTreeSet<Mismatch>, updates: &[ImageChange], earlier: &[State]) -> Result<()> {
+    let is_older = |mismatch: &&Mismatch| {
+        updates.iter().any(|update| mismatch.reverses(update))
+            || earlier.iter().any(|state| state.ran_live_image(mismatch))
+    };
+    let refusals: Vec<String> = mismatches.iter().filter(is_older).map(Mismatch::refusal).collect();
+    if refusals.is_empty() {
+        return Ok(());
+    }
+
+    bail!(
+        "nothing was changed. {}\nOr restore an earlier backup. To keep the present image on these files, scale its \
+         workload to 0 before the restore",
+        refusals.join("\n")
+    )
 }
 
 /// Compares all workloads of each application that has a `stopped` pod, because a site without files may migrate its
 /// database.
-fn compare(saved: &State, live: &State, stopped: &[String]) -> Vec<String> {
+fn compare(saved: &State, live: &State, stopped: &[String]) -> BTreeSet<Mismatch> {
     let is_affected = |application: &&Application| {
         let mut pods = application.workloads.iter().flat_map(|workload| &workload.pods);
         pods.any(|pod| stopped.contains(&format!("{}/{pod}", application.namespace)))
     };
 
-    let mut warnings = BTreeSet::new();
+    let mut mismatches = BTreeSet::new();
     for workload in
         live.applications.iter().filter(is_affected).flat_map(|application| &application.workloads)
     {
         let saved_pods = saved.pods_of(&workload.object);
         for pod in live.pods_of(&workload.object) {
-            warnings.extend(compare_pod(&workload.object, &saved_pods, pod));
+            mismatches.extend(compare_pod(&workload.object, &saved_pods, pod));
         }
     }
-    warnings.into_iter().collect()
+    mismatches
 }
 
-/// A warning for each container of the `live` pod whose image ran in none of the workload's `saved` pods.
-fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<String> {
-    let mut warnings = Vec::new();
+/// The containers of the `live` pod whose image ran in none of the workload's `saved` pods.
+fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<Mismatch> {
+    let mut mismatches = Vec::new();
     for ((_, name, tag), container, digest) in digests_of(live) {
         let mut ran: Vec<_> = saved.iter().flat_map(|pod| digests_of(pod)).collect();
         ran.retain(|(_, earlier, _)| earlier.name == name);
@@ -86,18 +187,23 @@ fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<String> 
         let id = format!("{}/{}", workload.kind.to_lowercase(), workload.name);
         let image = pinned(saved_tag, saved_digest, live.label(pod_options::GROUP_LABEL).is_some());
         let set = command!("-n", live.namespace(), "set image", id, format!("{name}={image}"));
-        warnings.push(format!(
-            "{id} runs {} ({}), but the backup was made with {} ({}). A newer image may migrate the restored \
-             files, and an older one may damage them. If the backup's image is the newer one, set it before you \
-             restore: {}",
+        let finding = format!(
+            "{id} runs {} ({}), but the backup was made with {} ({})",
             terminal::printable(&tag),
             short(digest),
             terminal::printable(saved_tag),
-            short(saved_digest),
-            advice::kubectl(set)
-        ));
+            short(saved_digest)
+        );
+        mismatches.push(Mismatch {
+            workload: workload.clone(),
+            container: name,
+            live_digest: digest.to_owned(),
+            saved_digest: (*saved_digest).to_owned(),
+            finding,
+            remedy: advice::kubectl(set),
+        });
     }
-    warnings
+    mismatches
 }
 
 #[cfg(test)]
@@ -121,10 +227,7 @@ mod tests {
                 "metadata": {"namespace": "home", "name": format!("{name}-0"), "ownerReferences": [owner]},
                 "status": {"containerStatuses": [{"name": name, "imageID": format!("any@sha256:{digest}")}]}}));
         }
-        State {
-            applications: saved_application::derive(&objects).applications,
-            pods: Pod::among(&objects).unwrap(),
-        }
+        State::saved(&objects).unwrap()
     }
 
     #[test]
@@ -132,7 +235,8 @@ mod tests {
         let saved = blog("site:3", "new");
 
         for image in ["site:3", "site:3@sha256:old", "site:1"] {
-            let warnings = compare(&saved, &blog(image, "old"), &["home/db-0".into()]);
+            let mismatches = compare(&saved, &blog(image, "old"), &["home/db-0".into()]);
+            let warnings: Vec<String> = mismatches.iter().map(Mismatch::warning).collect();
             let [warning] = &warnings[..] else { panic!("{image}: {warnings:?}") };
             assert!(
                 warning.ends_with("-n home set image statefulset/web web=site:3@sha256:new"),
@@ -154,6 +258,28 @@ mod tests {
         ] {
             let warnings = compare(&saved, &blog(image, digest), &[stopped.into()]);
             assert!(warnings.is_empty(), "{image} {stopped}: {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn an_image_that_came_before_the_backups_image_refuses_the_rollback() {
+        let mismatches = compare(&blog("site:3", "b"), &blog("site:3", "a"), &["home/db-0".into()]);
+        let update = |old: &str, new: &str| ImageChange {
+            old: format!("site:3@sha256:{old}"),
+            new: format!("site:3@sha256:{new}"),
+            ..ImageChange::default()
+        };
+
+        for (case, updates, earlier, is_refused) in [
+            ("nothing is known", vec![], vec![], false),
+            ("an update was undone", vec![update("a", "b")], vec![], true),
+            ("an update followed the backup", vec![update("b", "a")], vec![], false),
+            ("an earlier backup has the live image", vec![], vec![blog("site:3", "a")], true),
+            ("an earlier backup has the saved image", vec![], vec![blog("site:3", "b")], false),
+        ] {
+            let refusal = refuse_older(&mismatches, &updates, &earlier).err().map(|error| error.to_string());
+            assert_eq!(refusal.is_some(), is_refused, "{case}");
+            assert!(refusal.is_none_or(|text| text.contains("web=site:3@sha256:b")), "{case}");
         }
     }
 }

@@ -39,7 +39,7 @@ pub struct Request {
 pub enum Subject {
     /// Earlier files of claims and bind mounts. Only a whole application also gets its missing objects.
     Files(ChosenFiles),
-    /// The values of these Secrets and ConfigMaps, such as `secret/db`.
+    /// The values of these Secrets and ConfigMaps, such as `secret/db` or `secret/old=secret/new`.
     Values(Vec<String>),
     /// What a namespace lacks, or a copy of it.
     Namespace,
@@ -48,6 +48,11 @@ pub enum Subject {
     LostVolumes,
     /// Everything, on a machine whose server is stopped. `force` moves aside the cluster that is there.
     WholeCluster { force: bool },
+}
+
+/// Splits a value of `--values-of` into the saved object and the object that gets its values. Without `=`, both are the same.
+pub fn saved_and_target(value: &str) -> (&str, &str) {
+    value.split_once('=').unwrap_or((value, value))
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -379,7 +379,11 @@ impl<'a> Prepared<'a> {
         plan.add_effects(restore, &targets, &values)?;
         // A handover exchanges the images itself, and a way back has its own caveat.
         if matches!(purpose, Purpose::Restore) && !plan.stopped_pods.is_empty() {
-            plan.warnings.extend(other_images::warnings(restore, &plan.stopped_pods)?);
+            plan.warnings.extend(other_images::check(
+                restore,
+                &plan.stopped_pods,
+                selection.paths.is_empty(),
+            )?);
         }
 
         // The targets of the claims come first.
@@ -388,7 +392,10 @@ impl<'a> Prepared<'a> {
         }
         if !chosen.saved_names.is_empty() && selection.paths.is_empty() {
             let saved = source.objects_of(request.namespace.as_deref().unwrap_or_default())?;
-            plan.warnings.extend(other_claims::warn_of_passwords(chosen, &saved));
+            let pods = api.list_in::<Pod>(request.scope().unwrap_or_default()).wait()?;
+            let live: Vec<Value> = pods.iter().map(|pod| pod.json().clone()).collect();
+            let remedy = |pair: String| request.restore_of_values(&source.backup.name, &[pair]);
+            plan.warnings.extend(other_claims::warn_of_passwords(chosen, &saved, &live, remedy));
         }
         Ok(Some(Prepared { plan, targets, chosen, purpose, selection, values, holders }))
     }

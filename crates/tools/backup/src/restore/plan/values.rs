@@ -1,6 +1,6 @@
 //! The Secrets and ConfigMaps that go with a namespace's files. The rule itself is in [`recovery::values`].
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use application::advice;
 use recovery::object::Id;
 use recovery::typed::Pod;
@@ -10,27 +10,55 @@ use terminal::{CommandLine, command};
 
 use super::Plan;
 use super::occupant::Verdict;
-use crate::restore::request::Request;
+use crate::restore::request::{Request, saved_and_target};
 
 fn claim_id((scope, name): (&str, &str)) -> Id {
     Id::new(("", "PersistentVolumeClaim"), scope, name)
+}
+
+/// The object `present` with the values that another, `saved` object has under the same keys. Its other keys stay, because
+/// its readers need them.
+fn with_values_of(saved: &Value, present: &Value) -> Result<Value> {
+    let (from, to) = (Id::of(saved), Id::of(present));
+    ensure!(from.kind == to.kind, "{to} cannot get the values of {from}, which is of another kind");
+
+    let mut changed = present.clone();
+    let mut has_common_key = false;
+    for field in ["data", "binaryData"] {
+        for (key, value) in changed.get_mut(field).and_then(Value::as_object_mut).into_iter().flatten() {
+            if let Some(earlier) = saved[field].get(key) {
+                value.clone_from(earlier);
+                has_common_key = true;
+            }
+        }
+    }
+
+    ensure!(has_common_key, "{to} cannot get the values of {from}, because they have no key in common");
+    Ok(changed)
 }
 
 impl Plan {
     /// The plan for `--values-of`, which restores nothing else.
     pub fn of_values(saved: &[Value], live: &Live, names: &[String]) -> Result<Plan> {
         let mut plan = Plan::default();
-        for wanted in names {
+        for name in names {
+            let (wanted, target) = saved_and_target(name);
             let object =
-                saved.iter().find(|object| has_values(object) && Id::of(object).to_string() == *wanted);
+                saved.iter().find(|object| has_values(object) && Id::of(object).to_string() == wanted);
             let object = object.with_context(|| {
                 format!("the backup has no values of {wanted}. Name a secret/NAME or a configmap/NAME")
             })?;
-            let present = live
-                .find(&Id::of(object))
-                .with_context(|| format!("there is no {wanted}. To create it, leave out --values-of"))?;
+            let present = live.objects.iter().find(|present| Id::of(present).to_string() == target);
 
-            plan.values.replace(object, present, live);
+            if wanted == target {
+                let present = present
+                    .with_context(|| format!("there is no {wanted}. To create it, leave out --values-of"))?;
+                plan.values.replace(object, present, live);
+            } else {
+                let present =
+                    present.with_context(|| format!("there is no {target}. Deploy its application first"))?;
+                plan.values.replace(&with_values_of(object, present)?, present, live);
+            }
         }
 
         plan.warnings.append(&mut plan.values.warnings);
@@ -126,6 +154,23 @@ mod tests {
             advice.ends_with("restore 7 -n blog --bind-mount /b/.env --bind-mount /b/db.env"),
             "{advice}"
         );
+    }
+
+    #[test]
+    fn a_secret_of_another_name_gets_the_saved_values_of_its_own_keys() {
+        let secret = |name: &str, data: Value| json!({"apiVersion": "v1", "kind": "Secret", "data": data, "metadata": {"namespace": "shop", "name": name}});
+        let saved = secret("old", json!({"password": "a", "unused": "b"}));
+        let present = secret("new", json!({"password": "c", "metrics": "d"}));
+
+        let changed = with_values_of(&saved, &present).unwrap();
+        assert_eq!(changed, secret("new", json!({"password": "a", "metrics": "d"})));
+
+        let live = Live { objects: vec![present, secret("tls", json!({"key": "e"}))], ..Live::default() };
+        let plan = |flag: &str| Plan::of_values(std::slice::from_ref(&saved), &live, &[flag.to_owned()]);
+        assert!(plan("secret/old=secret/new").unwrap().values.replaces(&Id::of(&changed)));
+        for refused in ["secret/old=secret/tls", "secret/old=secret/absent", "secret/new=secret/old"] {
+            assert!(plan(refused).is_err(), "{refused}");
+        }
     }
 
     #[test]
