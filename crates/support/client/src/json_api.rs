@@ -192,6 +192,14 @@ impl JsonApi {
         }
     }
 
+    /// Whether the user may do what these `resourceAttributes` of an access review describe.
+    pub async fn may(&self, attributes: Value) -> Result<bool> {
+        let review = serde_json::json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
+            "spec": {"resourceAttributes": attributes}});
+        let answer = self.post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review).await?;
+        Ok(answer["status"]["allowed"] == true)
+    }
+
     /// Any request. A patch is a merge patch, and an empty answer is read as `null`.
     pub async fn request<T: DeserializeOwned>(
         &self,

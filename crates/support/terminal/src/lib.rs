@@ -23,5 +23,5 @@ pub use dialog::{Scripted, StandardStreams, Terminal};
 pub use format::{Format, Output};
 pub use plan::{Consent, Plan, Steps, WithoutTerminal};
 pub use progress::Progress;
-pub use streams::{check_written, message, write, write_bytes, write_note};
+pub use streams::{check_written, message, redirect, write, write_bytes, write_note};
 pub use text::{count, names, names_that_fit, printable, size, table};

@@ -4,6 +4,7 @@
 //! Messages hold text that users, pods and servers have chosen. It is escaped here, so that it cannot steer a terminal
 //! or pass for a message of its own.
 
+use std::cell::RefCell;
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, Write};
 use std::sync::OnceLock;
@@ -13,6 +14,37 @@ use crate::text::{escape, printable};
 
 /// The first failure to write to standard output.
 static FAILURE: OnceLock<io::Error> = OnceLock::new();
+
+/// Takes a message in place of the standard streams.
+type Sink = Box<dyn Fn(String)>;
+
+thread_local! {
+    static SINK: RefCell<Option<Sink>> = const { RefCell::new(None) };
+}
+
+/// Hands the messages that `work` prints on this thread to `sink`. That lets a server run a command's code for a browser.
+pub fn redirect<T>(sink: impl Fn(String) + 'static, work: impl FnOnce() -> T) -> T {
+    /// Restores the thread's earlier sink, also after a panic.
+    struct Restore(Option<Sink>);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            SINK.set(self.0.take());
+        }
+    }
+
+    let _restore = Restore(SINK.replace(Some(Box::new(sink))));
+    work()
+}
+
+/// Hands the text to this thread's sink, or returns it if there is none.
+fn unless_redirected(text: String) -> Option<String> {
+    SINK.with_borrow(|sink| {
+        let Some(sink) = sink else { return Some(text) };
+        sink(text);
+        None
+    })
+}
 
 /// Writes data, such as a log, to standard output without escaping it. Returns false if that failed, so that an endless
 /// stream can stop.
@@ -31,12 +63,13 @@ pub fn write_bytes(bytes: &[u8]) -> bool {
 
 /// Writes text to standard output.
 pub fn write(text: Arguments<'_>) {
-    write_bytes(escaped(text).as_bytes());
+    let Some(text) = unless_redirected(escaped(text)) else { return };
+    write_bytes(text.as_bytes());
 }
 
 /// Writes text to standard error. If that fails, there is nowhere left to say so.
 pub fn write_note(text: Arguments<'_>) {
-    let text = escaped(text);
+    let Some(text) = unless_redirected(escaped(text)) else { return };
     let _ = progress::hidden_during(|| io::stderr().write_all(text.as_bytes()));
 }
 
@@ -101,6 +134,19 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn results_and_notes_are_redirected_only_during_the_work() {
+        let (sender, messages) = std::sync::mpsc::channel();
+        let work = || {
+            print_line!("result");
+            note!("note");
+        };
+        redirect(move |text| sender.send(text).unwrap(), work);
+
+        assert!(SINK.with_borrow(Option::is_none));
+        assert_eq!(messages.iter().collect::<Vec<_>>(), ["result\n", "note\n"]);
+    }
 
     #[test]
     fn text_keeps_its_lines_but_cannot_steer_the_terminal() {

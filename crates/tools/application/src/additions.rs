@@ -19,7 +19,7 @@ const RECORDS: [&str; 8] = [
     "isopod.io/restored-from",
     "isopod.io/update-backup",
     "kubectl.kubernetes.io/last-applied-configuration",
-    "kubectl.kubernetes.io/restartedAt",
+    crate::restart::RESTARTED_AT,
 ];
 
 /// One field, or one item of a list, with its value.

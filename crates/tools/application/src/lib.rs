@@ -41,6 +41,7 @@ mod object_ref;
 mod objects;
 mod read;
 mod references;
+pub mod restart;
 mod routes;
 mod scope;
 #[cfg(test)]

@@ -39,7 +39,7 @@ mod source;
 mod testing;
 mod time_limit;
 
-pub use command::Arguments;
+pub use command::{Arguments, restart};
 pub use container::Container;
 pub use login::{Login, find as find_login};
 pub use machine::{Machine, Runtime};

@@ -5,9 +5,11 @@ use std::io;
 use std::time::Duration;
 
 use api::value::Read as _;
+use application::FindError;
 use client::Resource;
 use client::path::{query_value, segment};
 use futures::TryStreamExt as _;
+use history::command::CommandError;
 use http::StatusCode;
 use http_body_util::BodyExt as _;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
@@ -22,19 +24,31 @@ const LOG_LINES: u32 = 5000;
 /// Probes would run commands in pods.
 const WHY: why::Options = why::Options { probe: false };
 
-pub async fn answer(
-    cluster: &kube::Client,
-    name: &str,
-    question: &str,
-    query: &str,
-) -> Result<Reply, Failure> {
+/// Who looks at the page.
+pub struct Viewer {
+    /// A client with the viewer's rights.
+    pub cluster: kube::Client,
+    /// The cluster's name for people.
+    pub cluster_name: String,
+    /// `None` on loopback, where the console only reads.
+    pub login: Option<ViewerLogin>,
+}
+
+/// The login of a viewer of the published console.
+pub struct ViewerLogin {
+    pub name: String,
+    pub may_restart: bool,
+}
+
+pub async fn answer(viewer: &Viewer, question: &str, query: &str) -> Result<Reply, Failure> {
+    let cluster = &viewer.cluster;
     let parameters: HashMap<_, _> = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
     let text = |name: &str| parameters.get(name).map_or("", String::as_str);
     let namespace = Some(text("namespace")).filter(|namespace| !namespace.is_empty());
     namespace.map(segment).transpose()?;
     let answering = async {
         match question {
-            "cluster" => about(cluster, name).await,
+            "cluster" => about(viewer).await,
             "applications" => Ok(reply::value(&applications::list(cluster, namespace).await?)),
             "verdicts" => Ok(reply::value(&applications::verdicts(cluster, namespace).await?)),
             "map" => Ok(reply::stream(map::watch(cluster, namespace).await?)),
@@ -62,8 +76,13 @@ pub async fn answer(
             _ => Err(Failure::new(StatusCode::NOT_FOUND, "no such question")),
         }
     };
+    in_time(answering).await
+}
+
+/// Fails if the cluster takes too long for the work.
+pub async fn in_time<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let late = |_| Failure::new(StatusCode::GATEWAY_TIMEOUT, "the API server does not answer");
-    tokio::time::timeout(ANSWER_WITHIN, answering).await.map_err(late)?
+    tokio::time::timeout(ANSWER_WITHIN, work).await.map_err(late)?
 }
 
 fn of_why(error: why::Error) -> Failure {
@@ -75,7 +94,8 @@ fn of_why(error: why::Error) -> Failure {
 }
 
 /// Which cluster it is, who the user is, and which namespaces there are to choose from.
-async fn about(cluster: &kube::Client, name: &str) -> Result<Reply, Failure> {
+async fn about(viewer: &Viewer) -> Result<Reply, Failure> {
+    let cluster = &viewer.cluster;
     let reviews = kube::Api::<SelfSubjectReview>::all(cluster.clone());
     let review = reviews.create(&Default::default(), &SelfSubjectReview::default()).await?;
     let user = review.status.and_then(|status| status.user_info?.username);
@@ -84,7 +104,8 @@ async fn about(cluster: &kube::Client, name: &str) -> Result<Reply, Failure> {
     let names = namespaces.list("items").iter().map(|item| item.text("metadata.name"));
     let pods = objects::get(cluster, Resource::new("", "v1", "pods").path(None) + "?limit=1").await?;
     Ok(reply::value(&json!({
-        "name": name,
+        "name": viewer.cluster_name,
+        "login": viewer.login.as_ref().map(|login| json!({"name": login.name, "mayRestart": login.may_restart})),
         "user": user,
         "namespaces": names.collect::<Vec<_>>(),
         "namespace": cluster.default_namespace(),
@@ -92,13 +113,19 @@ async fn about(cluster: &kube::Client, name: &str) -> Result<Reply, Failure> {
     })))
 }
 
-/// An application's list of changes, the oldest first.
+/// What `isopod history NAME` shows of an application's changes: the list, the oldest first, and the way back.
 async fn changes(cluster: &kube::Client, namespace: &str, name: &str) -> Result<Reply, Failure> {
-    let listing = application::list(&client::JsonApi::new(cluster.clone()), Some(namespace)).await?;
-    let application = listing.find(name).map_err(|error| Failure::new(StatusCode::NOT_FOUND, error))?;
+    segment(namespace)?;
+    let filter = match history::ApplicationFilter::named(cluster, Some(namespace), name).await {
+        Ok(filter) => filter,
+        Err(CommandError::Unknown(_, FindError::Api(error))) => return Err(error.into()),
+        Err(CommandError::Unknown(_, error)) => return Err(Failure::new(StatusCode::NOT_FOUND, error)),
+        Err(error) => return Err(Failure::new(StatusCode::BAD_GATEWAY, error)),
+    };
 
-    let changes = undo::changes::of(cluster.clone(), application.clone()).await;
-    Ok(reply::value(&json!(changes.map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error))?)))
+    let changes = undo::changes::of(cluster.clone(), filter.application.clone()).await;
+    let changes = changes.map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error))?;
+    Ok(reply::value(&json!({"hint": filter.hint(&changes), "changes": changes})))
 }
 
 async fn history(cluster: &kube::Client, query: &str) -> Result<Reply, Failure> {

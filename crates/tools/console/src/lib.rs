@@ -21,9 +21,11 @@ mod manifest;
 mod map;
 mod objects;
 mod reply;
+pub mod restart;
 mod server;
 mod sites;
 mod storage;
 mod usage;
 
+pub use api::{Viewer, ViewerLogin};
 pub use server::Console;

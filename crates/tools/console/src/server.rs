@@ -26,9 +26,7 @@ pub struct Console {
 }
 
 struct Shared {
-    cluster: kube::Client,
-    /// The cluster's name for people.
-    name: String,
+    viewer: api::Viewer,
     guard: Guard,
     address: SocketAddr,
     links: watch::Sender<String>,
@@ -40,7 +38,8 @@ impl Console {
     pub async fn bind(cluster: kube::Client, name: String, port: u16) -> io::Result<Console> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
         let address = listener.local_addr()?;
-        let shared = Shared { cluster, name, guard: Guard::new(), address, links: watch::Sender::default() };
+        let viewer = api::Viewer { cluster, cluster_name: name, login: None };
+        let shared = Shared { viewer, guard: Guard::new(), address, links: watch::Sender::default() };
         shared.publish_link();
         Ok(Console { listener, shared: Arc::new(shared) })
     }
@@ -92,7 +91,7 @@ impl Shared {
         if !self.guard.has_session(headers) {
             return Err(unknown());
         }
-        api::answer(&self.cluster, &self.name, question, request.uri.query().unwrap_or_default()).await
+        api::answer(&self.viewer, question, request.uri.query().unwrap_or_default()).await
     }
 }
 

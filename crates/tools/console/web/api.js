@@ -2,6 +2,9 @@
 
 /** @typedef {Record<string, string>} Parameters */
 
+/** The console on loopback never has HTTPS, and the published console has nothing else. */
+const IS_PUBLISHED = location.protocol === "https:";
+
 export class Refused extends Error {
   /** @param {number} status @param {string} message */
   constructor(status, message) {
@@ -13,18 +16,26 @@ export class Refused extends Error {
 /** Exchanges the link's token for a session, which other tabs then share. */
 export async function signIn() {
   const token = new URLSearchParams(location.hash.slice(1)).get("token");
-  if (!token) return;
+  if (!token || IS_PUBLISHED) return;
   history.replaceState(null, "", location.pathname);
   const response = await fetch("session", { method: "POST", headers: { authorization: `Bearer ${token}` } });
   if (response.ok) localStorage.setItem("session", (await response.json()).session);
 }
 
 /** @param {string} question @param {Parameters} parameters @param {AbortSignal} [signal] */
-async function request(question, parameters, signal) {
-  const headers = { authorization: `Bearer ${localStorage.getItem("session")}` };
-  const response = await fetch(`api/${question}?${new URLSearchParams(parameters)}`, { headers, signal });
-  if (!response.ok) throw new Refused(response.status, (await response.json()).message);
-  return response;
+async function request(question, parameters, signal, method = "GET") {
+  // Other sites cannot send this header. The published console has its session in a cookie.
+  const headers = new Headers({ "x-isopod-console": "1" });
+  if (!IS_PUBLISHED) headers.set("authorization", `Bearer ${localStorage.getItem("session")}`);
+
+  const response = await fetch(`api/${question}?${new URLSearchParams(parameters)}`, { method, headers, signal });
+  // Without a login, the server sends the page that says how to get one.
+  if (response.status === 401 && IS_PUBLISHED) location.reload();
+  if (response.ok) return response;
+
+  // A proxy in between answers with text of its own.
+  const { message } = await response.json().catch(() => ({}));
+  throw new Refused(response.status, message ?? `the console answers with the status ${response.status}`);
 }
 
 /** @param {string} question @param {Parameters} parameters @param {AbortSignal} [signal] @returns {Promise<any>} */
@@ -34,10 +45,10 @@ export async function ask(question, parameters, signal) {
 
 /**
  * Yields the lines of a stream as they arrive; first none, to tell that it has begun.
- * @param {string} question @param {Parameters} parameters @param {AbortSignal} signal
+ * @param {string} question @param {Parameters} parameters @param {AbortSignal} [signal]
  */
-export async function* lines(question, parameters, signal) {
-  const body = (await request(question, parameters, signal)).body;
+export async function* lines(question, parameters, signal, method = "GET") {
+  const body = (await request(question, parameters, signal, method)).body;
   const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   yield [];
@@ -52,8 +63,8 @@ export async function* lines(question, parameters, signal) {
 
 /** @param {unknown} error */
 export function explain(error) {
-  const text = error instanceof Refused ? error.message : "isopod console does not answer. Is it still running?";
-  return error instanceof Refused ? text.charAt(0).toUpperCase() + text.slice(1) : text;
+  if (error instanceof Refused) return error.message.charAt(0).toUpperCase() + error.message.slice(1);
+  return IS_PUBLISHED ? "The cluster does not answer." : "isopod console does not answer. Is it still running?";
 }
 
 /**

@@ -48,8 +48,8 @@ export function changesOf({ namespace, name }, signal) {
     round = new AbortController();
     const ended = AbortSignal.any([signal, round.signal]);
     const work = async () => {
-      /** @type {Change[]} */
-      const changes = await ask("changes", { namespace, name }, ended);
+      /** @type {{changes: Change[]}} */
+      const { changes } = await ask("changes", { namespace, name }, ended);
       refill(list, changes, () => changes.slice(-SHOWN_MAX).reverse().map(row));
       fill(notes, changes.length > SHOWN_MAX && note("isopod history shows older changes."));
     };

@@ -7,6 +7,28 @@ use serde_json::Value;
 
 use crate::diff::FieldChange;
 
+/// Begins the client of the console's writes, before the name of the login.
+const CONSOLE_CLIENT: &str = "isopod-console:";
+/// The API server takes no longer name of a field manager.
+const CLIENT_BYTES_MAX: usize = 128;
+
+/// The client under which a login of the console writes, such as `isopod-console:phone`.
+///
+/// The login's maker chooses its name. That loses its spaces and punctuation here, so that it cannot end the client's
+/// part of [`Entry::author`] and name another user. The user is the one that the API server has authenticated.
+pub fn console_client(login: &str) -> String {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "-_.@".contains(letter);
+
+    let mut client = CONSOLE_CLIENT.to_owned();
+    for letter in login.chars().map(|letter| if is_plain(letter) { letter } else { '_' }) {
+        if client.len() + letter.len_utf8() > CLIENT_BYTES_MAX {
+            break;
+        }
+        client.push(letter);
+    }
+    client
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Action {
@@ -84,6 +106,11 @@ impl Entry {
         is_component && self.impersonator.is_empty()
     }
 
+    /// Whether the write is a part of a restart from the console.
+    pub fn is_by_console(&self) -> bool {
+        self.client.starts_with(CONSOLE_CLIENT)
+    }
+
     /// `alice (kubectl-edit)`, or `alice as bob (kubectl-edit)`.
     pub fn author(&self) -> String {
         let acting = if self.impersonator.is_empty() { "" } else { " as " };
@@ -137,4 +164,23 @@ pub struct Past {
     pub object: Value,
     /// Why it may have been otherwise.
     pub warnings: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_login_cannot_pass_for_another_author() {
+        for (login, author) in [
+            ("phone", "alice (isopod-console:phone)"),
+            ("x), by root (helm", "alice (isopod-console:x___by_root__helm)"),
+            ("a\nb\u{202e}", "alice (isopod-console:a_b_)"),
+        ] {
+            let entry = Entry { user: "alice".into(), client: console_client(login), ..Entry::default() };
+            assert_eq!(entry.author(), author);
+            assert!(entry.is_by_console() && !entry.is_automatic());
+        }
+        assert_eq!(console_client(&"ü".repeat(200)).len(), 127);
+    }
 }

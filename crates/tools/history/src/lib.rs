@@ -41,12 +41,12 @@ mod writer;
 
 pub use self::client::{Client, Error};
 pub use access::{Caller, Kind};
-pub use applications::applications;
+pub use applications::{Filter as ApplicationFilter, applications};
 pub use changes::{Change, ChangeKind, ChangeState};
 pub use copying::{COPY_PATH, Peer};
 pub use diff::{FieldChange, between as differences};
 pub use encryption::Encryption;
-pub use entry::{Action, Entry, Page, Past};
+pub use entry::{Action, Entry, Page, Past, console_client};
 pub use flags::Flags;
 pub use hint::undo_command;
 pub use log::Limits;

@@ -48,10 +48,7 @@ pub fn plan(target: &Target, takes_back: Option<&str>, is_partial: bool, jobs: &
 pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Entry>> {
     let attributes =
         json!({"verb": "patch", "resource": "configmaps", "namespace": "kube-system", "name": CONFIG_MAP});
-    let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
-        "spec": {"resourceAttributes": attributes}});
-    let answer = api.post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review).await?;
-    if answer["status"]["allowed"] != true {
+    if !api.may(attributes).await? {
         return Ok(None);
     }
 

@@ -19,6 +19,8 @@ pub(super) struct Demands {
     pub resources: Vec<ReadyResource>,
     /// Whether the command has found nothing to do, so that a crash loop is not worth waiting for.
     pub is_unchanged: bool,
+    /// Whether a failure's causes are left to the caller.
+    pub omits_causes: bool,
 }
 
 impl Demands {

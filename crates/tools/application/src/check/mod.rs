@@ -165,6 +165,11 @@ impl Check {
         self.demands.borrow_mut().is_unchanged = true;
     }
 
+    /// Skips the search for a failure's causes, which runs commands in pods.
+    pub fn omit_causes(&self) {
+        self.demands.borrow_mut().omits_causes = true;
+    }
+
     pub fn promise(&self) -> Promise {
         self.promise
     }
@@ -210,7 +215,8 @@ impl Check {
             .wait(&baselines)
             .await
             .context("the change is made, but its outcome could not be checked")?;
-        report.has_printed_causes = causes::print(&self.api, &report.sample.faults).await;
+        let omits_causes = self.demands.borrow().omits_causes;
+        report.has_printed_causes = !omits_causes && causes::print(&self.api, &report.sample.faults).await;
 
         let mut ways_back = Vec::new();
         if report.sample.faults.is_empty() {

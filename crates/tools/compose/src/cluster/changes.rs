@@ -124,8 +124,13 @@ pub async fn wait_until_gone(api: &JsonApi, objects: &[impl Meta]) -> Result<()>
 
 /// The answer of `isopod why`.
 pub async fn explain(api: &JsonApi, object: &impl Meta) -> String {
+    explain_with(api, object, why::Options { probe: true }).await
+}
+
+/// As [`explain`], with a choice of whether to run probes in pods.
+pub async fn explain_with(api: &JsonApi, object: &impl Meta, options: why::Options) -> String {
     let subject = why::Object::new(object.kind(), Some(object.namespace()), object.name());
-    match why::ask(api.kube(), &why::Question::Object(subject), why::Options { probe: true }).await {
+    match why::ask(api.kube(), &why::Question::Object(subject), options).await {
         Ok(answer) => answer.to_string(),
         Err(error) => format!("failed to examine {}: {error}", object.id()),
     }

@@ -11,7 +11,7 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::changes::{self, POLL_INTERVAL, explain, find_live};
+use super::changes::{self, POLL_INTERVAL, find_live};
 use super::inheritance;
 use super::project::Namespace;
 use super::rollout::Change;
@@ -115,7 +115,7 @@ pub async fn stop(namespace: &Namespace, workloads: &[Workload], grace_seconds: 
                 begun.elapsed() < timeout,
                 "{} has not stopped:\n{}",
                 workload.id(),
-                explain(&namespace.api, workload).await
+                namespace.explain(workload).await
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -179,9 +179,7 @@ pub async fn restart(
         changes::delete(&namespace.api, &pods).await?;
     } else {
         // A Deployment would start the successor of a deleted pod while that still runs.
-        let annotations = json!({"kubectl.kubernetes.io/restartedAt": jiff::Timestamp::now()});
-        let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-        let change = changes::patch(&namespace.api, workload, patch);
+        let change = changes::patch(&namespace.api, workload, application::restart::patch());
         let pods = end_pods(namespace, workload, change, grace_seconds).await?;
         changes::wait_until_gone(&namespace.api, &pods).await?;
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use application::Workload;
-use application::check::{Check, Promise};
+use application::check::{Check, Checked, Promise};
 use client::{JsonApi, Resource, Selection};
 use erased::Sort;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
@@ -25,6 +25,8 @@ pub struct Namespace {
     pub api: JsonApi,
     pub name: String,
     pub project: String,
+    /// Whether the search for a failure's cause may run commands in pods.
+    pub may_probe: bool,
 }
 
 /// `None` if a user has only labelled the namespace.
@@ -42,7 +44,7 @@ pub async fn all_projects(api: &JsonApi) -> Result<Vec<(Namespace, Settings)>> {
             && let Some(settings) = settings_of(&record)?
         {
             let (name, project) = (record.name().to_owned(), settings.project.clone());
-            projects.push((Namespace { api: api.clone(), name, project }, settings));
+            projects.push((Namespace { api: api.clone(), name, project, may_probe: true }, settings));
         }
     }
     Ok(projects)
@@ -71,16 +73,34 @@ impl Namespace {
         timeout: Option<Duration>,
         work: impl AsyncFnOnce(&Check) -> Result<T>,
     ) -> Result<T> {
+        Ok(self.change_checked(promise, timeout, work).await?.value)
+    }
+
+    /// As [`Namespace::change`], with the result of the check.
+    pub async fn change_checked<T>(
+        &self,
+        promise: Promise,
+        timeout: Option<Duration>,
+        work: impl AsyncFnOnce(&Check) -> Result<T>,
+    ) -> Result<Checked<T>> {
         let covered = async |check: &Check| {
             check.cover(&self.name).await?;
+            if !self.may_probe {
+                check.omit_causes();
+            }
             work(check).await
         };
-        Ok(Check::around(&self.api, promise, timeout, covered).await?.value)
+        Check::around(&self.api, promise, timeout, covered).await
     }
 
     pub async fn connect(machine: &impl Machine, project: &str) -> Result<Namespace> {
         let api = JsonApi::new(machine.connect().await?);
-        Ok(Namespace { api, name: object_name(project), project: project.to_owned() })
+        Ok(Namespace { api, name: object_name(project), project: project.to_owned(), may_probe: true })
+    }
+
+    /// The answer of `isopod why` about one of the project's workloads.
+    pub async fn explain(&self, workload: &Workload) -> String {
+        changes::explain_with(&self.api, workload, why::Options { probe: self.may_probe }).await
     }
 
     pub fn owns(&self, object: &impl Meta) -> bool {

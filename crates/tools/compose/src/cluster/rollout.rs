@@ -9,7 +9,7 @@ use application::Workload;
 use application::check::Check;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::changes::{POLL_INTERVAL, explain};
+use super::changes::POLL_INTERVAL;
 use super::project::Namespace;
 use super::state::{self, State};
 use crate::file::Dependencies;
@@ -164,10 +164,7 @@ impl Rollout<'_> {
             let reason = match started.get(member.service) {
                 Some(progress) if progress.state >= State::Ready => continue,
                 Some(_) => {
-                    format!(
-                        "is not ready:\n{}",
-                        explain(&self.namespace.api, member.workload).await.trim_end()
-                    )
+                    format!("is not ready:\n{}", self.namespace.explain(member.workload).await.trim_end())
                 }
                 None => format!(
                     "was not started: it waits for {}",

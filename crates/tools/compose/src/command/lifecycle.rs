@@ -2,7 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use application::Workload;
-use application::check::{Check, Promise};
+use application::check::{Check, DEFAULT_TIMEOUT, Promise};
+use client::JsonApi;
 use nix::sys::signal::Signal;
 use terminal::{Consent, print_line};
 
@@ -116,14 +117,15 @@ impl Deployed {
         self.workloads.iter().filter(|workload| chosen.contains(service_of(workload))).cloned().collect()
     }
 
-    /// Calls `act` for each workload once its dependencies are met, and waits until the project answers.
+    /// Calls `act` for each workload once its dependencies are met, and waits until the project answers. Returns false if
+    /// the project has a fault that fails no command.
     async fn roll_out(
         &self,
         names: &[String],
         chosen: &Services,
         patience: &Patience,
         act: impl AsyncFn(&Workload) -> Result<Change>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let workloads = self.workloads_of(chosen);
         for name in chosen.iter().filter(|name| workloads.is_empty() || names.contains(name)) {
             let exists = workloads.iter().any(|workload| service_of(workload) == name);
@@ -146,7 +148,7 @@ impl Deployed {
             let rollout = Rollout { namespace: &self.namespace, members: members.collect(), check, report };
             rollout.run(async |index, _| act(&workloads[index]).await).await
         };
-        self.namespace.change(Promise::Answers, Some(timeout), work).await
+        Ok(self.namespace.change_checked(Promise::Answers, Some(timeout), work).await?.all_answer)
     }
 }
 
@@ -200,7 +202,7 @@ impl Start {
             files::refresh(&deployed.namespace, &deployed.project, service_of(workload), starts).await?;
             power::start(&deployed.namespace, workload).await
         };
-        deployed.roll_out(&self.services, &chosen, &self.patience, start).await
+        deployed.roll_out(&self.services, &chosen, &self.patience, start).await.map(drop)
     }
 }
 
@@ -216,8 +218,21 @@ impl Restart {
             files::refresh(&deployed.namespace, &deployed.project, service_of(workload), true).await?;
             power::restart(&deployed.namespace, workload, *timeout).await
         };
-        deployed.roll_out(services, &chosen, &self.patience, restart).await
+        deployed.roll_out(services, &chosen, &self.patience, restart).await.map(drop)
     }
+}
+
+/// Restarts the planned workloads of a project, as `isopod compose -p NAME restart` does away from the project's files.
+/// It reads no file, and runs no command in a pod. Returns false if the project has a fault that fails no command.
+pub async fn restart(api: &JsonApi, plan: &application::restart::Restart) -> Result<bool> {
+    let name = plan.application.namespace.clone();
+    let namespace = Namespace { api: api.clone(), project: name.clone(), name, may_probe: false };
+    let deployed =
+        Deployed { namespace, project: outline(&plan.workloads)?, workloads: plan.workloads.clone() };
+    let chosen = selection::named(&deployed.project, &[])?;
+
+    let restart = async |workload: &Workload| power::restart(&deployed.namespace, workload, None).await;
+    deployed.roll_out(&[], &chosen, &Patience { wait_timeout: DEFAULT_TIMEOUT }, restart).await
 }
 
 impl Kill {

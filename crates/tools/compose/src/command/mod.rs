@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 
+pub use self::lifecycle::restart;
 use crate::cluster::project::Namespace;
 use crate::cluster::{cp, exec, logs};
 use crate::machine::Machine;

@@ -26,8 +26,10 @@ pub fn is_member(object: &Value) -> bool {
     Deployer::of_object(object).is_some_and(is_its) && object["metadata"]["labels"][ONE_OFF].is_null()
 }
 
+/// Whether Compose's code has made the write. The console runs that code to restart a project.
 pub fn is_by_compose(entry: &Entry) -> bool {
     [FIELD_MANAGER, ADDITIONS_MANAGER, COMPOSE_CLIENT].contains(&entry.client.as_str())
+        || entry.is_by_console()
 }
 
 /// Whether this is the first write of an `up` or a `down`.
