@@ -18,13 +18,13 @@ pub use crate::config::failures::{CLEARED, Cause, PROXY_STATUS, REPEAT_INTERVAL}
 use crate::config::gateway::attach::{Input, attach};
 use crate::config::gateway::grpc;
 use crate::config::gateway::rules::{RequestView, RuleTable};
-use crate::config::global;
 pub use crate::config::global::{LABEL as NGINX_LABEL, TRUSTED_NAMESPACES as NGINX_NAMESPACES, is_of_nginx};
 use crate::config::objects::Objects;
 use crate::config::overview::HttpsOverview;
 use crate::config::paths;
 pub use crate::config::ports::ports_taken_by;
 use crate::config::table::{self, Table};
+use crate::config::{console, global};
 use crate::{HTTP_PORT, HTTPS_PORT, NAMESPACE};
 
 /// The place of a rule.
@@ -128,7 +128,7 @@ impl Explanation {
         let classes: Vec<IngressClass> = known.all("IngressClass");
         let mut ingresses: Vec<Ingress> = known.all("Ingress");
         ingresses.retain(|ingress| table::is_ours(ingress, &classes));
-        let mut settings = table::settings(&classes);
+        let mut settings = table::settings(&classes).with_console(&ingresses);
         let published =
             known.config_map(&format!("{}/{}", HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP));
         let https = published.as_ref().and_then(HttpsOverview::read);
@@ -206,6 +206,15 @@ impl Explanation {
             RequestView { secure, port, host: &host, path: &path, query, method: &method, headers: &headers };
         let own = self.rules.at(at.map(|address| (address, port).into())).map(|(rules, _)| rules);
         let routes = &self.table.routes;
+        if routes.is_consoles(&host) {
+            let is_consoles = |origin: &&Origin| {
+                origin.kind == "Ingress"
+                    && origin.namespace == console::NAMESPACE
+                    && origin.name == console::INGRESS
+            };
+            return self.origins.iter().find(is_consoles).filter(|_| own.is_none());
+        }
+
         let backend =
             match own.unwrap_or(&self.rules.shared).find(&view, own.is_none() && routes.names(&host)) {
                 Some(rule) => rule.action.targets.first()?.backend.as_ref()?,

@@ -13,6 +13,8 @@
 //! `claims` gives hosts to namespaces, and `budget`
 //! bounds objects. `certificates` picks a host's certificate among its namespace's and the `cluster_certificates`.
 //!
+//! The Ingress of Isopod's `console` has one rule apart from all others, which leads to the API servers.
+//!
 //! # Traffic
 //!
 //! `proxy` forwards a request to an endpoint, on the thread that `workers` chose for its connection. `spool` holds
@@ -37,6 +39,7 @@
 //! - The keys of the cluster's wildcards and default certificate reach no other namespace.
 //! - No tenant may have a trusted site under the name of a server. Every server publishes those names in one ConfigMap,
 //!   which proxies and issuers read. While it is missing, every host counts as a server's name.
+//! - No other rule or route gets a request for the console's host, and no other namespace a certificate that covers it.
 //! - No site causes a write to DNS, and each DNS record of a challenge is stored before it is added.
 //! - The work of a request's variables and snippets is limited by its `Allowance`.
 //! - Only an administrator widens what the private CA issues for, and nodes trust that CA only for the listed domains.

@@ -5,6 +5,7 @@ mod beside_nginx;
 mod budget;
 mod cluster_certificates;
 mod connections;
+pub mod console;
 mod dead_machines;
 mod gateways;
 mod global;

@@ -10,6 +10,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 pub use self::nginx::{Nginx, Outline, References, boolean};
 use self::nginx::{Reader, own_name};
 use crate::config::access::Sources;
+use crate::config::console;
 use crate::config::objects::Objects;
 use crate::config::settings::{Settings, ranges};
 
@@ -121,13 +122,24 @@ pub fn read(ingress: &Ingress, objects: &impl Objects, settings: &Settings) -> A
     Annotations { nginx, invalid: reader.invalid, ..out }
 }
 
-/// The objects that have to be at hand for [`read`].
+/// Reads the annotations of the console's Ingress, of which only address ranges and passwords have an effect.
+pub fn read_for_console(ingress: &Ingress, settings: &Settings) -> Annotations {
+    let mut out = read_common(ingress, |_| true);
+    out.unenforceable.extend_from_slice(&settings.unenforceable);
+
+    let refused = [(out.no_redirect, "ssl-redirect"), (out.foreign_canary, "canary")];
+    out.ignored.extend(refused.into_iter().filter(|(is_set, _)| *is_set).map(|(_, name)| name.to_owned()));
+    out
+}
+
+/// The objects that have to be at hand for [`read`], and for the console's backend.
 pub fn references(ingress: &Ingress) -> References {
     let mut references = Reader::new(ingress).references();
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     references
         .secrets
         .extend(read_common(ingress, |_| true).auth_secret.map(|name| format!("{namespace}/{name}")));
+    references.config_maps.extend(console::host(ingress).map(|_| console::AUTHORITY.to_owned()));
     references
 }
 

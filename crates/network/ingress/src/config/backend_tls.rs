@@ -46,6 +46,8 @@ pub enum TlsError {
 pub struct BackendTls {
     config: Arc<ClientConfig>,
     name: Option<ServerName<'static>>,
+    /// The ALPN protocol without which an endpoint gets no request.
+    pub required_protocol: Option<&'static str>,
     /// Equal for equal settings, and only for those: connections are shared by it.
     pub id: [u8; 32],
 }
@@ -86,26 +88,38 @@ impl BackendTls {
 
         let name =
             name.map(|name| ServerName::try_from(name.to_owned()).map_err(|_| TlsError::Name(name.into())));
-        Ok(BackendTls { config: Arc::new(config), name: name.transpose()?, id })
+        Ok(BackendTls { config: Arc::new(config), name: name.transpose()?, required_protocol: None, id })
+    }
+
+    /// Offers only this ALPN protocol, and fails the handshake unless the endpoint chooses it.
+    pub fn requiring(self, protocol: &'static str) -> BackendTls {
+        let id = Sha256::new().chain_update(protocol).chain_update(self.id).finalize().into();
+        BackendTls { required_protocol: Some(protocol), id, ..self }
     }
 
     /// Sends `name` in the handshake, unless there is one already.
     pub fn or_named(&self, name: &str) -> BackendTls {
         let id = Sha256::new().chain_update(self.id).chain_update(name).finalize().into();
         let name = self.name.clone().or_else(|| ServerName::try_from(name.to_owned()).ok());
-        BackendTls { config: self.config.clone(), name, id }
+        BackendTls { name, id, ..self.clone() }
     }
 
-    /// `protocol` is offered by ALPN.
+    /// `protocol` is offered by ALPN, unless another one is required.
     pub async fn connect<S: AsyncRead + AsyncWrite + Borrow<TcpStream> + Unpin>(
         &self,
         stream: S,
         protocol: Option<&[u8]>,
     ) -> io::Result<TlsStream<S>> {
+        let required = self.required_protocol.map(str::as_bytes);
         let mut config = ClientConfig::clone(&self.config);
-        config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
+        config.alpn_protocols = required.or(protocol).map(<[u8]>::to_vec).into_iter().collect();
         let name = self.name.clone().unwrap_or(stream.borrow().peer_addr()?.ip().into());
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+
+        if required.is_some() && stream.get_ref().1.alpn_protocol() != required {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, rustls::Error::NoApplicationProtocol));
+        }
+        Ok(stream)
     }
 }
 

@@ -17,6 +17,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::config::claims::Claims;
 use crate::config::cluster_certificates::ClusterCertificate;
+use crate::config::console;
 use crate::config::settings::Settings;
 
 /// On a Secret: the hash of `tls.crt` as Isopod issued it. With another certificate the Secret is its user's.
@@ -266,6 +267,7 @@ impl Certificates {
         let is_usable = |offer: &Offer| {
             exclusive_owner.is_none_or(|owner| self.is_trusted(owner, offer))
                 && !self.lends_server_name(name, offer)
+                && (offer.namespace == console::NAMESPACE || !self.claims.is_consoles(name))
         };
         let precedence = |host: &str, offer: &Offer| {
             let place = claimants.iter().position(|namespace| *namespace == offer.namespace);

@@ -6,6 +6,8 @@ pub mod record;
 
 use std::collections::HashMap;
 
+use crate::config::console;
+
 /// In place of a time of creation: sorts after all of them.
 pub const YOUNGEST: &str = "~";
 
@@ -19,9 +21,18 @@ enum Presence {
     Absent,
 }
 
+/// What a host is claimed for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    /// The console's claim goes before all others, whatever the record says.
+    Console,
+    Site,
+}
+
 /// Of two claims, the lesser goes first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
+    purpose: Purpose,
     /// Its place in the record; the greatest number until it is recorded.
     rank: u64,
     /// When its object was created, in RFC 3339 and UTC.
@@ -55,12 +66,23 @@ impl Claims {
         self.insert(host, namespace, YOUNGEST, Presence::Alias);
     }
 
+    /// Makes the console the owner of a host.
+    pub fn add_console(&mut self, host: &str) {
+        self.insert(host, console::NAMESPACE, YOUNGEST, Presence::Named).purpose = Purpose::Console;
+    }
+
+    /// Whether the console has this very name, which it shares with nobody. `host` is in lower case.
+    pub fn is_consoles(&self, host: &str) -> bool {
+        self.0.get(host).into_iter().flatten().any(|claim| claim.purpose == Purpose::Console)
+    }
+
     /// Returns the namespace's one claim to the host, into which the new one is merged.
     fn insert(&mut self, host: &str, namespace: &str, since: &str, presence: Presence) -> &mut Claim {
         let claims = self.0.entry(host.to_ascii_lowercase()).or_default();
         let index = claims.iter().position(|claim| claim.namespace == namespace).unwrap_or(claims.len());
         if index == claims.len() {
             claims.push(Claim {
+                purpose: Purpose::Site,
                 rank: u64::MAX,
                 since: since.to_owned(),
                 namespace: namespace.to_owned(),

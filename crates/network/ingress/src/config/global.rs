@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::config::annotations::{self, boolean};
+use crate::config::console;
 use crate::config::settings::Settings;
 use crate::config::snippet::{directives, syntax};
 
@@ -105,10 +106,10 @@ pub fn apply(maps: &[ConfigMap], settings: &mut Settings, ingresses: &mut [Ingre
     }
 
     // The load balancer's own address may be within the allowed ranges.
-    let has_ranges =
-        data.keys().any(|key| key.ends_with("-source-range") || Key::of(key, data[key]) == Key::Blocked);
+    let mut ranges = data.clone();
+    ranges.retain(|key, value| key.ends_with("-source-range") || Key::of(key, value) == Key::Blocked);
     if let Some(key) = BEHIND_PROXY.into_iter().find(|key| data.contains_key(key))
-        && has_ranges
+        && !ranges.is_empty()
         && settings.trusted_proxies.is_empty()
     {
         settings.unenforceable.push(format!(
@@ -123,7 +124,9 @@ pub fn apply(maps: &[ConfigMap], settings: &mut Settings, ingresses: &mut [Ingre
 
     // A canary's requests have passed the restrictions of its main Ingress.
     for ingress in ingresses.iter_mut().filter(|ingress| !annotations::outline(ingress).is_canary) {
-        annotate(ingress.metadata.annotations.get_or_insert_default(), &data);
+        // The console has a login of its own, and an authentication service would get its cookie.
+        let applicable = if console::host(ingress).is_some() { &ranges } else { &data };
+        annotate(ingress.metadata.annotations.get_or_insert_default(), applicable);
     }
 }
 

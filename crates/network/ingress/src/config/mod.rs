@@ -15,6 +15,7 @@ pub mod certificates;
 pub mod claims;
 pub mod client_certificates;
 pub mod cluster_certificates;
+pub mod console;
 pub mod cors;
 pub mod entry;
 pub mod external;

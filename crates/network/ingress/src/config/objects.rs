@@ -152,7 +152,7 @@ pub fn backend(
 }
 
 /// The ready endpoints of a service's port, else the terminating ones that still serve.
-fn endpoints(slices: &[EndpointSlice], port: &str) -> Vec<SocketAddr> {
+pub fn endpoints(slices: &[EndpointSlice], port: &str) -> Vec<SocketAddr> {
     let (mut ready, mut fading) = (vec![], vec![]);
     // The API keeps loopback and link-local addresses out of slices, but "127.0.0.1" also passes as a domain name.
     for slice in slices.iter().filter(|slice| slice.address_type != "FQDN") {

@@ -255,11 +255,20 @@ impl Host {
     }
 }
 
+/// The console's host and its one rule. No other rule, site or route is consulted for that host.
+#[derive(Debug)]
+struct Console {
+    host: String,
+    site: Site,
+    rule: Arc<Rule>,
+}
+
 /// Rules by host.
 #[derive(Debug, Default)]
 pub struct Routes {
     /// The hosts that must not be served with a cluster certificate, not even on another host's connection.
     pub withheld: HashSet<String>,
+    console: Option<Console>,
     exact: HashMap<String, Host>,
     /// `*.example.com` under `example.com`; it stands for one label.
     wildcard: HashMap<String, Host>,
@@ -288,6 +297,21 @@ impl Routes {
     /// Notes that a namespace serves a host, which keeps its requests from the broader rules of other namespaces.
     pub fn reserve(&mut self, host: &str, namespace: &Arc<str>) {
         self.host(host, namespace);
+    }
+
+    /// Gives all requests for a host to the console's rule.
+    pub fn set_console(&mut self, host: &str, rule: Rule) {
+        let site = Site { has_tls: true, ..Site::default() };
+        self.console = Some(Console { host: host.to_ascii_lowercase(), site, rule: Arc::new(rule) });
+    }
+
+    fn console_at(&self, host: &str) -> Option<&Console> {
+        self.console.as_ref().filter(|console| console.host == host)
+    }
+
+    /// Whether a host is the console's. The routes of Gateways must then not be consulted.
+    pub fn is_consoles(&self, host: &str) -> bool {
+        self.console_at(host).is_some()
     }
 
     /// Adds a rule. Ties go to the rule added first.
@@ -360,7 +384,7 @@ impl Routes {
     pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
         let hosts = self.exact.values().chain(self.wildcard.values()).chain(std::iter::once(&self.any));
         let rules = hosts.flat_map(|host| host.rules.iter().chain(&host.default));
-        rules.flat_map(|rule| rule.backends())
+        rules.chain(self.console.iter().map(|console| &console.rule)).flat_map(|rule| rule.backends())
     }
 
     /// The entries that name a host, the more specific first.
@@ -389,7 +413,10 @@ impl Routes {
     }
 
     pub fn site(&self, host: &str) -> &Site {
-        &self.claimed(host).unwrap_or(&self.any).site
+        match self.console_at(host) {
+            Some(console) => &console.site,
+            None => &self.claimed(host).unwrap_or(&self.any).site,
+        }
     }
 
     /// Finds a request's rule: the most specific host, then the longest path. `host` is in lower case and
@@ -412,6 +439,10 @@ impl Routes {
     }
 
     pub fn find_with_site(&self, host: &str, path: &str) -> (&Site, Option<&Arc<Rule>>) {
+        if let Some(console) = self.console_at(host) {
+            return (&console.site, Some(&console.rule));
+        }
+
         let named = self.named(host);
         let claimed = named.clone().next().or_else(|| self.claimed_by_wildcard(host));
         let own = claimed.unwrap_or(&self.any);

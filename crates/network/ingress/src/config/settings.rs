@@ -5,10 +5,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::api::networking::v1::IngressClass;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use crate::NAMESPACE;
 use crate::config::cluster_certificates::ClusterCertificates;
+use crate::config::console;
 use crate::config::wildcard_domains::covering_domain;
 
 const PREFIX: &str = "ingress.isopod.local/";
@@ -102,6 +103,14 @@ impl Settings {
             out.invalid.push(format!("{PREFIX}proxy-protocol (without trusted-proxies)"));
         }
         out
+    }
+
+    /// Assigns the console's host to its namespace in [`Settings::acme_hosts`], if one of the Ingresses publishes it.
+    /// The issuers then give no other namespace a certificate that covers the host, and no other claim holds it up.
+    pub fn with_console(mut self, ingresses: &[Ingress]) -> Settings {
+        let host = ingresses.iter().find_map(console::host);
+        self.acme_hosts.extend(host.map(|host| (host.to_owned(), console::NAMESPACE.to_owned())));
+        self
     }
 
     /// The longest of the wildcard domains that a host is in, unless a longer private domain has it.

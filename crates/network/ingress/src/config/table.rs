@@ -1,5 +1,6 @@
 //! Builds routes and certificates from API objects. Pure.
 
+mod console;
 mod cost;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -15,6 +16,7 @@ use crate::config::annotations::{self, Annotations, Nginx};
 use crate::config::backend::Backend;
 use crate::config::certificates::{Certificate, CertificateError, Certificates};
 use crate::config::claims::Claims;
+use crate::config::console::{SERVERS, host as console_host};
 use crate::config::objects::{self, NoBackend, Objects, Port};
 use crate::config::options::Canary;
 use crate::config::passwords::Users;
@@ -93,7 +95,9 @@ pub fn claims(ingresses: &[Ingress]) -> Claims {
         let since = ingress.metadata.creation_timestamp.as_ref().map(|t| t.0.to_string()).unwrap_or_default();
         let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
         hosts(ingress).for_each(|host| claims.add(host, namespace, &since));
-        if annotations::has_www_aliases(ingress) {
+        if let Some(host) = console_host(ingress) {
+            claims.add_console(host);
+        } else if annotations::has_www_aliases(ingress) {
             for host in hosts(ingress).filter(|host| !host.starts_with('*')) {
                 claims.add_alias(&www_alias(host), namespace);
             }
@@ -104,6 +108,10 @@ pub fn claims(ingresses: &[Ingress]) -> Claims {
 
 /// The services an Ingress names, by their keys.
 pub fn services(ingress: &Ingress) -> Vec<String> {
+    if console_host(ingress).is_some() {
+        return vec![SERVERS.to_owned()];
+    }
+
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     let Some(spec) = &ingress.spec else { return vec![] };
     let paths = spec.rules.iter().flatten().flat_map(|r| r.http.iter().flat_map(|http| &http.paths));
@@ -153,6 +161,11 @@ pub fn make(
     let withheld = settings.acme_hosts.keys().filter(|host| maker.table.certificates.is_withheld(host));
     maker.table.routes.withheld = withheld.cloned().collect();
     maker.reserve_hosts();
+    ingresses.retain(|ingress| {
+        let Some(host) = console_host(ingress) else { return true };
+        maker.add_console(ingress, host);
+        false
+    });
 
     for ingress in &ingresses {
         let outline = annotations::outline(ingress);
@@ -296,7 +309,9 @@ impl<O: Objects> Maker<'_, O> {
     }
 
     fn is_served(&self, ingress: &Ingress, host: &str) -> bool {
-        !self.settings.exclusive_hosts || self.claims.other_owner(host, &[namespace(ingress)]).is_none()
+        let is_free =
+            !self.settings.exclusive_hosts || self.claims.other_owner(host, &[namespace(ingress)]).is_none();
+        is_free && !self.claims.is_consoles(host)
     }
 
     /// Notes which hosts have TLS. That holds for all their rules, whichever Ingress has the `tls` section.
@@ -626,6 +641,15 @@ impl<O: Objects> Maker<'_, O> {
 
     fn may_serve(&mut self, ingress: &Ingress, namespace: &str, host: &str) -> bool {
         let claims = self.claims;
+        if claims.is_consoles(host) {
+            self.warn(
+                ingress,
+                "HostConflict",
+                format!("Host {host} is not served: it belongs to the console"),
+            );
+            return false;
+        }
+
         let Some(rival) = claims.rival(host, namespace).filter(|_| !host.is_empty()) else { return true };
         let owner = claims.other_owner(host, &[namespace]);
         let message = match owner {

@@ -22,7 +22,7 @@ use crate::config::gateway::attach::{Input, attach};
 use crate::config::node::Config;
 use crate::config::objects::{self, Objects};
 use crate::config::ports::ports_taken_by;
-use crate::config::settings::{Settings, ranges_of_node};
+use crate::config::settings::ranges_of_node;
 use crate::config::table::{self, Warning, is_ours, key};
 use crate::config::{annotations, global, meters};
 use crate::confined::proxy::Tables;
@@ -326,7 +326,8 @@ impl Informers {
         let (all, classes) = (self.ingresses.list_typed(None), self.classes.list_typed(None));
         let mut ingresses: Vec<Ingress> =
             all.iter().filter(|ingress| is_ours(ingress, &classes)).cloned().collect();
-        let mut settings = Settings { cluster: self.cluster.values().concat(), ..table::settings(&classes) };
+        let mut settings = table::settings(&classes).with_console(&ingresses);
+        settings.cluster = self.cluster.values().concat();
         settings.cluster_certificates =
             cluster_certificates::read(&self.secrets, &self.server_names, &settings);
         let [http_port, https_port] = self.ports;

@@ -73,6 +73,10 @@ pub fn plan_plain(tables: &Tables, entry: &Entry) -> Plan {
 pub fn plan_tls(tables: &Tables, entry: &Entry, host: &str) -> Plan {
     let (table, routes) = (tables.rules.load(), tables.routes.load());
     let own = table.at(entry.original_destination);
+    if routes.is_consoles(host) {
+        return if own.is_some() { Plan::Close } else { Plan::Requests(None) };
+    }
+
     let (rules, port) = own.unwrap_or((&table.shared, entry.port));
     // At the nodes' addresses a TLSRoute has to name its hosts, and leaves an Ingress its own.
     if own.is_some() || !routes.names(host) {

@@ -165,8 +165,9 @@ impl Proxy {
             method: request.method(),
             headers: request.headers(),
         };
+        let is_for_console = routes.is_consoles(name);
         // An Ingress for this specific host takes precedence over catch-all routes.
-        if let Some(rule) = rules.find(&view, own.is_none() && routes.names(view.host)) {
+        if !is_for_console && let Some(rule) = rules.find(&view, own.is_none() && routes.names(view.host)) {
             record.taken_by(&rule.action.meter, true);
             if let Some(cors) =
                 rule.action.filters.cors.as_ref().filter(|_| is_preflight(view.method, view.headers))
@@ -213,6 +214,13 @@ impl Proxy {
         if !entry.secure && rule.needs_https(site) {
             let port = if entry.https_port == 443 { String::new() } else { format!(":{}", entry.https_port) };
             return redirect(StatusCode::PERMANENT_REDIRECT, &format!("https://{name}{port}{}", of.target()));
+        }
+        // A trusted proxy has reported HTTPS, and would go round in circles if it were redirected.
+        if is_for_console && !entry.encrypted {
+            return answer(
+                StatusCode::FORBIDDEN,
+                "a proxy in front of the console must use HTTPS to the cluster too",
+            );
         }
         // A backend that reads the path otherwise would serve what another rule restricts.
         if path != written

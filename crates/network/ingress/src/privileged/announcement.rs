@@ -11,6 +11,8 @@ use serde_json::json;
 use crate::config::node::Config;
 use crate::{NAMESPACE, PROXY_LABEL, PROXY_SERVICE};
 
+/// On a proxy's EndpointSlice. A proxy of 0.6.0 lacks it, and would let a tenant share the console's host.
+pub const SERVES_CONSOLE: &str = "ingress.isopod.local/serves-console";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes this node's proxy known, so that its addresses get into the status of Ingresses and Gateways.
@@ -54,6 +56,7 @@ async fn publish(config: &Config, client: &Client) -> kube::Result<()> {
             "metadata": {"name": name, "namespace": NAMESPACE,
                 "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": config.node_name,
                     "uid": node.metadata.uid}],
+                "annotations": {SERVES_CONSOLE: "true"},
                 "labels": {PROXY_LABEL: "true", "kubernetes.io/service-name": PROXY_SERVICE,
                     "endpointslice.kubernetes.io/managed-by": "isopod"}},
             "addressType": if address.is_ipv4() { "IPv4" } else { "IPv6" },

@@ -37,6 +37,29 @@ fn tls_listener(name: &str, host: &str, port: u16) -> Value {
     json!({"name": name, "protocol": "TLS", "port": port, "hostname": host, "tls": tls})
 }
 
+impl Running {
+    /// A connection as it arrives after DNAT from a port of the Gateway's service.
+    pub async fn connect_to_gateway(&self, port: u16, secure: bool) -> TcpStream {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let stream = listener.accept().await.unwrap().0;
+        let entry = crate::config::entry::Entry::new(
+            [127, 0, 0, 1].into(),
+            secure,
+            0,
+            Some((ADDRESS, port).into()),
+            443,
+        );
+        let proxy = Arc::new(Proxy { tables: self.tables.clone(), pool: Arc::default() });
+        let tls = secure.then(|| self.tls.clone());
+        crate::confined::connections::Connections::default().admit(1, |activity| {
+            tokio::spawn(server::connection(stream, entry, tls, proxy, activity, CancellationToken::new()))
+                .abort_handle()
+        });
+        client
+    }
+}
+
 impl Cluster {
     async fn new(listeners: impl FnOnce(&Running) -> Value) -> Cluster {
         let (running, api) = with_backend().await;
@@ -87,29 +110,8 @@ impl Cluster {
         faults.map(|c| c["reason"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
     }
 
-    /// A connection as it arrives after DNAT from a port of the Gateway's service.
-    async fn connect(&self, port: u16, secure: bool) -> TcpStream {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let stream = listener.accept().await.unwrap().0;
-        let entry = crate::config::entry::Entry::new(
-            [127, 0, 0, 1].into(),
-            secure,
-            0,
-            Some((ADDRESS, port).into()),
-            443,
-        );
-        let proxy = Arc::new(Proxy { tables: self.running.tables.clone(), pool: Arc::default() });
-        let tls = secure.then(|| self.running.tls.clone());
-        crate::confined::connections::Connections::default().admit(1, |activity| {
-            tokio::spawn(server::connection(stream, entry, tls, proxy, activity, CancellationToken::new()))
-                .abort_handle()
-        });
-        client
-    }
-
     async fn get_securely(&self, port: u16, ca: &Holder, host: &str) -> String {
-        match handshake(self.connect(port, true).await, ca, host, None).await {
+        match handshake(self.running.connect_to_gateway(port, true).await, ca, host, None).await {
             Ok(stream) => outcome(&exchange(stream, get(host, "/", "")).await),
             Err(_) => "no TLS".to_owned(),
         }
@@ -328,7 +330,7 @@ async fn tcp_routes_share_connections_by_weight_and_need_grants() {
         json!([{"backendRefs": [{"namespace": "other", "name": "z", "port": 80}]}]),
     );
     let talk = async |cluster: &Cluster, port: u16| {
-        let (mut stream, mut text) = (cluster.connect(port, false).await, vec![]);
+        let (mut stream, mut text) = (cluster.running.connect_to_gateway(port, false).await, vec![]);
         if let Ok(first) = stream.read_u8().await {
             text.push(first);
             stream.write_all(b"!").await.unwrap();
@@ -363,7 +365,7 @@ async fn a_gateways_service_at_a_nodes_address_takes_no_requests_for_the_nodes_o
     cluster.apply();
     cluster.running.annotate(&cluster.api, &[]);
     assert_eq!(
-        outcome(&exchange(cluster.connect(80, false).await, get("a.test", "/", "")).await),
+        outcome(&exchange(cluster.running.connect_to_gateway(80, false).await, get("a.test", "/", "")).await),
         "200 one /"
     );
 }

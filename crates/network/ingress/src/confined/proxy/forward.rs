@@ -57,7 +57,9 @@ pub struct Sending<'a> {
 
 impl<'a> Sending<'a> {
     pub fn to(backend: &'a Backend, request: &HeaderMap) -> Sending<'a> {
-        let (http2, tls) = (backend.http2 || is_grpc(request), backend.tls.as_ref());
+        let tls = backend.tls.as_ref();
+        let may_offer_http2 = tls.is_none_or(|tls| tls.required_protocol.is_none());
+        let http2 = backend.http2 || may_offer_http2 && is_grpc(request);
         Sending {
             backend,
             http2,

@@ -149,7 +149,7 @@ impl Issuer {
             .context("failed to check which namespace may use each Ingress hostname")?;
         ours.retain(|ingress| table::is_ours(ingress, &classes));
         let mut next = i64::MAX;
-        let settings = table::settings(&classes);
+        let settings = table::settings(&classes).with_console(&ours);
         let ca = self
             .client
             .namespaced::<Secret>(NAMESPACE)
@@ -226,7 +226,7 @@ impl Issuer {
         let servers = self.server_names.read()?;
         let holders = self.holders().await?;
         let recorded = Record::read(self.record.config_map().as_ref())?.claims();
-        let settings = table::settings(classes);
+        let settings = table::settings(classes).with_console(ingresses);
 
         let mut owners = Owners {
             granted: settings.acme_hosts,

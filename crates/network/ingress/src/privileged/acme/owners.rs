@@ -159,6 +159,24 @@ mod tests {
     }
 
     #[test]
+    fn only_the_console_gets_the_certificate_for_its_host() {
+        let mut settings = Settings::default();
+        settings.acme_hosts.insert("console.test".into(), "shop".into());
+        let mut owners = Owners {
+            granted: settings.with_console(&[crate::tests::console::published("console.test")]).acme_hosts,
+            holders: [("console.test".into(), "shop".into())].into(),
+            ..Owners::default()
+        };
+        owners.recorded.add("console.test", "shop", "1");
+        owners.named.add("console.test", "blog", "");
+
+        assert_eq!(owners.refusal("console.test", "kube-system"), None);
+        for (host, namespace) in [("console.test", "shop"), ("console.test", "blog"), ("*.test", "shop")] {
+            assert!(owners.refusal(host, namespace).is_some(), "{host} {namespace}");
+        }
+    }
+
+    #[test]
     fn the_recorded_owner_gets_the_certificate_and_a_shared_host_keeps_its_holder() {
         let mut owners = Owners::default();
         owners.recorded.add("a.test", "shop", "1");

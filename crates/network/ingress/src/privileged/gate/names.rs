@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::config::claims::record;
-use crate::config::server_names;
 use crate::config::table::{self, is_ours};
+use crate::config::{console, server_names};
 use crate::privileged::{acme, private_ca};
 use crate::watch::challenges;
 use crate::{CONTROLLER, NAMESPACE};
@@ -242,6 +242,7 @@ impl Named {
             Kind::Secret => self.secrets.contains(key),
             Kind::ConfigMap => {
                 self.config_maps.contains(key)
+                    || key == console::AUTHORITY
                     || matches!(
                         key.split_once('/'),
                         Some((

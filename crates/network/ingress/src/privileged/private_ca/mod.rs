@@ -140,7 +140,7 @@ impl Issuer {
     async fn sync(&mut self, mut ingresses: Vec<Ingress>) -> Result<()> {
         let classes = self.classes.list_typed(None);
         ingresses.retain(|ingress| table::is_ours(ingress, &classes));
-        let settings = table::settings(&classes);
+        let settings = table::settings(&classes).with_console(&ingresses);
         let stored = self.own_secret.get_typed(NAMESPACE, CA_SECRET);
         let acme = self.acme_hosts.get_typed(NAMESPACE, HOLDERS);
         let acme_hosts = acme.map(|map| map.data.unwrap_or_default().into_keys().collect());

@@ -353,3 +353,20 @@ fn only_the_owner_of_a_private_host_gets_its_certificate() {
         assert_eq!(have, want.map(|(hosts, refusals)| (hosts.to_owned(), refusals)), "{hosts}");
     }
 }
+
+#[test]
+fn no_tenant_gets_a_certificate_that_covers_the_consoles_host() {
+    let annotations = "private-domains=lan; acme-hosts=console.lab.lan=ns";
+    let cluster = ClusterNames { domain: "cluster.local".to_owned(), ..ClusterNames::default() };
+
+    for (host, is_issued) in [("console.lab.lan", false), ("*.lab.lan", false), ("shop.lab.lan", true)] {
+        let mut recorded = Claims::default();
+        recorded.add(host, "ns", "1");
+        let ingresses = [crate::tests::console::published("console.lab.lan"), asking_for(host)];
+        let settings = settings(annotations).with_console(&ingresses);
+
+        let all = plan::certificates(&ingresses, &recorded, &settings, &names(annotations), &cluster);
+        assert_eq!(all[0].hosts, ["console.lab.lan"], "{host}");
+        assert_eq!(all[1].hosts.len(), usize::from(is_issued), "{host}");
+    }
+}
