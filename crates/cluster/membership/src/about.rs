@@ -21,6 +21,8 @@ pub struct About {
     pub settings: Settings,
     /// Whether it restarts by itself when they change. False for 0.6.0.
     pub follows_flags: bool,
+    /// Whether it serves the published console. False for 0.6.0.
+    pub serves_console: bool,
     pub last_snapshot: Option<Timestamp>,
     /// Why its latest snapshot was not saved or uploaded.
     pub snapshot_failure: Option<String>,
@@ -42,6 +44,7 @@ impl About {
             installed: config.installed_version.clone(),
             settings: config.shared_flags.clone(),
             follows_flags: true,
+            serves_console: true,
             last_snapshot: (config.last_snapshot)(),
             snapshot_failure: Marker::read(&config.data_dir)
                 .ok()

@@ -1,7 +1,7 @@
 //! The console's Ingress: how it reaches the API servers, and that no tenant gets its requests.
 
 use super::*;
-use crate::config::console::{AUTHORITY, INGRESS, NAMESPACE, PROTOCOL, SERVERS};
+use crate::config::console::{AUTHORITY, INGRESS, PROTOCOL, SERVERS};
 use crate::config::gateway::api::Kind;
 use crate::config::gateway::attach::{Input, attach};
 use crate::config::{gateway, global};
@@ -17,12 +17,9 @@ fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
 
 /// The Ingress that publishes the console at `host`, long after every tenant's object was made.
 pub fn published(host: &str) -> Ingress {
-    let backend = json!({"resource": {"apiGroup": "isopod.io", "kind": "Console", "name": "console"}});
-    read(json!({
-        "metadata": {"namespace": NAMESPACE, "name": INGRESS, "creationTimestamp": "2030-01-01T00:00:00Z"},
-        "spec": {
-            "rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}],
-            "tls": [{"hosts": [host], "secretName": "isopod-console-tls"}]}}))
+    let mut ingress = crate::console::manifest(host, "isopod");
+    ingress["metadata"]["creationTimestamp"] = json!("2030-01-01T00:00:00Z");
+    read(ingress)
 }
 
 /// An Ingress of the tenant `ns` that leads to its Service and brings its own certificate.

@@ -540,9 +540,20 @@ pub fn validity(facts: &Facts, der: &[u8], host: &str, holder: Object) -> Flow<S
     Ok(span(end))
 }
 
+/// The host at which an Ingress publishes the console. It is `None` for any other Ingress.
+pub fn console_host(ingress: &Value) -> Option<String> {
+    let candidate = Some(ingress).filter(|ingress| ingress.name() == ingress::console::INGRESS)?;
+    ingress::console::host(&apimachinery::object::typed(candidate).ok()?).map(str::to_owned)
+}
+
 /// Ends the chain if another Ingress gets all requests of a rule.
 pub fn shadowed(facts: &Facts, ingress: &Value, host: &str, path: &Value) -> Flow {
     let all = facts.list_widely(INGRESS, ingress.namespace()).optional()?.unwrap_or_default();
+    if all.iter().find_map(console_host).is_some_and(|own| own == host) && console_host(ingress).is_none() {
+        let text = format!("{} gets no requests for {host}: that host belongs to the console.", ingress.id());
+        return broken("shadowed-rule", ingress.id(), text).fix("Give the rule another host.").end();
+    }
+
     let is_same = |other: &Value| {
         other["path"] == path["path"] && (other["pathType"] == "Exact") == (path["pathType"] == "Exact")
     };
@@ -583,6 +594,10 @@ pub fn backend<'a>(
     backend: &Value,
 ) -> Flow<(Option<&'a Value>, Vec<Endpoint<'a>>)> {
     let (id, reference) = (ingress.id(), backend.at("service"));
+    if console_host(ingress).is_some() {
+        chain.ok(id.clone(), format!("{id} leads to the console, which every server serves"));
+        return Ok((None, vec![]));
+    }
     if reference.is_null() {
         return broken(
             "unsupported-backend",

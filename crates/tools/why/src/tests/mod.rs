@@ -3,6 +3,7 @@
 mod add_ons;
 mod applications;
 mod cluster;
+mod console;
 mod kubelet;
 mod work;
 

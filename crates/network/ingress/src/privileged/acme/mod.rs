@@ -11,7 +11,7 @@ mod http01;
 mod issuance;
 mod ledger;
 mod order;
-pub(super) mod owners;
+pub(crate) mod owners;
 mod renewal;
 pub mod wildcards;
 

@@ -282,6 +282,10 @@ pub fn check<'a>(
     }
 
     let (port, endpoints) = match own {
+        // No other rule can take a request of the console.
+        Some(_) if ingresses::console_host(object).is_some() => {
+            ingresses::backend(chain, object, &rule["backend"])?
+        }
         Some(own) => {
             // The visitor may get the page of another application than the one that was meant.
             for rival in all(INGRESS)?
