@@ -36,6 +36,10 @@ pub const FIELD_MANAGER: &str = "isopod-compose";
 pub const ADDITIONS_MANAGER: &str = "isopod-compose-additions";
 /// On the Ingress of a `--host`: the flag's value, such as `web:8080=blog.lan`.
 pub const SITE: &str = "compose.isopod.io/site";
+/// On the pods of a service: its name as the file has it.
+pub const SERVICE: &str = "compose.isopod.io/service";
+/// The init container that fills a service's volumes from its image.
+pub const SEED_CONTAINER: &str = "isopod-seed";
 /// On a claim: the name by which all projects of its node know the volume.
 pub const VOLUME_NAME: &str = "compose.isopod.io/volume";
 /// A label on the objects of `run`: the workload of the service that was copied.

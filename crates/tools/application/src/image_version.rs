@@ -1,6 +1,53 @@
 //! Shows an image to people by its version. Commands and JSON have the full reference instead.
 
-use crate::image_names::without_digest;
+use serde::{Deserialize, Serialize};
+
+use crate::image_names::{digest_in, without_digest};
+
+/// The versions that images name in their labels, in the order in which the images were last seen.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Labels(pub Vec<Label>);
+
+/// The version label of one image.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Label {
+    pub digest: String,
+    /// `None` if the image has no such label, so that nobody needs to look again.
+    pub version: Option<String>,
+}
+
+impl Labels {
+    /// The version of the image with this digest.
+    pub fn version(&self, digest: &str) -> Option<&str> {
+        self.0.iter().find(|label| label.digest == digest)?.version.as_deref()
+    }
+
+    /// The version of an image whose name ends with a digest.
+    fn version_of(&self, image: &str) -> Option<&str> {
+        self.version(digest_in(image)?)
+    }
+
+    /// Such as `6.7.1`, or `6.7.1 (3f1c09a27e44)` if `other` has that version too, or only those digits without a label.
+    /// Both images end with digests.
+    pub fn version_or_digits(&self, image: &str, other: &str) -> String {
+        let version = self.version_of(image);
+        match (version, digits(image, version, self.version_of(other))) {
+            (Some(version), Some(digits)) => format!("{version} ({digits})"),
+            (version, digits) => version.or(digits).unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// Such as `ghost:latest (6.7.1)`, or `ghost:6.7.1` if the tag says as much. `None` for an image without a label.
+    /// `other` is the image that is shown beside it, or empty.
+    pub fn labelled_name(&self, image: &str, other: &str) -> Option<String> {
+        let (name, version) = (without_digest(image), self.version_of(image)?);
+        Some(match digits(image, Some(version), self.version_of(other)) {
+            Some(digits) => format!("{name} ({version}, {digits})"),
+            None if name.ends_with(&format!(":{version}")) => name.to_owned(),
+            None => format!("{name} ({version})"),
+        })
+    }
+}
 
 /// The first 12 digits of the image's digest, if a reader needs them: if its `version` is unknown, or is also the
 /// version of the image that is shown beside it.
@@ -28,6 +75,25 @@ pub fn short_name(image: &str, other: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_label_replaces_the_digits_unless_the_image_was_only_rebuilt() {
+        let label = |digest: &str, version: &str| Label {
+            digest: format!("sha256:{digest}"),
+            version: Some(version.into()),
+        };
+        let labels = Labels(vec![label("aa", "1.0"), label("bb", "1.1"), label("cc", "1.1")]);
+
+        for (image, other, version, name) in [
+            ("app:1@sha256:bb", "app:1@sha256:aa", "1.1", Some("app:1 (1.1)")),
+            ("app:1.1@sha256:bb", "", "1.1", Some("app:1.1")),
+            ("app:1@sha256:bb", "app:1@sha256:cc", "1.1 (bb)", Some("app:1 (1.1, bb)")),
+            ("app:1@sha256:dd", "app:1@sha256:aa", "dd", None),
+        ] {
+            assert_eq!(labels.version_or_digits(image, other), version);
+            assert_eq!(labels.labelled_name(image, other).as_deref(), name);
+        }
+    }
 
     #[test]
     fn digits_are_shown_only_where_no_version_tells_images_apart() {

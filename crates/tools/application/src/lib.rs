@@ -10,6 +10,7 @@
 //!
 //! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through [`check`].
 //! [`jobs`] reads what restores and moves have recorded of their work. [`items`] reads the lists of a large cluster.
+//! [`versions`] reads what `isopod update` has found out about an application's images.
 //!
 //! # Invariants
 //!
@@ -47,6 +48,7 @@ mod scope;
 #[cfg(test)]
 mod tests;
 pub mod verdict;
+pub mod versions;
 mod workload;
 
 use client::JsonApi;

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::addresses::Address;
 use crate::compose::Settings;
 use crate::data::Data;
-use crate::deployer::Deployer;
+use crate::deployer::{Deployer, DeployerKind};
 use crate::object_ref::{ObjectRef, namespace_of};
 use crate::workload::{Readiness, Workload};
 
@@ -46,6 +46,12 @@ impl Application {
     /// Names the application as a whole, which is no object of the API.
     pub fn object(&self) -> ObjectRef {
         ObjectRef::new("Application", &self.namespace, &self.name)
+    }
+
+    /// Whether only its deployer may change its images. Compose keeps the images that its workloads have, but every
+    /// other deployer has its own record of them.
+    pub fn is_deployed_by_other(&self) -> bool {
+        self.deployer.as_ref().is_some_and(|deployer| deployer.kind != DeployerKind::Compose)
     }
 
     /// That of its worst workload. Stopped workloads count only if none runs.

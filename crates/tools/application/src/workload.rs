@@ -8,8 +8,9 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use serde::Serialize;
 
-use crate::compose::ONE_OFF;
-use crate::object_ref::{ObjectRef, label, name_of, namespace_of};
+use crate::compose::{ONE_OFF, SEED_CONTAINER, SERVICE};
+use crate::image_names::digest_in;
+use crate::object_ref::{ObjectRef, annotation, label, name_of, namespace_of};
 use crate::objects::Objects;
 
 /// The labels of the containers of `compose run`, and of the pods with which `isopod update` pulls images.
@@ -37,6 +38,16 @@ pub struct ContainerImage {
     pub container: String,
     pub image: String,
     pub is_init: bool,
+    /// The digests that the workload's pods run under this name, such as `sha256:3f1c…`. An imported image has none.
+    #[serde(skip)]
+    pub digests: BTreeSet<String>,
+}
+
+impl ContainerImage {
+    /// Whether it belongs to an init container that Isopod has added, such as the one that fills a service's volumes.
+    pub fn is_isopods_own(&self) -> bool {
+        self.is_init && (self.image.starts_with("isopod.local/") || self.container == SEED_CONTAINER)
+    }
 }
 
 /// A Deployment, StatefulSet, DaemonSet or CronJob, or a Job or pod that none of those controls.
@@ -88,7 +99,8 @@ impl Workload {
             for (container, is_init) in spec.containers.iter().map(|container| (container, false)).chain(init)
             {
                 let image = container.image.clone().unwrap_or_default();
-                images.push(ContainerImage { container: container.name.clone(), image, is_init });
+                let container = container.name.clone();
+                images.push(ContainerImage { container, image, is_init, digests: BTreeSet::new() });
             }
         }
 
@@ -139,6 +151,24 @@ impl Workload {
         let root = if kind == "Pod" { "api" } else { "apis" };
         let [namespace, name] = [namespace, name].map(|text| client::path::query_value(text));
         format!("/{root}/{}/namespaces/{namespace}/{}s/{name}", self.api_version(), kind.to_lowercase())
+    }
+
+    /// The name of its Compose service, as the file has it.
+    pub fn compose_service(&self) -> Option<&str> {
+        annotation(self.template.metadata.as_ref()?, SERVICE)
+    }
+
+    /// Notes the digests that a pod runs, for the containers whose images are still those of the template.
+    fn add_digests(&mut self, pod: &Pod) {
+        let Some(spec) = &pod.spec else { return };
+        for own in &mut self.images {
+            let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+            if containers.any(|found| found.name == own.container && found.image.as_ref() == Some(&own.image))
+            {
+                let status = container_statuses(pod).find(|status| status.name == own.container);
+                own.digests.extend(status.and_then(|status| digest_in(&status.image_id)).map(str::to_owned));
+            }
+        }
     }
 
     /// A label of its pods.
@@ -365,6 +395,7 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
         let workload = &mut workloads[*position];
         workload.pods.insert(name_of(&pod.metadata).to_owned());
         workload.restarts.insert(pod.metadata.uid.clone().unwrap_or_default(), restarts_of(pod));
+        workload.add_digests(pod);
         if !is_ready(pod) {
             workload.unready_restarts = workload.unready_restarts.max(restarts_of(pod));
             workload.is_stuck |= is_stuck(pod);
