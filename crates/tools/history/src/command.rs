@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use application::Application;
+use application::versions::read_labels;
 use futures::future::BoxFuture;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
@@ -262,9 +263,17 @@ impl Arguments {
         }
 
         entries.retain(is_shown);
+        let with_diffs = self.diff.unwrap_or(!query.name.is_empty());
+        if self.output.is_none() && !with_diffs && !query.namespace.is_empty() {
+            let labels = read_labels(&::client::JsonApi::new(kube.clone()), &query.namespace).await;
+            for change in entries.iter_mut().flat_map(|entry| &mut entry.changes) {
+                *change = change.with_labels(&labels);
+            }
+        }
+
         let mut text = match self.output {
             Some(format) => encode(&with_changes(&entries, changes)?, format)?,
-            None => table(&entries, self.diff.unwrap_or(!query.name.is_empty()), &zone),
+            None => table(&entries, with_diffs, &zone),
         };
         if is_abridged && !self.select(changes).is_empty() {
             text += &format!("\n{}", changes::table(self.select(changes), |time| clock(time, &zone)));

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::time::Duration;
 
-use application::image_version::short_name;
+use application::image_version::{Labels, short_name};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use similar::TextDiff;
@@ -38,6 +38,21 @@ impl FieldChange {
         let (before, after) = (self.before.as_ref()?.as_str()?, self.after.as_ref()?.as_str()?);
         let is_one_line = !before.contains('\n') && !after.contains('\n');
         (self.is_of_image() && is_one_line).then(|| [short_name(before, after), short_name(after, before)])
+    }
+
+    /// The change for display, in which each image that has a version label is named by that instead of its digest.
+    pub fn with_labels(&self, labels: &Labels) -> FieldChange {
+        let labelled = |own: &Option<Value>, other: &Option<Value>| {
+            let image = own.as_ref().and_then(Value::as_str).filter(|_| self.is_of_image());
+            let other = other.as_ref().and_then(Value::as_str).unwrap_or_default();
+            image
+                .and_then(|image| labels.labelled_name(image, other))
+                .map(Value::from)
+                .or_else(|| own.clone())
+        };
+
+        let (before, after) = (labelled(&self.before, &self.after), labelled(&self.after, &self.before));
+        FieldChange { path: self.path.clone(), before, after }
     }
 
     /// Like [`FieldChange::lines`], but an image is shown by its version instead of its full reference.
@@ -207,6 +222,10 @@ mod tests {
         assert_eq!(change.to_string(), "c[a].image: app:1 -> app:2");
         assert_eq!(change.short_lines(), ["- app:1", "+ app:2"]);
         assert!(change.lines().concat().contains(&"2".repeat(64)));
+
+        let labels = json!([{"digest": format!("sha256:{}", "2".repeat(64)), "version": "2.5"}]);
+        let labelled = change.with_labels(&serde_json::from_value(labels).unwrap());
+        assert_eq!(labelled.to_string(), "c[a].image: app:1 -> app:2 (2.5)");
     }
 
     #[test]

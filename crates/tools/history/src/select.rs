@@ -71,6 +71,12 @@ impl Write {
                 ENDPOINT_CONTROLLERS.contains(&&*self.user)
             }
             ("", "pods" | "nodes") => false,
+            // The result of a check for updates is nobody's change.
+            ("", "configmaps") => self
+                .before
+                .iter()
+                .chain(&self.after)
+                .any(|state| state.name() == application::versions::CONFIG_MAP),
             _ => self.subresource == "status" && self.after.is_some(),
         }
     }

@@ -526,3 +526,15 @@ async fn the_deletions_of_a_namespace_come_with_their_objects_but_without_secret
     encrypted.0.lock().extend(["secrets", "configmaps"]);
     assert!(page(&history, ADMIN, &query).await.unwrap().warnings[0].ends_with("at rest: configmaps"));
 }
+
+#[tokio::test]
+async fn the_result_of_a_check_for_updates_is_left_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let history = open(directory.path());
+
+    for name in [application::versions::CONFIG_MAP, "settings"] {
+        history.record(write("ConfigMap", &format!("a/{name}"), 0, Value::Null, json!({})));
+    }
+
+    assert_eq!(all(&history).await, ["settings"]);
+}

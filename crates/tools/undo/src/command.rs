@@ -280,6 +280,10 @@ impl Arguments {
     ) -> anyhow::Result<()> {
         let api = JsonApi::new(kube.clone());
         let mut plan = plan_when_settled(kube, &api, target).await?;
+        if let Some(workload) = plan.reverts.iter().find(|revert| !images::images(&revert.live).is_empty()) {
+            let namespace = recovery::object::namespace(&workload.live);
+            plan.labels = application::versions::read_labels(&api, namespace).await;
+        }
 
         let backup = data::backup_before(&plan.reverts, target.reversal.as_ref());
         let update = target.application.as_ref().zip(backup);

@@ -93,7 +93,11 @@ fn reason_to_skip(object: &Value, services_with_selectors: &BTreeSet<Id>) -> Opt
     let controller = controller(object).map(kind);
     let is_generated = match kind(object) {
         ("" | "events.k8s.io", "Event") | ("coordination.k8s.io", _) => true,
-        ("", "ConfigMap") if name(object) == "kube-root-ca.crt" => true,
+        ("", "ConfigMap")
+            if ["kube-root-ca.crt", application::versions::CONFIG_MAP].contains(&name(object)) =>
+        {
+            true
+        }
         ("", "Endpoints") => {
             services_with_selectors.contains(&Id::new(SERVICE, namespace(object), name(object)))
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use application::image_version::Labels;
 use application::jobs::{Job, Kind, Scope};
 use application::updates::{UpdateOutcome, UpdateSummary};
 use application::{Application, ObjectRef};
@@ -55,6 +56,7 @@ impl Changes {
         begins: Timestamp,
         jobs: &[Job],
         application: Option<&Application>,
+        labels: &Labels,
     ) -> Changes {
         let mut items = entries(jobs);
         items.retain(|item| application.is_none_or(|application| item.may_have_written_to(application)));
@@ -71,7 +73,7 @@ impl Changes {
         name_targets(&mut items);
         for item in &mut items {
             let writes: Vec<&Entry> = item.writes.iter().map(|position| &story.entries[*position]).collect();
-            item.change.summary = summary::of(item, &writes);
+            item.change.summary = summary::of(item, &writes, labels);
         }
 
         let application = application.map(|own| (own.namespace.clone(), own.name.clone()));

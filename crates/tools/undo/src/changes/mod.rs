@@ -10,7 +10,9 @@ mod summary;
 mod tests;
 
 use application::Application;
+use application::image_version::Labels;
 use application::jobs::{self, Job};
+use application::versions::read_labels;
 use client::JsonApi;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -59,11 +61,12 @@ impl Changes {
             read => read?,
         };
 
-        Ok(Changes::new(&story, begins, jobs, Some(application)))
+        let labels = read_labels(&api, &application.namespace).await;
+        Ok(Changes::new(&story, begins, jobs, Some(application), &labels))
     }
 
     /// The entries of the journal, whichever applications they concern.
     pub(crate) fn of_journal(jobs: &[Job]) -> Changes {
-        Changes::new(&Story::default(), jiff::Timestamp::MAX, jobs, None)
+        Changes::new(&Story::default(), jiff::Timestamp::MAX, jobs, None, &Labels::default())
     }
 }

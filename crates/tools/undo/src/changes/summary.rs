@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use application::image_version::short_name;
+use application::image_version::{Labels, short_name};
 use history::{Action, ChangeKind, Entry};
 use recovery::object::Id;
 
@@ -14,7 +14,7 @@ use crate::timeline;
 const NAMES_MAX: usize = 2;
 
 /// Such as `changed deployment/web (image)`, or `restore of shop/db from backup 2026-05-01`.
-pub(super) fn of(item: &Item, writes: &[&Entry]) -> String {
+pub(super) fn of(item: &Item, writes: &[&Entry], labels: &Labels) -> String {
     let change = &item.change;
     let objects = describe_objects(&item.objects, writes);
     let places = item.jobs.iter().flat_map(|job| &job.places).map(|place| place.label.clone());
@@ -24,7 +24,9 @@ pub(super) fn of(item: &Item, writes: &[&Entry]) -> String {
     let data = few(subjects.chain(places).chain(values).collect());
 
     if let Some(update) = item.update().filter(|update| !update.changes.is_empty()) {
-        let images = update.changes.iter().map(|image| short_name(&image.new, &image.old));
+        let images = update.changes.iter().map(|image| {
+            labels.labelled_name(&image.new, &image.old).unwrap_or_else(|| short_name(&image.new, &image.old))
+        });
         return format!("update to {}", few(images.collect()));
     }
 

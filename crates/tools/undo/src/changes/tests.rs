@@ -46,7 +46,7 @@ impl Project {
     }
 
     fn changes(&self) -> Changes {
-        Changes::new(&self.stage.story, at(0), &self.jobs, Some(&project_in("shop")))
+        Changes::new(&self.stage.story, at(0), &self.jobs, Some(&project_in("shop")), &Labels::default())
     }
 
     fn last(&self) -> String {
@@ -313,7 +313,9 @@ fn an_interrupted_way_back_of_0_6_0_is_continued_and_a_finished_one_is_not_redon
         job_of_0_6_0("replaced-1", Kind::Restore, "restore", "a"),
         job_of_0_6_0("replaced-2", Kind::WayBack, "trash restore replaced-1", "a"),
     ];
-    let last = |jobs: &[Job]| word(Changes::new(&Story::default(), at(0), jobs, None).choose_last());
+    let last = |jobs: &[Job]| {
+        word(Changes::new(&Story::default(), at(0), jobs, None, &Labels::default()).choose_last())
+    };
     assert_eq!([last(&jobs), last(&jobs[1..])], ["nothing", "nothing"]);
 
     jobs[1].places[0].is_finished = false;

@@ -9,12 +9,13 @@ use super::{Plan, Refill};
 use crate::story::project;
 
 impl Plan {
+    /// The lines that show each image by its version: that of its label, or else of its tag.
     pub fn lines(&self) -> Vec<String> {
-        self.lines_with(FieldChange::short_lines)
+        self.lines_with(|change| change.with_labels(&self.labels).short_lines())
     }
 
     /// `diff` gives the lines for a field that is reverted.
-    pub fn lines_with(&self, diff: fn(&FieldChange) -> Vec<String>) -> Vec<String> {
+    pub fn lines_with(&self, diff: impl Fn(&FieldChange) -> Vec<String>) -> Vec<String> {
         let mut lines = vec![self.title.clone()];
         let mut step = |verb: &str, what: String| lines.push(format!("  {verb:8} {what}"));
 

@@ -15,6 +15,7 @@ use api::value::Read;
 use apimachinery::selector::LabelSelector;
 use application::Deployer;
 use application::check::ReadyResource;
+use application::image_version::Labels;
 use jiff::Timestamp;
 use serde_json::Value;
 use terminal::{CommandLine, command};
@@ -85,6 +86,8 @@ pub struct Facts {
 #[derive(Debug, Default)]
 pub struct Plan {
     pub title: String,
+    /// The versions by which images are shown.
+    pub labels: Labels,
     pub values: Values,
     pub refills: Vec<Refill>,
     /// Directories to take out of the trash, each with the claim that it belongs to.

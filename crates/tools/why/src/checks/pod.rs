@@ -313,7 +313,10 @@ pub fn absent(facts: &Facts, kind: Kind<'_>, pod: &Value, name: &str, cause: &'s
         return Ok(waiting(id.clone(), format!("{id} was created {age} ago; the kubelet will try again.")));
     }
     let command = command!("kubectl get", kind.plural, ..in_namespace(pod.namespace()));
-    let others = all.iter().map(Json::name).filter(|name| *name != "kube-root-ca.crt");
+    let others = all
+        .iter()
+        .map(Json::name)
+        .filter(|name| !["kube-root-ca.crt", application::versions::CONFIG_MAP].contains(name));
     let evidence = match others.clone().count() {
         0 => None,
         1..=6 => Some(format!("The namespace has {}.", list(others))),
