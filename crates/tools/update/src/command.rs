@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, bail, ensure};
 use application::jobs::{self, orphans};
 use application::updates::UpdateSummary;
+use application::versions::read_labels;
 use application::{Application, Readiness};
 use backup::Members;
 use backup::status::Status;
@@ -14,14 +15,15 @@ use recovery::connection::Connection;
 use terminal::{Consent, Output, command};
 use tokio::task::block_in_place;
 
+use crate::check::{Extent, Findings};
 use crate::entry::{self, Interrupted, ONLY_ADMINISTRATORS, UpdateEntry};
 use crate::execute::{Finished, Update};
-use crate::plan::{Backups, Choice, Plan, is_deployed_by_other};
+use crate::plan::{Backups, Choice, Plan};
 use crate::record::{Phase, Record};
 use crate::registry::Answers;
 use crate::survey::Survey;
 use crate::watch::Patience;
-use crate::{Config, UserLogins, helm, listing, logins, notices, registry, workloads};
+use crate::{Config, UserLogins, helm, listing, notices, tag_advice, workloads};
 
 // The arguments of `isopod update`. Clap would take a doc comment for the command's own.
 #[derive(Debug, clap::Args)]
@@ -66,7 +68,7 @@ struct Context<'a, U> {
     api: JsonApi,
 }
 
-fn is_forbidden(error: &anyhow::Error) -> bool {
+pub fn is_forbidden(error: &anyhow::Error) -> bool {
     error.downcast_ref().and_then(ApiError::code) == Some(403)
 }
 
@@ -90,9 +92,8 @@ impl Arguments {
                 bail!("{error}{}", orphans::advice(&context.api, self.namespace.as_deref(), name).await)
             }
         };
-        if is_deployed_by_other(application) {
-            let mut plan =
-                Plan::new(&survey, application, &context.ask(&survey, &[application]).await, &self.choice);
+        if application.is_deployed_by_other() {
+            let mut plan = self.plan_images(&context, &survey, application).await;
             if let Some(advice) = helm::advice(&context.api, application, &plan.changes).await {
                 plan.note(advice);
             }
@@ -107,8 +108,8 @@ impl Arguments {
         let applications = &survey.listing.applications;
         let unfinished = context.unfinished_updates().await?;
         let own =
-            Vec::from_iter(applications.iter().filter(|application| !is_deployed_by_other(application)));
-        let answers = context.ask(&survey, &own).await;
+            Vec::from_iter(applications.iter().filter(|application| !application.is_deployed_by_other()));
+        let answers = context.check(&survey, &own, Extent::Digests).await.answers;
 
         let mut failures = Vec::new();
         let mut unchecked = Vec::new();
@@ -173,11 +174,17 @@ impl Arguments {
             );
         }
 
-        let answers = context.ask(&survey, &Vec::from_iter(&survey.listing.applications)).await;
-        let items = listing::items(&survey, &answers);
-        let advice = context.advice_for_others(&survey, &answers).await;
+        let applications = &survey.listing.applications;
+        let findings = context.check(&survey, &Vec::from_iter(applications), Extent::DigestsAndTags).await;
+        if !self.consent.dry_run {
+            findings.store_and_announce(&context.api, applications).await;
+        }
+
+        let items = listing::items(&survey, &findings.answers, &findings.checks);
+        let advice = context.advice_for_others(&survey, &findings.answers).await;
+        let tag_advice = context.advice_on_tags(applications, &findings).await;
         Output { output: self.consent.output.unwrap_or_default() }
-            .print_list(&items, || listing::text(&items, &advice))
+            .print_list(&items, || listing::text(&items, &advice) + &tag_advice)
     }
 
     /// Reads all anew, because an earlier update of this command may have changed it.
@@ -202,7 +209,8 @@ impl Arguments {
         }
         let outdated_backup = interrupted.as_ref().and_then(Interrupted::outdated_backup);
         let plan = match &interrupted {
-            Some(interrupted) => Plan::continuing(&interrupted.record, outdated_backup.as_deref()),
+            Some(interrupted) => Plan::continuing(&interrupted.record, outdated_backup.as_deref())
+                .with_labels(read_labels(api, namespace).await),
             None => self.plan(context, &survey, &members).await?,
         };
 
@@ -250,6 +258,42 @@ impl Arguments {
         finished.result
     }
 
+    /// Checks one application, and plans the changes of its images. `--all` lists the newer tags once, at its end.
+    async fn plan_images(
+        &self,
+        context: &Context<'_, impl UserLogins>,
+        survey: &Survey,
+        application: &Application,
+    ) -> Plan {
+        let extent = if self.all { Extent::Digests } else { Extent::DigestsAndTags };
+        let findings = context.check(survey, &[application], extent).await;
+        if !self.consent.dry_run {
+            findings.store(&context.api).await;
+        }
+
+        let labels = findings.checks.labels(&application.namespace);
+        let mut plan = Plan::new(survey, application, &findings.answers, &self.choice).with_labels(labels);
+        if extent == Extent::Digests {
+            return plan;
+        }
+
+        let versions = findings.checks.versions_of(application);
+        for line in tag_advice::lines(&context.api, application, &versions).await {
+            plan.note(line.trim_start().to_owned());
+        }
+        for image in &versions.images {
+            let result = findings
+                .checks
+                .0
+                .get(&application.namespace)
+                .and_then(|check| check.images.get(&image.image));
+            if let Some(problem) = result.and_then(|result| result.tags_problem.as_ref()) {
+                plan.note(format!("newer tags of {} may be missing: {problem}", image.image));
+            }
+        }
+        plan
+    }
+
     async fn plan(
         &self,
         context: &Context<'_, impl UserLogins>,
@@ -257,8 +301,7 @@ impl Arguments {
         members: &Members<'_>,
     ) -> Result<Plan> {
         let application = members.all[0];
-        let mut plan =
-            Plan::new(survey, application, &context.ask(survey, &[application]).await, &self.choice);
+        let mut plan = self.plan_images(context, survey, application).await;
         if !plan.acts() {
             return Ok(plan);
         }
@@ -314,7 +357,7 @@ impl<U: UserLogins> Context<'_, U> {
     /// A line for each application that has newer images, and that only its deployer may change.
     async fn advice_for_others(&self, survey: &Survey, answers: &Answers) -> Vec<String> {
         let mut lines = Vec::new();
-        for application in survey.listing.applications.iter().filter(|other| is_deployed_by_other(other)) {
+        for application in survey.listing.applications.iter().filter(|other| other.is_deployed_by_other()) {
             let changes = Plan::new(survey, application, answers, &Choice::default()).changes;
             let Some(deployer) = application.deployer.as_ref().filter(|_| !changes.is_empty()) else {
                 continue;
@@ -329,8 +372,21 @@ impl<U: UserLogins> Context<'_, U> {
         lines
     }
 
-    async fn ask(&self, survey: &Survey, applications: &[&Application]) -> Answers {
-        let queries = logins::queries(&self.api, self.user, survey, applications).await;
-        registry::ask(&self.config.registries, &queries).await
+    /// A paragraph for each application that has newer tags, after an empty line.
+    async fn advice_on_tags(&self, applications: &[Application], findings: &Findings) -> String {
+        let mut text = String::new();
+        for application in applications {
+            let lines =
+                tag_advice::lines(&self.api, application, &findings.checks.versions_of(application)).await;
+            if !lines.is_empty() {
+                text += &format!("\n\n{}/{}:", application.namespace, application.name);
+                text.extend(lines.iter().map(|line| format!("\n  {}", terminal::printable(line))));
+            }
+        }
+        text
+    }
+
+    async fn check(&self, survey: &Survey, applications: &[&Application], extent: Extent) -> Findings {
+        Findings::gather(&self.api, self.user, &self.config.registries, survey, applications, extent).await
     }
 }

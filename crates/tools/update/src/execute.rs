@@ -237,7 +237,7 @@ impl Update<'_> {
         print_line!("{} is updated{caveat}:", record.application);
         let has_manifests = !is_project(&survey, record);
         for change in record.changes.iter().filter(|change| !change.is_internal()) {
-            let versions = notices::describe(self.api, change).await;
+            let versions = notices::describe(self.api, &record.namespace, change).await;
             print_line!("  {}, container {}: {versions}", change.workload(), change.container);
             if has_manifests {
                 print_line!("    image: {}", change.new);

@@ -120,7 +120,7 @@ fn tag_of(image: &str) -> &str {
 
 /// Each `KEY=VALUE` that gives the change's container its new image. Empty if the values do not show which.
 fn assignments_for(values: &BTreeMap<String, String>, change: &Change) -> Vec<String> {
-    let Reference::Tag(image) = Reference::parse(&change.new) else { return Vec::new() };
+    let Reference::Tag(image) = Reference::parse(&change.written) else { return Vec::new() };
     let new_tag = tag_of(&change.new);
 
     let mut assignments = Vec::new();
@@ -134,10 +134,14 @@ fn assignments_for(values: &BTreeMap<String, String>, change: &Change) -> Vec<St
         if *value == change.written && !tag_of(value).is_empty() {
             assignments.push(format!("{key}={}", change.new));
         } else if field == "repository" && has_tag && is_repository_of(value, &change.written) {
-            assignments.push(match values.contains_key(&sibling("digest")) {
-                true => format!("{}={}", sibling("digest"), digest_in(&change.new).unwrap_or_default()),
-                false => format!("{}={new_tag}", sibling("tag")),
-            });
+            let (present_digest, new_digest) = (values.get(&sibling("digest")), digest_in(&change.new));
+            if present_digest.is_none() || new_digest.is_none() {
+                assignments.push(format!("{}={new_tag}", sibling("tag")));
+            }
+            // A digest that stays would win over a newer tag.
+            if present_digest.is_some_and(|present| new_digest.is_some() || !present.is_empty()) {
+                assignments.push(format!("{}={}", sibling("digest"), new_digest.unwrap_or_default()));
+            }
         }
     }
 
@@ -165,6 +169,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_newer_tag_replaces_the_present_one_and_its_digest() {
+        let change = Change { written: "app:1@sha256:a".into(), new: "app:2".into(), ..Change::default() };
+
+        for (digest, expected) in [("", &["tag=2"][..]), ("sha256:a", &["tag=2", "digest="])] {
+            let values = [("repository", "app"), ("tag", "1"), ("digest", digest)];
+            let values = values.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+            assert_eq!(assignments_for(&values, &change), expected);
+        }
+    }
 
     #[test]
     fn the_command_sets_the_value_that_has_the_image() {

@@ -1,7 +1,9 @@
 //! `isopod update`: finds newer images, and installs them so that they can be taken back.
 //!
-//! `survey` finds the images that applications run, and `registry` asks where their tags point now. `listing` prints
-//! that. For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, `switch`
+//! `survey` finds the images that applications run, and `registry` asks where their tags point now, and which
+//! other tags there are. `newer_tags` chooses among those, `check` stores the result, and `listing` prints it.
+//!
+//! For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, `switch`
 //! saves the data and exchanges the images with the pods stopped, `jobs` runs a project's migrations, and `watch` judges
 //! the outcome. If that is bad, the old images are set while the restore holds the pods back, so neither version sees
 //! the other's data.
@@ -13,18 +15,22 @@
 //!
 //! - No pod of an old image runs between the last save of the data and the new images.
 //! - An old migration never runs again.
+//! - A newer tag is named, and never installed.
 //! - What could not be checked is unknown, never current.
 
 #![forbid(unsafe_code)]
 
+mod check;
 mod command;
 mod declarations;
 mod entry;
 mod execute;
 mod helm;
 mod jobs;
+mod labels;
 mod listing;
 mod logins;
+mod newer_tags;
 mod notices;
 mod plan;
 mod pull;
@@ -34,6 +40,7 @@ mod registry;
 mod services;
 mod survey;
 mod switch;
+mod tag_advice;
 pub mod take_back;
 #[cfg(test)]
 mod testing;

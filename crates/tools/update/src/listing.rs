@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use application::image_names::{short, without_digest};
-use application::image_version::short_name;
+use application::image_names::without_digest;
+use application::image_version::{Labels, short_name};
+use application::versions::{Checks, NewerTag, StoredCheck};
 use application::{Application, Deployer};
 use serde::Serialize;
 
-use crate::plan::is_deployed_by_other;
 use crate::registry::Answers;
-use crate::survey::{State, Survey};
+use crate::survey::{ImageUse, State, Survey};
+use crate::tag_advice;
 
 #[derive(Serialize)]
 pub struct Item<'a> {
@@ -22,54 +23,113 @@ pub struct Item<'a> {
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Image<'a> {
     #[serde(flatten)]
     state: State,
     image: &'a str,
     /// Whether a failed update or an undo has taken the newer image back.
-    #[serde(rename = "hasFailed", skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_failed: bool,
+    /// The label of the image that runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
+    /// The label of the image to which the tag has moved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    new_version: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    newer_tags: Vec<NewerTag>,
+    /// Why newer tags may be missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tags_problem: Option<String>,
+    /// The state for people. `None` if the image is current.
+    #[serde(skip)]
+    state_text: Option<String>,
 }
 
-pub fn items<'a>(survey: &'a Survey, answers: &Answers) -> Vec<Item<'a>> {
+/// `checks` has the results of the same check as `answers`.
+pub fn items<'a>(survey: &'a Survey, answers: &Answers, checks: &Checks) -> Vec<Item<'a>> {
+    let unchecked = StoredCheck::default();
     let item = |application: &'a Application| {
-        let images = survey.images_of(application).into_iter().map(|image| {
-            let state = image.state(answers);
-            let written = image.container.image.as_str();
-            let has_failed = matches!(&state, State::Newer { to, .. } if image.has_failed_with(to));
-            Image {
-                image: if state == State::DigestOnly { written } else { without_digest(written) },
-                state,
-                has_failed,
-            }
-        });
-
         let Application { namespace, name, deployer, .. } = application;
-        let is_deployed_by_other = is_deployed_by_other(application);
-        Item { namespace, name, deployer: deployer.as_ref(), is_deployed_by_other, images: images.collect() }
+        let check = checks.0.get(namespace).unwrap_or(&unchecked);
+        let images =
+            survey.images_of(application).iter().map(|image| Image::new(image, answers, check)).collect();
+
+        let is_deployed_by_other = application.is_deployed_by_other();
+        Item { namespace, name, deployer: deployer.as_ref(), is_deployed_by_other, images }
     };
     survey.listing.applications.iter().map(item).filter(|item| !item.images.is_empty()).collect()
 }
 
-/// A row for each image that is not current, and a summary. `advice` is for the applications that others deploy.
+impl<'a> Image<'a> {
+    fn new(image: &ImageUse<'a>, answers: &Answers, check: &StoredCheck) -> Image<'a> {
+        let state = image.state(answers);
+        let written = image.container.image.as_str();
+        let result = check.images.get(without_digest(written)).filter(|_| image.version_tag().is_some());
+
+        let (running, newer) = match &state {
+            State::Newer { from, to } => (Some(from), Some(to)),
+            _ => (image.running.first().map(|running| &running.digest), None),
+        };
+        let version = |digest: Option<&String>| Some(check.labels.version(digest?)?.to_owned());
+        let has_failed = newer.is_some_and(|digest| image.has_failed_with(digest));
+
+        Image {
+            image: if state == State::DigestOnly { written } else { without_digest(written) },
+            has_failed,
+            version: version(running),
+            new_version: version(newer),
+            newer_tags: result.map(|result| result.newer_tags.clone()).unwrap_or_default(),
+            tags_problem: result.and_then(|result| result.tags_problem.clone()),
+            state_text: describe(&state, has_failed, &check.labels),
+            state,
+        }
+    }
+
+    /// A text for each of its rows. A registry that has failed both questions is named once.
+    fn row_texts(&self) -> impl Iterator<Item = String> {
+        let tags = Some(&self.newer_tags).filter(|tags| !tags.is_empty());
+        let tags = tags.map(|tags| format!("newer tags: {}", tag_advice::list(tags)));
+        let is_repeated =
+            |problem: &&String| matches!(&self.state, State::Unknown { reason } if reason == *problem);
+        let problem = self.tags_problem.as_ref().filter(|problem| !is_repeated(problem));
+        let problem = problem.map(|problem| format!("newer tags may be missing: {problem}"));
+
+        [self.state_text.clone(), tags, problem].into_iter().flatten()
+    }
+}
+
+fn describe(state: &State, has_failed: bool, labels: &Labels) -> Option<String> {
+    Some(match state {
+        State::Newer { from, to } => {
+            let (old, new) = (format!("@{from}"), format!("@{to}"));
+            let (from, to) = (labels.version_or_digits(&old, &new), labels.version_or_digits(&new, &old));
+            if has_failed {
+                format!("newer, but was taken back: {to}")
+            } else {
+                format!("newer: {from} -> {to}")
+            }
+        }
+        State::Unknown { reason } => format!("unknown: {reason}"),
+        State::Local => "local: it is from no registry".into(),
+        State::DigestOnly => "digest only: it follows no tag".into(),
+        State::Current => return None,
+    })
+}
+
+/// Rows for each image that is not current or has newer tags, and a summary. `advice` is for the newer images of the
+/// applications that others deploy.
 pub fn text(items: &[Item<'_>], advice: &[String]) -> String {
     let mut rows = vec![["NAMESPACE", "APPLICATION", "DEPLOYER", "IMAGE", "STATE"].map(String::from)];
     for item in items {
+        let deployer = item.deployer.map_or("-", Deployer::title);
         for image in &item.images {
-            let state = match &image.state {
-                State::Newer { to, .. } if image.has_failed => {
-                    format!("newer, but was taken back: {}", short(to))
-                }
-                State::Newer { from, to } => format!("newer: {} -> {}", short(from), short(to)),
-                State::Unknown { reason } => format!("unknown: {reason}"),
-                State::Local => "local: it is from no registry".into(),
-                State::DigestOnly => "digest only: it follows no tag".into(),
-                State::Current => continue,
-            };
-            let deployer = item.deployer.map_or("-", Deployer::title);
             // A digest that the owner has chosen keeps its digits, as another row may have the same tag.
             let name = short_name(image.image, image.image);
-            rows.push([item.namespace, item.name, deployer, &name, &state].map(terminal::printable));
+            for state in image.row_texts() {
+                rows.push([item.namespace, item.name, deployer, &name, &state].map(terminal::printable));
+            }
         }
     }
 
@@ -82,7 +142,13 @@ pub fn text(items: &[Item<'_>], advice: &[String]) -> String {
 
     let mut lines =
         Vec::from_iter((rows.len() > 1).then(|| format!("{}\n", terminal::table(rows).trim_end())));
-    lines.push(format!("Images: {newer} newer, {current} current, {unknown} unknown."));
+    let with_tags =
+        match items.iter().flat_map(|item| &item.images).filter(|image| !image.newer_tags.is_empty()).count()
+        {
+            0 => String::new(),
+            count => format!("; {count} with newer tags"),
+        };
+    lines.push(format!("Images: {newer} newer, {current} current, {unknown} unknown{with_tags}."));
     lines.extend(advice.iter().map(|line| terminal::printable(line)));
 
     let is_due = |image: &Image<'_>| matches!(image.state, State::Newer { .. }) && !image.has_failed;
@@ -109,7 +175,7 @@ mod tests {
         ] {
             let mut objects = deployment("web", "app:1", "app@sha256:old");
             objects[0]["metadata"]["annotations"] = annotations;
-            let text = text(&items(&survey(&objects), &answers(true)), &[]);
+            let text = text(&items(&survey(&objects), &answers(true), &Checks::default()), &[]);
 
             assert_eq!(text.contains("update NAME"), is_advised, "{text}");
         }

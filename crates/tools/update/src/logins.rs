@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use application::versions::Checks;
 use application::{Application, Workload};
 use client::{JsonApi, Resource};
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
@@ -17,12 +18,16 @@ pub async fn queries(
     user: &impl UserLogins,
     survey: &Survey,
     applications: &[&Application],
+    checks: &Checks,
 ) -> BTreeMap<Tag, Query> {
     let mut queries: BTreeMap<Tag, Query> = BTreeMap::new();
     for application in applications {
+        let labels = checks.labels(&application.namespace);
+        let labelled: BTreeSet<String> = labels.0.into_iter().map(|label| label.digest).collect();
+
         let mut secrets = BTreeMap::new();
         for image in survey.images_of(application) {
-            let Some(tag) = image.tag_to_ask() else { continue };
+            let Some(tag) = image.tag_to_ask().cloned().or_else(|| image.version_tag()) else { continue };
             let name = tag.to_string();
             if !secrets.contains_key(&image.workload.object) {
                 secrets.insert(image.workload.object.clone(), pull_secrets(api, image.workload).await);
@@ -34,8 +39,13 @@ pub async fn queries(
                 logins.extend(user.find(&name).await);
             }
 
-            let query = queries.entry(tag.clone()).or_default();
-            query.running.extend(image.running.iter().cloned());
+            let query = queries
+                .entry(tag)
+                .or_insert_with(|| Query { labelled: labelled.clone(), ..Query::default() });
+            query.labelled.retain(|digest| labelled.contains(digest));
+            if image.tag_to_ask().is_some() {
+                query.running.extend(image.running.iter().cloned());
+            }
             logins.retain(|login| !query.logins.contains(login));
             query.logins.extend(logins);
         }

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use application::advice;
 use application::image_names::{digest_in, pinned, short, without_digest};
-use application::{Application, DeployerKind, Readiness, Workload};
+use application::image_version::Labels;
+use application::{Application, Readiness, Workload};
 use backup::{ApplicationData, Members};
 use serde::Serialize;
 use terminal::{WithoutTerminal, command};
@@ -58,11 +59,9 @@ pub struct Plan {
     is_deployed_by_other: bool,
     #[serde(skip)]
     refusal: Option<String>,
-}
-
-/// Compose keeps the images that its workloads have. Every other deployer has its own record of them.
-pub fn is_deployed_by_other(application: &Application) -> bool {
-    application.deployer.as_ref().is_some_and(|deployer| deployer.kind != DeployerKind::Compose)
+    /// The versions by which the images are shown.
+    #[serde(skip)]
+    labels: Labels,
 }
 
 impl Plan {
@@ -71,7 +70,7 @@ impl Plan {
         let mut plan = Plan {
             namespace: application.namespace.clone(),
             application: application.name.clone(),
-            is_deployed_by_other: is_deployed_by_other(application),
+            is_deployed_by_other: application.is_deployed_by_other(),
             ..Plan::default()
         };
 
@@ -155,6 +154,11 @@ impl Plan {
             ));
         }
         plan
+    }
+
+    /// Shows the images by their versions, where they have labels.
+    pub fn with_labels(self, labels: Labels) -> Plan {
+        Plan { labels, ..self }
     }
 
     /// Adds a line for the reader.
@@ -298,10 +302,10 @@ impl terminal::Plan for Plan {
         );
 
         for change in self.changes.iter().filter(|change| !change.is_internal()) {
-            let [old, new] =
-                [&change.old, &change.new].map(|image| short(digest_in(image).unwrap_or_default()));
+            let old = self.labels.version_or_digits(&change.old, &change.new);
+            let new = self.labels.version_or_digits(&change.new, &change.old);
             let what = match self.is_deployed_by_other {
-                true => format!("set the image to {}", change.new),
+                true => format!("from {old} to {new}; set the image to {}", change.new),
                 false => format!("{} from {old} to {new}", without_digest(&change.written)),
             };
             lines.push(format!("  {}, container {}: {what}", change.workload(), change.container));
@@ -348,7 +352,7 @@ fn change(survey: &Survey, application: &Application, image: &ImageUse<'_>, from
     // A stopped project has no pod, and only on its node can the user's login be used.
     nodes.extend(application.project.as_ref().and_then(|project| project.node.clone()));
 
-    let is_of_project = application.deployer.is_some() && !is_deployed_by_other(application);
+    let is_of_project = application.deployer.is_some() && !application.is_deployed_by_other();
     Change {
         kind: workload.object.kind.clone(),
         name: workload.object.name.clone(),

@@ -104,7 +104,7 @@ impl Change {
 
     /// True if this change updates Compose's `isopod-seed` container, which fills a service's volumes.
     pub fn is_internal(&self) -> bool {
-        self.container == "isopod-seed"
+        self.container == application::compose::SEED_CONTAINER
     }
 
     /// Such as `deployment/web`.

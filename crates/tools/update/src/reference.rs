@@ -21,6 +21,18 @@ impl std::fmt::Display for Tag {
     }
 }
 
+impl Tag {
+    /// Such as `docker.io/library/nginx`.
+    pub fn repository_name(&self) -> String {
+        format!("{}/{}", self.registry, self.repository)
+    }
+}
+
+/// `nginx` for `nginx:1`. The name has no digest.
+pub fn without_tag(name: &str) -> &str {
+    name.rsplit_once(':').filter(|_| has_tag(name)).map_or(name, |(repository, _)| repository)
+}
+
 /// What an image's name follows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reference {

@@ -7,8 +7,6 @@ use application::{Application, Readiness, Workload};
 use recovery::typed::annotation;
 use serde::Deserialize;
 
-/// On the pods of a Compose service: its name as the file has it.
-const SERVICE: &str = "compose.isopod.io/service";
 /// On a workload: its service's `depends_on` as JSON.
 const CONDITIONS: &str = "compose.isopod.io/conditions";
 
@@ -17,15 +15,10 @@ struct Dependency {
     condition: String,
 }
 
-/// The name of the workload's Compose service.
-pub fn service_of(workload: &Workload) -> Option<&str> {
-    annotation(workload.template.metadata.as_ref()?, SERVICE)
-}
-
 /// Whether it is the Job of a Compose service, and not one of `compose run`.
 pub fn runs_once(workload: &Workload) -> bool {
     let is_one_off = workload.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ONE_OFF));
-    workload.object.kind == "Job" && service_of(workload).is_some() && !is_one_off
+    workload.object.kind == "Job" && workload.compose_service().is_some() && !is_one_off
 }
 
 fn depends_on(workload: &Workload) -> BTreeMap<String, Dependency> {
@@ -37,7 +30,8 @@ fn depends_on(workload: &Workload) -> BTreeMap<String, Dependency> {
 /// Whether another service waits for its success.
 pub fn is_awaited(application: &Application, job: &Workload) -> bool {
     application.workloads.iter().flat_map(depends_on).any(|(service, dependency)| {
-        Some(service.as_str()) == service_of(job) && dependency.condition == "service_completed_successfully"
+        Some(service.as_str()) == job.compose_service()
+            && dependency.condition == "service_completed_successfully"
     })
 }
 
@@ -53,7 +47,8 @@ pub fn prerequisites<'a>(application: &'a Application, workload: &Workload) -> V
     let mut found: Vec<&Workload> = Vec::new();
     let mut pending = Vec::from_iter(depends_on(workload).into_keys());
     while let Some(service) = pending.pop() {
-        let named = application.workloads.iter().find(|other| service_of(other) == Some(service.as_str()));
+        let named =
+            application.workloads.iter().find(|other| other.compose_service() == Some(service.as_str()));
         if let Some(named) = named.filter(|named| found.iter().all(|known| known.object != named.object)) {
             pending.extend(depends_on(named).into_keys());
             found.push(named);

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec}
 use recovery::typed::annotation;
 use serde::Serialize;
 
+use crate::newer_tags::is_version;
 use crate::reference::{Reference, Tag};
 use crate::registry::{Answers, Running};
 use crate::services;
@@ -203,7 +204,7 @@ impl ImageUse<'_> {
 
     /// Whether this is the name of its workload, or of its Compose service.
     pub fn is_of(&self, name: &str) -> bool {
-        self.workload.object.name == name || services::service_of(self.workload) == Some(name)
+        self.workload.object.name == name || self.workload.compose_service() == Some(name)
     }
 
     fn is_of_job(&self) -> bool {
@@ -214,6 +215,14 @@ impl ImageUse<'_> {
     pub fn tag_to_ask(&self) -> Option<&Tag> {
         match &self.reference {
             Reference::Tag(tag) if !self.running.is_empty() => Some(tag),
+            _ => None,
+        }
+    }
+
+    /// Its tag, if that is a version in a registry. Newer tags matter also beside a digest, and without a pod.
+    pub fn version_tag(&self) -> Option<Tag> {
+        match Reference::parse(&self.container.image) {
+            Reference::Tag(tag) if self.reference != Reference::Local && is_version(&tag.tag) => Some(tag),
             _ => None,
         }
     }

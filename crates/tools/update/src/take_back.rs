@@ -51,9 +51,9 @@ async fn roll_back(
 ) -> Result<()> {
     let consent = request.consent;
     let outdated_backup = interrupted.outdated_backup();
-    if !consent
-        .approve(&config.cluster, &Plan::taking_back(&interrupted.record, outdated_backup.as_deref()))?
-    {
+    let labels = application::versions::read_labels(api, &interrupted.record.namespace).await;
+    let plan = Plan::taking_back(&interrupted.record, outdated_backup.as_deref()).with_labels(labels);
+    if !consent.approve(&config.cluster, &plan)? {
         return Ok(());
     }
 

@@ -57,6 +57,6 @@ pub fn survey(objects: &[Value]) -> Survey {
 pub fn answers(is_reachable: bool) -> Answers {
     let tag = Tag { registry: "docker.io".into(), repository: "library/app".into(), tag: "1".into() };
     let old = Running { digest: "sha256:old".into(), architecture: None };
-    let answer = Answer { digest: "sha256:new".into(), outdated: [old].into() };
+    let answer = Answer { digest: "sha256:new".into(), outdated: [old].into(), labels: Vec::new() };
     [(tag, if is_reachable { Ok(answer) } else { Err("it does not answer".into()) })].into()
 }

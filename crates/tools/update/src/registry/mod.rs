@@ -1,30 +1,42 @@
-//! Asks registries whether a tag still points to the images that run.
+//! Asks registries whether a tag still points to the images that run, and which other tags there are.
 //!
 //! A tag that has not moved costs one HEAD request, which Docker Hub does not count as a pull. An index also gets a new
 //! digest when only another platform's image changes, so indexes whose digests differ are read and compared.
+//! Only if the tag has moved are the version labels of the images read, each once.
 
 mod endpoints;
 mod session;
+mod tags;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
+use application::image_version::Label;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 use http::{Method, Response, StatusCode};
 use kubelet::DockerConfig;
 pub use kubelet::cri::api::AuthConfig as Login;
 use kubelet::runtime::containerd::Registries;
 use serde::Deserialize;
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use self::session::{FailingHosts, Session, header};
+pub use self::tags::TagList;
+use crate::labels::version_in;
+use crate::newer_tags::is_version;
 use crate::reference::Tag;
 
+/// How many tags of one registry are asked about at once.
 const TAGS_AT_ONCE: usize = 4;
+const REGISTRIES_AT_ONCE: usize = 32;
+/// After this, an image is shown by its digest.
+const LABEL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What the node on this machine knows about registries. The default is for a machine without one.
 #[derive(Default)]
@@ -63,7 +75,10 @@ pub struct Running {
 #[derive(Default)]
 pub struct Query {
     pub logins: Vec<Login>,
+    /// Empty if only the repository's other tags are wanted.
     pub running: BTreeSet<Running>,
+    /// The digests whose labels are known already.
+    pub labelled: BTreeSet<String>,
 }
 
 /// Where a tag points now.
@@ -72,67 +87,128 @@ pub struct Answer {
     pub digest: String,
     /// Those of the running images that differ from it.
     pub outdated: BTreeSet<Running>,
+    /// The labels that were read, of its image and of the outdated ones.
+    pub labels: Vec<Label>,
 }
 
 /// For each tag, the answer or why there is none.
 pub type Answers = BTreeMap<Tag, Result<Answer, String>>;
 
+/// The tags of each repository, by names such as `docker.io/library/nginx`.
+pub type TagLists = BTreeMap<String, TagList>;
+
+/// Asks where the tags point of which images run.
 pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Answers {
-    let hosts = &FailingHosts::default();
-    let asking = queries.iter().map(|(tag, query)| async move {
-        let answer = ask_endpoints(settings, hosts, tag, query).await;
-        (tag.clone(), answer.map_err(|error| format!("{error:#}")))
+    // A rate limit that only the requests for labels meet must leave no image unchecked.
+    let (hosts, label_hosts) = (&FailingHosts::default(), &FailingHosts::default());
+
+    let wanted = queries.iter().filter(|(_, query)| !query.running.is_empty());
+    let asking = wanted.map(|(tag, query)| {
+        let question = async move |mut session: Session<'_>, logins: &[Login]| {
+            let head = session.open(logins).await?;
+            let (mut answer, images) = compare(&session, tag, &head, &query.running).await?;
+            answer.labels = read_labels(&session.noting_failures_in(label_hosts), tag, query, &images).await;
+            Ok(answer)
+        };
+        let answer =
+            async move { (tag.clone(), ask_endpoints(settings, hosts, tag, &query.logins, question).await) };
+        (tag, answer)
     });
-    futures::stream::iter(asking).buffer_unordered(TAGS_AT_ONCE).collect().await
+    by_registry(asking).await.into_iter().collect()
 }
 
-/// The error is that of the first endpoint, which is the one that the administrator has chosen.
-async fn ask_endpoints(
+/// Lists each repository once of which a tag is a version.
+pub async fn list_tags(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> TagLists {
+    let mut repositories: BTreeMap<String, (&Tag, Vec<Login>)> = BTreeMap::new();
+    for (tag, query) in queries.iter().filter(|(tag, _)| is_version(&tag.tag)) {
+        let (_, logins) = repositories.entry(tag.repository_name()).or_insert((tag, Vec::new()));
+        let new: Vec<Login> = query.logins.iter().filter(|login| !logins.contains(login)).cloned().collect();
+        logins.extend(new);
+    }
+
+    let hosts = &FailingHosts::default();
+    let listing = repositories.into_iter().map(|(name, (tag, logins))| {
+        let question =
+            async |mut session: Session<'_>, logins: &[Login]| tags::list(&mut session, logins).await;
+        let list = async move {
+            let list = ask_endpoints(settings, hosts, tag, &logins, question).await;
+            (name, list.unwrap_or_else(|reason| TagList { tags: Vec::new(), problem: Some(reason) }))
+        };
+        (tag, list)
+    });
+    by_registry(listing).await.into_iter().collect()
+}
+
+/// Runs the requests about each tag. Each registry has its own queue, so that one that fails delays no other.
+async fn by_registry<'a, F: Future>(requests: impl Iterator<Item = (&'a Tag, F)>) -> Vec<F::Output> {
+    let mut queues: BTreeMap<&str, Vec<F>> = BTreeMap::new();
+    for (tag, request) in requests {
+        queues.entry(&tag.registry).or_default().push(request);
+    }
+
+    let queues = queues
+        .into_values()
+        .map(|queue| stream::iter(queue).buffer_unordered(TAGS_AT_ONCE).collect::<Vec<_>>());
+    stream::iter(queues).buffer_unordered(REGISTRIES_AT_ONCE).concat().await
+}
+
+/// Puts a question to a registry's endpoints until one answers it. The error is that of the first endpoint, which is the
+/// one that the administrator has chosen.
+async fn ask_endpoints<'a, T>(
     settings: &NodeSettings,
-    hosts: &FailingHosts,
-    tag: &Tag,
-    query: &Query,
-) -> Result<Answer> {
+    hosts: &'a FailingHosts,
+    tag: &'a Tag,
+    own_logins: &[Login],
+    question: impl AsyncFn(Session<'a>, &[Login]) -> Result<T>,
+) -> Result<T, String> {
+    let endpoints = endpoints::of_registry(settings.hosts_dir.as_deref(), &tag.registry);
     let mut first_error = None;
-    for endpoint in endpoints::of_registry(settings.hosts_dir.as_deref(), &tag.registry)? {
+
+    for endpoint in endpoints.map_err(|error| format!("{error:#}"))? {
         let host = endpoint.host.clone();
-        let mut logins = query.logins.clone();
+        let mut logins = own_logins.to_vec();
         logins.extend(settings.docker_config.logins(&tag.to_string()));
         logins.extend(settings.registries.login(&host));
 
-        let asking = async {
-            let mut session = Session::new(endpoint, tag, hosts)?;
-            let head = session.open(&logins).await?;
-            compare(&session, tag, &head, &query.running).await
-        };
-        match asking.await {
+        match async { question(Session::new(endpoint, tag, hosts)?, &logins).await }.await {
             Ok(answer) => return Ok(answer),
-            Err(error) => first_error = first_error.or(Some(error.context(host))),
+            Err(error) => first_error = first_error.or(Some(format!("{host}: {error:#}"))),
         }
     }
-    Err(first_error.unwrap_or_else(|| anyhow!("no endpoint of {} may resolve tags", tag.registry)))
+    Err(first_error.unwrap_or_else(|| format!("no endpoint of {} may resolve tags", tag.registry)))
 }
 
+/// An outdated image, or the image that would replace one.
+struct ComparedImage {
+    /// Of its index, if it has one.
+    digest: String,
+    /// The digest of its manifest for the node's architecture.
+    manifest: String,
+    /// What its index says about that manifest.
+    annotations: Value,
+}
+
+/// Returns the answer without its labels, and the images that differ.
 async fn compare(
     session: &Session<'_>,
     tag: &Tag,
     head: &Response<Bytes>,
     running: &BTreeSet<Running>,
-) -> Result<Answer> {
+) -> Result<(Answer, Vec<ComparedImage>)> {
     let digest = match header(head, "docker-content-digest") {
         "" => format!("sha256:{:x}", Sha256::digest(read(session, &tag.tag).await?)),
         digest => digest.to_owned(),
     };
-    let is_hash = |hash: &str| hash.len() == 64 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
-    ensure!(digest.strip_prefix("sha256:").is_some_and(is_hash), "its answer has no SHA-256 digest");
+    ensure!(is_digest(&digest), "its answer has no SHA-256 digest");
 
     let others: Vec<&Running> = running.iter().filter(|image| image.digest != digest).collect();
-    let mut outdated = BTreeSet::new();
+    let mut answer = Answer { digest, outdated: BTreeSet::new(), labels: Vec::new() };
+    let mut differing = Vec::new();
     if others.is_empty() {
-        return Ok(Answer { digest, outdated });
+        return Ok((answer, differing));
     }
 
-    let newest = Manifest::read(session, &digest, head).await?;
+    let newest = Manifest::read(session, &answer.digest, head).await?;
     for image in others {
         let head = session.manifest(Method::HEAD, &image.digest).await?;
         let present = match head.status() {
@@ -145,10 +221,54 @@ async fn compare(
         let offered = newest.images_for(architecture);
         ensure!(!offered.is_empty(), "the tag has no image for {}", architecture.unwrap_or("Linux"));
         if !is_same(&offered, &present.images_for(architecture)) {
-            outdated.insert(image.clone());
+            answer.outdated.insert(image.clone());
+            differing.extend(present.image_for(&image.digest, architecture));
+            differing.extend(newest.image_for(&answer.digest, architecture));
         }
     }
-    Ok(Answer { digest, outdated })
+    Ok((answer, differing))
+}
+
+fn is_digest(text: &str) -> bool {
+    let is_hash = |hash: &str| hash.len() == 64 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+    text.strip_prefix("sha256:").is_some_and(is_hash)
+}
+
+/// Leaves out the labels that cannot be read. An annotation in an index costs no further request.
+async fn read_labels(
+    session: &Session<'_>,
+    tag: &Tag,
+    query: &Query,
+    images: &[ComparedImage],
+) -> Vec<Label> {
+    let mut labels: Vec<Label> = Vec::new();
+    for ComparedImage { digest, manifest, annotations } in images {
+        let mut version = version_in(annotations, &tag.repository);
+        if labels.iter().any(|label| label.digest == *digest)
+            || version.is_none() && query.labelled.contains(digest)
+        {
+            continue;
+        }
+
+        if version.is_none() {
+            let reading = tokio::time::timeout(LABEL_TIMEOUT, read_configuration(session, manifest));
+            let Ok(Ok(configuration)) = reading.await else { continue };
+            version = version_in(&configuration["config"]["Labels"], &tag.repository);
+        }
+        labels.push(Label { digest: digest.clone(), version });
+    }
+    labels
+}
+
+async fn read_configuration(session: &Session<'_>, manifest: &str) -> Result<Value> {
+    ensure!(is_digest(manifest), "its index has an invalid digest");
+    let manifest: Value = serde_json::from_slice(&read(session, manifest).await?)?;
+    let digest = manifest["config"]["digest"].as_str().filter(|digest| is_digest(digest));
+    let digest = digest.context("the manifest names no configuration")?;
+
+    let response = session.get(session.url(&format!("blobs/{digest}"))?).await?.response;
+    ensure!(response.status().is_success(), "it answers {} for a configuration", response.status());
+    Ok(serde_json::from_slice(response.body())?)
 }
 
 /// One side may be an index with several variants of an architecture, and the other one of those images.
@@ -172,6 +292,8 @@ enum Manifest {
 struct IndexEntry {
     digest: String,
     platform: Option<Platform>,
+    #[serde(default)]
+    annotations: Value,
 }
 
 #[derive(Deserialize)]
@@ -194,6 +316,18 @@ impl Manifest {
         }
         let index: Index = serde_json::from_slice(&read(session, digest).await?).context("read an index")?;
         Ok(Manifest::Index(index.manifests))
+    }
+
+    /// The first image that a node of this architecture could run. `digest` is this manifest's own.
+    fn image_for(&self, digest: &str, architecture: Option<&str>) -> Option<ComparedImage> {
+        let manifest = self.images_for(architecture).pop_first()?;
+        let annotations = match self {
+            Manifest::Image(_) => Value::Null,
+            Manifest::Index(entries) => {
+                entries.iter().find(|entry| entry.digest == manifest)?.annotations.clone()
+            }
+        };
+        Some(ComparedImage { digest: digest.to_owned(), manifest: manifest.to_owned(), annotations })
     }
 
     /// The digests of the images that a node of this architecture could run.

@@ -1,4 +1,4 @@
-//! Requests for the manifests of one repository at one endpoint: logins, redirects and rate limits.
+//! Requests for the manifests, blobs and tags of one repository at one endpoint: logins, redirects and rate limits.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::ErrorKind;
@@ -22,9 +22,9 @@ use super::Login;
 use super::endpoints::Endpoint;
 use crate::reference::Tag;
 
-const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
+const ACCEPTED_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.oci.image.manifest.v1+json, \
-    application/vnd.docker.distribution.manifest.v2+json";
+    application/vnd.docker.distribution.manifest.v2+json, */*";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const BODY_BYTES_MAX: usize = 4 << 20;
 const REDIRECTS_MAX: usize = 5;
@@ -77,9 +77,9 @@ impl RateLimits {
 type Authorizations = HashMap<Origin, String>;
 
 /// The response at the end of a request's redirects.
-struct Reply {
-    origin: Origin,
-    response: Response<Bytes>,
+pub struct Reply {
+    pub url: Url,
+    pub response: Response<Bytes>,
 }
 
 /// Whether a request has failed on its way, and may succeed a moment later.
@@ -133,60 +133,83 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Asks for the head of the tag's manifest, and answers the challenge of each host on the way.
+    /// Asks for the head of the tag's manifest, with the logins that this needs.
+    pub async fn open(&mut self, logins: &[Login]) -> Result<Response<Bytes>> {
+        let url = self.url(&format!("manifests/{}", self.tag.tag))?;
+        let Reply { response, .. } = self.authenticate(Method::HEAD, url, logins).await?;
+        match response.status().as_u16() {
+            200 => Ok(response),
+            404 => bail!("it has no such tag"),
+            _ => bail!("it answers {}", response.status()),
+        }
+    }
+
+    /// Makes the session's first request, and answers the challenge of each host on the way. Fails if access is refused.
     ///
     /// The endpoint gets each login, and then none. The logins are not meant for a host to which it redirects.
-    pub async fn open(&mut self, logins: &[Login]) -> Result<Response<Bytes>> {
-        let url = self.manifest_url(&self.tag.tag)?;
+    pub async fn authenticate(&mut self, method: Method, url: Url, logins: &[Login]) -> Result<Reply> {
         let own = url.origin();
-        let mut reply = self.send(Method::HEAD, url.clone(), &self.authorizations, "").await?;
+        let mut reply = self.send(method.clone(), url.clone(), &self.authorizations, "").await?;
 
         let mut challengers = HashSet::new();
         while reply.response.status() == StatusCode::UNAUTHORIZED
             && challengers.len() <= REDIRECTS_MAX
-            && challengers.insert(reply.origin.clone())
+            && challengers.insert(reply.url.origin())
         {
-            let challenger = reply.origin.clone();
+            let challenger = reply.url.origin();
             let challenge = header(&reply.response, WWW_AUTHENTICATE.as_str()).to_owned();
             let offered = if challenger == own { logins } else { &[] };
 
             for login in offered.iter().map(Some).chain([None]) {
                 let Some(authorization) = self.answer(&challenge, login).await? else { continue };
                 self.authorizations.insert(challenger.clone(), authorization);
-                reply = self.send(Method::HEAD, url.clone(), &self.authorizations, "").await?;
-                if reply.response.status().is_success() || reply.origin != challenger {
+                reply = self.send(method.clone(), url.clone(), &self.authorizations, "").await?;
+                if reply.response.status().is_success() || reply.url.origin() != challenger {
                     break;
                 }
             }
         }
 
-        let Reply { origin, response } = reply;
-        match response.status().as_u16() {
-            200 => Ok(response),
+        let origin = reply.url.origin();
+        match reply.response.status().as_u16() {
             401 | 403 if origin != own => bail!(
                 "it redirects to {}, which demands a login, or has no such repository",
                 origin.ascii_serialization()
             ),
             401 | 403 if logins.is_empty() => bail!("it demands a login, or has no such repository"),
             401 | 403 => bail!("it refuses the login, or has no such repository"),
-            404 => bail!("it has no such tag"),
-            _ => bail!("it answers {}", response.status()),
+            _ => Ok(reply),
         }
     }
 
     /// `reference` is a tag or a digest.
     pub async fn manifest(&self, method: Method, reference: &str) -> Result<Response<Bytes>> {
-        Ok(self.send(method, self.manifest_url(reference)?, &self.authorizations, "").await?.response)
+        let url = self.url(&format!("manifests/{reference}"))?;
+        Ok(self.send(method, url, &self.authorizations, "").await?.response)
     }
 
-    fn manifest_url(&self, reference: &str) -> Result<Url> {
-        let Tag { registry, repository, .. } = self.tag;
-        let mut url = Url::parse(&format!("{}/{repository}/manifests/{reference}", self.endpoint.api))?;
-        // A mirror of several registries learns from this which one is meant.
-        if self.endpoint.host.trim_start_matches("registry-1.") != registry {
+    pub async fn get(&self, url: Url) -> Result<Reply> {
+        self.send(Method::GET, url, &self.authorizations, "").await
+    }
+
+    /// The same session, whose failures are noted in `hosts` from now on.
+    pub fn noting_failures_in(self, hosts: &'a FailingHosts) -> Session<'a> {
+        Session { hosts, ..self }
+    }
+
+    /// The URL of a path within the repository, such as `tags/list`.
+    pub fn url(&self, path: &str) -> Result<Url> {
+        Ok(self.for_registry(Url::parse(&format!("{}/{}/{path}", self.endpoint.api, self.tag.repository))?))
+    }
+
+    /// Adds the parameter from which a mirror of several registries learns which one is meant.
+    pub fn for_registry(&self, mut url: Url) -> Url {
+        let registry = &self.tag.registry;
+        let is_mirror = self.endpoint.host.trim_start_matches("registry-1.") != registry;
+        if is_mirror && url.query_pairs().all(|(name, _)| name != "ns") {
             url.query_pairs_mut().append_pair("ns", registry);
         }
-        Ok(url)
+        url
     }
 
     /// The header `Authorization` for a challenge. `None` if this login does not get one.
@@ -258,7 +281,7 @@ impl<'a> Session<'a> {
                 self.hosts.rate_limits.check(host)?;
             }
             if !response.status().is_redirection() || !form.is_empty() {
-                return Ok(Reply { origin, response });
+                return Ok(Reply { url, response });
             }
             url = url.join(header(&response, LOCATION.as_str()))?;
         }
@@ -303,7 +326,7 @@ impl<'a> Session<'a> {
         let mut outcome = Err(outbound::Error::NoAddress);
         for client in &self.clients {
             let mut request = Request::builder().method(method).uri(url.as_str());
-            request = request.header(USER_AGENT, "isopod-update").header(ACCEPT, MANIFEST_TYPES);
+            request = request.header(USER_AGENT, "isopod-update").header(ACCEPT, ACCEPTED_TYPES);
             if let Some(authorization) = authorization {
                 request = request.header(AUTHORIZATION, authorization);
             }

@@ -71,11 +71,30 @@ impl Registry {
         let query = |number: usize| {
             let tag = Tag { registry: self.host.clone(), repository: "app".into(), tag: number.to_string() };
             let running = Running { digest: digest(running), architecture: Some("amd64".into()) };
-            (tag, Query { logins: logins.to_vec(), running: [running].into() })
+            (
+                tag,
+                Query {
+                    logins: logins.to_vec(),
+                    running: [running].into(),
+                    labelled: ['a', 'b'].map(digest).into(),
+                },
+            )
         };
 
         let answers = ask(&NodeSettings::default(), &(0..tags).map(query).collect()).await;
         answers.into_values().map(|answer| answer.map(|answer| !answer.outdated.is_empty())).collect()
+    }
+
+    /// The query about a tag of `app`, of which the image b runs.
+    fn query(&self, tag: &str, logins: &[Login]) -> (Tag, Query) {
+        let tag = Tag { registry: self.host.clone(), repository: "app".into(), tag: tag.into() };
+        let running = [Running { digest: digest('b'), architecture: None }].into();
+        (tag, Query { logins: logins.to_vec(), running, labelled: BTreeSet::new() })
+    }
+
+    async fn list(&self, logins: &[Login]) -> TagList {
+        let queries = ["1", "2", "latest"].map(|tag| self.query(tag, logins)).into();
+        list_tags(&NodeSettings::default(), &queries).await.pop_first().unwrap().1
     }
 }
 
@@ -186,4 +205,94 @@ async fn a_redirect_to_a_host_that_demands_a_login_is_named() {
     let error = vanity.ask(1, 'a', &[login("right")]).await.remove(0).unwrap_err();
     assert!(error.contains(&format!("redirects to http://{}", target.host)), "{error}");
     assert!(!target.has_seen("Basic"));
+}
+
+fn page(tag: &str, next: &str) -> Reply {
+    response(200, &[("link", &format!(r#"<{next}>; rel="next""#))], &json!({"tags": [tag]}).to_string())
+}
+
+#[tokio::test]
+async fn the_pages_of_tags_are_followed_with_the_token_of_the_first() {
+    let registry = Registry::with_token("granted", |path| match path.split_once("last=") {
+        None => page("1", "/v2/app/tags/list?last=1"),
+        Some((_, "1")) => page("2", "list?last=2"),
+        Some(_) => Reply::json(&json!({"tags": null})),
+    });
+
+    let list = registry.list(&[]).await;
+    assert_eq!((list.tags.join(" "), list.problem), ("1 2".to_owned(), None));
+}
+
+#[tokio::test]
+async fn a_list_that_is_cut_keeps_its_tags_and_says_why() {
+    let other = Registry::start(|_, _| page("9", "/"));
+    let foreign = format!("http://{}/v2/app/tags/list", other.host);
+
+    for (next, tags, problem) in [
+        ("/again".to_owned(), tags::PAGES_MAX, "the list is too long"),
+        ("/missing".to_owned(), 1, "404"),
+        ("/garbage".to_owned(), 1, "no list of tags"),
+        (foreign, 1, "another host"),
+    ] {
+        let registry = Registry::with_token("granted", move |path| match path {
+            "/missing" => response(404, &[], ""),
+            "/garbage" => Reply::json(&json!({})),
+            _ => page("1", &next),
+        });
+
+        let list = registry.list(&[login("right")]).await;
+        assert_eq!(list.tags.len(), tags, "{problem}");
+        assert!(list.problem.as_ref().is_some_and(|text| text.contains(problem)), "{:?}", list.problem);
+    }
+    assert!(other.requests.lock().is_empty());
+}
+
+#[tokio::test]
+async fn a_registry_that_never_answers_delays_no_other() {
+    // Its name sorts first, and it has enough tags to fill a shared queue.
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (asked, was_asked) = tokio::sync::oneshot::channel();
+    let mut asked = Some(asked);
+    let working = Registry::start(move |_, _| {
+        asked.take().map(|asked| asked.send(()));
+        found('b')
+    });
+
+    let mut queries: BTreeMap<Tag, Query> = BTreeMap::new();
+    for number in 0..=2 * TAGS_AT_ONCE {
+        let (mut tag, query) = working.query(&number.to_string(), &[]);
+        tag.registry = match number {
+            0 => working.host.replace("127.0.0.1", "localhost"),
+            _ => silent.local_addr().unwrap().to_string(),
+        };
+        queries.insert(tag, query);
+    }
+
+    let settings = NodeSettings::default();
+    tokio::select! {
+        _ = ask(&settings, &queries) => panic!("the silent registry has answered"),
+        outcome = tokio::time::timeout(Duration::from_secs(15), was_asked) => outcome.unwrap().unwrap(),
+    }
+}
+
+#[tokio::test]
+async fn the_versions_of_a_moved_tag_come_from_the_index_or_else_from_the_configuration() {
+    // The tag points to the index a, whose image is annotated. The image b has the configuration c.
+    let version = |text: &str| json!({"org.opencontainers.image.version": text});
+    let registry = Registry::start(move |request, _| {
+        if request.contains(&digest('b')) {
+            return Reply::json(&json!({"config": {"digest": digest('c')}}));
+        }
+        if request.contains(&format!("/blobs/{}", digest('c'))) {
+            return Reply::json(&json!({"config": {"Labels": version("1.0")}}));
+        }
+        let index = json!({"manifests": [{"digest": digest('1'), "annotations": version("1.1")}]});
+        response(200, &[("content-type", INDEX), ("docker-content-digest", &digest('a'))], &index.to_string())
+    });
+
+    let answers = ask(&NodeSettings::default(), &[registry.query("1", &[])].into()).await;
+
+    let labels = application::image_version::Labels(answers.into_values().next().unwrap().unwrap().labels);
+    assert_eq!(['b', 'a'].map(|digit| labels.version(&digest(digit))), [Some("1.0"), Some("1.1")]);
+    assert!(!registry.has_seen(&digest('1')));
 }

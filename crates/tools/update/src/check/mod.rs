@@ -1,0 +1,154 @@
+//! One check for updates: asks the registries, keeps the result in each namespace, and tells the notifier what is new.
+//!
+//! `results` merges what was found with what is stored (pure), and `store` writes it.
+
+mod results;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use application::Application;
+use application::image_names::pinned;
+use application::image_version::Label;
+use application::versions::{Checks, StoredCheck};
+use client::JsonApi;
+use futures::{StreamExt as _, future, stream};
+use jiff::Timestamp;
+
+use self::results::{News, Results};
+use crate::registry::{self, Answers, NodeSettings, TagLists};
+use crate::survey::Survey;
+use crate::{UserLogins, labels, logins, notices};
+
+const LABELS_AT_ONCE: usize = 4;
+/// The labels that the nodes have not sent by then are read at the next check.
+const NODES_TIMEOUT: Duration = Duration::from_secs(15);
+/// How many images a notification names.
+const NEWS_LINES_MAX: usize = 20;
+
+/// What to ask the registries.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Extent {
+    /// Only where the present tags point, which is all that an update installs.
+    Digests,
+    DigestsAndTags,
+}
+
+/// What a check has found.
+pub struct Findings {
+    pub answers: Answers,
+    /// The stored results, with the new ones merged in.
+    pub checks: Checks,
+    /// The new results, by namespace.
+    results: BTreeMap<String, Results>,
+}
+
+impl Findings {
+    /// Asks about the images of some of the survey's applications. It stores nothing.
+    pub async fn gather(
+        api: &JsonApi,
+        user: &impl UserLogins,
+        settings: &NodeSettings,
+        survey: &Survey,
+        applications: &[&Application],
+        extent: Extent,
+    ) -> Findings {
+        // A user who may not read the earlier results cannot store new ones either, and learns of it then.
+        let mut checks = Checks::read(api, survey.listing.namespace.as_deref()).await.unwrap_or_default();
+        let node_labels = read_node_labels(api, survey, applications, &checks).await;
+        for (namespace, label) in &node_labels {
+            checks.0.entry(namespace.clone()).or_default().labels.0.push(label.clone());
+        }
+
+        let queries = logins::queries(api, user, survey, applications, &checks).await;
+        let listing_tags = async {
+            match extent {
+                Extent::Digests => TagLists::new(),
+                Extent::DigestsAndTags => registry::list_tags(settings, &queries).await,
+            }
+        };
+        let (answers, tag_lists) = future::join(registry::ask(settings, &queries), listing_tags).await;
+
+        let mut results = results::by_namespace(survey, applications, &answers, &tag_lists, Timestamp::now());
+        for (namespace, label) in node_labels {
+            results.entry(namespace).or_default().labels.insert(0, label);
+        }
+        Findings::new(answers, checks, results)
+    }
+
+    fn new(answers: Answers, mut checks: Checks, results: BTreeMap<String, Results>) -> Findings {
+        for (namespace, results) in &results {
+            results.merge_into(checks.0.entry(namespace.clone()).or_default());
+        }
+        Findings { answers, checks, results }
+    }
+
+    /// Stores the results, and returns the namespaces in which that has worked. A failure is only a warning.
+    pub async fn store(&self, api: &JsonApi) -> BTreeSet<&str> {
+        let edits = self.results.iter().map(|(namespace, results)| {
+            (namespace.as_str(), |stored: &mut StoredCheck| results.merge_into(stored))
+        });
+        store::edit_all(api, edits, "isopod applications and the console will not show this result").await
+    }
+
+    /// Stores the results, and has the notifier post the versions that wait and that it has not been given before.
+    pub async fn store_and_announce(&self, api: &JsonApi, applications: &[Application]) {
+        // Without a record of what was announced, every check would announce it again.
+        let stored = self.store(api).await;
+        let applications = applications.iter().filter(|own| stored.contains(own.namespace.as_str()));
+        let News { mut lines, waiting } = News::find(&self.checks, applications);
+        if lines.is_empty() {
+            return;
+        }
+
+        if lines.len() > NEWS_LINES_MAX {
+            let left_out = lines.split_off(NEWS_LINES_MAX).len();
+            lines.push(format!("and {left_out} more"));
+        }
+        lines.push("To see what to do, run: isopod update\n".to_owned());
+        if !notices::post_news(api, &lines.join("\n")).await {
+            return;
+        }
+
+        let edits = waiting.iter().map(|(namespace, versions)| {
+            (namespace.as_str(), |stored: &mut StoredCheck| results::mark_announced(stored, versions))
+        });
+        store::edit_all(api, edits, "the new versions will be announced again").await;
+    }
+}
+
+/// Reads the labels of the running images that no check has seen, each with its namespace. The nodes have these images,
+/// whereas Docker Hub would count a request for each as a pull.
+async fn read_node_labels(
+    api: &JsonApi,
+    survey: &Survey,
+    applications: &[&Application],
+    checks: &Checks,
+) -> Vec<(String, Label)> {
+    let mut wanted = BTreeMap::new();
+    for application in applications {
+        for image in survey.images_of(application).iter().filter(|image| image.tag_to_ask().is_some()) {
+            let pods = survey.pods_of(image.workload);
+            let node = pods.iter().find_map(|pod| pod.spec.as_ref()?.node_name.clone());
+            let Some(node) = node.or_else(|| application.project.as_ref()?.node.clone()) else { continue };
+
+            let seen = checks.0.get(&application.namespace).map_or(&[][..], |check| &check.labels.0);
+            for running in
+                image.running.iter().filter(|own| seen.iter().all(|label| label.digest != own.digest))
+            {
+                let name = pinned(&image.container.image, &running.digest, false);
+                wanted.insert((application.namespace.clone(), running.digest.clone()), (node.clone(), name));
+            }
+        }
+    }
+
+    let reading = wanted.into_iter().map(|((namespace, digest), (node, image))| async move {
+        let version = labels::read_on_node(api, &node, &image).await.ok()?;
+        Some((namespace, Label { digest, version }))
+    });
+    let read = stream::iter(reading).buffer_unordered(LABELS_AT_ONCE).filter_map(future::ready);
+    read.take_until(tokio::time::sleep(NODES_TIMEOUT)).collect().await
+}

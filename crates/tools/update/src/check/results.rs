@@ -1,0 +1,225 @@
+//! Turns the registries' answers into what each namespace stores, and finds what is news. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use application::Application;
+use application::image_names::{digest_in, without_digest};
+use application::image_version::Label;
+use application::versions::{Checks, ImageVersion, MovedTag, NewerTag, StoredCheck};
+use jiff::Timestamp;
+
+use crate::newer_tags::newer_tags;
+use crate::registry::{Answers, TagLists};
+use crate::survey::{ImageUse, Survey};
+
+/// How many labels of images that no longer run a namespace keeps, for the history and for undo.
+const EARLIER_LABELS_MAX: usize = 200;
+/// How many announced versions that no longer wait a namespace keeps, in case they wait again.
+const EARLIER_ANNOUNCEMENTS_MAX: usize = 100;
+
+/// What one check has found in one namespace.
+#[derive(Debug, Default)]
+pub struct Results {
+    time: Timestamp,
+    /// By the names in the pod templates, without their digests.
+    images: BTreeMap<String, ImageResult>,
+    pub labels: Vec<Label>,
+    /// The names and the digests of all images in the namespace. `None` if some workloads could not be read.
+    in_use: Option<BTreeSet<String>>,
+}
+
+/// What one check has found about one tag. A question that was not asked leaves the stored answer as it is.
+#[derive(Debug, Default)]
+struct ImageResult {
+    /// Where the tag points, or why that is unknown. `outdated` is empty if the tag has not moved.
+    target: Option<Result<MovedTag, String>>,
+    /// The newer tags, and why some may be missing.
+    tags: Option<(Vec<NewerTag>, Option<String>)>,
+}
+
+/// The results for the namespaces of the applications that were asked about.
+pub fn by_namespace(
+    survey: &Survey,
+    applications: &[&Application],
+    answers: &Answers,
+    tag_lists: &TagLists,
+    time: Timestamp,
+) -> BTreeMap<String, Results> {
+    let mut all: BTreeMap<String, Results> = BTreeMap::new();
+    for application in applications {
+        for image in survey.images_of(application) {
+            if image.tag_to_ask().is_some() || image.version_tag().is_some() {
+                let new = || Results { time, ..Results::default() };
+                all.entry(application.namespace.clone()).or_insert_with(new).add(&image, answers, tag_lists);
+            }
+        }
+    }
+
+    for workload in survey.workloads().filter(|_| survey.listing.unread.is_empty()) {
+        let Some(results) = all.get_mut(&workload.object.namespace) else { continue };
+        for container in &workload.images {
+            let names = [without_digest(&container.image)].into_iter().chain(digest_in(&container.image));
+            let in_use = results.in_use.get_or_insert_default();
+            in_use.extend(names.map(str::to_owned).chain(container.digests.iter().cloned()));
+        }
+    }
+    all
+}
+
+impl Results {
+    fn add(&mut self, image: &ImageUse<'_>, answers: &Answers, tag_lists: &TagLists) {
+        let answer = image.tag_to_ask().and_then(|tag| answers.get(tag));
+        let listed = image.version_tag().and_then(|tag| Some((tag_lists.get(&tag.repository_name())?, tag)));
+        if answer.is_none() && listed.is_none() {
+            return;
+        }
+
+        let result = self.images.entry(without_digest(&image.container.image).to_owned()).or_default();
+        if let Some((list, tag)) = listed {
+            result.tags.get_or_insert_with(|| (newer_tags(&tag.tag, &list.tags), list.problem.clone()));
+        }
+
+        match answer {
+            None => {}
+            Some(Err(reason)) => result.target = Some(Err(reason.clone())),
+            Some(Ok(answer)) => {
+                let unmoved =
+                    MovedTag { to: answer.digest.clone(), was_taken_back: true, ..MovedTag::default() };
+                let Ok(moved) = result.target.get_or_insert(Ok(unmoved)) else { return };
+                for running in image.running.iter().filter(|running| answer.outdated.contains(running)) {
+                    moved.outdated.insert(running.digest.clone());
+                    moved.was_taken_back &= image.has_failed_with(&answer.digest);
+                }
+
+                // The other digests in the answer may be those of other namespaces.
+                let is_own =
+                    |label: &&Label| label.digest == moved.to || moved.outdated.contains(&label.digest);
+                self.labels.extend(answer.labels.iter().filter(is_own).cloned());
+            }
+        }
+    }
+
+    /// Replaces what this check has answered, keeps the earlier findings where it has failed, and drops what is gone.
+    pub fn merge_into(&self, stored: &mut StoredCheck) {
+        for (name, ImageResult { target, tags }) in &self.images {
+            let image = stored.images.entry(name.clone()).or_default();
+            image.time = Timestamp::from_second(self.time.as_second()).unwrap_or_default();
+
+            if let Some(target) = target {
+                image.problem = target.as_ref().err().cloned();
+            }
+            if let Some(Ok(moved)) = target {
+                image.moved = merged(image.moved.take(), moved);
+            }
+            if let Some((newer, problem)) = tags {
+                if problem.is_none() || image.newer_tags.is_empty() {
+                    image.newer_tags.clone_from(newer);
+                }
+                image.tags_problem.clone_from(problem);
+            }
+        }
+
+        for label in &self.labels {
+            match stored.labels.0.iter_mut().find(|known| known.digest == label.digest) {
+                Some(known) => known.version = known.version.take().or(label.version.clone()),
+                None => stored.labels.0.push(label.clone()),
+            }
+        }
+
+        let Some(in_use) = &self.in_use else { return };
+        stored.images.retain(|name, _| in_use.contains(name));
+        let offered: BTreeSet<&String> =
+            stored.images.values().filter_map(|image| Some(&image.moved.as_ref()?.to)).collect();
+        let is_needed = |label: &Label| in_use.contains(&label.digest) || offered.contains(&label.digest);
+        drop_oldest(&mut stored.labels.0, EARLIER_LABELS_MAX, is_needed);
+    }
+}
+
+/// What was outdated stays so while the tag does. It may belong to an application that this check has left out.
+fn merged(earlier: Option<MovedTag>, found: &MovedTag) -> Option<MovedTag> {
+    let earlier = earlier.filter(|earlier| earlier.to == found.to);
+    if found.outdated.is_empty() {
+        return earlier;
+    }
+
+    let mut moved = found.clone();
+    moved.outdated.extend(earlier.into_iter().flat_map(|earlier| earlier.outdated));
+    Some(moved)
+}
+
+/// Drops the first items that are not needed, until at most `spare_max` of that kind are left.
+fn drop_oldest<T>(items: &mut Vec<T>, spare_max: usize, is_needed: impl Fn(&T) -> bool) {
+    let mut surplus = items.iter().filter(|item| !is_needed(item)).count().saturating_sub(spare_max);
+    items.retain(|item| {
+        let is_dropped = surplus > 0 && !is_needed(item);
+        surplus -= usize::from(is_dropped);
+        !is_dropped
+    });
+}
+
+/// The versions that the notifier has not been given yet.
+#[derive(Debug, Default)]
+pub struct News {
+    /// Such as `blog/blog: ghost:6.7.1 -> 6.7.4, 7.0.1 (major)`.
+    pub lines: Vec<String>,
+    /// All versions that wait, by namespace, as [`StoredCheck::announced`] names them.
+    pub waiting: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl News {
+    pub fn find<'a>(checks: &Checks, applications: impl Iterator<Item = &'a Application>) -> News {
+        let mut news = News::default();
+        for application in applications {
+            let Application { namespace, name, .. } = application;
+            let Some(check) = checks.0.get(namespace) else { continue };
+
+            for image in checks.versions_of(application).images {
+                let mut versions = new_versions(&image);
+                news.waiting
+                    .entry(namespace.clone())
+                    .or_default()
+                    .extend(versions.iter().map(|(key, _)| key.clone()));
+
+                versions.retain(|(key, _)| !check.announced.contains(key));
+                if !versions.is_empty() {
+                    let texts: Vec<String> = versions.into_iter().map(|(_, text)| text).collect();
+                    let line = format!("{namespace}/{name}: {} -> {}", image.image, texts.join(", "));
+                    news.lines.push(terminal::printable(&line));
+                }
+            }
+        }
+        news
+    }
+}
+
+/// The versions that wait for an image, each with the name under which it is announced once, and a text for people. A
+/// rebuild of the running version is no new version.
+fn new_versions(image: &ImageVersion) -> Vec<(String, String)> {
+    let repository = crate::reference::without_tag(&image.image);
+    let mut versions = Vec::new();
+
+    if let Some(newer) = image.newer_image.as_ref().filter(|newer| !newer.was_taken_back) {
+        match &newer.version {
+            Some(_) if newer.version == image.version => {}
+            Some(version) => versions.push((format!("{repository}:{version}"), version.clone())),
+            None => {
+                let digits = application::image_names::short(&newer.digest);
+                versions.push((format!("{repository}@{digits}"), format!("a newer image ({digits})")));
+            }
+        }
+    }
+    for newer in &image.newer_tags {
+        let key = format!("{repository}:{}", newer.tag);
+        if versions.iter().all(|(known, _)| *known != key) {
+            versions.push((key, newer.to_string()));
+        }
+    }
+    versions
+}
+
+/// Records that all versions that wait in a namespace have been announced.
+pub fn mark_announced(stored: &mut StoredCheck, waiting: &BTreeSet<String>) {
+    let new: Vec<String> = waiting.iter().filter(|key| !stored.announced.contains(key)).cloned().collect();
+    stored.announced.extend(new);
+    drop_oldest(&mut stored.announced, EARLIER_ANNOUNCEMENTS_MAX, |key| waiting.contains(key));
+}

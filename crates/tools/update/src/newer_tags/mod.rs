@@ -1,0 +1,243 @@
+//! Decides which tags of a repository are newer versions of the one that runs. Pure.
+//!
+//! Tags follow no standard, so only tags of the same *form* are compared: the same text before and after the version, and
+//! as many numbers in it. `16-alpine` leads to `17-alpine`, but neither to `17`, `17.2-alpine` nor `18beta1-alpine`.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use application::versions::NewerTag;
+
+/// How far a major version may be from the one before it. MariaDB went from 5 to 10, whereas a tag 14.3.9 beside 5.1.2 is
+/// an accident of packaging. Large numbers, which count builds, may grow by half.
+const MAJOR_STEP_MAX: u64 = 6;
+/// From here on, a number is a date or a build's number, unless the running tag has as large a number in its place.
+const STAMP_MIN: u64 = 100_000;
+const YEARS: RangeInclusive<u64> = 2000..=2099;
+/// The lengths of an abbreviated or full hash of a commit.
+const HASH_LENGTHS: RangeInclusive<usize> = 7..=64;
+/// The words of a suffix whose number counts rebuilds, as in `-ls250` and `-r5`, or names a base that gets replaced.
+const COUNTERS: [&str; 4] = ["ls", "r", "alpine", "k3s"];
+const PRERELEASES: [&str; 5] = ["alpha", "beta", "rc", "a", "b"];
+
+/// A tag that names a version, such as `v1.2.3-r5`.
+struct Version<'a> {
+    /// The text before the numbers, such as `v`.
+    prefix: &'a str,
+    numbers: Vec<u64>,
+    /// Whether a number has a leading zero, as in `24.04`.
+    is_padded: bool,
+    /// The text after the numbers, without a prerelease's mark, and with `#` for each counter and hash, such as `-r#`.
+    suffix: String,
+    counters: Vec<u64>,
+    is_prerelease: bool,
+}
+
+/// Whether a tag names a version, so that a repository's other tags are worth listing.
+pub fn is_version(tag: &str) -> bool {
+    Version::parse(tag).is_some()
+}
+
+/// The newest tags of the same form as `running`, the nearest first: the newest of its minor version, the newest of its
+/// major version, and the newest of all. Each is named only if it is higher than the one before.
+pub fn newer_tags(running: &str, tags: &[String]) -> Vec<NewerTag> {
+    let Some(running) = Version::parse(running) else { return Vec::new() };
+    let mut family: Vec<(&String, Version<'_>)> =
+        tags.iter().filter_map(|tag| Some((tag, Version::parse(tag)?))).collect();
+    family.retain(|(_, version)| {
+        !version.is_prerelease && version.prefix == running.prefix && version.suffix == running.suffix
+    });
+
+    let mut candidates: Vec<_> = family.iter().filter(|(_, version)| version.can_follow(&running)).collect();
+    let majors = plausible_majors(&running, &candidates, &family);
+    candidates.retain(|(_, version)| majors.contains(&version.numbers[0]));
+
+    let mut newest: BTreeMap<Step, &(&String, Version<'_>)> = BTreeMap::new();
+    for candidate in candidates {
+        let known = newest.entry(running.step_to(&candidate.1)).or_insert(candidate);
+        if candidate.1.rank() > known.1.rank() {
+            *known = candidate;
+        }
+    }
+    newest
+        .into_iter()
+        .map(|(step, (tag, _))| NewerTag { tag: (*tag).clone(), is_major: step >= Step::Breaking })
+        .collect()
+}
+
+/// How far a version is from the running one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Patch,
+    Minor,
+    /// Another minor version below 1.0, which by convention may change anything.
+    Breaking,
+    /// Another major version, or another month: a date does not say how much has changed.
+    Major,
+}
+
+/// The first numbers that continue the running version's without a leap. After a leap, a number counts only if the
+/// repository has it both alone and in a longer version, as `26` and `26.1`. A stray tag has no such alias.
+fn plausible_majors(
+    running: &Version<'_>,
+    candidates: &[&(&String, Version<'_>)],
+    family: &[(&String, Version<'_>)],
+) -> BTreeSet<u64> {
+    let majors = |is_alone: bool| -> BTreeSet<u64> {
+        let chosen = family.iter().filter(|(_, version)| (version.numbers.len() == 1) == is_alone);
+        chosen.map(|(_, version)| version.numbers[0]).collect()
+    };
+    let (aliases, releases) = (majors(true), majors(false));
+
+    let mut last = running.numbers[0];
+    let mut plausible = BTreeSet::from([last]);
+    for major in candidates.iter().map(|(_, version)| version.numbers[0]).collect::<BTreeSet<u64>>() {
+        let is_near = major - last <= MAJOR_STEP_MAX.max(last / 2);
+        if is_near || aliases.contains(&major) && releases.contains(&major) {
+            plausible.insert(major);
+            last = major;
+        }
+    }
+    plausible
+}
+
+impl<'a> Version<'a> {
+    fn parse(tag: &'a str) -> Option<Version<'a>> {
+        if !tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
+            return None;
+        }
+
+        let mut starts = tag.match_indices(|next: char| next.is_ascii_digit()).map(|(start, _)| start);
+        starts.find_map(|start| Version::parse_at(tag, start))
+    }
+
+    /// Reads the tag as one whose numbers begin at `start`. After a word, one number is no version, as in `pr-123`.
+    fn parse_at(tag: &'a str, start: usize) -> Option<Version<'a>> {
+        let (prefix, text) = tag.split_at(start);
+        let word = prefix.strip_suffix('v').unwrap_or(prefix);
+        let follows_word = word.ends_with('-') || word.strip_suffix('.').is_some_and(is_word);
+        if !word.is_empty() && !follows_word || is_hash(text.split('-').next()?) {
+            return None;
+        }
+
+        let (digits, rest) = split_numbers(text);
+        let numbers: Vec<u64> = digits.iter().map(|digits| digits.parse().ok()).collect::<Option<_>>()?;
+        if follows_word && numbers.len() == 1 && !is_date(digits[0]) {
+            return None;
+        }
+
+        let (rest, is_prerelease) = without_prerelease(rest);
+        let (suffix, counters) = split_counters(rest);
+        let is_padded = digits.iter().any(|digits| digits.len() > 1 && digits.starts_with('0'));
+        Some(Version { prefix, numbers, is_padded, suffix, counters, is_prerelease })
+    }
+
+    /// Orders the versions of one form.
+    fn rank(&self) -> (&[u64], bool, &[u64]) {
+        (&self.numbers, !self.is_prerelease, &self.counters)
+    }
+
+    /// Whether this version of the same prefix and suffix is higher than `running`, and has numbers of the same kind.
+    fn can_follow(&self, running: &Version<'_>) -> bool {
+        let is_stamp = |(own, theirs): (&u64, &u64)| *own >= STAMP_MIN && *theirs < own / 10;
+        // Ubuntu's 24.04 follows 23.10, but a padded date does not follow 5.1.2.
+        let is_other_scheme = self.is_padded && !running.is_padded && running.numbers[0] < 10;
+
+        self.numbers.len() == running.numbers.len()
+            && self.rank() > running.rank()
+            && !self.numbers.iter().zip(&running.numbers).any(is_stamp)
+            && !(is_other_scheme && self.numbers[0] >= 10)
+    }
+
+    fn step_to(&self, newer: &Version<'_>) -> Step {
+        let kept = self.numbers.iter().zip(&newer.numbers).take_while(|(own, theirs)| own == theirs).count();
+        match kept {
+            _ if kept == self.numbers.len() => Step::Patch,
+            0 => Step::Major,
+            1 if YEARS.contains(&self.numbers[0]) => Step::Major,
+            1 if self.numbers[0] == 0 => Step::Breaking,
+            1 => Step::Minor,
+            _ => Step::Patch,
+        }
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphabetic())
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Whether digits are a day such as `20240131`, with or without a time after it.
+fn is_date(text: &str) -> bool {
+    is_number(text) && text.len() >= 8 && text.starts_with("20") && ("01"..="12").contains(&&text[4..6])
+}
+
+/// Whether a text is the hash of a commit, which may happen to have only digits.
+fn is_hash(text: &str) -> bool {
+    HASH_LENGTHS.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit()) && !is_date(text)
+}
+
+/// Splits `1.2.3-alpine` into its numbers and `-alpine`. A date such as `2024-01-31T10-00-00Z` has other separators.
+fn split_numbers(text: &str) -> (Vec<&str>, &str) {
+    let split_digits = |text| -> (&str, &str) {
+        let text: &str = text;
+        text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
+    };
+    let (first, mut rest) = split_digits(text);
+    let is_dashed_date = first.parse().is_ok_and(|year| YEARS.contains(&year)) && rest.starts_with('-');
+    let separators: &[char] = if is_dashed_date { &['-', 'T'] } else { &['.'] };
+
+    let mut numbers = vec![first];
+    while let Some((number, after)) = rest.strip_prefix(separators).map(split_digits)
+        && !number.is_empty()
+        && (!is_dashed_date || number.len() == 2)
+    {
+        numbers.push(number);
+        rest = after;
+    }
+    (numbers, rest)
+}
+
+/// Removes a mark such as `-rc.1` or `b2` from the beginning of a suffix, and says whether there was one.
+fn without_prerelease(suffix: &str) -> (&str, bool) {
+    let text = suffix.strip_prefix(['-', '.']).unwrap_or(suffix);
+    let (mark, rest) = text.split_at(text.find('-').unwrap_or(text.len()));
+    let word = mark.trim_end_matches(|last: char| last.is_ascii_digit() || last == '.');
+
+    let is_mark = PRERELEASES.iter().any(|known| known.eq_ignore_ascii_case(word)) && !is_hash(mark);
+    if is_mark { (rest, true) } else { (suffix, false) }
+}
+
+/// Splits `-debian-12-r5` into the form `-debian-12-r#` and its counters. Other numbers, as in `-pg16`, name a variant.
+fn split_counters(suffix: &str) -> (String, Vec<u64>) {
+    let mut form = String::new();
+    let mut counters = Vec::new();
+
+    for (position, piece) in suffix.split_inclusive(['-', '_']).enumerate() {
+        let part = piece.trim_end_matches(['-', '_']);
+        let name = COUNTERS
+            .into_iter()
+            .find(|name| part.strip_prefix(name).is_some_and(|number| number.split('.').all(is_number)));
+        // A bare number counts builds if it follows the version, as in `1.2.3-4`.
+        let is_bare_counter = is_date(part) || position == 1 && is_number(part);
+
+        if is_hash(part) {
+            form.push('#');
+        } else if name.is_some() || is_bare_counter {
+            let name = name.unwrap_or_default();
+            counters.extend(part[name.len()..].split('.').filter_map(|number| number.parse::<u64>().ok()));
+            form.push_str(name);
+            form.push_str(if name.is_empty() { "+" } else { "#" });
+        } else {
+            form.push_str(part);
+        }
+        form.push_str(&piece[part.len()..]);
+    }
+    (form, counters)
+}

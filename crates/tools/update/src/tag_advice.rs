@@ -1,0 +1,44 @@
+//! Tells an application's owner how to move to newer tags, which no command installs.
+
+use application::Application;
+use application::image_names::without_digest;
+use application::versions::{ImageVersion, NewerTag, Versions};
+use client::JsonApi;
+
+use crate::helm;
+use crate::record::Change;
+use crate::reference::without_tag;
+
+/// Such as `1.2.9, 2.0.1 (major)`.
+pub fn list(tags: &[NewerTag]) -> String {
+    tags.iter().map(NewerTag::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// The lines that say where each tag is written, and that advise a backup. Empty if no image has newer tags.
+pub async fn lines(api: &JsonApi, application: &Application, versions: &Versions) -> Vec<String> {
+    let mut lines = Vec::new();
+    for image in &versions.images {
+        let Some(nearest) = image.newer_tags.first() else { continue };
+        lines.push(format!("{} has newer tags: {}", image.image, list(&image.newer_tags)));
+        lines.extend(image.where_to_change.iter().map(|place| format!("  {place}")));
+
+        let command = helm::advice(api, application, &changes(application, image, nearest)).await;
+        lines.extend(command.map(|command| format!("  {command}")));
+    }
+
+    let backup = versions.backup_command.iter();
+    lines.extend(
+        backup.map(|command| format!("A new major version may migrate the data. Before it, run: {command}")),
+    );
+    lines
+}
+
+/// The changes that would give each container of the image the newer tag.
+fn changes(application: &Application, image: &ImageVersion, newer: &NewerTag) -> Vec<Change> {
+    let containers = application.workloads.iter().flat_map(|workload| &workload.images);
+    let own = containers.filter(|container| without_digest(&container.image) == image.image);
+
+    let new = format!("{}:{}", without_tag(&image.image), newer.tag);
+    own.map(|container| Change { written: container.image.clone(), new: new.clone(), ..Change::default() })
+        .collect()
+}
