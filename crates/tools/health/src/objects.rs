@@ -88,6 +88,7 @@ mod tests {
                 evidence: vec!["hidden".into()],
                 changed: hidden.clone(),
                 fix: hidden,
+                log: None,
                 way_back: None,
                 abandon: None,
                 takes_back: None,

@@ -115,6 +115,9 @@ pub struct Step {
     /// What to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
+    /// The log that `fix` advises to read. The console shows it, instead of the command that prints it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log: Option<Box<Log>>,
     /// The command that takes back unfinished work, or a change after which its application has not answered.
     #[serde(rename = "wayBack", skip_serializing_if = "Option::is_none")]
     pub way_back: Option<String>,
@@ -133,6 +136,17 @@ pub struct Step {
     /// When a node that is down stopped reporting, if its condition shows that already.
     #[serde(skip)]
     pub since: Option<jiff::Timestamp>,
+}
+
+/// A log of a pod in the namespace of its step's object.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Log {
+    pub pod: String,
+    /// `None` for the pod's default container.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container: Option<String>,
+    /// Whether it is the log of the container's previous run.
+    pub previous: bool,
 }
 
 /// The Compose project, Helm release or controller that an object comes from.

@@ -2,10 +2,11 @@
 
 use jiff::SignedDuration;
 use serde_json::Value;
+use terminal::{CommandLine, command};
 
-use crate::answer::{Answer, Object, Step, Verdict};
+use crate::answer::{Answer, Log, Object, Step, Verdict};
 use crate::facts::{Facts, Flow, Stop, Unread};
-use crate::words::line;
+use crate::words::{in_namespace, line};
 
 /// How long a component may take for something before its silence is a fault.
 pub const PATIENCE: SignedDuration = SignedDuration::from_secs(10);
@@ -23,6 +24,7 @@ pub fn step(verdict: Verdict, object: Object, text: impl AsRef<str>) -> Step {
         evidence: vec![],
         changed: None,
         fix: None,
+        log: None,
         way_back: None,
         abandon: None,
         takes_back: None,
@@ -66,7 +68,15 @@ impl Step {
     }
 
     pub fn fix(self, text: impl AsRef<str>) -> Step {
-        Step { fix: Some(line(text.as_ref())), ..self }
+        Step { fix: Some(line(text.as_ref())), log: None, ..self }
+    }
+
+    /// Advises to read a log of a pod in `namespace`.
+    pub(crate) fn see_log(self, namespace: &str, log: Log) -> Step {
+        let container = CommandLine::flags("-c", log.container.as_deref());
+        let command = command!("kubectl logs", log.pod, ..in_namespace(namespace), ..container)
+            .words(if log.previous { "--previous" } else { "" });
+        Step { log: Some(Box::new(log)), ..self.fix(format!("See {command}")) }
     }
 
     pub(crate) fn quotes_log(&self) -> bool {
@@ -76,7 +86,7 @@ impl Step {
     /// Only waiting, unless it has been so for longer than [`PATIENCE`].
     pub(crate) fn after(self, duration: SignedDuration) -> Step {
         match duration < PATIENCE {
-            true => Step { verdict: Verdict::Waiting, cause: None, fix: None, ..self },
+            true => Step { verdict: Verdict::Waiting, cause: None, fix: None, log: None, ..self },
             false => self,
         }
     }

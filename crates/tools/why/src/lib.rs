@@ -54,8 +54,8 @@ mod turns;
 pub mod words;
 
 pub use answer::{
-    Absence, AbsentNodes, Answer, DeployedBy, Depth, Error, Object, Options, Overview, Problem, Question,
-    Step, Verdict,
+    Absence, AbsentNodes, Answer, DeployedBy, Depth, Error, Log, Object, Options, Overview, Problem,
+    Question, Step, Verdict,
 };
 pub use checks::node::{MORE_POD_RANGES, NO_POD_RANGE};
 pub use checks::silence::is_ignored;

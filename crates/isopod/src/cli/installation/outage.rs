@@ -42,6 +42,7 @@ impl Outage {
             fix: Some(self.fix),
             way_back: None,
             takes_back: None,
+            log: None,
             abandon: None,
             deployer: None,
         }

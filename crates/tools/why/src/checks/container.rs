@@ -2,15 +2,14 @@
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use terminal::command;
 
 use super::{causes, image, pod, probes, progress};
-use crate::answer::{Object, Step, Verdict};
+use crate::answer::{Log, Object, Step, Verdict};
 use crate::chain::{Chain, PATIENCE, broken, doubt, stopped, unknown, waiting};
 use crate::facts::{Flow, Optional, event_time};
 use crate::inputs;
 use crate::json::{Json, Read};
-use crate::words::{between, count, in_namespace, says, span};
+use crate::words::{between, count, says, span};
 
 /// A run this long ends a crash loop: the kubelet resets its back-off.
 const STABLE: SignedDuration = SignedDuration::from_mins(10);
@@ -352,14 +351,7 @@ impl Container<'_> {
                 .end();
         }
 
-        let command = command!(
-            "kubectl logs",
-            self.pod.name(),
-            ..in_namespace(self.pod.namespace()),
-            "-c",
-            self.name()
-        )
-        .words(if previous { "--previous" } else { "" });
+        let log = Log { pod: self.pod.name().into(), container: Some(self.name().into()), previous };
         let step = if code == 0 {
             broken("exits", source, format!("{title} ends without an error and is started again{times}."))
                 .fix("Keep its program in the foreground. Work that ends belongs in a Job.")
@@ -367,7 +359,7 @@ impl Container<'_> {
             broken("crash", source, format!("{title} exits with code {code}{times}."))
                 .with(meaning(code))
                 .with(end.text("message").lines().take(4))
-                .fix(format!("See {command}"))
+                .see_log(self.pod.namespace(), log)
         };
         causes::of_failure(chain, self.pod, self.spec, step, end.text("message"))?.end()
     }

@@ -2,12 +2,11 @@
 
 use application::browser::{Standing, Url};
 use ingress::explain::Cause;
-use terminal::command;
 
 use super::arrival::Arrival;
 use super::objects::{Backend, Target};
 use super::pod_request;
-use crate::answer::Step;
+use crate::answer::{Log, Step};
 use crate::browser::{Failure, Page, RESPONSE_TIMEOUT};
 use crate::chain::{Chain, broken, unknown};
 use crate::checks::{causes, pod, service, traffic};
@@ -68,7 +67,8 @@ pub fn check(
     };
     if let Some((_, pod)) = service::samples(&backend.endpoints).first() {
         step.object = pod::source(facts, pod)?;
-        step = step.fix(format!("See {}", command!("kubectl logs", pod.name(), "-n", pod.namespace())));
+        step =
+            step.see_log(pod.namespace(), Log { pod: pod.name().into(), container: None, previous: false });
     }
     if code == 404 {
         step = step.fix(match target.rewrite() {
