@@ -56,7 +56,7 @@ pub async fn answer(viewer: &Viewer, question: &str, query: &str) -> Result<Repl
                 Ok(reply::value(&json!(health::check(cluster, namespace, WHY).await.map_err(of_why)?)))
             }
             "why" => {
-                let question = why::Question::Object(why::Object::new(text("kind"), namespace, text("name")));
+                let question = why_question(text("kind"), namespace, text("name"));
                 Ok(reply::value(&json!(health::ask(cluster, &question, WHY).await.map_err(of_why)?)))
             }
             "history" => history(cluster, query).await,
@@ -83,6 +83,18 @@ pub async fn answer(viewer: &Viewer, question: &str, query: &str) -> Result<Repl
 pub async fn in_time<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let late = |_| Failure::new(StatusCode::GATEWAY_TIMEOUT, "the API server does not answer");
     tokio::time::timeout(ANSWER_WITHIN, work).await.map_err(late)?
+}
+
+/// The kind `Application` stands for an application as a whole.
+fn why_question(kind: &str, namespace: Option<&str>, name: &str) -> why::Question {
+    match namespace.filter(|_| kind == "Application") {
+        Some(namespace) => why::Question::Name {
+            name: format!("application/{name}"),
+            namespace: namespace.into(),
+            elsewhere: false,
+        },
+        None => why::Question::Object(why::Object::new(kind, namespace, name)),
+    }
 }
 
 fn of_why(error: why::Error) -> Failure {

@@ -1,14 +1,16 @@
-//! The list of applications, each with its last change and the backups of its data. `web/cluster.js` has the types.
+//! The list of applications, each with its versions, its last change and the backups of its data. `web/cluster.js` has the types.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use application::verdict::{Depth, Observation, Scope, State, Verdict};
-use application::{Application, Data, ObjectRef, Storage};
+use application::versions::{Checks, Versions};
+use application::{Application, Data, ObjectRef, Storage, advice};
 use backup::status::VolumeBackup;
 use client::{ApiError, JsonApi};
 use history::{Category, Entry, Page, Query};
 use serde_json::{Value, json};
+use terminal::command;
 
 use crate::objects::{key, key_to};
 use crate::storage::Backups;
@@ -21,10 +23,11 @@ const HISTORY_WITHIN: Duration = Duration::from_secs(5);
 /// Health and usage are not included: the page has them from other questions.
 pub async fn list(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, ApiError> {
     let api = JsonApi::new(cluster.clone());
-    let (listing, changes, backups) = tokio::join!(
+    let (listing, changes, backups, checks) = tokio::join!(
         application::list(&api, namespace),
         recent_changes(cluster, namespace),
-        Backups::read(cluster, namespace)
+        Backups::read(cluster, namespace),
+        Checks::read(&api, namespace)
     );
     let (listing, backups) = (listing?, backups?);
 
@@ -33,11 +36,25 @@ pub async fn list(cluster: &kube::Client, namespace: Option<&str>) -> Result<Val
         last_changes.entry(ObjectRef::new(&entry.kind, &entry.namespace, &entry.name)).or_insert(entry);
     }
 
-    let rows =
-        listing.applications.iter().map(|application| row(application, &last_changes, backups.as_ref()));
+    let mut unread: Vec<&str> = listing.unread.iter().map(|unread| unread.resource.as_str()).collect();
+    let checks = checks.unwrap_or_else(|error| {
+        tracing::debug!(%error, "failed to read the last check for newer versions");
+        unread.push("the last check for newer versions");
+        Checks::default()
+    });
+
+    let mut namesakes: HashMap<ObjectRef, usize> = HashMap::new();
+    for application in &listing.applications {
+        *namesakes.entry(application.object()).or_default() += 1;
+    }
+
+    let rows = listing.applications.iter().map(|application| {
+        let argument = argument(application, namesakes[&application.object()] > 1);
+        row(application, &argument, &checks.versions_of(application), &last_changes, backups.as_ref())
+    });
     Ok(json!({
         "items": Value::from_iter(rows),
-        "unread": Value::from_iter(listing.unread.iter().map(|unread| unread.resource.as_str())),
+        "unread": unread,
         "hasHistory": changes.is_some(),
     }))
 }
@@ -84,8 +101,18 @@ async fn recent_changes(cluster: &kube::Client, namespace: Option<&str>) -> Opti
     answer.inspect_err(|error| tracing::debug!(%error, "failed to read the history")).ok()
 }
 
+/// What commands call the application: its name, or one of its workloads if the namespace has another of that name.
+fn argument(application: &Application, is_ambiguous: bool) -> String {
+    match application.workloads.first().filter(|_| is_ambiguous) {
+        Some(workload) => workload.object.to_string(),
+        None => application.name.clone(),
+    }
+}
+
 fn row(
     application: &Application,
+    argument: &str,
+    versions: &Versions,
     last_changes: &HashMap<ObjectRef, &Entry>,
     backups: Option<&Backups>,
 ) -> Value {
@@ -103,6 +130,8 @@ fn row(
     let data = application.data.iter().map(|data| data_row(namespace, data, backups));
 
     json!({
+        "key": key_to(&application.object()),
+        "argument": argument,
         "name": application.name,
         "namespace": namespace,
         "deployer": application.deployer.as_ref().map(|deployer| json!({"title": deployer.title(), "error": deployer.error()})),
@@ -113,6 +142,29 @@ fn row(
         "addresses": Value::from_iter(addresses),
         "data": Value::from_iter(data),
         "change": change,
+        "versions": versions_row(namespace, versions),
+        "restoreCommand": advice::isopod(command!("backup restore latest -n", namespace, argument)),
+    })
+}
+
+/// `web/versions.js` has the types.
+fn versions_row(namespace: &str, versions: &Versions) -> Value {
+    let images = versions.images.iter().map(|image| {
+        json!({
+            "program": image.program(),
+            "version": image.version,
+            "waiting": image.waiting(),
+            "whereToChange": image.where_to_change,
+            "problem": image.problem,
+        })
+    });
+
+    json!({
+        "images": Value::from_iter(images),
+        "checkedAt": versions.checked_at,
+        "checkCommand": advice::isopod(command!("update -n", namespace)),
+        "updateCommand": versions.update_command,
+        "backupCommand": versions.backup_command,
     })
 }
 

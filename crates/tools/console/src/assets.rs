@@ -12,6 +12,7 @@ const FILES: &[(&str, &str)] = files![
     "changes.js",
     "chart.js",
     "cluster.js",
+    "commands.js",
     "console.css",
     "dom.js",
     "evidence.js",
@@ -24,10 +25,13 @@ const FILES: &[(&str, &str)] = files![
     "manifest.js",
     "map.js",
     "nodes.js",
+    "owner.js",
     "panel.js",
+    "restart.js",
     "storage.js",
     "timeline.js",
     "usage.js",
+    "versions.js",
     "why.js",
 ];
 

@@ -1,44 +1,19 @@
 // Uses the console in headless Chromium. `crates/isopod/tests/system/console.rs` sets the cluster up and runs this:
 //
 //     node browser.js LINK-OF-THE-ADMINISTRATOR LINK-OF-A-LIMITED-USER KUBECONFIG
-//
-// With SCREENSHOTS set to a directory, it leaves pictures there.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { chromium } from "playwright-core";
+import { application, open, panelShows, picture, run } from "./harness.js";
 
 const [adminLink, limitedLink, kubeconfig] = process.argv.slice(2);
 const SHOP = "console-shop";
 const MARKUP = "<img src=x onerror=alert(1)>";
 
 const kubectl = (...words) => execFileSync("kubectl", ["--kubeconfig", kubeconfig, "-n", SHOP, ...words]);
-const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
-const browser = await chromium.launch({ executablePath, args: ["--disable-gpu"] });
-const faults = [];
-
-/** A browser of its own. Errors of the page, breaches of its policy and requests to other origins are faults. */
-async function open(link) {
-  const page = await browser.newPage({ viewport: { width: 1440, height: 860 } });
-  page.setDefaultTimeout(120_000);
-  page.on("pageerror", (error) => faults.push(error.stack));
-  page.on("console", (line) => /Security Policy|Trusted/.test(line.text()) && faults.push(line.text()));
-  page.on("request", (request) => new URL(request.url()).origin === new URL(link).origin || faults.push(request.url()));
-  await page.goto(link);
-  return page;
-}
 
 const box = (page, key, more = "") => page.locator(`#map [data-key="${key}"]${more}`);
-const panelShows = (page, text) => page.locator("#panel").getByText(text).first().waitFor();
 const focused = (page) => page.evaluate(() => document.activeElement.dataset.key);
-
-async function picture(page, name) {
-  if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png` });
-}
-
-/** The row of an application. */
-const application = (page, name) =>
-  page.locator("#applications-view tr", { has: page.getByRole("button", { name, exact: true }) });
 
 async function aReadyApplicationThatAnswersWithAnErrorIsBroken(page) {
   await page.getByLabel("Namespace").selectOption(SHOP);
@@ -53,6 +28,8 @@ async function aReadyApplicationThatAnswersWithAnErrorIsBroken(page) {
   await blog.getByRole("button").click();
   await box(page, `Deployment/${SHOP}/wordpress`, ".broken[aria-pressed=true]").waitFor();
   await page.locator("#panel .chain .broken").waitFor();
+  await page.locator("#panel .owner", { hasText: "blog" }).waitFor();
+  assert.equal(await page.getByRole("button", { name: "Restart" }).count(), 0);
   await page.keyboard.press("Escape");
 }
 
@@ -304,7 +281,7 @@ async function aLimitedUserLearnsNothingOfAnotherNamespace() {
   await page.close();
 }
 
-try {
+await run(async () => {
   const page = await open(adminLink);
   await aReadyApplicationThatAnswersWithAnErrorIsBroken(page);
   await aPhoneShowsApplicationsAndWorkloadsWithoutScrollingSideways(page);
@@ -322,8 +299,4 @@ try {
   await aLimitedUserLearnsNothingOfAnotherNamespace();
   const late = await open(adminLink);
   await late.getByRole("alert").getByText("Open the link").waitFor();
-  assert.deepEqual(faults, []);
-} finally {
-  for (const fault of faults) console.error(fault);
-  await browser.close();
-}
+});

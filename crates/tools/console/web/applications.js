@@ -1,9 +1,10 @@
-// The first view: each application with its health, links, usage, last change and last backup.
+// The first view: each application with its versions, health, links, usage, last change and last backup.
 
 import { crashedWithin, keyOf, nameOf } from "./cluster.js";
 import { h, note, refill } from "./dom.js";
 import { ago, table } from "./storage.js";
 import { byteSize, cores } from "./usage.js";
+import { versionsCell } from "./versions.js";
 
 /** @import {Application, Cluster} from "./cluster.js" */
 /** @import {Child} from "./dom.js" */
@@ -18,7 +19,7 @@ const HEADS = ["Application", "Health", "Links", "Usage", "Last change", "Last b
 const URGENT = ["broken", "waiting", "warning"];
 
 /** The worst problem that concerns each object. The worst come first in the overview. @param {Cluster} cluster */
-function problemsByKey({ overview }) {
+export function problemsByKey({ overview }) {
   const problems = overview?.problems.filter(({ verdict }) => verdict === "broken" || verdict === "unknown") ?? [];
   const pairs = problems.flatMap((problem) =>
     [problem.object, ...problem.affected].map((name) => /** @type {const} */ ([keyOf(name), problem])),
@@ -31,8 +32,7 @@ function problemsByKey({ overview }) {
  * @param {Application} application @param {Cluster} cluster @param {ReturnType<typeof problemsByKey>} problems
  * @returns {Health}
  */
-function healthOf({ name, namespace, workloads, pods, parts, deployer, readiness }, cluster, problems) {
-  const own = keyOf({ kind: "Application", namespace, name });
+export function healthOf({ key: own, workloads, pods, parts, deployer, readiness }, cluster, problems) {
   // Verdicts arrive less often than the list. One with another readiness is out of date.
   const verdict = cluster.verdicts?.find((one) => one.application === own && one.readiness === readiness);
   const { word, state, faults } = verdict ?? { word: "Checking…", state: "idle", faults: [] };
@@ -112,13 +112,15 @@ export function showApplications(root, view) {
   const rows = wanted.slice(0, ROWS_MAX);
 
   /** @param {Application} application @param {Health} health */
-  const nameCell = ({ name, namespace, deployer, workloads }, health) => {
-    const target = health.key ?? workloads[0];
+  const nameCell = (application, health) => {
+    const { key, name, namespace, deployer, workloads } = application;
+    const target = health.key ?? workloads[0] ?? key;
     const attributes = { type: "button", class: "link", "data-key": target, click: () => open(target) };
     const facts = [namespace, deployer?.title];
     return [
-      h("b", {}, target ? h("button", attributes, name) : name),
+      h("b", {}, h("button", attributes, name)),
       h("small", {}, facts.filter(Boolean).join(" · ")),
+      ...versionsCell(application),
     ];
   };
   /** @param {Application} application */

@@ -32,6 +32,8 @@ import { ask, explain, lines, repeat } from "./api.js";
  */
 /**
  * @typedef {object} Application
+ * @property {string} key `Application/namespace/name`
+ * @property {string} argument What commands call it: its name, or one of its workloads if another has the same name.
  * @property {string} name
  * @property {string} namespace
  * @property {{title: string, error: string | null} | null} deployer
@@ -42,6 +44,8 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {{text: string, url: string | null}[]} addresses
  * @property {Data[]} data
  * @property {{time: string, author: string, object: string} | null} change The last one.
+ * @property {import("./versions.js").Versions} versions
+ * @property {string} restoreCommand
  */
 /**
  * @typedef {object} Data
@@ -66,6 +70,8 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {string[]} [evidence]
  * @property {string} [changed]
  * @property {string} [fix]
+ * @property {{pod: string, container?: string, previous: boolean}} [log] The log to read. `fix` is then the command that prints it.
+ * @property {string} [abandon] The command that gives up an unfinished restore.
  * @property {string} [wayBack] The command that takes back a change, or unfinished work.
  * @property {string} [takesBack] That change in a few words.
  * @property {{name: string, advice?: string}} [deployer] Where to make the change.
@@ -100,8 +106,8 @@ export const crashedWithin = (item, hours) => Date.now() - Date.parse(item?.cras
 function problemOf({ object: key, text, pod }) {
   const object = nameOf(key);
   const affected = [object, { ...object, kind: "Pod", name: pod ?? "" }];
-  const fix = "Look for the cause in its log.";
-  return { verdict: "broken", text: `The pods are ready, but ${text}.`, object, affected, fix };
+  const log = { pod: pod ?? "", previous: false };
+  return { verdict: "broken", text: `The pods are ready, but ${text}.`, object, affected, log };
 }
 
 export class Cluster {

@@ -68,7 +68,7 @@ class Log {
 }
 
 /** @param {HTMLElement} root @param {View} view @param {AbortSignal} signal */
-export async function showLogs(root, { cluster, links, selected }, signal) {
+export async function showLogs(root, { cluster, links, selected, run }, signal) {
   const pods = links.podsOf(selected);
   pods.sort((a, b) => Number(cluster.broken.has(b.key)) - Number(cluster.broken.has(a.key)));
   let kept = NOTHING;
@@ -96,6 +96,7 @@ export async function showLogs(root, { cluster, links, selected }, signal) {
   const choosePod = () => {
     const names = pods.find(({ key }) => key === pod.value)?.containers ?? [];
     fill(container, ...names.map((name) => h("option", {}, name)));
+    if (names.includes(run.container)) container.value = run.container;
     container.hidden = names.length <= 1;
 
     const failure = kept.failures[pod.selectedIndex - options.length];
@@ -109,7 +110,7 @@ export async function showLogs(root, { cluster, links, selected }, signal) {
   const options = pods.slice(0, PODS_MAX).map(({ key }) => [key, nameOf(key).name]);
   const pod = choice("Pod", options, choosePod);
   const container = choice("Container", [], follow);
-  const previous = h("input", { type: "checkbox", change: follow });
+  const previous = h("input", { type: "checkbox", checked: run.previous ? "" : undefined, change: follow });
   const search = h("input", { type: "search", placeholder: "Search the log", "aria-label": "Search the log" });
   let timer = 0;
   search.addEventListener("input", () => {

@@ -26,11 +26,29 @@ import { Usage } from "./usage.js";
  * @property {(key: string) => boolean} isWanted By the filters.
  * @property {(key: string) => void} select
  * @property {(key: string) => void} open Selects it, and shows the view that has it.
+ * @property {(place: Partial<typeof state>) => void} visit Goes to a selection and one of its tabs.
+ * @property {{container: string, previous: string}} run Which log the tab shows first. Both may be empty.
+ * @property {boolean} mayRestart
+ * @property {() => void} redraw
+ * @property {() => void} refresh Asks everything again at once.
+ */
+
+/**
+ * The answer to the question `cluster`.
+ * @typedef {object} About
+ * @property {string} name
+ * @property {string} user
+ * @property {{name: string, mayRestart: boolean} | null} login Null on loopback.
+ * @property {string[]} namespaces
+ * @property {string} namespace
+ * @property {boolean} seesAll
  */
 
 /** Changes in the cluster are drawn together, at most this often. */
 const DRAW_EVERY = 250;
 const VIEWS = ["applications", "map", "storage", "timeline"];
+/** On a phone, a selection takes the whole screen. `console.css` has the same width. */
+const PHONE = matchMedia("(max-width: 700px)");
 
 const namespace = byId("namespace", HTMLSelectElement);
 const filter = byId("filter", HTMLInputElement);
@@ -41,12 +59,14 @@ const map = new MapView(byId("map", HTMLElement), byId("columns", HTMLElement));
 const panel = new Panel(byId("panel", HTMLElement), (tab) => change({ tab }));
 
 /** It is kept in the address, so that reloading and going back work. */
-const state = { view: VIEWS[0], namespace: "", selected: "", tab: TABS[0] };
+const state = { view: VIEWS[0], namespace: "", selected: "", tab: TABS[0], container: "", previous: "" };
 let cluster = new Cluster("", changed);
 let links = new Links(cluster);
 let usage = new Usage();
 let [watching, sampling, listing] = [new AbortController(), new AbortController(), new AbortController()];
+let owning = new AbortController();
 let isDrawDue = false;
+let mayRestart = false;
 
 function changed() {
   if (isDrawDue) return;
@@ -67,6 +87,7 @@ function select(selected) {
 
 /** @param {string} selected */
 function open(selected) {
+  if (PHONE.matches || isA(selected, "Application")) return change({ selected, tab: TABS[0] });
   change({ selected, view: isA(selected, "PersistentVolumeClaim") ? "storage" : "map", tab: TABS[0] });
 }
 
@@ -79,7 +100,10 @@ function draw() {
     (!text || nameOf(key).name.includes(text)) && (!onlyBroken.checked || cluster.broken.has(key));
   const related = cluster.items.has(selected) || links.cards.has(selected) ? links.related(selected) : undefined;
   const filters = { filter: text, onlyBroken: onlyBroken.checked, isWanted };
-  const view = { cluster, links, usage, selected, related, tab, ...filters, select, open };
+  const actions = { select, open, visit: change, mayRestart, redraw: draw, refresh: watch };
+  const run = { container: state.container, previous: state.previous };
+  const view = { cluster, links, usage, selected, related, tab, run, ...filters, ...actions };
+  document.body.classList.toggle("has-selection", Boolean(selected));
   for (const name of VIEWS) {
     byId(`${name}-view`, HTMLElement).hidden = state.view !== name;
     set(byId(`show-${name}`, HTMLElement), { "aria-pressed": state.view === name });
@@ -114,13 +138,21 @@ function watch() {
   if (document.hidden) panel.stop();
   else cluster.follow(watching.signal);
   list();
+  followApplications();
+}
+
+const needsApplications = () => Boolean(state.selected) || state.view === "applications" || state.view === "storage";
+
+function followApplications() {
+  owning.abort();
+  owning = new AbortController();
+  if (!document.hidden && needsApplications()) cluster.followApplications(owning.signal);
 }
 
 function list() {
   listing.abort();
   listing = new AbortController();
   if (document.hidden) return;
-  if (state.view === "applications" || state.view === "storage") cluster.followApplications(listing.signal);
   if (state.view === "storage") cluster.followVolumes(listing.signal);
   if (state.view !== "timeline") return;
   showTimeline(byId("timeline-view", HTMLElement), { namespace: state.namespace }, select, listing.signal);
@@ -142,13 +174,16 @@ function enterNamespace() {
 /** @param {Partial<typeof state>} changes */
 function change(changes, isNew = true) {
   const before = { ...state };
-  Object.assign(state, changes);
+  const neededApplications = needsApplications();
+  Object.assign(state, { container: "", previous: "" }, changes);
   // Otherwise the next selection would hide the map behind its log.
   if (!state.selected && state.tab === "Logs") state.tab = TABS[0];
-  const address = `#${new URLSearchParams(state)}`;
+  const { container, previous, ...place } = state;
+  const address = `#${new URLSearchParams({ ...place, ...(container && { container, previous }) })}`;
   if (isNew && address !== location.hash) history.pushState(null, "", address);
   if (state.namespace !== before.namespace) enterNamespace();
   else if (state.view !== before.view) list();
+  if (needsApplications() !== neededApplications) followApplications();
   draw();
 }
 
@@ -160,6 +195,8 @@ function fromAddress(otherwise) {
     namespace: given.get("namespace") ?? otherwise,
     selected: given.get("selected") ?? "",
     tab: TABS.find((tab) => tab === given.get("tab")) ?? TABS[0],
+    container: given.get("container") ?? "",
+    previous: given.get("previous") ?? "",
   };
 }
 
@@ -176,7 +213,7 @@ function showMap() {
 
 /** @param {KeyboardEvent} event */
 function onKey(event) {
-  if (event.ctrlKey || event.metaKey || event.altKey || help.open) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
   const { target } = event;
   if (target instanceof HTMLInputElement && target !== filter && target.type !== "checkbox") return;
   const search =
@@ -223,11 +260,12 @@ function switchTheme() {
 
 async function start() {
   await signIn();
-  /** @type {{name: string, user: string, namespaces: string[], namespace: string, seesAll: boolean}} */
+  /** @type {About} */
   const about = await ask("cluster", {});
+  mayRestart = about.login?.mayRestart ?? false;
   byId("cluster", HTMLElement).textContent = about.name;
   document.title = `${about.name} · Isopod`;
-  byId("user", HTMLElement).textContent = about.user;
+  byId("user", HTMLElement).textContent = about.login ? `${about.user} (${about.login.name})` : about.user;
   const names = about.namespaces.length ? about.namespaces : [about.namespace];
   const all = about.seesAll && h("option", { value: "" }, "All namespaces");
   fill(namespace, all, ...names.map((name) => h("option", {}, name)));
@@ -249,7 +287,7 @@ async function start() {
 
 set(document.documentElement, { "data-theme": localStorage.getItem("theme") ?? undefined });
 // A new link differs only in its fragment, which loads nothing by itself.
-addEventListener("hashchange", () => location.hash.startsWith("#token=") && location.reload());
+addEventListener("hashchange", () => /^#(token|login)=/.test(location.hash) && location.reload());
 start().catch((error) => {
   document.body.className = "closed";
   report(explain(error));

@@ -1,11 +1,12 @@
 // The panel at the side: all problems, or the selection with its tabs.
 
 import { changesOf } from "./changes.js";
-import { nameOf } from "./cluster.js";
+import { isA, nameOf } from "./cluster.js";
 import { fill, h, plural, refill, set } from "./dom.js";
 import { showFacts } from "./facts.js";
 import { showLogs } from "./logs.js";
 import { showManifest } from "./manifest.js";
+import { ownerOf, showOwner } from "./owner.js";
 import { showTimeline } from "./timeline.js";
 import { UsageTab } from "./usage.js";
 import { showProblems, showWhy } from "./why.js";
@@ -13,6 +14,8 @@ import { showProblems, showWhy } from "./why.js";
 /** @import {View} from "./main.js" */
 
 export const TABS = ["Why", "History", "Logs", "Usage", "Manifest"];
+/** An application without workloads is selected as a whole, and that is no object of the API. */
+const APPLICATION_TABS = ["Why", "History"];
 
 export class Panel {
   /** The selection and the tab that the body is of. */
@@ -25,6 +28,7 @@ export class Panel {
   usage;
   head = h("div", { class: "panel-head" });
   facts = h("dl", { class: "facts" });
+  owner = h("div", { class: "owner" });
   body = h("div");
   tabs = h("div", { class: "tabs", role: "tablist" });
 
@@ -40,7 +44,7 @@ export class Panel {
       });
     }
     fill(this.tabs, ...buttons);
-    fill(root, this.head, this.facts, this.tabs, this.body);
+    fill(root, this.head, this.facts, this.owner, this.tabs, this.body);
   }
 
   get isWide() {
@@ -59,17 +63,22 @@ export class Panel {
 
   /** @param {View} view */
   show(view) {
-    const { selected, tab, cluster } = view;
+    const { selected, cluster } = view;
+    const isObject = !isA(selected, "Application");
+    const tabs = isObject ? TABS : APPLICATION_TABS;
+    const tab = tabs.includes(view.tab) ? view.tab : tabs[0];
     this.head.hidden = this.tabs.hidden = !selected;
     if (this.tab !== (selected && tab)) {
       this.tab = selected && tab;
       this.setWide(this.tab === "Logs");
     }
     showFacts(this.facts, view);
+    showOwner(this.owner, view);
 
-    // Logs and usage begin again when the pods have arrived.
+    // Logs and usage begin again when the pods have arrived, and the history when the application has.
     const hasPods = ["Logs", "Usage"].includes(tab) && view.links.podsOf(selected).length > 0;
-    const subject = selected && `${selected} ${tab} ${hasPods}`;
+    const owner = tab === "History" ? ownerOf(view) : undefined;
+    const subject = selected && `${selected} ${tab} ${hasPods} ${owner?.key}`;
     if (subject !== this.subject) {
       this.stop();
       [this.subject, this.requests] = [subject, new AbortController()];
@@ -79,11 +88,8 @@ export class Panel {
       this.body = body;
       const { signal } = this.requests;
       if (selected && tab === "Why") showWhy(body, view, signal);
-      if (selected && tab === "History") showTimeline(body, nameOf(selected), view.select, signal);
-      if (selected && tab === "History") {
-        const owner = cluster.applications?.items.find(({ workloads }) => workloads.includes(selected));
-        if (owner) body.prepend(changesOf(owner, signal));
-      }
+      if (selected && tab === "History" && isObject) showTimeline(body, nameOf(selected), view.select, signal);
+      if (owner) body.prepend(changesOf(owner, signal));
       if (selected && tab === "Logs") showLogs(body, view, signal);
       if (selected && tab === "Manifest") showManifest(body, selected, signal);
       this.usage = selected && tab === "Usage" ? new UsageTab(body, view, signal) : undefined;
@@ -92,6 +98,7 @@ export class Panel {
     this.usage?.show(view);
     for (const button of this.tabs.children) {
       set(button, { "aria-selected": button.textContent === tab, tabindex: button.textContent === tab ? 0 : -1 });
+      set(button, { hidden: tabs.includes(button.textContent) ? undefined : "" });
     }
     const { kind, namespace, name } = nameOf(selected);
     const item = cluster.items.get(selected);

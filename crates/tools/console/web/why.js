@@ -3,6 +3,7 @@
 import { ask, explain, repeat } from "./api.js";
 import { MOMENT } from "./chart.js";
 import { crashedWithin, keyOf, nameOf } from "./cluster.js";
+import { advice, command, commandLine } from "./commands.js";
 import { h, note, plural, refill } from "./dom.js";
 
 /** @import {Item, Name, Step} from "./cluster.js" */
@@ -13,7 +14,7 @@ const AFFECTED_MAX = 5;
 const PROBLEMS_MAX = 100;
 const CRASHES_MAX = 10;
 /** Problems of these kinds are about no object of the API. */
-const UNLINKED = ["Cluster", "Server", "Task"];
+const UNLINKED = ["Application", "Cluster", "Server", "Task"];
 /** Begins the lines of evidence that come from a log. */
 const QUOTED = "| ";
 const MARKS = { ok: "✓", skipped: "–", stopped: "■", waiting: "…", unknown: "?", broken: "✕" };
@@ -26,8 +27,33 @@ export function link(name, select) {
   return h("button", attributes, h("span", {}, `${name.kind} `), name.name);
 }
 
-/** @param {Step} step @param {Node[]} more */
-function step({ verdict, text, evidence = [], changed, fix, deployer, wayBack, takesBack }, ...more) {
+/** What to do, with buttons that lead to the page's own log and history. @param {Step} step @param {View} view */
+function nextSteps({ verdict, object, fix, log }, { cluster, links, visit }) {
+  const key = keyOf(object);
+  /** @param {string} title @param {Parameters<View["visit"]>[0]} place */
+  const button = (title, place) => {
+    const attributes = { type: "button", class: "plain", "data-key": `${title} ${key}`, click: () => visit(place) };
+    return h("button", attributes, title);
+  };
+
+  const pod = log && keyOf({ kind: "Pod", namespace: object.namespace, name: log.pod });
+  const run = { container: log?.container ?? "", previous: log?.previous ? "true" : "" };
+  const hasLog = log || links.podsOf(key).length > 0;
+  const buttons = h(
+    "div",
+    { class: "tools" },
+    hasLog && button("Show the log", { selected: pod && cluster.items.has(pod) ? pod : key, tab: "Logs", ...run }),
+    button("Show the history", { selected: key, tab: "History" }),
+  );
+
+  const hasButtons = (log || verdict === "broken") && !UNLINKED.includes(object.kind);
+  const text = log ? "Look for the cause in its log." : fix;
+  return text && h("div", { class: "fix" }, advice(text), hasButtons && buttons);
+}
+
+/** @param {Step} one @param {View} view @param {Node[]} more */
+function step(one, view, ...more) {
+  const { verdict, text, evidence = [], changed, deployer, wayBack, takesBack, abandon } = one;
   const occasion = takesBack ? `If this broke it (${takesBack})` : "To take it back instead";
   const log = evidence.filter((line) => line.startsWith(QUOTED)).map((line) => line.slice(QUOTED.length));
   const details = evidence.filter((line) => !line.startsWith(QUOTED));
@@ -41,24 +67,26 @@ function step({ verdict, text, evidence = [], changed, fix, deployer, wayBack, t
       h("p", {}, text),
       details.length > 0 && h("p", { class: "details" }, details.join("\n")),
       changed && h("p", { class: "changed" }, changed),
-      fix && h("p", { class: "fix" }, fix),
+      nextSteps(one, view),
       deployer?.advice && h("p", { class: "details" }, `It comes from ${deployer.name}. ${deployer.advice}`),
-      wayBack && h("p", { class: "details" }, `${occasion}: ${wayBack}`),
+      wayBack && command(occasion, wayBack),
+      abandon && command("To give it up", abandon),
       log.length > 0 && h("pre", {}, log.join("\n")),
       ...more,
     ),
   );
 }
 
-/** A pod that runs again is no problem now, but may be the reason for the visit. @param {Item} pod @param {View["select"]} select */
-function crashStep({ key, crash }, select) {
+/** A pod that runs again is no problem now, but may be the reason for the visit. @param {Item} pod @param {View} view */
+function crashStep({ key, crash }, view) {
   const text = `A container ${crash?.how} on ${MOMENT.format(new Date(crash?.time ?? 0))}, and was restarted.`;
   const object = nameOf(key);
-  return step({ verdict: "unknown", text, object }, h("div", { class: "chips" }, link(object, select)));
+  return step({ verdict: "unknown", text, object }, view, h("div", { class: "chips" }, link(object, view.select)));
 }
 
 /** @param {HTMLElement} root @param {View} view */
-export function showProblems(root, { cluster, select }) {
+export function showProblems(root, view) {
+  const { cluster, select } = view;
   const { overview } = cluster;
   const crashed = [...cluster.items.values()].filter(
     (item) => crashedWithin(item, 24) && !cluster.broken.has(item.key),
@@ -69,15 +97,17 @@ export function showProblems(root, { cluster, select }) {
     const { problems, unread, unobserved = [] } = overview;
     const broken = problems.filter(({ verdict }) => verdict === "broken" || verdict === "unknown").length;
     const items = problems.slice(0, PROBLEMS_MAX).map((problem) => {
-      if (UNLINKED.includes(problem.object.kind)) return step(problem);
+      if (UNLINKED.includes(problem.object.kind)) return step(problem, view);
       const others = problem.affected.filter((name) => keyOf(name) !== keyOf(problem.object));
       // Pods are many, and their workloads say more.
       others.sort((a, b) => Number(a.kind === "Pod") - Number(b.kind === "Pod"));
       const rest = others.length > AFFECTED_MAX && h("small", {}, `and ${others.length - AFFECTED_MAX} more`);
       const links = [problem.object, ...others.slice(0, AFFECTED_MAX)].map((name) => link(name, select));
       // The object's own checks have the details, unless the problem is of a machine.
-      const shown = problem.affected.length ? { ...problem, evidence: undefined, fix: undefined } : problem;
-      return step(shown, h("div", { class: "chips" }, ...links, rest));
+      const shown = problem.affected.length
+        ? { ...problem, evidence: undefined, fix: undefined, log: undefined }
+        : problem;
+      return step(shown, view, h("div", { class: "chips" }, ...links, rest));
     });
     const isFine = problems.length === 0;
     return [
@@ -90,18 +120,14 @@ export function showProblems(root, { cluster, select }) {
       unobserved.length > 0 && note(unobserved.slice(0, 5).join(" ")),
       crashed.length > 0 &&
         h("h2", { class: "crashes" }, `${plural(crashed.length, "pod")} restarted in the last 24 hours`),
-      h("ul", { class: "steps" }, ...crashed.slice(0, CRASHES_MAX).map((pod) => crashStep(pod, select))),
+      h("ul", { class: "steps" }, ...crashed.slice(0, CRASHES_MAX).map((pod) => crashStep(pod, view))),
     ];
   });
 }
 
-/** A command to paste into a shell, with quotes where an argument needs them. @param {string[]} words */
-function commandLine(...words) {
-  return words.map((word) => (/^[\w./:=,@+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
-}
-
 /** @param {HTMLElement} root @param {View} view @param {AbortSignal} signal */
-export function showWhy(root, { cluster, selected, select }, signal) {
+export function showWhy(root, view, signal) {
+  const { cluster, selected, select } = view;
   const name = nameOf(selected);
   const work = async () => {
     /** @type {{steps: Step[]}} */
@@ -110,14 +136,13 @@ export function showWhy(root, { cluster, selected, select }, signal) {
     /** @param {Step} one */
     const item = (one) => {
       const isElsewhere = one.verdict === "broken" && keyOf(one.object) !== selected;
-      return step(one, ...(isElsewhere ? [h("div", { class: "chips" }, link(one.object, select))] : []));
+      return step(one, view, ...(isElsewhere ? [h("div", { class: "chips" }, link(one.object, select))] : []));
     };
     const scope = name.namespace ? ["-n", name.namespace] : [];
-    const command = commandLine("isopod", "why", `${name.kind.toLowerCase()}/${name.name}`, ...scope);
+    const probing = commandLine("isopod", "why", `${name.kind.toLowerCase()}/${name.name}`, ...scope);
     refill(root, steps, () => [
       h("ol", { class: "steps chain" }, ...steps.map(item)),
-      steps.some(({ verdict }) => verdict === "skipped") &&
-        h("p", { class: "note" }, "To also try connections:", h("br"), h("code", {}, command)),
+      steps.some(({ verdict }) => verdict === "skipped") && command("To also try connections", probing),
     ]);
   };
   refill(root, null, () => [note("Checking…")]);
