@@ -58,7 +58,7 @@
 //!
 //! - Only `http/request_info.rs` parses a request's path and selectors, so authorization and handlers cannot disagree
 //!   about them.
-//! - Handlers never see credentials.
+//! - Handlers never see secret credentials. A route of the embedding program may ask for the client's certificate.
 //! - An object that cannot be decoded is an error (`cache::Unreadable`), and is never treated as missing.
 
 #![forbid(unsafe_code)]
@@ -140,6 +140,7 @@ pub use crate::flags::{
     AuditWebhookFlags, AuthenticationFlags, AuthorizationFlags, ConnectionFlags, EncryptionFlags, Flags,
 };
 pub use crate::http::Body;
+pub use crate::http::delegate::Delegate;
 pub use crate::http::streaming::{StreamingHandler, StreamingRequest};
 pub use crate::registry::access::{SourceEvent, Wanted};
 pub use crate::registry::committed::Committed;
@@ -226,7 +227,11 @@ impl Handle {
     pub async fn reload_keys(&self, config: &Config) -> anyhow::Result<()> {
         let security = &security::Config { clock: config.clock.clone(), ..config.security.clone() };
         self.keys.replace(&Keys::new(security, &self.server.metrics.families)?);
-        self.admitting.send_replace(reload::admitting(config, &self.serving, &self.keys)?);
+        let mut admitting = reload::admitting(config, &self.serving, &self.keys)?;
+        self.admitting.send_modify(|current| {
+            Arc::make_mut(&mut admitting.tls).alpn_protocols.clone_from(&current.tls.alpn_protocols);
+            *current = admitting;
+        });
         self.renew(Certificate::Serving, &config.tls_certificate, &config.tls_key)?;
         if let (Some(chain), Some(key)) = (&config.kubelet.certificate, &config.kubelet.key) {
             self.renew(Certificate::KubeletClient, chain, key)?;
@@ -262,6 +267,18 @@ impl Handle {
     /// As [`Handle::extend`], for long-running requests to `root` and all paths below it, with streamed bodies.
     pub fn add_streaming(&self, root: &'static str, handler: StreamingHandler) {
         self.server.streaming_handlers.write().insert(root, Arc::new(handler));
+    }
+
+    /// Offers a further ALPN protocol on the server's port, and hands the connections that choose it to `handler`.
+    pub fn add_protocol(&self, name: &'static str, handler: server::ProtocolHandler) {
+        self.server.protocol_handlers.write().insert(name.as_bytes(), Arc::new(handler));
+        self.admitting
+            .send_modify(|admitting| Arc::make_mut(&mut admitting.tls).alpn_protocols.push(name.into()));
+    }
+
+    /// Acts for the holder of a chain that [`server::Asked::identifying_certificates`] has returned.
+    pub fn delegate(&self, certificates: Arc<[Vec<u8>]>) -> Delegate {
+        Delegate::new(self.server.clone(), certificates)
     }
 
     /// Tells `observer` of each write that this server stores. It must not wait, and must not put on a disk in the

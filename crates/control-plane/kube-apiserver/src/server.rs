@@ -11,7 +11,9 @@ use futures::future::BoxFuture;
 use http::Method;
 use parking_lot::RwLock;
 use serde_json::Value;
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
+use tokio_rustls::server::TlsStream;
 
 use crate::aggregation::Aggregator;
 use crate::audit::Audit;
@@ -20,6 +22,7 @@ use crate::discovery::documents::Documents;
 use crate::encryption::Encrypted;
 use crate::flow_control::FlowControl;
 use crate::http::browsers::Browsers;
+use crate::http::delegate::Delegate;
 use crate::http::streaming::{self, StreamingHandler};
 use crate::interfaces::{Decision, RequestInfo};
 use crate::metrics::Metrics;
@@ -43,6 +46,7 @@ pub struct Asked {
     pub user: UserInfo,
     pub server: Arc<Server>,
     pub(crate) impersonation: Option<Box<Impersonation>>,
+    pub(crate) certificates: Option<Arc<[Vec<u8>]>>,
 }
 
 /// Who acts as the user of a request, and the headers with which they asked for that.
@@ -52,6 +56,14 @@ pub(crate) struct Impersonation {
 }
 
 impl Asked {
+    /// The client's certificate chain in DER, if that alone makes it `user`. `None` for a client with a token, for a
+    /// front proxy, and for an impersonation.
+    pub async fn identifying_certificates(&self) -> Option<Arc<[Vec<u8>]>> {
+        let certificates = self.certificates.clone().filter(|_| self.impersonation.is_none())?;
+        let user = Delegate::new(self.server.clone(), certificates.clone()).user().await.ok()?;
+        (user == self.user).then_some(certificates)
+    }
+
     /// Whether the same client, with the same headers, would be allowed `request`. The rights of `user` do not settle
     /// that: a constrained impersonation holds only for the request for which it was authorized.
     pub async fn allows(&self, request: &RequestInfo) -> bool {
@@ -73,6 +85,10 @@ impl Asked {
 /// A handler whose answer, a content type and a body, depends on who asks.
 pub type Reader =
     Box<dyn Fn(Asked) -> BoxFuture<'static, Result<(&'static str, Bytes), Status>> + Send + Sync>;
+
+/// Serves a whole connection whose client has chosen the handler's ALPN protocol. Nothing on that connection is
+/// authenticated or limited by the API server. It must end soon after the server's shutdown has begun.
+pub type ProtocolHandler = Box<dyn Fn(TlsStream<TcpStream>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// A source of further metric families, in Prometheus' text format.
 pub type MetricSource = Box<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
@@ -107,6 +123,8 @@ pub struct Server {
     pub readers: RwLock<BTreeMap<&'static str, Arc<Reader>>>,
     /// Long-running handlers, each for a path and all below it.
     pub streaming_handlers: RwLock<BTreeMap<&'static str, Arc<StreamingHandler>>>,
+    /// The handlers of other protocols on the same port, by their ALPN names.
+    pub protocol_handlers: RwLock<BTreeMap<&'static [u8], Arc<ProtocolHandler>>>,
     /// What the embedding program adds to `/metrics`.
     pub metric_sources: RwLock<Vec<MetricSource>>,
     /// Paths to which only the user of a static token may post, and that user.
@@ -147,6 +165,7 @@ impl Server {
             extensions: RwLock::default(),
             readers: RwLock::default(),
             streaming_handlers: RwLock::default(),
+            protocol_handlers: RwLock::default(),
             metric_sources: RwLock::default(),
             reserved: RwLock::default(),
         })

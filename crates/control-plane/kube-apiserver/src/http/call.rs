@@ -34,6 +34,8 @@ pub struct Call {
     pub peer: Option<std::net::IpAddr>,
     pub body: Body,
     pub upgrade: Option<hyper::upgrade::OnUpgrade>,
+    /// The chain that a client from the network has presented. It may be empty, or not the one that identifies `user`.
+    pub(crate) certificates: Option<std::sync::Arc<[Vec<u8>]>>,
     /// Set for a request to upgrade, if its credentials can be revoked.
     pub session_credentials: Option<Box<SessionCredentials>>,
     pub notes: Notes,

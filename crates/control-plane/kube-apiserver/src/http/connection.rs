@@ -99,6 +99,13 @@ async fn connection(
         }
         Err(_) => return,
     };
+
+    let protocol = stream.get_ref().1.alpn_protocol().unwrap_or_default();
+    let handler = server.protocol_handlers.read().get(protocol).cloned();
+    if let Some(handler) = handler {
+        return handler(stream).await;
+    }
+
     let certificates: Arc<[Vec<u8>]> = stream
         .get_ref()
         .1

@@ -93,6 +93,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         },
         body,
         upgrade,
+        certificates: None,
         session_credentials: None,
         notes: Notes::default(),
         record: None,
@@ -271,7 +272,11 @@ async fn answer(
         wait_until_loaded(server, &call.info).await?;
         call.user = match caller {
             Caller::Known(user) => user,
-            Caller::Wire { certificates, .. } => authenticate(server, &policy, call, &certificates).await?,
+            Caller::Wire { certificates, .. } => {
+                let user = authenticate(server, &policy, call, &certificates).await?;
+                call.certificates = Some(certificates);
+                user
+            }
         };
         Ok::<_, Status>(limit)
     };
@@ -493,6 +498,7 @@ async fn dispatch(
             user: call.user.clone(),
             server: server.clone(),
             impersonation,
+            certificates: call.certificates.take(),
         };
         let (content_type, body) = reader(asked).await?;
         return Ok(respond::bytes_response(http::StatusCode::OK, content_type, body));
@@ -514,7 +520,7 @@ fn is_health(path: &str) -> bool {
 }
 
 /// Whether a request may last for ever, and so has no deadline.
-fn is_long(info: &RequestInfo) -> bool {
+pub(super) fn is_long(info: &RequestInfo) -> bool {
     info.verb == "watch"
         || info.route.is_streaming
         || matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")

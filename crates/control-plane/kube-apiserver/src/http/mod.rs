@@ -5,6 +5,7 @@ pub mod browsers;
 pub mod call;
 pub mod compression;
 pub mod connection;
+pub mod delegate;
 pub mod filters;
 pub mod negotiation;
 pub mod request_info;
