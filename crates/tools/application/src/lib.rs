@@ -16,7 +16,8 @@
 //!
 //! - A deployer's mark that is not a valid name is ignored.
 //! - No redirect is followed beyond the application's own addresses.
-//! - The server requests no application's page by itself.
+//! - The server requests no application's page by itself. For a login of the console, it asks only pods, through the
+//!   API and with that login's rights: see [`vantage`].
 
 #![forbid(unsafe_code)]
 
@@ -47,6 +48,7 @@ mod routes;
 mod scope;
 #[cfg(test)]
 mod tests;
+pub mod vantage;
 pub mod verdict;
 pub mod versions;
 mod workload;

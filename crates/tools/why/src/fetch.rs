@@ -88,6 +88,11 @@ async fn send(client: kube::Client, request: Request, sieve: &Sieve) -> Result<(
     );
     let sending = async {
         match &request {
+            Request::Files(_) | Request::Lookup(_) | Request::Visit(_)
+                if application::vantage::is_api_only() =>
+            {
+                Ok(Reply::Forbidden)
+            }
             Request::Get(path) => api.get(path).await.map(Reply::Object),
             Request::List { resource, namespace, metadata_only } => {
                 let api = if *metadata_only { api.listing_metadata() } else { api.clone() };

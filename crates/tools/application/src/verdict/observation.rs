@@ -83,7 +83,8 @@ impl Observation {
 
         let mut examinations = Vec::new();
         for (application, ports) in applications.iter().zip(&mut ports) {
-            let examiner = Examiner { api, sites: &sites, application };
+            let examiner =
+                Examiner { api, sites: &sites, application, asks_address: !crate::vantage::is_api_only() };
             for port in ports.iter_mut().filter(|port| scope.includes(port)) {
                 let had_page = before.had_page(port);
                 examinations.push(examiner.examine(port, had_page));

@@ -21,6 +21,9 @@ pub(super) enum Protocol {
     },
 }
 
+/// A server's console runs for months, while workloads come and go. At this many ports, all are forgotten.
+const KNOWN_MAX: usize = 20_000;
+
 /// By the workload's UID and the port's number.
 static KNOWN: Mutex<BTreeMap<(String, u16), Protocol>> = Mutex::new(BTreeMap::new());
 
@@ -29,7 +32,11 @@ fn key(port: &Port) -> (String, u16) {
 }
 
 pub(super) fn of(port: &Port) -> Option<Protocol> {
-    KNOWN.lock().get(&key(port)).cloned()
+    let mut known = KNOWN.lock();
+    if known.len() >= KNOWN_MAX {
+        known.clear();
+    }
+    known.get(&key(port)).cloned()
 }
 
 pub(super) fn set(port: &Port, protocol: Protocol) {

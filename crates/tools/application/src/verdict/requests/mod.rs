@@ -31,6 +31,8 @@ pub(super) struct Examiner<'a> {
     pub api: &'a JsonApi,
     pub sites: &'a Sites,
     pub application: &'a ObjectRef,
+    /// Whether the second way, to the address, may be taken.
+    pub asks_address: bool,
 }
 
 impl Examiner<'_> {
@@ -68,7 +70,8 @@ impl Examiner<'_> {
         (port.reply, port.redirected_to) = (of_pod.reply, of_pod.redirected_to.clone());
 
         // Where not even the node reports on the pod, its address may belong to another machine by now.
-        let of_address = match (port.entrance.filter(|_| socket != Reply::Unknown), first_limit(port)) {
+        let entrance = port.entrance.filter(|_| socket != Reply::Unknown && self.asks_address);
+        let of_address = match (entrance, first_limit(port)) {
             _ if port.lacks_proxy => Page::from(Reply::Closed),
             (None, _) => return,
             (Some(entrance), None) => Page::from(connect(port, entrance).await),

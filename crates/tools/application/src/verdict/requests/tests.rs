@@ -15,6 +15,10 @@ use crate::verdict::{Detour, WorkingPorts};
 
 /// Examines a published port three times. Returns its last state, and the first line of each request that it has got.
 async fn examine_thrice(answer: fn(&str) -> &'static str) -> (Port, Vec<String>) {
+    examine_thrice_with(true, answer).await
+}
+
+async fn examine_thrice_with(asks_address: bool, answer: fn(&str) -> &'static str) -> (Port, Vec<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let requests = Arc::new(Mutex::new(Vec::new()));
@@ -45,7 +49,9 @@ async fn examine_thrice(answer: fn(&str) -> &'static str) -> (Port, Vec<String>)
     port = Port { workload_uid: url.clone(), url: Some(url), number: 9100, entrance: Some(address), ..port };
     let examining = async {
         for _ in 0..3 {
-            Examiner { api: &api, sites: &sites, application: &application }.examine(&mut port, false).await;
+            Examiner { api: &api, sites: &sites, application: &application, asks_address }
+                .examine(&mut port, false)
+                .await;
         }
     };
 
@@ -72,6 +78,13 @@ async fn a_port_that_has_not_answered_in_http_gets_no_second_request() {
     let (port, requests) = examine_thrice(|_| "@PJL INFO STATUS\r\n").await;
 
     assert_eq!((port.reply, requests), (Open, vec!["GET / HTTP/1.1".to_owned()]));
+}
+
+#[tokio::test]
+async fn a_process_that_may_only_use_the_api_sends_nothing_to_the_address() {
+    let (port, requests) = examine_thrice_with(false, |_| "HTTP/1.1 500 Oops\r\n\r\n").await;
+
+    assert_eq!((port.reply_of_address, requests), (Unknown, vec![]));
 }
 
 #[test]
