@@ -1,4 +1,4 @@
-//! Keeps out other sites in the user's browser, and other users of the machine.
+//! Guards the console on loopback against other sites in the user's browser, and other users of the machine.
 //!
 //! The link has a token that works once, and is exchanged for the session's secret. The page sends that in a header: a
 //! cookie would also go to every other port of the machine.
@@ -12,7 +12,8 @@ pub struct Guard {
     session: String,
 }
 
-fn secret() -> String {
+/// 128 random bits, in hexadecimal.
+pub fn secret() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 

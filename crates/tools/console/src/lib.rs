@@ -1,7 +1,9 @@
-//! `isopod console`: a read-only page about a cluster, served on loopback with the user's own credentials.
+//! The console: a page about a cluster, in the browser.
 //!
-//! A request passes `guard`, and is then answered from `assets` or by one of the few questions in `api`. The browser never
-//! names a path or a method of the API server. The page itself is in `web/`.
+//! It is served in two ways. `server` listens on loopback for `isopod console`, with that user's credentials and behind
+//! `guard`. `published` runs in every server of the cluster, for the browsers that have one of the [`logins`]. Both
+//! pass a request to `route`, which answers from `assets`, with one of the few questions in `api`, or with a restart.
+//! The browser never names a path or a method of the API server. The page itself is in `web/`.
 //!
 //! `applications`, `map`, `usage`, `storage`, `sites` and `manifest` answer the questions. The page is
 //! plain JavaScript with JSDoc types and no build step: `cluster` holds the objects, `layout` links and places them
@@ -10,6 +12,8 @@
 //! # Invariants
 //!
 //! - The browser gets no Secret's values.
+//! - A login's requests reach the API server as its maker's certificate, and by no other way.
+//! - A request without a login causes no request to the API server or the store.
 
 #![forbid(unsafe_code)]
 
@@ -17,15 +21,19 @@ mod api;
 mod applications;
 mod assets;
 mod guard;
+pub mod logins;
 mod manifest;
 mod map;
 mod objects;
+mod published;
 mod reply;
 pub mod restart;
+mod route;
 mod server;
 mod sites;
 mod storage;
 mod usage;
 
 pub use api::{Viewer, ViewerLogin};
+pub use published::serve_published;
 pub use server::Console;

@@ -1,12 +1,12 @@
-//! The listener, and the way of a request.
+//! The console on loopback, which only reads.
 
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use http::StatusCode;
 use http::request::Parts;
-use http::{Method, StatusCode};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -15,7 +15,7 @@ use transport::http1;
 
 use crate::guard::{self, Guard};
 use crate::reply::{self, Failure, Reply};
-use crate::{api, assets};
+use crate::{api, route};
 
 /// A browser opens six.
 const CONNECTIONS_MAX: usize = 128;
@@ -74,24 +74,21 @@ impl Shared {
         if !guard::is_local(&request.headers) {
             return Err(Failure::new(StatusCode::FORBIDDEN, "the console answers only its own page"));
         }
-        let (path, headers) = (request.uri.path(), &request.headers);
         let unknown =
             || Failure::new(StatusCode::UNAUTHORIZED, "open the link that isopod console printed last");
-        if request.method == Method::POST && path == "/session" {
-            let session = self.guard.redeem(headers).ok_or_else(unknown)?;
+
+        if route::is_for_session(request) {
+            let session = self.guard.redeem(&request.headers).ok_or_else(unknown)?;
             self.publish_link();
             return Ok(reply::value(&json!({ "session": session })));
         }
-        if request.method != Method::GET {
-            return Err(Failure::new(StatusCode::METHOD_NOT_ALLOWED, "the console is read-only"));
+        if !route::is_for_cluster(request) {
+            return route::file(request);
         }
-        let Some(question) = path.strip_prefix("/api/") else {
-            return assets::find(path).ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, "no such file"));
-        };
-        if !self.guard.has_session(headers) {
+        if !self.guard.has_session(&request.headers) {
             return Err(unknown());
         }
-        api::answer(&self.viewer, question, request.uri.query().unwrap_or_default()).await
+        route::cluster(&self.viewer, request).await
     }
 }
 
@@ -176,6 +173,7 @@ mod tests {
         for (line, want) in [
             ("DELETE /api/logs?namespace=a&pod=b", 405),
             ("POST /api/map", 405),
+            ("POST /api/restart?namespace=a&name=b", 403),
             ("GET /api/v1/secrets", 404),
             ("GET /../Cargo.toml", 404),
             ("GET /api/logs?namespace=a&pod=b/exec", 400),
@@ -196,7 +194,7 @@ mod tests {
     fn every_script_of_the_page_is_served() {
         for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/web")).unwrap() {
             let name = file.unwrap().file_name().into_string().unwrap();
-            assert!(assets::find(&format!("/{name}")).is_some(), "{name}");
+            assert!(crate::assets::find(&format!("/{name}")).is_some(), "{name}");
         }
     }
 }
