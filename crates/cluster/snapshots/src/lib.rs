@@ -9,6 +9,7 @@
 //! # Invariants
 //!
 //! - A restore replaces nothing before the snapshot is unpacked and checked.
+//! - A restored store has no login of the console.
 
 #![forbid(unsafe_code)]
 
@@ -31,7 +32,8 @@ pub use flags::SnapshotFlags;
 pub use flags::s3::S3Flags;
 pub use listing::{Listing, Location};
 pub use restore::{
-    RestoreOptions, Restored, check_restorable, check_unpacks, has_other_authority, restore, verify,
+    CONSOLE_LOGINS, RestoreOptions, Restored, check_restorable, check_unpacks, has_other_authority, restore,
+    verify,
 };
 pub use retention::{SCHEDULED, Series};
 pub use s3::Bucket;

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use storage::{KeyValue, Revision};
+use storage::{KeyRange, KeyValue, Revision};
 
 use crate::api::{self, AlarmType};
 use crate::bolt;
@@ -281,6 +281,8 @@ pub struct RestoreOptions {
     pub bump_revision: u64,
     /// Marks history up to the bumped revision as compacted.
     pub mark_compacted: bool,
+    /// Keys that are not restored, in none of their revisions.
+    pub left_out: Option<KeyRange>,
 }
 
 /// The revision of a snapshot's store. Its checksum is not verified.
@@ -359,7 +361,15 @@ pub fn restore(
                 let _ = sender.send(Err(storage::Error::Corrupt(error.to_string())));
             }
         });
-        crate::restore(disk, &header, receiver.into_iter())
+
+        let is_left_out = |version: &Version| {
+            options.left_out.as_ref().is_some_and(|range| range.contains(&version.kv.key))
+        };
+        crate::restore(
+            disk,
+            &header,
+            receiver.into_iter().filter(|read| !read.as_ref().is_ok_and(is_left_out)),
+        )
     })
     .context("write the data directory")?;
     Ok(header)

@@ -13,12 +13,16 @@ use anyhow::{Context, Result, ensure};
 use data_dir::{Marker, Stage};
 use membership::life;
 use membership::token::{self, ServerToken};
-use storage::Revision;
+use storage::{KeyRange, Revision};
 
 use crate::archive::{self, ENCRYPTION};
 use crate::config::Config;
 use crate::directory::Scratch;
 use saved_flags::Names;
+
+/// Where the store has the console's logins. No restore brings them back: some may have been revoked since, and a copy
+/// of a cluster must not let in the browsers of the original.
+pub const CONSOLE_LOGINS: &str = "/registry/isopod-console-logins/";
 
 /// A rehearsal's default port, which leaves the usual one to a live server on the same machine.
 const REHEARSAL_PORT: u16 = 16443;
@@ -209,6 +213,7 @@ fn stage(path: &Path, staged: &Path, used_revision: Revision, config: &Config) -
         bump_revision: (etcd::leap::revision_after(revision.max(used_revision)) - revision) as u64,
         // Forces clients to list again.
         mark_compacted: true,
+        left_out: Some(KeyRange::prefix(CONSOLE_LOGINS)),
         ..etcd::backup::RestoreOptions::default()
     };
     let directory = staged.join(life::STORE);

@@ -108,6 +108,31 @@ async fn a_snapshot_holds_the_clusters_state_and_none_of_the_machines() {
 }
 
 #[tokio::test]
+async fn neither_a_restore_nor_a_rehearsal_brings_back_a_login_of_the_console() {
+    let directory = tempfile::tempdir().unwrap();
+    let old = directory.path().join("old");
+    pki::Pki::open(&old.join("pki")).unwrap();
+    let saved = with_store(&old, async |store| {
+        let login = format!("{CONSOLE_LOGINS}phone");
+        for key in [&login, "/registry/isopod-images/a", &login] {
+            store.put(etcd::Put::new(key.to_owned().into(), "1".into())).await.unwrap();
+        }
+        Saver::new(machine(&old), store.clone()).write("mine").unwrap()
+    })
+    .await;
+
+    for (name, options) in [("old", FORCE), ("new", PLAIN), ("rehearsal", REHEARSE)] {
+        let data_dir = directory.path().join(name);
+        restore(&saved.path, &machine(&data_dir), options).unwrap();
+
+        let all = RangeRequest::new(KeyRange::prefix(""));
+        let found = with_store(&data_dir, async |store| store.range(all).await).await.unwrap();
+        let keys: Vec<_> = found.kvs.iter().map(|kv| kv.key.clone()).collect();
+        assert_eq!(keys, ["/registry/isopod-images/a"], "{name}");
+    }
+}
+
+#[tokio::test]
 async fn a_restore_that_fails_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
