@@ -161,7 +161,8 @@ fn copy(used: &UsedCertificate, holders: &Holders, now: Timestamp) -> Option<Exp
         subject: format!("A copy of the kubeconfig of {name} that is in use"),
         expires,
         remedy: REPLACE_ADMINS.into(),
-        details: "Do that on a server, with sudo. The problem ends then, or after a week in which nobody uses the copy."
+        details: "Do that on a server, with sudo. The problem ends then, or after a week in which nobody uses the copy. \
+            A login of the console uses the certificate that it was made with: see isopod console logins."
             .into(),
     })
 }

@@ -240,6 +240,11 @@ impl Server<'_> {
 
         super::evidence::serve(&handle, shutdown.clone());
         super::images::serve(&handle, self.opened.store.clone(), shutdown.clone());
+        if self.config.serves_console {
+            let store = self.opened.store.clone();
+            console::serve_published(&handle, store, snapshots::CONSOLE_LOGINS, shutdown.clone());
+        }
+
         let task = erased::spawn(prepared.run(shutdown.clone()));
         Ok(ApiServer { handle, task, shutdown, history, earlier_secrets, manages_encryption })
     }

@@ -1,6 +1,7 @@
 //! `isopod console`: serves the console on loopback, or manages its permanent address and its logins.
 
 mod local;
+mod logins;
 
 use anyhow::{Result, ensure};
 
@@ -20,11 +21,22 @@ pub struct Flags {
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Command {}
+enum Command {
+    /// Print a link that logs one browser in to the published console, with your rights
+    Login(logins::LoginFlags),
+    /// List the logins of the published console
+    Logins(terminal::Output),
+    /// End a login of the published console
+    Revoke(logins::RevokeFlags),
+}
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let Some(command) = &flags.command else { return local::run(installation, flags).await };
     ensure!(flags.port == 0 && !flags.no_browser, "--port and --no-browser do not go with a subcommand");
 
-    match *command {}
+    match command {
+        Command::Login(flags) => logins::login(installation, flags).await,
+        Command::Logins(output) => logins::list(installation, *output).await,
+        Command::Revoke(flags) => logins::revoke(installation, flags).await,
+    }
 }
