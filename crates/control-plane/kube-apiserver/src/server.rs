@@ -22,7 +22,6 @@ use crate::discovery::documents::Documents;
 use crate::encryption::Encrypted;
 use crate::flow_control::FlowControl;
 use crate::http::browsers::Browsers;
-use crate::http::delegate::Delegate;
 use crate::http::streaming::{self, StreamingHandler};
 use crate::interfaces::{Decision, RequestInfo};
 use crate::metrics::Metrics;
@@ -56,14 +55,6 @@ pub(crate) struct Impersonation {
 }
 
 impl Asked {
-    /// The client's certificate chain in DER, if that alone makes it `user`. `None` for a client with a token, for a
-    /// front proxy, and for an impersonation.
-    pub async fn identifying_certificates(&self) -> Option<Arc<[Vec<u8>]>> {
-        let certificates = self.certificates.clone().filter(|_| self.impersonation.is_none())?;
-        let user = Delegate::new(self.server.clone(), certificates.clone()).user().await.ok()?;
-        (user == self.user).then_some(certificates)
-    }
-
     /// Whether the same client, with the same headers, would be allowed `request`. The rights of `user` do not settle
     /// that: a constrained impersonation holds only for the request for which it was authorized.
     pub async fn allows(&self, request: &RequestInfo) -> bool {

@@ -19,7 +19,7 @@ use super::negotiation::Accept;
 use super::request_info::{self, Query};
 use super::respond;
 use crate::interfaces::{Credentials, Decision, Notes, RequestInfo};
-use crate::server::Server;
+use crate::server::{Asked, Server};
 
 /// The bytes that an upgraded connection buffers in each direction.
 const PIPE_BYTES: usize = 64 << 10;
@@ -92,6 +92,16 @@ impl Delegate {
             streams.push(info);
         }
         response
+    }
+}
+
+impl Asked {
+    /// The client's certificate chain in DER, if that alone makes it `user`. `None` for a client with a token, for a
+    /// front proxy, and for an impersonation.
+    pub async fn identifying_certificates(&self) -> Option<Arc<[Vec<u8>]>> {
+        let certificates = self.certificates.clone().filter(|_| self.impersonation.is_none())?;
+        let user = Delegate::new(self.server.clone(), certificates.clone()).user().await.ok()?;
+        (user == self.user).then_some(certificates)
     }
 }
 

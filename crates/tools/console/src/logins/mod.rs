@@ -1,11 +1,10 @@
 //! The logins of the published console, and how a command makes, lists and revokes them.
 //!
 //! A login lets one browser act as the client certificate of its _maker_, the user who ran `isopod console login`.
-//! `record` is what is stored of it, `store` reads and writes the records, and `route` answers the requests that the
-//! functions of this module send.
+//! `record` is what is stored of it, and `store` reads and writes the records. `published/management.rs` answers the
+//! requests that the functions of this module send.
 
 pub(crate) mod record;
-pub(crate) mod route;
 pub(crate) mod store;
 
 use client::path::query_value;
@@ -58,13 +57,13 @@ pub struct Created {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Listed {
-    items: Vec<Login>,
+pub(crate) struct Listed {
+    pub items: Vec<Login>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Revoked {
-    count: usize,
+pub(crate) struct Revoked {
+    pub count: usize,
 }
 
 /// Makes a login with the rights of the client's certificate.

@@ -2,11 +2,13 @@
 //!
 //! The Ingress proxy connects to the API server's port with the console's ALPN protocol, and the API server hands that
 //! connection over. `headers` judges where a request comes from, `admission` whether it has a login, and `limits`
-//! whether there is room for it. Then it takes the common `route`, or gets the `small_page`.
+//! whether there is room for it. Then it takes the common `route`, or gets the `small_page`. `management` answers
+//! the commands that make and revoke logins.
 
 mod admission;
 mod headers;
 mod limits;
+mod management;
 mod small_page;
 #[cfg(test)]
 mod tests;
@@ -61,11 +63,11 @@ pub fn serve_published(
 }
 
 /// The published console of one server.
-pub struct Published {
-    pub api: Handle,
-    pub logins: Logins,
+struct Published {
+    api: Handle,
+    logins: Logins,
     /// Held while a login is made, so that this server's requests cannot pass the limits together.
-    pub creating: tokio::sync::Mutex<()>,
+    creating: tokio::sync::Mutex<()>,
     strangers: Mutex<Strangers>,
     idle_connections: Arc<Mutex<IdleConnections>>,
     shares: Mutex<Shares>,
@@ -101,7 +103,7 @@ impl Published {
             let console = weak.upgrade();
             async move {
                 let console = console.ok_or_else(|| Status::service_unavailable("the server is stopping"))?;
-                let answer = logins::route::answer(&console, &asked).await?;
+                let answer = management::answer(&console, &asked).await?;
                 Ok(("application/json", answer.to_string().into()))
             }
             .boxed()
@@ -111,12 +113,12 @@ impl Published {
     }
 
     /// The API server's time, by which it also judges certificates.
-    pub fn now(&self) -> Timestamp {
+    fn now(&self) -> Timestamp {
         self.api.registry().clock.now()
     }
 
     /// Where the console is published, by the Ingress in the API server's memory.
-    pub fn publication(&self) -> Option<Publication> {
+    fn publication(&self) -> Option<Publication> {
         use ingress::console::{INGRESS, NAMESPACE};
 
         let found =

@@ -1,4 +1,5 @@
-//! Answers the API server's route for logins. The server has authenticated the caller, and authorized the path.
+//! Makes, lists and revokes logins, as the API server's route for them. The server has authenticated the caller, and
+//! authorized the path.
 
 use std::collections::HashMap;
 
@@ -13,10 +14,10 @@ use kube_apiserver::server::Asked;
 use serde_json::{Value, json};
 use storage::Expect;
 
-use super::record::{Publication, Record, hash};
-use super::{Created, Listed, PATH, Revoked, Wanted};
+use super::Published;
 use crate::guard;
-use crate::published::Published;
+use crate::logins::record::{Publication, Record, hash};
+use crate::logins::{Created, Listed, PATH, Revoked, Wanted};
 
 const NAME_MAX: usize = 40;
 const NAMESPACE_MAX: usize = 63;
@@ -30,7 +31,7 @@ const NEEDS_CERTIFICATE: &str = "a login acts as its maker's client certificate,
 const NOT_PUBLISHED: &str =
     "the console is not published. An administrator publishes it with: isopod console publish HOST";
 
-pub async fn answer(console: &Published, asked: &Asked) -> Result<Value, Status> {
+pub(super) async fn answer(console: &Published, asked: &Asked) -> Result<Value, Status> {
     match asked.method {
         Method::GET => Ok(json!(list(console, asked).await?)),
         Method::POST => Ok(json!(create(console, asked).await?)),
