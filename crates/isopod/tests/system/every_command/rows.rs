@@ -151,8 +151,8 @@ fn inspection(kind: Kind) -> Vec<Row> {
             "--no-browser >link & until grep http link; do kill -0 $! || exit; sleep 0.1; done; kill $!",
             "127.0.0.1",
         ),
-        row(Api, Changes, "console login", "phone", "").fails("the console is not published"),
-        row(Api, Lists, "console logins", "", "no logins"),
+        row(Api, Lists, "console login", "phone", "").fails("the console is not published"),
+        row(Api, Lists, "console logins", "", "items"),
         row(Api, Changes, "console revoke", "phone", "").fails("there is no login phone"),
         row(Api, Changes, "private-ca", "", "BEGIN CERTIFICATE").before(
             "$KUBECTL annotate --overwrite ingressclass --all ingress.isopod.local/private-domains=lan",
