@@ -20,6 +20,7 @@ mod components;
 mod compose;
 mod compose_lab;
 mod console;
+mod console_address;
 mod credentials;
 mod descriptors;
 mod devices;
@@ -156,6 +157,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
         cluster_flags::reach_all_servers_while_the_api_answers,
     ),
     ("recovery_joins_resume_and_flags_must_agree", recovery::joins_resume_and_flags_must_agree),
+    (
+        "edge_the_console_outlives_a_server_and_belongs_to_no_tenant",
+        console_address::outlives_a_server_and_belongs_to_no_tenant,
+    ),
     ("acme_three_servers_share_and_renew_certificates", acme::three_servers_share_and_renew_certificates),
     (
         "snapshots_are_rehearsed_without_reaching_the_live_cluster",

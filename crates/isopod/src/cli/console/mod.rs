@@ -2,8 +2,11 @@
 
 mod local;
 mod logins;
+mod publish;
+mod visit;
 
 use anyhow::{Result, ensure};
+use terminal::Consent;
 
 use crate::cli::installation::Installation;
 
@@ -22,6 +25,17 @@ pub struct Flags {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
+    /// Serve the console permanently at a host name, through the built-in Ingress and with HTTPS
+    ///
+    /// If the console has another host now, it moves, and all logins are revoked.
+    Publish {
+        /// A host name for the console alone, such as console.home.arpa
+        host: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// End the published console, and revoke all its logins
+    Withdraw(Consent),
     /// Print a link that logs one browser in to the published console, with your rights
     Login(logins::LoginFlags),
     /// List the logins of the published console
@@ -35,6 +49,8 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     ensure!(flags.port == 0 && !flags.no_browser, "--port and --no-browser do not go with a subcommand");
 
     match command {
+        Command::Publish { host, consent } => publish::publish(installation, host, *consent).await,
+        Command::Withdraw(consent) => publish::withdraw(installation, *consent).await,
         Command::Login(flags) => logins::login(installation, flags).await,
         Command::Logins(output) => logins::list(installation, *output).await,
         Command::Revoke(flags) => logins::revoke(installation, flags).await,

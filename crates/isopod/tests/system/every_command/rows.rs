@@ -157,6 +157,9 @@ fn inspection(kind: Kind) -> Vec<Row> {
         row(Api, Changes, "private-ca", "", "BEGIN CERTIFICATE").before(
             "$KUBECTL annotate --overwrite ingressclass --all ingress.isopod.local/private-domains=lan",
         ),
+        row(Api, Plans, "console publish", "console.lan", "answers at https://console.lan")
+            .before("isopod private-ca $SELECTOR --widen lan"),
+        row(Api, Plans, "console withdraw", "", "withdrawn"),
         row(RootOnServer, Changes, "log-level", "--reset", "info"),
         row(
             if kind == Kind::Remote { RootOnServer } else { Api },
