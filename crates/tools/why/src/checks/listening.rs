@@ -84,12 +84,14 @@ pub fn observe(facts: &Facts, pod: &Value, protocol: &str, port: u16) -> Flow<Li
     })
 }
 
-/// Whether a container has started so recently that it need not have opened its ports yet.
+/// Whether a container has started so recently that it need not have opened its ports yet. A container that starts
+/// again after a crash does not count, because waiting has not helped it before.
 pub fn is_starting(facts: &Facts, pod: &Value) -> bool {
     const START_MAX: SignedDuration = SignedDuration::from_mins(1);
     let mut starts = pod
         .list("status.containerStatuses")
         .iter()
+        .filter(|status| status.int("lastState.terminated.exitCode") == 0)
         .filter_map(|status| status.time("state.running.startedAt"));
     starts.any(|start| facts.now.duration_since(start) < START_MAX)
 }
