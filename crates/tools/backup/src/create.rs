@@ -27,7 +27,7 @@ use volume_copy::Images;
 
 pub use self::before_update::{Switch, save_before_update};
 use self::down_nodes::DownNodes;
-use self::guard::Guard;
+use self::guard::{Guard, has_only_updates_and_moves};
 pub(crate) use self::replaced::ReplacedFiles;
 use crate::application_data::ApplicationData;
 use crate::catalog::{BROKEN_UPLOADS, Backup, Catalog, MANUAL, UNCOVERED};
@@ -68,13 +68,34 @@ pub trait Server {
 
 /// Makes a backup, deletes expired ones, and records the outcome in the cluster. Only a complete backup is a success.
 ///
-/// Restores do not wait for the upload. What was read meanwhile may be half restored, so the backup then ends. It does
-/// not start again at once, because its hooks could overwrite a restored dump.
+/// Other commands do not wait for the upload, and what was read meanwhile may be half changed. After an update or a move,
+/// the backup therefore starts again. After a restore it ends, because its hooks could overwrite a restored dump.
 pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &CreateOptions) -> Result<()> {
     if let Some(name) = &options.application {
         return application::create(config, api, options, name);
     }
 
+    loop {
+        let earlier = Journal::load(api)?.jobs;
+        match create_once(config, api, server, options) {
+            Err(error) if error.is::<Overtaken>() => {}
+            outcome => return outcome,
+        }
+
+        if options.if_due || !has_only_updates_and_moves(&Journal::load(api)?.jobs, &earlier) {
+            return give_way(api, options);
+        }
+        say!("note: an update or a move has interrupted the backup, which now starts again");
+    }
+}
+
+/// One attempt at a backup of the whole cluster. Fails with [`Overtaken`] if another command has interrupted it.
+fn create_once(
+    config: &Config,
+    api: &Connection,
+    server: &dyn Server,
+    options: &CreateOptions,
+) -> Result<()> {
     let restic = &Restic::new(config)?;
     let schedule = config.flags.schedule()?;
     let (transfers, lock) = Lock::take_with_transfers(api, config.server(), &Extent::cluster())?;
@@ -105,7 +126,7 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
         Err(error) => return saved.and(Err(error)),
     };
     if saved.as_ref().is_err_and(anyhow::Error::is::<Overtaken>) {
-        return give_way(api, options);
+        anyhow::bail!(Overtaken);
     }
 
     let check_locks = |lock: &Lock| transfers.check().and_then(|()| lock.check());
