@@ -30,6 +30,11 @@ pub const EARLIER_CONFIG_MAP: &str = "isopod-backup";
 /// How long the backup of a job's replaced files stays, and the finished job with it.
 pub const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
 
+/// The one of an entry's [`Job::subjects`] which says that its command named this application.
+pub fn subject_for(application: &Application) -> String {
+    format!("the application {}/{}", application.namespace, application.name)
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Kind {
@@ -258,10 +263,12 @@ impl Job {
         Job { is_open: false, is_cancelled: true, backup: None, keeps_on_nodes: false, caveat: None, ..self }
     }
 
-    /// Whether one of the `jobs` has taken it back, and has finished.
+    /// Whether one of the `jobs` has taken it back, and has finished. The files of a mere step need not return with the
+    /// undo of its entry, because the user may take back only the images of an update.
     pub fn is_taken_back_in(&self, jobs: &[Job]) -> bool {
+        let is_own = |id: &str| id == self.id || self.kind != Kind::Step && id == self.entry_id();
         let finished = jobs.iter().filter(|job| job.is_finished() && !job.is_cancelled && !job.has_failed);
-        finished.filter_map(|job| job.takes_back.as_deref()).any(|id| id == self.id || id == self.entry_id())
+        finished.filter_map(|job| job.takes_back.as_deref()).any(is_own)
     }
 
     pub fn unfinished_places(&self) -> impl Iterator<Item = &Place> {

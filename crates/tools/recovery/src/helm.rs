@@ -16,6 +16,18 @@ pub fn is_record(object: &Value) -> bool {
     }
 }
 
+/// The newest revision among a release's `records` that was deployed, not counting the last one. A rollback without a
+/// revision would go to the last but one, even if that has failed.
+pub fn revision_before_last(records: &[Value]) -> Option<u64> {
+    let number = |record: &Value| record["metadata"]["labels"]["version"].as_str()?.parse::<u64>().ok();
+    let was_deployed = |record: &&Value| {
+        matches!(record["metadata"]["labels"]["status"].as_str(), Some("deployed" | "superseded"))
+    };
+
+    let last = records.iter().filter_map(number).max()?;
+    records.iter().filter(was_deployed).filter_map(number).filter(|revision| *revision < last).max()
+}
+
 /// Drops from `saved` the records of the releases that have other records now, and returns a sentence for each release.
 /// A record that equals a saved one does not count: an interrupted command may have created it.
 pub fn omit_installed_releases(saved: &mut Vec<Value>, live: &[Value]) -> Vec<String> {
@@ -40,4 +52,26 @@ pub fn omit_installed_releases(saved: &mut Vec<Value>, live: &[Value]) -> Vec<St
             )
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_rollback_passes_over_failed_revisions() {
+        for (statuses, expected) in [
+            (&["superseded", "superseded", "deployed"][..], Some(2)),
+            (&["deployed", "failed", "failed"], Some(1)),
+            (&["superseded", "failed", "deployed"], Some(1)),
+            (&["deployed"], None),
+        ] {
+            let records = statuses.iter().zip(1..).map(|(status, number): (_, u64)| {
+                json!({"metadata": {"labels": {"status": status, "version": number.to_string()}}})
+            });
+            assert_eq!(revision_before_last(&records.collect::<Vec<_>>()), expected, "{statuses:?}");
+        }
+    }
 }

@@ -285,12 +285,20 @@ impl Arguments {
             plan.labels = application::versions::read_labels(&api, namespace).await;
         }
 
-        let backup = data::backup_before(&plan.reverts, target.reversal.as_ref());
+        let backup = data::backup_before(&plan.reverts, target.reversal.as_ref()).map(|of_last_update| {
+            let since = target.application.as_ref().zip(target.to);
+            since
+                .and_then(|(own, time)| data::backup_of_first_update(jobs, own, time))
+                .unwrap_or(of_last_update)
+        });
         let update = target.application.as_ref().zip(backup);
         let restore =
             update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
         plan.warnings.extend(restore.iter().map(|command| {
-            format!("if the update has migrated the data, the old images may not start. Then run: {command}")
+            format!(
+                "the data does not go back by itself. If an update has migrated it, the images that return may not \
+                 start. To get the data that they had, run: {command}"
+            )
         }));
 
         let proposal = Proposal {

@@ -215,8 +215,8 @@ impl Work {
         let roots = rollback.iter().flat_map(|rollback| &rollback.targets).map(|target| &target.root);
         let mut extent = restore
             .extent_of_roots(roots.filter(|root| !self.paths.missing.contains(root.path())), is_approved)?;
-        let Application { namespace, name, .. } = &self.members[0];
-        extent.subjects.insert(format!("the application {namespace}/{name}"));
+        let name = &self.members[0].name;
+        extent.subjects.insert(application::jobs::subject_for(&self.members[0]));
         extent.scopes.extend(self.members.iter().map(Scope::of));
 
         let creation = creation.filter(|_| creates);

@@ -41,7 +41,7 @@ pub struct Reversal {
     pub only: Option<BTreeSet<Id>>,
     /// Whether the undo may overwrite what another undo has written. Otherwise, it would go forward again.
     pub may_overwrite_undo: bool,
-    /// For an update with an entry, the backup with the data from before it.
+    /// For an update with an entry, or an undo that has restored its data, the backup with the data from before it.
     pub backup: Option<String>,
     /// Whether the change is an update that the journal does not show. Only its workloads name its backup then.
     pub is_update_without_entry: bool,
@@ -248,7 +248,7 @@ impl Changes {
             revision: item.returns_to.unwrap_or_default(),
             only: (!later.is_empty() || has_other_undo).then(|| item.objects.clone()),
             may_overwrite_undo: undos.all(concerns_later_change),
-            backup: item.jobs.iter().find(|job| job.update.is_some()).and_then(|entry| entry.source.clone()),
+            backup: item.backup_before(),
             is_update_without_entry: item.change.kind == ChangeKind::Update && item.jobs.is_empty(),
         }))
     }
@@ -328,6 +328,14 @@ impl Item {
     /// Whether all or a part of it may still be live.
     fn is_in_effect(&self) -> bool {
         matches!(self.change.state, ChangeState::Done | ChangeState::Unfinished | ChangeState::Failed)
+    }
+
+    /// The backup with the data that suits the images from before this change.
+    fn backup_before(&self) -> Option<String> {
+        match self.change.kind {
+            ChangeKind::Update => self.jobs.first()?.source.clone(),
+            _ => self.jobs.iter().find_map(|job| Some(job.backup.as_ref()?.name.clone())),
+        }
     }
 
     /// Whether its undo reverts objects, as opposed to bringing back files.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use application::image_version::Labels;
-use application::jobs::{Job, Kind, Scope};
+use application::jobs::{Job, Kind, Scope, subject_for};
 use application::updates::{UpdateOutcome, UpdateSummary};
 use application::{Application, ObjectRef};
 use erased::Sort;
@@ -59,12 +59,14 @@ impl Changes {
         labels: &Labels,
     ) -> Changes {
         let mut items = entries(jobs);
-        items.retain(|item| application.is_none_or(|application| item.may_have_written_to(application)));
+        let named = application.map(|application| named_for(&items, application)).unwrap_or_default();
+        let is_named = |item: &Item| named.contains(&item.change.id);
+        items.retain(|item| is_named(item) || application.is_none_or(|own| item.may_have_written_to(own)));
 
         add_commands(&mut items, story);
         add_undos(&mut items, story);
         note_creations(&mut items, story);
-        items.retain(|item| application.is_none_or(|application| item.concerns(application)));
+        items.retain(|item| is_named(item) || application.is_none_or(|own| item.concerns(own)));
         items.order_by_key(|item| item.change.time);
 
         items.iter_mut().for_each(Item::note_failed_update);
@@ -236,6 +238,23 @@ fn entries(jobs: &[Job]) -> Vec<Item> {
     items
 }
 
+/// The IDs of the entries whose commands named the application, and of their undos. They are its changes even if all
+/// their files belong to its database. `items` has the oldest first.
+fn named_for(items: &[Item], application: &Application) -> BTreeSet<String> {
+    let subject = subject_for(application);
+
+    let mut named: Vec<&Item> = Vec::new();
+    for item in items {
+        let target = item.change.takes_back.as_ref();
+        if item.jobs.iter().any(|job| job.subjects.contains(&subject))
+            || target.is_some_and(|target| named.iter().any(|earlier| earlier.is_called(target)))
+        {
+            named.push(item);
+        }
+    }
+    named.into_iter().map(|item| item.change.id.clone()).collect()
+}
+
 /// Whether `next` is a further job of the same restore. Version 0.6.0 restored a namespace in several jobs on different
 /// places, and without an entry.
 fn continues_restore(jobs: &[Job], next: &Job) -> bool {
@@ -336,20 +355,25 @@ fn infer_targets(items: &mut [Item], story: &Story) {
         let is_unnamed = undo.change.kind == ChangeKind::Undo && undo.change.takes_back.is_none();
         let Some(&last) = undo.writes.iter().max().filter(|_| is_unnamed) else { continue };
 
+        // The changes after a reverted one, whose objects the undo has overwritten too.
+        let mut overwritten: Vec<&mut Item> = Vec::new();
         for item in earlier.iter_mut().rev().filter(|item| item.change.kind != ChangeKind::Undo) {
             let Some(first) = item.returns_to.and_then(|revision| story.position_of(revision)) else {
                 continue;
             };
-            let is_reverted = item.taken_back_by.is_none()
+            let is_candidate = item.taken_back_by.is_none()
                 && item.change.kind != ChangeKind::Restore
-                && !item.objects.is_disjoint(&undo.objects)
-                && story.is_as_before(&item.objects, first, last);
+                && !item.objects.is_disjoint(&undo.objects);
 
-            if is_reverted {
+            if is_candidate && story.is_as_before(&item.objects, first, last) {
                 undo.change.takes_back = Some(item.change.id.clone());
-                item.taken_back_by = Some(undo.change.id.clone());
+                for reverted in overwritten.drain(..).chain([item]) {
+                    reverted.taken_back_by = Some(undo.change.id.clone());
+                }
             } else if undo.change.takes_back.is_some() {
                 break;
+            } else if is_candidate && item.objects.is_subset(&undo.objects) {
+                overwritten.push(item);
             }
         }
     }

@@ -321,3 +321,72 @@ fn an_interrupted_way_back_of_0_6_0_is_continued_and_a_finished_one_is_not_redon
     jobs[1].places[0].is_finished = false;
     assert_eq!(last(&jobs), "files replaced-1");
 }
+
+#[test]
+fn a_restore_and_its_undo_are_changes_of_the_named_application_even_with_only_the_files_of_its_database() {
+    let mut project = Project::new();
+    let subjects = [jobs::subject_for(&project_in("shop"))].into();
+    project.entry("restore", Job { subjects, ..files(Kind::Restore, "db") }, |_| {});
+    project.entry("back", Job { takes_back: Some("restore".into()), ..files(Kind::WayBack, "db") }, |_| {});
+    for job in &mut project.jobs {
+        job.scopes = [Scope::Application { namespace: "shop".into(), name: "db".into() }].into();
+        job.backup.as_mut().unwrap().namespace = "other".into();
+    }
+    assert_eq!([project.named("restore"), project.named("back")], ["nothing", "files back"]);
+
+    project.jobs.pop();
+    assert_eq!(project.last(), "files restore");
+}
+
+#[test]
+fn taking_back_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
+    let mut project = Project::new();
+    project.entry("update", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
+    project.undo("back", "update", |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+    let mut step = Job { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
+    step.backup.as_mut().unwrap().name = "replaced".into();
+    project.jobs.push(step.clone());
+
+    let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("back") else { panic!() };
+    assert_eq!(reversal.backup.as_deref(), Some("replaced"));
+
+    project.undo("forth", "back", |stage| stage.write(REVERT_MANAGER, &web("app@2")));
+    assert!(!step.is_taken_back_in(&project.jobs), "the files stay in the trash");
+}
+
+#[test]
+fn an_undo_to_a_time_takes_back_all_changes_since_and_has_the_data_from_before_the_first_update() {
+    let mut project = Project::new();
+    let before = at(project.stage.second);
+    for (id, image) in [("first", "app@2"), ("second", "app@3")] {
+        let update = Job { source: Some(format!("before-{id}")), ..held_update("shop") };
+        project.entry(id, update, |stage| stage.update(image, UPDATE_BACKUP));
+    }
+    let backup = crate::data::backup_of_first_update(&project.jobs, &project_in("shop"), before);
+    assert_eq!(backup.as_deref(), Some("before-first"));
+
+    let undo = Job { kind: Kind::WayBack, ..Job::default() };
+    project.entry("back", undo, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+
+    let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
+    assert_eq!(
+        states,
+        [ChangeState::Done, ChangeState::TakenBack, ChangeState::TakenBack, ChangeState::Done]
+    );
+}
+
+#[test]
+fn an_undo_that_brings_back_a_deleted_namespace_does_not_take_back_the_creation_of_its_objects() {
+    let mut project = Project { stage: Stage::new(false), jobs: Vec::new() };
+    project.stage.write("kubectl", &web("app@1"));
+    project.stage.delete("namespace-controller", &web("app@1"));
+    project.stage.story.entries.last_mut().unwrap().user =
+        "system:serviceaccount:kube-system:namespace-controller".into();
+
+    let undo = Job { kind: Kind::WayBack, ..Job::default() };
+    project.entry("back", undo, |stage| stage.write(recovery::recreate::MANAGER, &web("app@1")));
+
+    let shown = project.changes().shown();
+    assert_eq!(shown[0].state, ChangeState::Done);
+    assert_ne!(shown.last().unwrap().takes_back.as_ref(), Some(&shown[0].id));
+}

@@ -236,17 +236,22 @@ impl Story {
         ids
     }
 
-    /// Whether the write at `last` has left these objects as an undo to the position `first` would.
+    /// Whether the write at `last` has left these objects as an undo to the position `first` would. Objects that were
+    /// only added since may stay, but their presence alone shows no undo.
     pub fn is_as_before(&self, ids: &BTreeSet<Id>, first: usize, last: usize) -> bool {
-        ids.iter().all(|id| {
-            match (self.state(id, first, self.entries[first].time), self.state(id, last + 1, Timestamp::MAX))
-            {
-                (Some(before), Some(after)) => {
-                    kind(after) == CLAIM || !differ(&with_replaced_images(before, after), after)
-                }
-                (None, Some(after)) => !self.is_project || kind(after) == CLAIM,
-                (before, None) => before.is_none(),
+        let mut states = ids.iter().map(|id| {
+            (self.state(id, first, self.entries[first].time), self.state(id, last + 1, Timestamp::MAX))
+        });
+        if states.clone().all(|states| matches!(states, (None, Some(_)))) {
+            return false;
+        }
+
+        states.all(|states| match states {
+            (Some(before), Some(after)) => {
+                kind(after) == CLAIM || !differ(&with_replaced_images(before, after), after)
             }
+            (None, Some(after)) => !self.is_project || kind(after) == CLAIM,
+            (before, None) => before.is_none(),
         })
     }
 

@@ -54,7 +54,7 @@ impl Stage {
         self.story.live.insert(Id::of(&object), object);
     }
 
-    fn delete(&mut self, client: &str, object: &Value) {
+    pub fn delete(&mut self, client: &str, object: &Value) {
         let live = self.story.live.remove(&Id::of(object)).unwrap();
         self.record(client, Action::Deleted, &live);
     }

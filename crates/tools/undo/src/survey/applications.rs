@@ -13,7 +13,7 @@ use recovery::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, k
 use recovery::recreate::outcome::is_workload;
 use recovery::writes::REVERT_MANAGER;
 use serde_json::{Value, json};
-use terminal::command;
+use terminal::{CommandLine, command};
 
 use super::{Survey, Target, query};
 use crate::changes::Reversal;
@@ -66,8 +66,8 @@ fn is_made_by(application: &Application, object: &Value) -> bool {
 }
 
 /// Helm keeps revisions of its own, and its next upgrade would start from the one that undo has taken back.
-/// `deletions` are those of its claims.
-fn refuse_release(application: &Application, deletions: &[Entry]) -> Result<(), Error> {
+/// `deletions` are those of its claims, and `records` are Helm's records of its revisions.
+fn refuse_release(application: &Application, deletions: &[Entry], records: &[Value]) -> Result<(), Error> {
     let Application { name, namespace, .. } = application;
     let Some(release) = application.deployer.as_ref() else { return Ok(()) };
 
@@ -87,7 +87,8 @@ fn refuse_release(application: &Application, deletions: &[Entry]) -> Result<(), 
                     local(claim.time)
                 )
             });
-            let rollback = command!("helm rollback -n", home, name);
+            let revision = recovery::helm::revision_before_last(records).map(|number| number.to_string());
+            let rollback = command!("helm rollback -n", home, name, ..CommandLine::arguments(revision));
             format!("{}To take back its last upgrade, run: {rollback}", String::from_iter(claims))
         }
         DeployerKind::HelmChart => {
@@ -141,7 +142,8 @@ impl Survey<'_> {
         target: &Target,
     ) -> Result<Vec<Value>, Error> {
         let (to, reversal) = (target.to, target.reversal.as_ref());
-        refuse_release(application, &self.deletions_of_released_claims(application).await?)?;
+        let deletions = self.deletions_of_released_claims(application).await?;
+        refuse_release(application, &deletions, &self.records_of_release(application).await)?;
         let (story, others) = self.read_story(application).await?;
         require_complete(&story)?;
         let Application { name, namespace, .. } = application;
@@ -228,6 +230,17 @@ impl Survey<'_> {
         self.facts.removals = steps.removals;
         self.facts.application = Some(steps.outcome);
         Ok(steps.creations)
+    }
+
+    /// Helm's records of the application's revisions. They only improve advice, so there are none if they cannot be read.
+    async fn records_of_release(&self, application: &Application) -> Vec<Value> {
+        let release = application.deployer.as_ref().filter(|deployer| deployer.kind == DeployerKind::Helm);
+        let Some(release) = release else { return Vec::new() };
+
+        let home = release.namespace.as_ref().unwrap_or(&application.namespace);
+        let selector = client::path::query_value(&format!("owner=helm,name={}", application.name));
+        let path = format!("/api/v1/namespaces/{home}/secrets?labelSelector={selector}");
+        self.api.list(&path).await.unwrap_or_default()
     }
 
     /// The last deletion of each claim of a Helm release, as when that was uninstalled and installed again.
