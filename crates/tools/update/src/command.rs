@@ -109,7 +109,12 @@ impl Arguments {
         let unfinished = context.unfinished_updates().await?;
         let own =
             Vec::from_iter(applications.iter().filter(|application| !application.is_deployed_by_other()));
-        let answers = context.check(&survey, &own, Extent::Digests).await.answers;
+        let findings = context.check(&survey, &own, Extent::Digests).await;
+        // The later checks of this command then read no label again.
+        if !self.consent.dry_run {
+            findings.store(&context.api).await;
+        }
+        let answers = findings.answers;
 
         let mut failures = Vec::new();
         let mut unchecked = Vec::new();

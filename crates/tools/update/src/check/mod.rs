@@ -19,6 +19,7 @@ use futures::{StreamExt as _, future, stream};
 use jiff::Timestamp;
 
 use self::results::{News, Results};
+use crate::reference::Reference;
 use crate::registry::{self, Answers, NodeSettings, TagLists};
 use crate::survey::Survey;
 use crate::{UserLogins, labels, logins, notices};
@@ -130,7 +131,8 @@ async fn read_node_labels(
 ) -> Vec<(String, Label)> {
     let mut wanted = BTreeMap::new();
     for application in applications {
-        for image in survey.images_of(application).iter().filter(|image| image.tag_to_ask().is_some()) {
+        for image in survey.images_of(application).iter().filter(|image| image.reference != Reference::Local)
+        {
             let pods = survey.pods_of(image.workload);
             let node = pods.iter().find_map(|pod| pod.spec.as_ref()?.node_name.clone());
             let Some(node) = node.or_else(|| application.project.as_ref()?.node.clone()) else { continue };

@@ -16,6 +16,8 @@ use crate::survey::{ImageUse, Survey};
 const EARLIER_LABELS_MAX: usize = 200;
 /// How many announced versions that no longer wait a namespace keeps, in case they wait again.
 const EARLIER_ANNOUNCEMENTS_MAX: usize = 100;
+/// Whoever may write to a namespace chooses the texts in its lines of a notification.
+const NEWS_LINE_LENGTH_MAX: usize = 300;
 
 /// What one check has found in one namespace.
 #[derive(Debug, Default)]
@@ -160,7 +162,7 @@ fn drop_oldest<T>(items: &mut Vec<T>, spare_max: usize, is_needed: impl Fn(&T) -
 /// The versions that the notifier has not been given yet.
 #[derive(Debug, Default)]
 pub struct News {
-    /// Such as `blog/blog: ghost:6.7.1 -> 6.7.4, 7.0.1 (major)`.
+    /// Such as `blog/blog: ghost:6.7.1 can be updated to 6.7.4, 7.0.1 (major)`.
     pub lines: Vec<String>,
     /// All versions that wait, by namespace, as [`StoredCheck::announced`] names them.
     pub waiting: BTreeMap<String, BTreeSet<String>>,
@@ -183,8 +185,9 @@ impl News {
                 versions.retain(|(key, _)| !check.announced.contains(key));
                 if !versions.is_empty() {
                     let texts: Vec<String> = versions.into_iter().map(|(_, text)| text).collect();
-                    let line = format!("{namespace}/{name}: {} -> {}", image.image, texts.join(", "));
-                    news.lines.push(terminal::printable(&line));
+                    let line =
+                        format!("{namespace}/{name}: {} can be updated to {}", image.image, texts.join(", "));
+                    news.lines.push(terminal::printable(&line).chars().take(NEWS_LINE_LENGTH_MAX).collect());
                 }
             }
         }

@@ -27,11 +27,14 @@ fn check(checks: &mut Checks, image: &str, tags: Option<&str>) -> Vec<String> {
 fn each_new_version_is_news_once_even_after_a_failure_or_another_tag() {
     let checks = &mut Checks::default();
 
-    assert_eq!(check(checks, "app:1", Some("1 3")), ["home/web: app:1 -> a newer image (new), 3 (major)"]);
+    assert_eq!(
+        check(checks, "app:1", Some("1 3")),
+        ["home/web: app:1 can be updated to a newer image (new), 3 (major)"]
+    );
     assert!(check(checks, "app:1", Some("1 3")).is_empty());
     assert!(check(checks, "app:1", None).is_empty());
     assert!(check(checks, "app:2", Some("1 2 3")).is_empty());
-    assert_eq!(check(checks, "app:2", Some("3 4")), ["home/web: app:2 -> 4 (major)"]);
+    assert_eq!(check(checks, "app:2", Some("3 4")), ["home/web: app:2 can be updated to 4 (major)"]);
 
     assert!(checks.0["home"].images.keys().eq(["app:2"]));
 }

@@ -22,6 +22,10 @@ const HASH_LENGTHS: RangeInclusive<usize> = 7..=64;
 /// The words of a suffix whose number counts rebuilds, as in `-ls250` and `-r5`, or names a base that gets replaced.
 const COUNTERS: [&str; 4] = ["ls", "r", "alpine", "k3s"];
 const PRERELEASES: [&str; 5] = ["alpha", "beta", "rc", "a", "b"];
+/// These mark a prerelease only with a number. Without one, a word such as `dev` names a channel or a variant.
+const NUMBERED_PRERELEASES: [&str; 5] = ["dev", "ea", "m", "pre", "preview"];
+/// Grafana's fixes follow their release as `1.2.3-security-01`.
+const SECURITY_FIX: &str = "-security-";
 
 /// A tag that names a version, such as `v1.2.3-r5`.
 struct Version<'a> {
@@ -30,7 +34,7 @@ struct Version<'a> {
     numbers: Vec<u64>,
     /// Whether a number has a leading zero, as in `24.04`.
     is_padded: bool,
-    /// The text after the numbers, without a prerelease's mark, and with `#` for each counter and hash, such as `-r#`.
+    /// The text after the numbers, without a prerelease's mark, and with a placeholder for each counter and hash: `-r#`.
     suffix: String,
     counters: Vec<u64>,
     is_prerelease: bool,
@@ -80,23 +84,23 @@ enum Step {
 }
 
 /// The first numbers that continue the running version's without a leap. After a leap, a number counts only if the
-/// repository has it both alone and in a longer version, as `26` and `26.1`. A stray tag has no such alias.
+/// repository has it both alone and with a minor version, as `26` and `26.1`. A stray tag has no such aliases.
 fn plausible_majors(
     running: &Version<'_>,
     candidates: &[&(&String, Version<'_>)],
     family: &[(&String, Version<'_>)],
 ) -> BTreeSet<u64> {
-    let majors = |is_alone: bool| -> BTreeSet<u64> {
-        let chosen = family.iter().filter(|(_, version)| (version.numbers.len() == 1) == is_alone);
+    let majors = |length: usize| -> BTreeSet<u64> {
+        let chosen = family.iter().filter(|(_, version)| version.numbers.len() == length);
         chosen.map(|(_, version)| version.numbers[0]).collect()
     };
-    let (aliases, releases) = (majors(true), majors(false));
+    let aliased = &majors(1) & &majors(2);
 
     let mut last = running.numbers[0];
     let mut plausible = BTreeSet::from([last]);
     for major in candidates.iter().map(|(_, version)| version.numbers[0]).collect::<BTreeSet<u64>>() {
         let is_near = major - last <= MAJOR_STEP_MAX.max(last / 2);
-        if is_near || aliases.contains(&major) && releases.contains(&major) {
+        if is_near || aliased.contains(&major) {
             plausible.insert(major);
             last = major;
         }
@@ -143,13 +147,13 @@ impl<'a> Version<'a> {
     /// Whether this version of the same prefix and suffix is higher than `running`, and has numbers of the same kind.
     fn can_follow(&self, running: &Version<'_>) -> bool {
         let is_stamp = |(own, theirs): (&u64, &u64)| *own >= STAMP_MIN && *theirs < own / 10;
-        // Ubuntu's 24.04 follows 23.10, but a padded date does not follow 5.1.2.
-        let is_other_scheme = self.is_padded && !running.is_padded && running.numbers[0] < 10;
+        // Ubuntu's 24.04 follows 23.10, but a year and its padded month do not follow 8.1.
+        let is_other_scheme = self.is_padded && self.numbers[0] >= 10 && running.numbers[0] < 10;
 
         self.numbers.len() == running.numbers.len()
             && self.rank() > running.rank()
             && !self.numbers.iter().zip(&running.numbers).any(is_stamp)
-            && !(is_other_scheme && self.numbers[0] >= 10)
+            && !is_other_scheme
     }
 
     fn step_to(&self, newer: &Version<'_>) -> Step {
@@ -183,12 +187,13 @@ fn is_hash(text: &str) -> bool {
     HASH_LENGTHS.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit()) && !is_date(text)
 }
 
+/// Splits a text after its leading digits.
+fn split_digits(text: &str) -> (&str, &str) {
+    text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
+}
+
 /// Splits `1.2.3-alpine` into its numbers and `-alpine`. A date such as `2024-01-31T10-00-00Z` has other separators.
 fn split_numbers(text: &str) -> (Vec<&str>, &str) {
-    let split_digits = |text| -> (&str, &str) {
-        let text: &str = text;
-        text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
-    };
     let (first, mut rest) = split_digits(text);
     let is_dashed_date = first.parse().is_ok_and(|year| YEARS.contains(&year)) && rest.starts_with('-');
     let separators: &[char] = if is_dashed_date { &['-', 'T'] } else { &['.'] };
@@ -206,18 +211,26 @@ fn split_numbers(text: &str) -> (Vec<&str>, &str) {
 
 /// Removes a mark such as `-rc.1` or `b2` from the beginning of a suffix, and says whether there was one.
 fn without_prerelease(suffix: &str) -> (&str, bool) {
-    let text = suffix.strip_prefix(['-', '.']).unwrap_or(suffix);
+    let text = suffix.strip_prefix(['-', '.', '_']).unwrap_or(suffix);
     let (mark, rest) = text.split_at(text.find('-').unwrap_or(text.len()));
     let word = mark.trim_end_matches(|last: char| last.is_ascii_digit() || last == '.');
 
-    let is_mark = PRERELEASES.iter().any(|known| known.eq_ignore_ascii_case(word)) && !is_hash(mark);
+    let numbered = NUMBERED_PRERELEASES.iter().filter(|_| word != mark);
+    let is_mark =
+        PRERELEASES.iter().chain(numbered).any(|known| known.eq_ignore_ascii_case(word)) && !is_hash(mark);
     if is_mark { (rest, true) } else { (suffix, false) }
 }
 
 /// Splits `-debian-12-r5` into the form `-debian-12-r#` and its counters. Other numbers, as in `-pg16`, name a variant.
-fn split_counters(suffix: &str) -> (String, Vec<u64>) {
+fn split_counters(mut suffix: &str) -> (String, Vec<u64>) {
     let mut form = String::new();
     let mut counters = Vec::new();
+    if let Some((number, rest)) = suffix.strip_prefix(SECURITY_FIX).map(split_digits)
+        && let Ok(number) = number.parse()
+    {
+        counters.push(number);
+        suffix = rest;
+    }
 
     for (position, piece) in suffix.split_inclusive(['-', '_']).enumerate() {
         let part = piece.trim_end_matches(['-', '_']);
