@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use application::verdict::{Depth, Observation, Port, Reply, Scope};
+use application::versions::{Checks, ImageVersion, Versions};
 use application::{Address, Application, ObjectRef};
 use client::JsonApi;
 use serde::Serialize;
@@ -9,7 +10,7 @@ use terminal::{Output, note, table};
 
 use crate::cli::installation::Installation;
 
-/// How many addresses or volumes a cell names.
+/// How many versions, addresses or volumes a cell names.
 const LISTED_MAX: usize = 2;
 
 #[derive(Debug, clap::Args)]
@@ -31,6 +32,7 @@ struct Item<'a> {
     /// A sentence for each reason why it does not answer.
     faults: Vec<&'a str>,
     front_pages: Vec<FrontPage<'a>>,
+    versions: Versions,
 }
 
 #[derive(Serialize)]
@@ -61,20 +63,33 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let api = JsonApi::new(installation.client().await?);
     let observation = observe(&api, flags.namespace.as_deref()).await.context("list the applications")?;
     let listing = &observation.listing;
+    let checks = Checks::read(&api, listing.namespace.as_deref()).await.unwrap_or_else(|error| {
+        note!("isopod: warning: waiting updates are not marked: {error}");
+        Checks::default()
+    });
 
     let items = Vec::from_iter(observation.verdicts().map(|(application, verdict)| Item {
         application,
         status: verdict.state.to_string(),
         faults: verdict.faults.iter().map(|fault| fault.text.as_str()).collect(),
         front_pages: verdict.ports.iter().filter_map(front_page).collect(),
+        versions: checks.versions_of(application),
     }));
     flags.output.print_list(&items, || {
         if items.is_empty() {
             return "found no applications".into();
         }
-        let header = ["NAMESPACE", "NAME", "DEPLOYER", "STATUS", "ADDRESSES", "DATA"].map(String::from);
+        let header =
+            ["NAMESPACE", "NAME", "DEPLOYER", "STATUS", "ADDRESSES", "DATA", "VERSIONS"].map(String::from);
         table([header].into_iter().chain(items.iter().map(row)))
     })?;
+
+    let waiting = items.iter().map(|item| &item.versions).filter(|versions| versions.is_waiting);
+    if let Some(time) = waiting.filter_map(|versions| versions.checked_at).min() {
+        let time = time.to_zoned(history::command::local_zone()).strftime("%Y-%m-%d %H:%M");
+        let command = application::advice::isopod("update");
+        note!("isopod: the versions after -> were waiting at {time}. To see what to do, run: {command}");
+    }
 
     for deployer in listing.applications.iter().filter_map(|application| application.deployer.as_ref()) {
         if let Some(error) = deployer.error() {
@@ -104,7 +119,7 @@ async fn observe(api: &JsonApi, namespace: Option<&str>) -> Result<Observation, 
     }
 }
 
-fn row(Item { application, status, .. }: &Item<'_>) -> [String; 6] {
+fn row(Item { application, status, versions, .. }: &Item<'_>) -> [String; 7] {
     let deployer = application.deployer.as_ref();
     [
         application.namespace.clone(),
@@ -113,7 +128,23 @@ fn row(Item { application, status, .. }: &Item<'_>) -> [String; 6] {
         status.clone(),
         abridged(application.addresses.iter().map(Address::describe).collect()),
         abridged(application.data.iter().map(|data| data.name.clone()).collect()),
+        versions_cell(versions),
     ]
+}
+
+/// Such as `ghost 6.7.1 -> 6.7.4 or 7.0.1, mysql 8.4`. The images for which something waits come first.
+fn versions_cell(versions: &Versions) -> String {
+    let (waiting, others): (Vec<&ImageVersion>, Vec<_>) =
+        versions.images.iter().partition(|image| !image.waiting().is_empty());
+
+    let waiting = waiting.into_iter().map(|image| {
+        let version = image.version.as_ref().map(|version| format!(" {version}")).unwrap_or_default();
+        format!("{}{version} -> {}", image.program(), image.waiting().join(" or "))
+    });
+    let others = others
+        .into_iter()
+        .filter_map(|image| Some(format!("{} {}", image.program(), image.version.as_ref()?)));
+    terminal::printable(&abridged(waiting.chain(others).collect()))
 }
 
 /// The claims of one template have one name, and follow each other.

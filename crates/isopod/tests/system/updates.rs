@@ -80,10 +80,43 @@ pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
     cluster.kubectl("create deployment wiki --image registry.test/busybox:1 -- /start");
     cluster.kubectl("rollout status deployment/wiki");
 
+    // A check marks and announces what waits, and is no change.
+    let isopod = |line: &str| lab.program(crate::sandbox::isopod(), line).unwrap();
+    let expect_output = |line: &str, parts: &[&str]| {
+        let said = isopod(line);
+        assert!(parts.iter().all(|part| said.contains(part)), "{parts:?}");
+    };
     lab.release("1", "1.1", sleeps);
+    for tag in ["2", "3-rc1", "20270101"] {
+        lab.release(tag, "2.0", sleeps);
+    }
+    expect_output(
+        "update",
+        &["newer: 1.0 -> 1.1", "newer tags: 2 (major)\n", "busybox=registry.test/busybox:2"],
+    );
+    expect_notice(&[
+        "new versions",
+        "default/wiki: registry.test/busybox:1 can be updated to 1.1, 2 (major)",
+    ]);
+    assert!(!isopod("history -n default").contains("isopod-image-versions"));
+
+    cluster.kubectl("create rolebinding viewer --clusterrole view --user viewer");
+    cluster.kubectl("get configmap isopod-image-versions --as viewer");
+    expect_output("applications", &["busybox 1.0 -> 1.1 or 2"]);
+
+    // The newer tag is neither installed nor announced again.
     let said = lab.update("--all").unwrap();
-    assert!(said.contains("from 1.0 to 1.1"), "{said}");
+    assert!(said.matches("from 1.0 to 1.1").count() == 2 && said.contains("1 with newer tags"), "{said}");
     expect_notice(&["default/wiki is updated", "from 1.0 to 1.1"]);
+    expect_output("applications", &["busybox 1.1 -> 2"]);
+    expect_output(
+        "history wiki",
+        &["update to registry.test/busybox:1 (1.1)", "-> registry.test/busybox:1 (1.1)"],
+    );
+    expect_output(
+        "undo wiki --dry-run",
+        &["- registry.test/busybox:1 (1.1)", "+ registry.test/busybox:1 (1.0)"],
+    );
 
     lab.release("1", "1.2", CRASHES);
     lab.update("--all --wait-timeout 30s").unwrap_err();
@@ -93,12 +126,21 @@ pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
     cluster.kubectl("wait --for delete pods -l app=wiki --timeout 90s");
     lab.release("1", "1.3", sleeps);
     assert!(lab.update("--all").unwrap().contains("default/wiki is skipped"));
+    expect_notice(&["new versions", "busybox:1 can be updated to 1.3\\n"]);
 
     // This ends the registry.
     let mut update = lab.isopod("update --all --yes");
+    let mut applications = cluster.machine.command(crate::sandbox::isopod());
+    applications.env("KUBECONFIG", cluster.kubeconfig()).arg("applications");
     drop(lab);
     assert!(try_output(&mut update).unwrap_err().contains("default/wiki could not be checked"));
     expect_notice(&["could not check for updates", "default/wiki"]);
+
+    // A result about another tag marks nothing.
+    let mut is_marked = || output(&mut applications).contains(" -> ");
+    assert!(is_marked());
+    cluster.kubectl("set image deployment/wiki busybox=registry.test/busybox:2");
+    assert!(!is_marked());
 }
 
 fn of_a_compose_project(lab: &Lab<'_>) {

@@ -156,7 +156,7 @@ fn it_is_listed<F: Form>(owner: &Owner<'_>, form: &F) {
     assert_eq!(owner.post("hello"), "first hello");
 
     assert_eq!(
-        owner.awaits_status("Answers"),
+        owner.awaits_status("Answers")[..6],
         ["blog", "blog", F::DEPLOYER, "Answers", &owner.url(), "posts"]
     );
     owner.isopod("why blog").unwrap();

@@ -63,6 +63,22 @@ fn an_image_that_was_taken_back_after_the_check_no_longer_waits() {
 }
 
 #[test]
+fn a_project_names_its_file_and_its_service() {
+    let metadata = json!({"labels": {"compose.isopod.io/project": "home"}});
+    let spec = json!({"containers": [{"name": "main", "image": "app:1.2@sha256:old"}]});
+    let mut service = workload("Deployment home/my-web", metadata, spec);
+    service["spec"]["template"]["metadata"]["annotations"] = json!({crate::compose::SERVICE: "my_web"});
+    let settings = json!({crate::compose::SETTINGS: r#"{"origin": "/srv/home/compose.yaml"}"#});
+    let namespace = object("v1 Namespace /home", json!({"metadata": {"annotations": settings}}));
+
+    let listing = derive(&Objects::from_values([&service, &namespace]));
+    let checks = Checks([("home".to_owned(), serde_json::from_str(STORED).unwrap())].into());
+
+    let place = &checks.versions_of(&listing.applications[0]).images[0].where_to_change[0];
+    assert!(place.contains("the service my_web in /srv/home/compose.yaml"), "{place}");
+}
+
+#[test]
 fn each_deployer_has_its_place_for_the_tag() {
     for (metadata, expected) in [
         (json!({}), "deployment/web main=app:1.3"),
