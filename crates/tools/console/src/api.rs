@@ -1,4 +1,4 @@
-//! All that the page can ask. Each question only reads, and the cluster authorizes it as the user.
+//! All that the page can ask. Each question only reads, and the cluster authorizes it as the [`Viewer`].
 
 use std::collections::HashMap;
 use std::io;

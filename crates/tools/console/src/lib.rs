@@ -27,13 +27,12 @@ mod map;
 mod objects;
 mod published;
 mod reply;
-pub mod restart;
+mod restart;
 mod route;
 mod server;
 mod sites;
 mod storage;
 mod usage;
 
-pub use api::{Viewer, ViewerLogin};
 pub use published::serve_published;
 pub use server::Console;

@@ -58,6 +58,7 @@ async function aPhoneShowsTheCauseFirst(page) {
     return cause.top - document.querySelector("#panel .tabs").getBoundingClientRect().bottom < 30 && cause.top < 744;
   };
   assert.ok(await page.evaluate(isNextToTheTabs));
+  assert.ok(await page.locator("#nodes").isHidden());
   await picture(page, "phone-why");
   await page.setViewportSize(desktop);
 }

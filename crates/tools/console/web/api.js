@@ -15,9 +15,12 @@ export class Refused extends Error {
 
 /** Exchanges the link's token for a session, which other tabs then share. */
 export async function signIn() {
-  const token = new URLSearchParams(location.hash.slice(1)).get("token");
-  if (!token || IS_PUBLISHED) return;
+  const token = new URLSearchParams(location.hash.slice(1)).get(IS_PUBLISHED ? "login" : "token");
+  if (!token) return;
   history.replaceState(null, "", location.pathname);
+
+  // The published console sends this page only to a browser that has a login already.
+  if (IS_PUBLISHED) return;
   const response = await fetch("session", { method: "POST", headers: { authorization: `Bearer ${token}` } });
   if (response.ok) localStorage.setItem("session", (await response.json()).session);
 }

@@ -42,9 +42,9 @@ export function showOwner(root, view) {
   if (!application) return;
 
   const { key, name, workloads, versions, data } = application;
-  const { state, word, detail, key: culprit } = healthOf(application, view.cluster, problemsByKey(view.cluster));
-  // The checks of the object at fault say more than this sentence does.
-  const remark = culprit !== view.selected && detail;
+  const { state, word, detail } = healthOf(application, view.cluster, problemsByKey(view.cluster));
+  // The checks of a broken object say more than this sentence does.
+  const remark = !view.cluster.broken.has(view.selected) && detail;
   const others = workloads.filter((workload) => workload !== view.selected).slice(0, WORKLOADS_MAX);
 
   refill(root, [key, state, word, remark, others, versions, data, progressOf(application)], () => [
