@@ -1,14 +1,19 @@
-//! `isopod console`, in a browser. The steps are in `crates/tools/console/tests/browser.js`.
+//! `isopod console`, in a browser. The steps are in `crates/tools/console/tests`.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use crate::cluster::{BUSYBOX, Cluster};
+use serde_json::json;
+
+use crate::cluster::{BUSYBOX, Cluster, until};
+use crate::compose_lab;
 use crate::history::limited_user;
-use crate::machine::output;
+use crate::machine::{output, try_output};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+/// A shell script that serves a front page on the port 8080.
+const SERVE: &str = "echo Welcome >/dev/shm/index.html; exec httpd -f -p 8080 -h /dev/shm";
 
 struct Console {
     process: Child,
@@ -118,4 +123,99 @@ spec:
     node.arg(Path::new(ROOT).join("crates/tools/console/tests/browser.js"))
         .args([&admin.link, &limited.link]);
     output(node.arg(cluster.kubeconfig()).env("HOME", &cluster.directory));
+}
+
+pub fn published_restarts_an_application_from_a_phone(cluster: &Cluster) {
+    deploy_a_release_with_a_stale_lock(cluster);
+    deploy_and_change_a_compose_project(cluster);
+
+    let with_cluster = |program: &str| {
+        let mut command = cluster.machine.command(program);
+        command.env("KUBECONFIG", cluster.kubeconfig()).env("ISOPOD_RUN_DIR", cluster.run_dir());
+        command.env("HOME", &cluster.directory);
+        command
+    };
+    output(with_cluster(crate::sandbox::isopod()).args(["console", "publish", "console.home.arpa"]));
+    until("the published console", || {
+        let line = "-ksS -m 10 --resolve console.home.arpa:443:127.0.0.1 https://console.home.arpa/";
+        try_output(with_cluster("curl").args(line.split(' ')))
+            .ok()
+            .filter(|page| page.contains("console login"))
+    });
+
+    let steps = Path::new(ROOT).join("crates/tools/console/tests/published.js");
+    output(with_cluster("node").arg(steps).arg(crate::sandbox::isopod()));
+}
+
+/// The Helm release `wiki`, whose database crashes until it gets a new pod, and the stopped application `archive`.
+fn deploy_a_release_with_a_stale_lock(cluster: &Cluster) {
+    let home = cluster.namespace("home");
+    let check = json!({"images": {BUSYBOX: {"time": jiff::Timestamp::now(),
+        "newerTags": [{"tag": "2", "isMajor": true}]}}});
+
+    home.apply(&format!(
+        "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{name: wiki-db, annotations: {{meta.helm.sh/release-name: wiki}}}}
+spec:
+  selector: {{matchLabels: {{app: wiki-db}}}}
+  template:
+    metadata: {{labels: {{app: wiki-db}}}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      volumes: [{{name: state, emptyDir: {{}}}}]
+      containers:
+        - name: db
+          image: {BUSYBOX}
+          volumeMounts: [{{name: state, mountPath: /state}}]
+          command:
+            - sh
+            - -c
+            - |
+              until [ -e /state/lock ]; do sleep 1; done
+              echo 'error: the lock file exists, so another server may be running'
+              exit 1
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{name: wiki-web, annotations: {{meta.helm.sh/release-name: wiki}}}}
+spec:
+  selector: {{matchLabels: {{app: wiki-web}}}}
+  template:
+    metadata: {{labels: {{app: wiki-web}}}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{{name: web, image: {BUSYBOX}, command: [sh, -c, '{SERVE}']}}]
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{name: isopod-image-versions}}
+data: {{check: '{check}'}}
+"
+    ));
+    home.kubectl("expose deployment wiki-web --port 80 --target-port 8080");
+    home.kubectl("create ingress wiki --rule wiki.home.arpa/*=wiki-web:80");
+    cluster.namespace("attic").kubectl(&format!("create deployment archive --image {BUSYBOX} --replicas 0"));
+
+    home.kubectl("rollout status statefulset/wiki-db");
+    home.exec("wiki-db-0", "touch /state/lock");
+}
+
+/// The project `blog`, whose web server waits for a migration, and that for a database.
+fn deploy_and_change_a_compose_project(cluster: &Cluster) {
+    let mut project = json!({"name": "blog", "services": {
+        "db": {"command": ["sleep", "999"], "restart": "always"},
+        "migrate": {"command": ["true"], "depends_on": {"db": {"condition": "service_started"}}},
+        "web": {"command": ["sh", "-c", SERVE], "restart": "always", "ports": [{"target": 8080, "published": "8080"}],
+            "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},
+    }});
+    for service in project["services"].as_object_mut().unwrap().values_mut() {
+        service["image"] = json!(BUSYBOX);
+        service["stop_grace_period"] = json!("1s");
+    }
+
+    compose_lab::run(cluster, &project, &["up"]).unwrap();
+    project["services"]["web"]["environment"] = json!({"THEME": "dark"});
+    compose_lab::run(cluster, &project, &["up"]).unwrap();
 }

@@ -262,6 +262,10 @@ const WITH_BUSYBOX: &[Scenario] = &[
     ("drivers_prepare_claimed_devices", claims::drivers_prepare_claimed_devices),
     ("nodes_recover_from_faults", faults::nodes_recover_from_faults),
     ("console_works_in_a_browser", console::works_in_a_browser),
+    (
+        "console_published_restarts_an_application_from_a_phone",
+        console::published_restarts_an_application_from_a_phone,
+    ),
     ("evidence_outlasts_pods_but_not_namespaces", evidence::outlasts_pods_but_not_namespaces),
     ("history_tells_each_user_what_they_may_read", history::tells_each_user_what_they_may_read),
     ("undo_brings_back_a_namespace_with_its_files", undo::brings_back_a_namespace_with_its_files),
