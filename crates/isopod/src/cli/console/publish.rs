@@ -66,8 +66,8 @@ pub async fn publish(installation: &Installation, host: &str, consent: Consent) 
         api.apply(&path, &object).await.with_context(|| format!("apply the console's {}", object["kind"]))?;
     }
 
-    let certificates = until_it_answers(&api, host, &survey.proxy_addresses()).await?;
-    let addresses = Addresses::find(&api, host, &survey.proxy_addresses()).await?;
+    let mut addresses = Addresses { of_cluster: vec![], of_name: look_up(host).await };
+    let certificates = until_it_answers(&api, host, &survey.proxy_addresses(), &mut addresses).await?;
     print_line!("{}", next_steps(host, addresses.dns_advice(host), certificates.is_private(host, now())));
     Ok(())
 }
@@ -107,19 +107,22 @@ struct Addresses {
     of_name: Vec<SocketAddr>,
 }
 
+async fn look_up(host: &str) -> Vec<SocketAddr> {
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 443))).await;
+    lookup.into_iter().flatten().flatten().collect()
+}
+
 impl Addresses {
-    async fn find(api: &JsonApi, host: &str, proxies: &[SocketAddr]) -> Result<Addresses> {
+    /// Reads the cluster's addresses again, since a new Ingress gets its status only after a moment.
+    async fn refresh(&mut self, api: &JsonApi, proxies: &[SocketAddr]) -> Result<()> {
         let ingress: Ingress =
             api.get_object(Some(NAMESPACE), INGRESS).await.context("read the console's Ingress")?;
         let entries = ingress.status.and_then(|status| status.load_balancer?.ingress).unwrap_or_default();
         let published = entries.into_iter().filter_map(|entry| entry.ip?.parse::<IpAddr>().ok());
         let published: Vec<SocketAddr> = published.map(|address| (address, 443).into()).collect();
 
-        let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 443))).await;
-        Ok(Addresses {
-            of_cluster: if published.is_empty() { proxies.to_vec() } else { published },
-            of_name: lookup.into_iter().flatten().flatten().collect(),
-        })
+        self.of_cluster = if published.is_empty() { proxies.to_vec() } else { published };
+        Ok(())
     }
 
     /// What to do in DNS, unless the host already leads to the cluster.
@@ -143,11 +146,16 @@ impl Addresses {
 }
 
 /// Waits until the console's page comes through a proxy, with a certificate that the cluster has for the host.
-async fn until_it_answers(api: &JsonApi, host: &str, proxies: &[SocketAddr]) -> Result<SiteCertificates> {
+async fn until_it_answers(
+    api: &JsonApi,
+    host: &str,
+    proxies: &[SocketAddr],
+    addresses: &mut Addresses,
+) -> Result<SiteCertificates> {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     loop {
         let certificates = SiteCertificates::read(api).await?;
-        let addresses = Addresses::find(api, host, proxies).await?;
+        addresses.refresh(api, proxies).await?;
         let ready = certificates.ready_for(host, now());
 
         let problem = if ready.is_empty() {
