@@ -143,8 +143,16 @@ pub fn published_restarts_an_application_from_a_phone(cluster: &Cluster) {
             .filter(|page| page.contains("console login"))
     });
 
+    // The browser runs on another machine, because Chromium drops its connections whenever a pod's link appears.
+    let address = cluster.machine.address.to_string();
+    let kubeconfig = cluster.directory.join("remote-kubeconfig");
+    let local = std::fs::read_to_string(cluster.kubeconfig()).unwrap();
+    std::fs::write(&kubeconfig, local.replace("127.0.0.1", &address)).unwrap();
+
     let steps = Path::new(ROOT).join("crates/tools/console/tests/published.js");
-    output(with_cluster("node").arg(steps).arg(crate::sandbox::isopod()));
+    let mut node = std::process::Command::new("node");
+    node.env("KUBECONFIG", kubeconfig).env("HOME", &cluster.directory).env("SERVER_ADDRESS", address);
+    output(node.arg(steps).arg(crate::sandbox::isopod()));
 }
 
 /// The Helm release `wiki`, whose database crashes until it gets a new pod, and the stopped application `archive`.

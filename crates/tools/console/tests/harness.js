@@ -7,9 +7,10 @@ import { execFileSync } from "node:child_process";
 import { chromium } from "playwright-core";
 
 const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
+const serverAddress = process.env.SERVER_ADDRESS ?? "127.0.0.1";
 const browser = await chromium.launch({
   executablePath,
-  args: ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * 127.0.0.1"],
+  args: ["--disable-gpu", "--no-proxy-server", `--host-resolver-rules=MAP * ${serverAddress}`],
 });
 const faults = [];
 
