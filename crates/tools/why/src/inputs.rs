@@ -227,9 +227,9 @@ fn read(facts: &Facts, pod: &Value, kind: Kind<'_>, name: &str) -> Flow<Option<V
 }
 
 /// Whether a Secret holds the `environment` of a Compose service. A report that others will read, who may have no right
-/// to Secrets, treats it as any other Secret.
+/// to Secrets, treats it as any other Secret. So does a server, whose answers go to the console's browsers.
 fn is_compose_environment(facts: &Facts, pod: &Value, name: &str) -> Flow<bool> {
-    if facts.is_for_others || !name.ends_with(".environment") {
+    if facts.is_for_others || application::vantage::is_api_only() || !name.ends_with(".environment") {
         return Ok(false);
     }
 

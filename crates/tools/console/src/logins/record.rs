@@ -26,6 +26,8 @@ pub struct Publication {
     pub host: String,
     /// The UID of the console's Ingress.
     pub uid: String,
+    /// The generation of that Ingress. It changes with the host or the class, even if these are changed back.
+    pub generation: i64,
 }
 
 /// A login in the store, as JSON.
@@ -113,7 +115,8 @@ mod tests {
     #[test]
     fn a_stored_login_still_accepts_its_cookie_and_not_its_used_link() {
         let record: Record = serde_json::from_str(SAMPLE).unwrap();
-        let publication = Publication { host: "console.example.com".into(), uid: "7d0c".into() };
+        let publication =
+            Publication { host: "console.example.com".into(), uid: "7d0c".into(), generation: 1 };
 
         assert!(record.is_current(&publication, "2027-02-01T00:00:00Z".parse().unwrap()));
         assert!(record.accepts_cookie("link.cookie") && !record.accepts_cookie("link"));

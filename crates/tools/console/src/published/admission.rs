@@ -13,6 +13,7 @@ use kube_apiserver::Delegate;
 use storage::Expect;
 
 use super::Published;
+use super::limits::Connection;
 use crate::guard;
 use crate::logins::record::{Publication, Record};
 use crate::logins::store::Stored;
@@ -62,11 +63,19 @@ impl Published {
     }
 
     /// Turns a link into a cookie. Of all servers, only one can do that, and only once.
-    pub(super) async fn redeem(&self, secret: &str, publication: &Publication) -> Result<String, Refusal> {
+    pub(super) async fn redeem(
+        &self,
+        secret: &str,
+        publication: &Publication,
+        connection: &Arc<Connection>,
+    ) -> Result<String, Refusal> {
         let Stored { key, revision, record } = self.remembered(secret, publication).await?;
         if !record.accepts_link(secret) {
             return Err(Refusal::Stranger);
         }
+
+        // A connection that is closed from here on could use up the link, and deliver no cookie.
+        let _busy = connection.busy();
         self.check_maker(&record).await?;
 
         let cookie = format!("{secret}.{}", guard::secret());
@@ -78,16 +87,22 @@ impl Published {
         Ok(cookie)
     }
 
-    /// The login of a cookie, as all servers have agreed on it.
-    pub(super) async fn admit(&self, cookie: &str, publication: &Publication) -> Result<Stored, Refusal> {
+    /// The login that a cookie may belong to, by this server's memory.
+    pub(super) async fn recognize(&self, cookie: &str, publication: &Publication) -> Result<Stored, Refusal> {
         let (link_secret, _) = cookie.split_once('.').ok_or(Refusal::Stranger)?;
-        let Stored { key, record, .. } = self.remembered(link_secret, publication).await?;
-        if record.session.is_some() && !record.accepts_cookie(cookie) {
-            return Err(Refusal::Stranger);
-        }
+        let stored = self.remembered(link_secret, publication).await?;
 
-        self.check_maker(&record).await?;
-        self.confirm(&key, cookie).await
+        let is_other_cookie = stored.record.session.is_some() && !stored.record.accepts_cookie(cookie);
+        if is_other_cookie { Err(Refusal::Stranger) } else { Ok(stored) }
+    }
+
+    /// The `recognized` login, as all servers have agreed on it. This reads the store, within the maker's share.
+    pub(super) async fn admit(&self, recognized: &Stored, cookie: &str) -> Result<Stored, Refusal> {
+        let share = self.shares.lock().of(&recognized.record.maker);
+        let _turn = share.admitting.acquire().await;
+
+        self.check_maker(&recognized.record).await?;
+        self.confirm(&recognized.key, cookie).await
     }
 
     async fn confirm(&self, key: &Bytes, cookie: &str) -> Result<Stored, Refusal> {

@@ -1,5 +1,5 @@
-//! What strangers and logins may cost the server. No limit is shared between the two, or between two logins, so
-//! neither a flood nor one busy login keeps another login out.
+//! What strangers and logins may cost the server. No limit is shared between the two, or between two makers, so
+//! neither a flood nor one busy user keeps another user's login out.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -21,8 +21,12 @@ pub const IDLE_CONNECTIONS_MAX: usize = 512;
 
 /// The requests for the cluster that one login may have open, with its streams. One tab needs up to ten.
 pub const OPEN_PER_LOGIN_MAX: usize = 32;
-/// How many of a login's requests are worked on at once. The others wait.
-const WORKING_PER_LOGIN_MAX: usize = 6;
+/// The requests that all logins of one maker may have open.
+const OPEN_PER_MAKER_MAX: usize = 3 * OPEN_PER_LOGIN_MAX;
+/// How many requests of one maker's logins are worked on at once. The others wait.
+const WORKING_PER_MAKER_MAX: usize = 8;
+/// How many cookies of one maker's logins are confirmed by the store at once. The others wait.
+const ADMITTING_PER_MAKER_MAX: usize = 4;
 
 /// Counts the requests without a login.
 #[derive(Default)]
@@ -33,14 +37,16 @@ pub struct Strangers {
 }
 
 impl Strangers {
-    /// Counts a request, and returns whether it is within the limits.
-    pub fn admit(&mut self, client: Option<IpAddr>, now: Timestamp) -> bool {
+    /// Counts a request, and returns whether it is within the limits. A request that `opens_link` needs only its client's
+    /// limit, or else a flood from many addresses would prevent all new logins.
+    pub fn admit(&mut self, client: Option<IpAddr>, opens_link: bool, now: Timestamp) -> bool {
         let window = now.as_second() / WINDOW_SECONDS;
         if window != self.window {
             *self = Strangers { window, ..Strangers::default() };
         }
         if self.total >= STRANGER_REQUESTS_MAX {
-            return false;
+            let count = self.by_client.get(&client).copied().unwrap_or_default();
+            return opens_link && count < STRANGER_REQUESTS_PER_CLIENT_MAX;
         }
 
         let count = self.by_client.entry(client).or_default();
@@ -111,32 +117,73 @@ impl Drop for Connection {
 /// See [`Connection::busy`].
 pub struct Busy(Arc<Connection>);
 
+impl Busy {
+    /// See [`Connection::closer`].
+    pub fn closer(&self) -> CancellationToken {
+        self.0.closer.clone()
+    }
+}
+
 impl Drop for Busy {
     fn drop(&mut self) {
         self.0.become_idle();
     }
 }
 
-/// The share of the server that one login has.
+/// The share of the server that the logins of one maker have.
 pub struct Share {
-    pub open: Arc<Semaphore>,
+    /// The key of its login's record for each open request.
+    open: Mutex<Vec<Bytes>>,
+    pub admitting: Semaphore,
     pub working: Semaphore,
 }
 
-/// The shares of the logins that have a request open, by the keys of their records.
+impl Share {
+    /// Counts a request of the login with this key as open, until the result is dropped. `None` if it has too many.
+    pub fn open(self: &Arc<Share>, key: &Bytes) -> Option<OpenRequest> {
+        let mut open = self.open.lock();
+        let of_login = open.iter().filter(|other| *other == key).count();
+        if of_login >= OPEN_PER_LOGIN_MAX || open.len() >= OPEN_PER_MAKER_MAX {
+            return None;
+        }
+
+        open.push(key.clone());
+        Some(OpenRequest { share: self.clone(), key: key.clone() })
+    }
+}
+
+/// See [`Share::open`].
+pub struct OpenRequest {
+    share: Arc<Share>,
+    key: Bytes,
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        let mut open = self.share.open.lock();
+        if let Some(position) = open.iter().position(|key| *key == self.key) {
+            open.swap_remove(position);
+        }
+    }
+}
+
+/// The shares of the makers whose logins have a request open, by the makers' names.
 #[derive(Default)]
-pub struct Shares(HashMap<Bytes, Weak<Share>>);
+pub struct Shares(HashMap<String, Weak<Share>>);
 
 impl Shares {
-    pub fn of(&mut self, key: &Bytes) -> Arc<Share> {
-        if let Some(share) = self.0.get(key).and_then(Weak::upgrade) {
+    pub fn of(&mut self, maker: &str) -> Arc<Share> {
+        if let Some(share) = self.0.get(maker).and_then(Weak::upgrade) {
             return share;
         }
 
-        let open = Arc::new(Semaphore::new(OPEN_PER_LOGIN_MAX));
-        let share = Arc::new(Share { open, working: Semaphore::new(WORKING_PER_LOGIN_MAX) });
+        let share = Arc::new(Share {
+            open: Mutex::default(),
+            admitting: Semaphore::new(ADMITTING_PER_MAKER_MAX),
+            working: Semaphore::new(WORKING_PER_MAKER_MAX),
+        });
         self.0.retain(|_, other| other.strong_count() > 0);
-        self.0.insert(key.clone(), Arc::downgrade(&share));
+        self.0.insert(maker.to_owned(), Arc::downgrade(&share));
         share
     }
 }
@@ -167,10 +214,24 @@ mod tests {
         let clients = (0..2 * STRANGER_REQUESTS_MAX as u32).map(|number| IpAddr::from(number.to_be_bytes()));
 
         assert_eq!(
-            clients.filter(|client| strangers.admit(Some(*client), now)).count(),
+            clients.filter(|client| strangers.admit(Some(*client), false, now)).count(),
             STRANGER_REQUESTS_MAX
         );
+        assert!(strangers.admit(None, true, now), "a link can still be opened");
         assert_eq!(strangers.by_client.len(), STRANGER_REQUESTS_MAX);
-        assert!(strangers.admit(None, now + jiff::SignedDuration::from_secs(WINDOW_SECONDS)));
+        assert!(strangers.admit(None, false, now + jiff::SignedDuration::from_secs(WINDOW_SECONDS)));
+    }
+
+    #[test]
+    fn more_logins_give_a_maker_no_larger_share() {
+        let mut shares = Shares::default();
+        let keys = (0..2 * OPEN_PER_MAKER_MAX).map(|number| Bytes::from(number.to_string()));
+
+        let mut open: Vec<OpenRequest> = keys.filter_map(|key| shares.of("ada").open(&key)).collect();
+        assert_eq!(open.len(), OPEN_PER_MAKER_MAX);
+        assert!(shares.of("bob").open(&Bytes::new()).is_some());
+
+        open.pop();
+        assert!(shares.of("ada").open(&Bytes::new()).is_some());
     }
 }

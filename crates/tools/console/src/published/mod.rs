@@ -21,7 +21,7 @@ use apimachinery::status::Status;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::request::Parts;
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -36,7 +36,7 @@ use tokio_util::task::AbortOnDropHandle;
 use transport::http1;
 
 use self::admission::Refusal;
-use self::limits::{Connection, IdleConnections, Shares, Strangers};
+use self::limits::{Busy, Connection, IdleConnections, Shares, Strangers};
 use crate::api::{Viewer, ViewerLogin};
 use crate::logins::record::{Publication, Record};
 use crate::logins::store::{Logins, Stored};
@@ -48,6 +48,8 @@ const HEAD_BYTES_MAX: usize = 32 << 10;
 /// This also closes idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
 const ONLY_HTTPS: HeaderValue = HeaderValue::from_static("max-age=31536000");
+/// Removes a service worker that an earlier site at the console's host has left in the browser.
+const CLEAR_STORAGE: HeaderValue = HeaderValue::from_static("\"storage\"");
 
 /// Adds the published console and the route for logins to an API server, until `shutdown`. The logins are kept in
 /// `store` under `prefix`. Nothing runs before the first request.
@@ -125,7 +127,7 @@ impl Published {
             Access(self.api.registry().clone()).get("networking.k8s.io", "ingresses", NAMESPACE, INGRESS)?;
         let ingress: Ingress = apimachinery::object::typed(&found.to_value().ok()?).ok()?;
         let host = ingress::console::host(&ingress)?.to_owned();
-        Some(Publication { host, uid: ingress.metadata.uid? })
+        Some(Publication { host, uid: ingress.metadata.uid?, generation: ingress.metadata.generation? })
     }
 
     fn serve(
@@ -156,17 +158,25 @@ impl Published {
             return Failure::new(StatusCode::NOT_FOUND, "no console is published at this address").reply();
         };
 
-        let mut reply = match self.answer_login(request, &publication, connection).await {
+        let answer = self.answer_login(request, &publication, connection).await;
+        let clears_storage =
+            matches!(answer, Err(Refusal::Stranger)) || request.headers.contains_key("service-worker");
+
+        let mut reply = match answer {
             Ok(reply) => reply,
             Err(Refusal::Failed(failure)) => failure.reply(),
             Err(Refusal::Stranger) => self.answer_stranger(request),
         };
         reply.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, ONLY_HTTPS);
+        if clears_storage {
+            reply.headers_mut().insert("clear-site-data", CLEAR_STORAGE);
+        }
         reply
     }
 
     fn answer_stranger(&self, request: &Parts) -> Reply {
-        if self.strangers.lock().admit(headers::client(&request.headers), self.now()) {
+        let opens_link = request.method == Method::GET && request.uri.path() == "/";
+        if self.strangers.lock().admit(headers::client(&request.headers), opens_link, self.now()) {
             return small_page::reply();
         }
 
@@ -185,7 +195,7 @@ impl Published {
         let is_from_page = headers::is_from_page(&request.headers);
         if route::is_for_session(request) {
             let secret = headers::link_secret(&request.headers).filter(|_| is_from_page);
-            let cookie = self.redeem(secret.ok_or(Refusal::Stranger)?, publication).await?;
+            let cookie = self.redeem(secret.ok_or(Refusal::Stranger)?, publication, connection).await?;
 
             let mut reply = reply::value(&serde_json::json!({}));
             headers::set_cookie(reply.headers_mut(), &cookie);
@@ -193,18 +203,21 @@ impl Published {
         }
 
         let cookie = headers::cookie(&request.headers).ok_or(Refusal::Stranger)?;
-        let login = self.admit(cookie, publication).await?;
-        if !route::is_for_cluster(request) {
-            return Ok(route::file(request)?);
-        }
-        if !is_from_page {
+        let recognized = self.recognize(cookie, publication).await?;
+        let is_for_cluster = route::is_for_cluster(request);
+        if is_for_cluster && !is_from_page {
             return Err(Failure::new(StatusCode::FORBIDDEN, "the console answers only its own page").into());
+        }
+
+        let busy = connection.busy();
+        let login = self.admit(&recognized, cookie).await?;
+        if !is_for_cluster {
+            return Ok(route::file(request)?);
         }
 
         // Only the page's own requests count as a use, so another site cannot keep a forgotten login alive.
         let is_renewed = self.note_use(&login, cookie).await;
-        let mut reply =
-            self.ask_cluster(request, login, cookie, connection).await.unwrap_or_else(Failure::reply);
+        let mut reply = self.ask_cluster(request, login, cookie, busy).await.unwrap_or_else(Failure::reply);
         if is_renewed {
             headers::set_cookie(reply.headers_mut(), cookie);
         }
@@ -217,20 +230,19 @@ impl Published {
         request: &Parts,
         Stored { key, record, .. }: Stored,
         cookie: &str,
-        connection: &Arc<Connection>,
+        busy: Busy,
     ) -> Result<Reply, Failure> {
-        let share = self.shares.lock().of(&key);
-        let open = share.open.clone().try_acquire_owned().map_err(|_| {
+        let share = self.shares.lock().of(&record.maker);
+        let open = share.open(&key).ok_or_else(|| {
             Failure::new(
                 StatusCode::TOO_MANY_REQUESTS,
-                "this login has too many requests open; close some tabs",
+                "your logins have too many requests open; close some tabs",
             )
         })?;
-        let busy = connection.busy();
 
         // Closing the connection also ends a stream that its client has stopped reading.
         let delegate = Arc::new(self.api.delegate(record.chain()));
-        let closer = connection.closer.clone();
+        let closer = busy.closer();
         let lost = self.clone().access_lost(key, cookie.to_owned(), delegate.clone());
         let watching = AbortOnDropHandle::new(erased::spawn(lost.map(move |()| closer.cancel())));
 
@@ -238,7 +250,7 @@ impl Published {
         let reply = route::cluster(&viewer(record, delegate), request).await?;
         drop(working);
 
-        let held_by_body = (share, open, busy, watching);
+        let held_by_body = (open, busy, watching);
         Ok(reply.map(|body| {
             let keep = move |frame| {
                 let _ = &held_by_body;

@@ -371,6 +371,7 @@ async fn without_a_login_every_route_gives_the_small_page_and_costs_nothing() {
             let response = stranger.send(route).await;
             assert_eq!(response.status(), 401, "{route} with {cookie}");
             assert!(response.headers().contains_key("strict-transport-security"));
+            assert_eq!(response.headers()["clear-site-data"], r#""storage""#);
             assert_eq!(body(response).await, small_page::HTML, "{route} with {cookie}");
         }
     }
@@ -383,7 +384,9 @@ async fn another_origin_can_use_neither_a_cookie_nor_a_link() {
     let browser = lab.log_in(&lab.admin, "phone", true).await;
     let secret = link(&lab.admin, "laptop", true).await.unwrap();
 
-    let before = lab.api_requests().await;
+    let costs = async || (lab.api_requests().await, lab.store.reads.load(Ordering::Relaxed));
+    assert_eq!(browser.status("GET /").await, 200);
+    let before = costs().await;
     for (name, value) in [
         ("origin", "https://tenant.example.test"),
         ("origin", "http://console.example.test"),
@@ -399,7 +402,7 @@ async fn another_origin_can_use_neither_a_cookie_nor_a_link() {
         }
         assert_eq!(foreign.redeem(&secret).await, 401, "{name}: {value}");
     }
-    assert_eq!(lab.api_requests().await, before);
+    assert_eq!(costs().await, before);
 
     assert_eq!(lab.browser().redeem(&secret).await, 200, "the link is still unused");
     let following_a_link = browser.with("sec-fetch-site", "cross-site").with("x-isopod-console", "");
@@ -583,6 +586,21 @@ async fn the_console_answers_only_over_https_at_its_host_and_logins_end_with_the
     assert!(link(&lab.ada, "laptop", false).await.unwrap_err().to_string().contains("not published"));
 
     lab.publish().await;
+    assert_eq!(browser.status("GET /").await, 401);
+}
+
+#[tokio::test]
+async fn a_login_does_not_return_with_a_host_that_the_console_had_left() {
+    let lab = Lab::start(1).await;
+    let browser = lab.log_in(&lab.ada, "phone", false).await;
+
+    let path = format!("{INGRESSES}/{}", ingress::console::INGRESS);
+    for host in ["other.example.test", HOST] {
+        let patch = json!({"spec": {"rules": [{"host": host}]}});
+        JsonApi::new(lab.admin.clone()).merge_patch(&path, &patch).await.unwrap();
+    }
+    assert!(lab.servers[0].registry().cache.catch_up().await.unwrap());
+
     assert_eq!(browser.status("GET /").await, 401);
 }
 

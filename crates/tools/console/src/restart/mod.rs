@@ -25,6 +25,8 @@ use crate::reply::{self, Failure, Reply};
 
 /// How many restarts one server runs at once. Each has a thread for up to some minutes.
 const RUNNING_MAX: usize = 32;
+/// How many of these may be in one namespace, so that one tenant's broken applications leave room for the others.
+const RUNNING_PER_NAMESPACE_MAX: usize = 4;
 /// How many lines wait for a slow browser. Further lines are dropped, but never the verdict.
 const LINES_MAX: usize = 256;
 /// Proxies and mobile networks drop a connection that is silent for a minute.
@@ -84,8 +86,9 @@ impl Turn {
             let message = format!("{} is being restarted already", application.name);
             return Err(Failure::new(StatusCode::CONFLICT, message));
         }
-        if running.len() >= RUNNING_MAX {
-            let message = format!("{RUNNING_MAX} applications are being restarted. Try again in a minute");
+        let in_namespace = running.iter().filter(|other| other.namespace == application.namespace).count();
+        if running.len() >= RUNNING_MAX || in_namespace >= RUNNING_PER_NAMESPACE_MAX {
+            let message = "too many applications are being restarted. Try again in a minute";
             return Err(Failure::new(StatusCode::TOO_MANY_REQUESTS, message));
         }
 

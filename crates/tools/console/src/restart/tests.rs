@@ -94,3 +94,14 @@ async fn a_restart_finishes_after_its_browser_has_hung_up_and_is_not_begun_twice
     }
     assert_eq!(writes.lock().len(), 1);
 }
+
+#[test]
+fn the_restarts_of_one_namespace_leave_room_for_other_namespaces() {
+    let take = |namespace: &str, number: usize| {
+        Turn::take(ObjectRef::new("Deployment", namespace, &number.to_string()))
+    };
+
+    let turns: Vec<Turn> = (0..RUNNING_MAX).filter_map(|number| take("crowded", number).ok()).collect();
+    assert_eq!(turns.len(), RUNNING_PER_NAMESPACE_MAX);
+    assert!(take("quiet", 0).is_ok());
+}
