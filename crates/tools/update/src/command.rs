@@ -10,7 +10,7 @@ use application::{Application, Readiness};
 use backup::Members;
 use backup::status::Status;
 use clap::builder::Resettable;
-use client::{ApiError, JsonApi};
+use client::JsonApi;
 use recovery::connection::Connection;
 use terminal::{Consent, Output, command};
 use tokio::task::block_in_place;
@@ -66,10 +66,6 @@ struct Context<'a, U> {
     config: &'a Config,
     user: &'a U,
     api: JsonApi,
-}
-
-pub fn is_forbidden(error: &anyhow::Error) -> bool {
-    error.downcast_ref().and_then(ApiError::code) == Some(403)
 }
 
 impl Arguments {
@@ -158,7 +154,7 @@ impl Arguments {
 
     async fn list(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
         let survey = match context.survey(self.namespace.as_deref()).await {
-            Err(error) if self.namespace.is_none() && is_forbidden(&error) => {
+            Err(error) if self.namespace.is_none() && notices::is_forbidden(&error) => {
                 let own = &context.config.kube.default_namespace;
                 terminal::note!("note: you may not list all namespaces, so this is only {own}");
                 context.survey(Some(own)).await?
@@ -197,7 +193,7 @@ impl Arguments {
         let Context { config, ref api, .. } = *context;
         let Application { namespace, name, .. } = application;
         let for_administrators = |error: anyhow::Error| {
-            if is_forbidden(&error) { error.context(ONLY_ADMINISTRATORS) } else { error }
+            if notices::is_forbidden(&error) { error.context(ONLY_ADMINISTRATORS) } else { error }
         };
         let mut interrupted = Interrupted::find(api, namespace, name).await.map_err(for_administrators)?;
 

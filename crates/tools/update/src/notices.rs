@@ -6,9 +6,8 @@ use application::Application;
 use application::image_names::{digest_in, without_digest};
 use application::image_version::Label;
 use application::versions::read_labels;
-use client::JsonApi;
+use client::{ApiError, JsonApi};
 
-use crate::command::is_forbidden;
 use crate::labels;
 use crate::record::Change;
 
@@ -61,3 +60,9 @@ pub async fn describe(api: &JsonApi, namespace: &str, change: &Change) -> String
     let (from, to) = (labels.version_or_digits(old, new), labels.version_or_digits(new, old));
     format!("{} from {from} to {to}", without_digest(new))
 }
+
+/// Whether the API refused a request because the user lacks the right.
+pub fn is_forbidden(error: &anyhow::Error) -> bool {
+    error.downcast_ref().and_then(ApiError::code) == Some(403)
+}
+
