@@ -67,6 +67,7 @@ pub const AUTOSCALER: Kind<'_> =
 pub const BUDGET: Kind<'_> = Kind::new("policy", "v1", "poddisruptionbudgets", "PodDisruptionBudget");
 pub const SLICE: Kind<'_> = Kind::new("discovery.k8s.io", "v1", "endpointslices", "EndpointSlice");
 pub const STORAGE_CLASS: Kind<'_> = Kind::new("storage.k8s.io", "v1", "storageclasses", "StorageClass");
+pub const ATTACHMENT: Kind<'_> = Kind::new("storage.k8s.io", "v1", "volumeattachments", "VolumeAttachment");
 pub const PRIORITY_CLASS: Kind<'_> = Kind::new("scheduling.k8s.io", "v1", "priorityclasses", "PriorityClass");
 pub const RUNTIME_CLASS: Kind<'_> = Kind::new("node.k8s.io", "v1", "runtimeclasses", "RuntimeClass");
 pub const API_SERVICE: Kind<'_> = Kind::new("apiregistration.k8s.io", "v1", "apiservices", "APIService");

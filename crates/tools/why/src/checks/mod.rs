@@ -3,6 +3,7 @@
 mod add_ons;
 mod admission;
 pub mod applications;
+mod attachment;
 mod autoscaler;
 mod causes;
 mod certificates;

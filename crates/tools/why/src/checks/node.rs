@@ -3,7 +3,7 @@
 use kube_apiserver::registry::budgets::{self, Charge, Refusal, Standing};
 use serde_json::Value;
 
-use super::{deletion, lost_volume, pod};
+use super::{attachment, deletion, lost_volume, pod};
 use crate::answer::{Absence, Object, Step, Verdict};
 use crate::chain::{Chain, broken, if_broken, noting, step, waiting};
 use crate::facts::{Facts, Flow, Optional, Reply, Request, Stop};
@@ -20,6 +20,7 @@ pub const MORE_POD_RANGES: &str = "Delete the Nodes of machines that are gone. -
 pub fn check(chain: &mut Chain<'_>, node: &Value) -> Flow {
     let (facts, id) = (chain.facts, node.id());
     is_up(facts, node.name())?;
+    attachment::check_back_in_service(node)?;
     has_room(facts, node.name())?;
     if !node.flag("spec.unschedulable") {
         chain.ok(id.clone(), format!("{id} is ready"));
@@ -88,6 +89,7 @@ pub fn is_up(facts: &Facts, name: &str) -> Flow {
             since: silent_since(node),
             ..broken("node-down", id.clone(), format!("{id} {silence}."))
         }
+        .with(attachment::held_by(node))
         .fix(format!(
             "Start the machine, or see isopod logs there. If it is gone for good: {}",
             lost_volume::removal(node)

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use terminal::command;
 
-use super::{claim, container, deletion, lost_volume, node, scheduling};
+use super::{attachment, claim, container, deletion, lost_volume, node, scheduling};
 use crate::answer::{Object, Step};
 use crate::chain::{Chain, broken, doubt, if_broken, noting, stopped, waiting};
 use crate::facts::{Facts, Flow, Optional};
@@ -83,6 +83,7 @@ pub fn check(chain: &mut Chain<'_>, pod: &Value) -> Flow {
     if_broken(node::is_up(facts, node))?;
     chain.ok(id.clone(), format!("{id} is on node {node}"));
     if pod.condition("PodReadyToStartContainers", "True").is_none() {
+        attachment::check(facts, pod)?;
         sandbox(chain, pod)?;
     }
     super::progress::check(chain, pod)?;

@@ -149,6 +149,9 @@ async fn report(client: &kube::Client, pod: &Value, number: usize) -> kube::Resu
             (container, has_sandbox) = (waiting("ContainerCreating", ""), false);
         }
     }
+    if image == "unmounted:1" {
+        (container, has_sandbox) = (waiting("ContainerCreating", ""), false);
+    }
     for (reason, message) in events {
         let about = json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": pod.uid(), "fieldPath": "spec.containers{main}"});
         let event = json!({"metadata": {"generateName": "e"}, "involvedObject": about, "reason": reason, "message": message, "lastTimestamp": now});
