@@ -48,12 +48,10 @@ impl State {
         self.pods.iter().filter(|pod| names.contains(pod.name()) && !pod.has_ended()).collect()
     }
 
-    /// Whether the container of `mismatch` ran its live image in this state.
-    fn ran_live_image(&self, mismatch: &Mismatch) -> bool {
+    /// Whether the container of `mismatch` ran the image with this digest in this state.
+    fn ran(&self, mismatch: &Mismatch, digest: &str) -> bool {
         let mut containers = self.pods_of(&mismatch.workload).into_iter().flat_map(digests_of);
-        containers.any(|(_, container, digest)| {
-            container.name == mismatch.container && digest == mismatch.live_digest
-        })
+        containers.any(|(_, container, own)| container.name == mismatch.container && own == digest)
     }
 }
 
@@ -71,10 +69,18 @@ struct Mismatch {
 }
 
 impl Mismatch {
-    /// Whether an update went from the live image to the backup's.
-    fn reverses(&self, update: &ImageChange) -> bool {
-        digest_in(&update.old) == Some(&self.live_digest)
-            && digest_in(&update.new) == Some(&self.saved_digest)
+    /// Whether the live image came before the backup's image. The `earlier` backups have the newest first.
+    ///
+    /// An undo lets an older image run after a newer one. So the direction of an update decides, and otherwise the image
+    /// that ran first is the older one.
+    fn is_live_image_older(&self, updates: &[ImageChange], earlier: &[State]) -> bool {
+        let (live, saved) = (self.live_digest.as_str(), self.saved_digest.as_str());
+        if has_update(updates, saved, live) {
+            return false;
+        }
+
+        let first = earlier.iter().rfind(|state| state.ran(self, live) || state.ran(self, saved));
+        has_update(updates, live, saved) || first.is_some_and(|state| state.ran(self, live))
     }
 
     fn warning(&self) -> String {
@@ -91,6 +97,11 @@ impl Mismatch {
             self.finding, self.remedy
         )
     }
+}
+
+/// Whether one of the `updates` went from the `old` digest to the `new` one.
+fn has_update(updates: &[ImageChange], old: &str, new: &str) -> bool {
+    updates.iter().any(|update| digest_in(&update.old) == Some(old) && digest_in(&update.new) == Some(new))
 }
 
 /// Returns the warnings for the plan of a rollback that restarts the `stopped` pods, each written as `namespace/name`.
@@ -114,7 +125,8 @@ pub fn check(restore: &Restore<'_>, stopped: &[String], replaces_all_files: bool
     Ok(mismatches.iter().map(Mismatch::warning).collect())
 }
 
-/// The namespace `scope` in the last backups before the restored one. An unreadable backup prevents no restore.
+/// The namespace `scope` in the last backups before the restored one, the newest first. An unreadable backup prevents no
+/// restore.
 fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<State> {
     let restored = source.backup;
     let earlier = source.catalog.finished().rev().filter(|other| {
@@ -136,11 +148,8 @@ fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<State> {
 
 /// Fails if a live image came before the backup's image, by one of the `updates` or in one of the `earlier` backups.
 fn refuse_older(mismatches: &BTreeSet<Mismatch>, updates: &[ImageChange], earlier: &[State]) -> Result<()> {
-    let is_older = |mismatch: &&Mismatch| {
-        updates.iter().any(|update| mismatch.reverses(update))
-            || earlier.iter().any(|state| state.ran_live_image(mismatch))
-    };
-    let refusals: Vec<String> = mismatches.iter().filter(is_older).map(Mismatch::refusal).collect();
+    let older = mismatches.iter().filter(|mismatch| mismatch.is_live_image_older(updates, earlier));
+    let refusals: Vec<String> = older.map(Mismatch::refusal).collect();
     if refusals.is_empty() {
         return Ok(());
     }
@@ -280,6 +289,25 @@ mod tests {
             let refusal = refuse_older(&mismatches, &updates, &earlier).err().map(|error| error.to_string());
             assert_eq!(refusal.is_some(), is_refused, "{case}");
             assert!(refusal.is_none_or(|text| text.contains("web=site:3@sha256:b")), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_newer_image_that_was_undone_before_the_backup_does_not_refuse_the_rollback() {
+        let (old, new) = (|| blog("site:3", "a"), || blog("site:3", "b"));
+        let mismatches = compare(&old(), &new(), &["home/db-0".into()]);
+        let update = ImageChange {
+            old: "site:3@sha256:a".into(),
+            new: "site:3@sha256:b".into(),
+            ..ImageChange::default()
+        };
+
+        for (case, updates, earlier, is_refused) in [
+            ("the journal has the update", vec![update], vec![new()], false),
+            ("the backup's image ran first", vec![], vec![new(), old()], false),
+            ("the live image ran first", vec![], vec![old(), new()], true),
+        ] {
+            assert_eq!(refuse_older(&mismatches, &updates, &earlier).is_err(), is_refused, "{case}");
         }
     }
 }
