@@ -49,6 +49,13 @@ pub struct Live {
 }
 
 impl Live {
+    /// The objects that keep values of `id` which a restore or an undo has replaced.
+    pub fn copies_of(&self, id: &Id) -> impl Iterator<Item = &Value> {
+        self.objects.iter().filter(move |other| {
+            Id::new(kind(other), namespace(other), annotation(other, COPY_OF).unwrap_or_default()) == *id
+        })
+    }
+
     /// For workloads that have got files from the trash: a sentence for each copy with other values than they read.
     pub fn other_values(&self, workloads: &[Value]) -> Vec<String> {
         let describe = |copy: &Value| {
@@ -272,10 +279,7 @@ impl Values {
             return;
         }
 
-        let is_copy = |other: &&Value| {
-            Id::new(kind(other), namespace(other), annotation(other, COPY_OF).unwrap_or_default()) == id
-        };
-        for copy in live.objects.iter().filter(is_copy).filter(|copy| differ(copy, present)) {
+        for copy in live.copies_of(&id).filter(|copy| differ(copy, present)) {
             if live.pods.iter().any(|pod| started_with(pod, copy)) {
                 self.copies.push((id.clone(), name(copy).to_owned()));
                 self.add_restarts(&id, live, |pod| started_with(pod, copy));

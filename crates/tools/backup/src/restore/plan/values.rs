@@ -1,5 +1,7 @@
 //! The Secrets and ConfigMaps that go with a namespace's files. The rule itself is in [`recovery::values`].
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use recovery::object::Id;
@@ -11,6 +13,8 @@ use terminal::{CommandLine, command};
 use super::Plan;
 use super::occupant::Verdict;
 use crate::restore::request::{Request, saved_and_target};
+
+const VALUE_FIELDS: [&str; 2] = ["data", "binaryData"];
 
 fn claim_id((scope, name): (&str, &str)) -> Id {
     Id::new(("", "PersistentVolumeClaim"), scope, name)
@@ -24,7 +28,7 @@ fn with_values_of(saved: &Value, present: &Value) -> Result<Value> {
 
     let mut changed = present.clone();
     let mut has_common_key = false;
-    for field in ["data", "binaryData"] {
+    for field in VALUE_FIELDS {
         for (key, value) in changed.get_mut(field).and_then(Value::as_object_mut).into_iter().flatten() {
             if let Some(earlier) = saved[field].get(key) {
                 value.clone_from(earlier);
@@ -37,12 +41,29 @@ fn with_values_of(saved: &Value, present: &Value) -> Result<Value> {
     Ok(changed)
 }
 
+/// The keys of `saved` that `present` lacks, so that [`with_values_of`] does not copy their values.
+fn uncopied_keys<'a>(saved: &'a Value, present: &Value) -> Vec<&'a String> {
+    let mut uncopied = Vec::new();
+    for field in VALUE_FIELDS {
+        let keys = saved[field].as_object().into_iter().flat_map(|values| values.keys());
+        uncopied.extend(keys.filter(|key| present[field].get(key.as_str()).is_none()));
+    }
+    uncopied
+}
+
 impl Plan {
     /// The plan for `--values-of`, which restores nothing else.
     pub fn of_values(saved: &[Value], live: &Live, names: &[String]) -> Result<Plan> {
         let mut plan = Plan::default();
+        let mut sources = BTreeMap::new();
         for name in names {
             let (wanted, target) = saved_and_target(name);
+            let first = *sources.entry(target).or_insert(wanted);
+            ensure!(
+                first == wanted,
+                "{target} cannot get the values of both {first} and {wanted}. Run the command once for each"
+            );
+
             let object =
                 saved.iter().find(|object| has_values(object) && Id::of(object).to_string() == wanted);
             let object = object.with_context(|| {
@@ -57,12 +78,34 @@ impl Plan {
             } else {
                 let present =
                     present.with_context(|| format!("there is no {target}. Deploy its application first"))?;
-                plan.values.replace(&with_values_of(object, present)?, present, live);
+                plan.copy_values(object, present, live)?;
             }
         }
 
         plan.warnings.append(&mut plan.values.warnings);
         Ok(plan)
+    }
+
+    /// Gives `present` the values of another, `saved` object. Fails if only keys that `present` lacks could change anything,
+    /// because the password may be under one of them.
+    fn copy_values(&mut self, saved: &Value, present: &Value, live: &Live) -> Result<()> {
+        self.values.replace(&with_values_of(saved, present)?, present, live);
+        let uncopied = uncopied_keys(saved, present);
+        if uncopied.is_empty() {
+            return Ok(());
+        }
+
+        let (from, to) = (Id::of(saved), Id::of(present));
+        let keys = terminal::names(uncopied);
+        // A repeated command finds its work done, and may still have to close its entry in the journal.
+        let was_replaced = live.copies_of(&to).next().is_some();
+        ensure!(
+            self.values.replaces(&to) || was_replaced,
+            "nothing was changed: the keys that {from} and {to} share have equal values, and {to} lacks these keys: \
+             {keys}. If it needs one of those values, add that key to it, and repeat the command"
+        );
+        self.warnings.push(format!("these keys of {from} are not copied, because {to} lacks them: {keys}"));
+        Ok(())
     }
 
     /// `pods` are the saved ones, which also show what an operator's workloads read.
@@ -134,6 +177,10 @@ mod tests {
     use super::*;
     use recovery::testing::typed;
 
+    fn secret(name: &str, data: Value) -> Value {
+        json!({"apiVersion": "v1", "kind": "Secret", "data": data, "metadata": {"namespace": "shop", "name": name}})
+    }
+
     #[test]
     fn the_advice_on_a_projects_values_names_each_of_its_files_that_may_differ() {
         let host = |path: &str| recovery::roots::HostPath { node: "one".into(), path: path.into() };
@@ -158,7 +205,6 @@ mod tests {
 
     #[test]
     fn a_secret_of_another_name_gets_the_saved_values_of_its_own_keys() {
-        let secret = |name: &str, data: Value| json!({"apiVersion": "v1", "kind": "Secret", "data": data, "metadata": {"namespace": "shop", "name": name}});
         let saved = secret("old", json!({"password": "a", "unused": "b"}));
         let present = secret("new", json!({"password": "c", "metrics": "d"}));
 
@@ -192,6 +238,38 @@ mod tests {
                 plan.for_values_of_claims(&[("shop", written)], &pods, &live).values.replaced(),
                 replaced
             );
+        }
+    }
+
+    #[test]
+    fn keys_that_are_not_copied_are_named_and_fail_a_command_that_changes_nothing() {
+        let saved = [secret("old", json!({"user": "a", "db-password": "b"}))];
+        let present = |user: &str| secret("new", json!({"user": user, "password": "c"}));
+        let mut copy = secret("new-replaced", json!({"user": "d", "password": "c"}));
+        copy["metadata"]["annotations"] = json!({"isopod.io/replaced-values-of": "new"});
+
+        for (case, objects, succeeds) in [
+            ("another key changes", vec![present("d")], true),
+            ("nothing changes", vec![present("a")], false),
+            ("the command is repeated", vec![present("a"), copy], true),
+        ] {
+            let live = Live { objects, ..Live::default() };
+            let plan = Plan::of_values(&saved, &live, &["secret/old=secret/new".into()]);
+            assert_eq!(plan.is_ok(), succeeds, "{case}");
+
+            let text = plan.map_or_else(|error| error.to_string(), |plan| plan.warnings.concat());
+            assert!(text.contains(": db-password"), "{case}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_secret_cannot_get_the_values_of_two_others() {
+        let saved = ["one", "two"].map(|name| secret(name, json!({"password": name})));
+        let live = Live { objects: vec![secret("new", json!({"password": "a"}))], ..Live::default() };
+
+        for (second, succeeds) in [("secret/two=secret/new", false), ("secret/one=secret/new", true)] {
+            let plan = Plan::of_values(&saved, &live, &["secret/one=secret/new".into(), second.into()]);
+            assert_eq!(plan.is_ok(), succeeds, "{second}");
         }
     }
 }
