@@ -16,6 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use ::application::advice;
+use ::application::jobs::Job;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use recovery::connection::Connection;
@@ -27,7 +28,7 @@ use volume_copy::Images;
 
 pub use self::before_update::{Switch, save_before_update};
 use self::down_nodes::DownNodes;
-use self::guard::{Guard, has_only_updates_and_moves};
+use self::guard::{Guard, has_only_updates};
 pub(crate) use self::replaced::ReplacedFiles;
 use crate::application_data::ApplicationData;
 use crate::catalog::{BROKEN_UPLOADS, Backup, Catalog, MANUAL, UNCOVERED};
@@ -68,33 +69,36 @@ pub trait Server {
 
 /// Makes a backup, deletes expired ones, and records the outcome in the cluster. Only a complete backup is a success.
 ///
-/// Other commands do not wait for the upload, and what was read meanwhile may be half changed. After an update or a move,
-/// the backup therefore starts again. After a restore it ends, because its hooks could overwrite a restored dump.
+/// Other commands do not wait for the upload, and what was read meanwhile may be half changed. After an update, the
+/// backup therefore starts again. After a restore it ends, because its hooks could overwrite a restored dump.
 pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &CreateOptions) -> Result<()> {
     if let Some(name) = &options.application {
         return application::create(config, api, options, name);
     }
 
     loop {
-        let earlier = Journal::load(api)?.jobs;
-        match create_once(config, api, server, options) {
+        let mut earlier = Vec::new();
+        match create_once(config, api, server, options, &mut earlier) {
             Err(error) if error.is::<Overtaken>() => {}
             outcome => return outcome,
         }
 
-        if options.if_due || !has_only_updates_and_moves(&Journal::load(api)?.jobs, &earlier) {
+        if options.if_due || !has_only_updates(&Journal::load(api)?.jobs, &earlier) {
             return give_way(api, options);
         }
-        say!("note: an update or a move has interrupted the backup, which now starts again");
+        say!("note: an update has interrupted the backup, which now starts again");
     }
 }
 
 /// One attempt at a backup of the whole cluster. Fails with [`Overtaken`] if another command has interrupted it.
+///
+/// `earlier_jobs` gets the journal as it was under the lock, so with the commands that the backup has waited for.
 fn create_once(
     config: &Config,
     api: &Connection,
     server: &dyn Server,
     options: &CreateOptions,
+    earlier_jobs: &mut Vec<Job>,
 ) -> Result<()> {
     let restic = &Restic::new(config)?;
     let schedule = config.flags.schedule()?;
@@ -117,6 +121,7 @@ fn create_once(
     };
 
     let earlier = run.prepare(&lock, &status, options);
+    earlier_jobs.clone_from(&run.journal.jobs);
     // Each retry of a journal that cannot be completed would take the lock, and end the backup.
     let is_prepared = earlier.is_ok() && run.index.failures.is_empty();
     let loan = if is_prepared { lock.lend(api)? } else { Loan::Refused(Box::new(lock)) };

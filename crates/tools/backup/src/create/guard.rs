@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use application::jobs::{Job, Kind, Place};
+use application::jobs::{Job, Place};
 use recovery::connection::Connection;
 use recovery::journal::Journal;
 use recovery::lock::{Loan, Overtaken};
@@ -54,19 +54,20 @@ fn is_disturbed(jobs: &[Job], earlier: &BTreeSet<String>, inventory: &[Entry]) -
     places.any(|place| inventory.iter().any(|entry| overlaps(place, entry)))
 }
 
-/// Whether the `jobs` that are new or have changed since the `earlier` ones were read all belong to updates and moves,
-/// and there are some.
-pub(super) fn has_only_updates_and_moves(jobs: &[Job], earlier: &[Job]) -> bool {
+/// Whether the `jobs` that are new or have changed since the `earlier` ones were read all belong to updates, and there
+/// are some.
+pub(super) fn has_only_updates(jobs: &[Job], earlier: &[Job]) -> bool {
     let mut new = jobs.iter().filter(|job| !earlier.contains(job)).peekable();
     let is_harmless = |job: &Job| {
         let entry = jobs.iter().find(|entry| entry.id == job.entry_id());
-        entry.is_some_and(|entry| entry.update.is_some() || entry.kind == Kind::Move)
+        entry.is_some_and(|entry| entry.update.is_some())
     };
     new.peek().is_some() && new.all(is_harmless)
 }
 
 #[cfg(test)]
 mod tests {
+    use application::jobs::Kind;
     use recovery::testing::typed;
     use serde_json::json;
 
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_starts_again_after_an_update_or_a_move_but_not_after_a_restore() {
+    fn a_backup_starts_again_after_an_update_unless_a_restore_has_interrupted_it_too() {
         let job = |id: &str, kind| Job { id: id.into(), kind, ..Job::default() };
         let update = Job { update: Some(true.into()), ..job("update", Kind::Step) };
         let step = Job { part_of: Some("update".into()), ..job("step", Kind::Step) };
@@ -103,12 +104,11 @@ mod tests {
 
         for (new, expected) in [
             (vec![update.clone(), step], true),
-            (vec![job("move", Kind::Move)], true),
             (vec![update, job("restore", Kind::Restore)], false),
             (vec![], false),
         ] {
             let jobs = [&earlier[..], &new].concat();
-            assert_eq!(has_only_updates_and_moves(&jobs, &earlier), expected, "{new:?}");
+            assert_eq!(has_only_updates(&jobs, &earlier), expected, "{new:?}");
         }
     }
 }
