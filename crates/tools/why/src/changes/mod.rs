@@ -8,6 +8,7 @@ mod way_back;
 use application::check::answered;
 use application::image_version::short_name;
 use application::jobs::{self, Job, Kind};
+use application::versions::{self, StoredCheck};
 use application::{Application, ObjectRef};
 use erased::Sort;
 use history::{Action, Category, Change, Entry, FieldChange};
@@ -349,8 +350,27 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
         entries = suspects(facts, step, dependent, "unreachable")?;
     }
 
-    let texts = entries.iter().take(CHANGES_MAX).map(|entry| describe(entry, &step.object.kind, facts.now));
+    entries.truncate(CHANGES_MAX);
+    for entry in &mut entries {
+        label_images(facts, entry)?;
+    }
+
+    let texts = entries.iter().map(|entry| describe(entry, &step.object.kind, facts.now));
     Ok((!entries.is_empty()).then(|| line(&Vec::from_iter(texts).join(". "))))
+}
+
+/// Names the entry's images by their version labels instead of their digests, if `isopod update` has recorded any.
+fn label_images(facts: &Facts, entry: &mut Entry) -> Flow {
+    if !entry.changes.iter().any(FieldChange::is_of_image) {
+        return Ok(());
+    }
+
+    let stored = facts.get(CONFIG_MAP, &entry.namespace, versions::CONFIG_MAP).optional()?.flatten();
+    let labels = stored.map(StoredCheck::of).unwrap_or_default().labels;
+    for change in &mut entry.changes {
+        *change = change.with_labels(&labels);
+    }
+    Ok(())
 }
 
 /// The changes of an object, and of what it reads, that may have brought a cause about. The newest come first.
@@ -535,7 +555,7 @@ fn field(kind: &str, change: &FieldChange) -> String {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         if text.contains("@sha256:") {
             short_name(&text, other.as_str().unwrap_or_default())
-        } else if text.chars().count() > VALUE_MAX {
+        } else if text.chars().count() > VALUE_MAX && !change.is_of_image() {
             text.chars().take(VALUE_MAX).chain("...".chars()).collect()
         } else {
             text
@@ -602,6 +622,28 @@ mod tests {
 
         let text = describe(&change("2", "1"), "", Timestamp::UNIX_EPOCH);
         assert!(text.ends_with(": image app:2 -> app:1"), "{text}");
+    }
+
+    #[test]
+    fn an_image_is_named_by_its_version_label() {
+        let name = "registry.example.org/a-team-with-a-long-name/machine-learning:latest";
+        let image = |digest: &str| Some(format!("{name}@sha256:{digest}").into());
+        let change =
+            FieldChange { path: "spec.containers[a].image".into(), before: image("aa"), after: image("bb") };
+        let mut entry = Entry { namespace: "blog".into(), changes: vec![change], ..Entry::default() };
+
+        let labels =
+            json!([{"digest": "sha256:aa", "version": "1.0"}, {"digest": "sha256:bb", "version": "1.1"}]);
+        let stored = json!({"data": {versions::KEY: json!({"labels": labels}).to_string()}});
+        let mut facts = Facts::new(crate::Options::default());
+        while matches!(label_images(&facts, &mut entry), Err(Stop::Wanted)) {
+            for request in facts.take_wanted() {
+                facts.learn(request, Reply::Object(stored.clone()));
+            }
+        }
+
+        let text = describe(&entry, "", Timestamp::UNIX_EPOCH);
+        assert!(text.ends_with(&format!(": image {name} (1.0) -> {name} (1.1)")), "{text}");
     }
 
     #[test]

@@ -66,6 +66,14 @@ pub fn is_unproven(last: &Value, running: SignedDuration) -> bool {
     run_time(last).is_some_and(|lasted| lasted < STABLE && running < lasted)
 }
 
+/// Whether the run that ended with `last` has failed soon after its start. A reboot ends a run with an error too, but
+/// usually a long run, or for a reason that is unknown to the node.
+pub fn is_early_crash(last: &Value) -> bool {
+    last.int("exitCode") != 0
+        && !matches!(last.text("reason"), "Unknown" | "ContainerStatusUnknown")
+        && run_time(last).is_none_or(|lasted| lasted < STABLE)
+}
+
 impl Container<'_> {
     fn name(&self) -> &str {
         self.spec.text("name")

@@ -85,13 +85,13 @@ pub fn observe(facts: &Facts, pod: &Value, protocol: &str, port: u16) -> Flow<Li
 }
 
 /// Whether a container has started so recently that it need not have opened its ports yet. A container that starts
-/// again after a crash does not count, because waiting has not helped it before.
+/// again after an early crash does not count, because waiting has not helped it before.
 pub fn is_starting(facts: &Facts, pod: &Value) -> bool {
     const START_MAX: SignedDuration = SignedDuration::from_mins(1);
     let mut starts = pod
         .list("status.containerStatuses")
         .iter()
-        .filter(|status| status.int("lastState.terminated.exitCode") == 0)
+        .filter(|status| !super::container::is_early_crash(status.at("lastState.terminated")))
         .filter_map(|status| status.time("state.running.startedAt"));
     starts.any(|start| facts.now.duration_since(start) < START_MAX)
 }
@@ -139,4 +139,32 @@ fn from_outside(facts: &Facts, pod: &Value, port: u16) -> Flow<Listening> {
             Listening::Unobserved("their node sent no report, and no proxy or port-forward was possible")
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_container_is_starting_after_a_reboot_but_not_after_an_early_crash() {
+        let facts = Facts::new(crate::Options::default());
+
+        for (case, code, reason, minutes, expected) in [
+            ("an early crash", 1, "Error", 1, false),
+            ("a shutdown", 143, "Error", 600, true),
+            ("a power cut soon after the start", 255, "Unknown", 1, true),
+            ("a clean exit", 0, "Completed", 1, true),
+        ] {
+            let began = facts.now - SignedDuration::from_mins(minutes);
+            let last =
+                json!({"exitCode": code, "reason": reason, "startedAt": began, "finishedAt": facts.now});
+            let status =
+                json!({"state": {"running": {"startedAt": facts.now}}, "lastState": {"terminated": last}});
+
+            let pod = json!({"status": {"containerStatuses": [status]}});
+            assert_eq!(is_starting(&facts, &pod), expected, "{case}");
+        }
+    }
 }
