@@ -18,7 +18,7 @@ use terminal::{
 };
 use tokio::task::block_in_place;
 
-use crate::changes::{self, Changes, Choice};
+use crate::changes::{self, Changes, Choice, FirstUpdate};
 use crate::error::{Error, cannot};
 use crate::execute::execute;
 use crate::plan::Plan;
@@ -163,7 +163,12 @@ impl Arguments {
                     "nothing was changed, because {object} has been deleted. To bring it back, run: {undo}{orphans}"
                 );
             }
-            return self.revert(&kube, config, &target, &jobs, None).await;
+
+            let changes = match target.application.as_ref().filter(|_| target.deletion.is_none()) {
+                Some(application) => Some(Changes::read(&kube, &jobs, application).await?),
+                None => None,
+            };
+            return self.revert(&kube, config, &target, &jobs, changes.as_ref()).await;
         };
 
         let changes = Changes::read(&kube, &jobs, &application).await?;
@@ -185,8 +190,7 @@ impl Arguments {
                 self.revert(&kube, config, &target, &jobs, None).await
             }
             Choice::Objects(reversal) => {
-                let resumed = changes.interrupted_rollback(reversal.as_ref());
-                self.revert(&kube, config, &Target { reversal, ..target }, &jobs, resumed).await
+                self.revert(&kube, config, &Target { reversal, ..target }, &jobs, Some(&changes)).await
             }
             Choice::Files { jobs, notes } => self.bring_back(config, &jobs, &notes),
             Choice::UnfinishedUpdate => {
@@ -269,14 +273,14 @@ impl Arguments {
         Check::around(api, Promise::Recovers, self.wait_timeout, work).await.map(drop)
     }
 
-    /// Reverts and brings back objects. `resumed` is the backup whose data an interrupted attempt has begun to restore.
+    /// Reverts and brings back objects. `changes` is the list of the target, if that is an application that exists.
     async fn revert(
         &self,
         kube: &kube::Client,
         config: &Config,
         target: &Target,
         jobs: &[Job],
-        resumed: Option<String>,
+        changes: Option<&Changes>,
     ) -> anyhow::Result<()> {
         let api = JsonApi::new(kube.clone());
         let mut plan = plan_when_settled(kube, &api, target).await?;
@@ -285,12 +289,7 @@ impl Arguments {
             plan.labels = application::versions::read_labels(&api, namespace).await;
         }
 
-        let backup = data::backup_before(&plan.reverts, target.reversal.as_ref()).map(|of_last_update| {
-            let since = target.application.as_ref().zip(target.to);
-            since
-                .and_then(|(own, time)| data::backup_of_first_update(jobs, own, time))
-                .unwrap_or(of_last_update)
-        });
+        let backup = choose_backup(&mut plan, target, changes);
         let update = target.application.as_ref().zip(backup);
         let restore =
             update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
@@ -314,6 +313,7 @@ impl Arguments {
             return Ok(());
         }
 
+        let resumed = changes.and_then(|changes| changes.interrupted_rollback(target.reversal.as_ref()));
         let rollback = match update
             .filter(|_| is_approved && config.backups.is_some() && plan.refills.is_empty())
         {
@@ -425,6 +425,23 @@ fn choose_named(changes: &Changes, jobs: &[Job], application: &Application, id: 
             advice::isopod(command!("history -n", namespace, name, "--list"))
         ))
     })
+}
+
+/// The backup with the data that suits the images which return. If an update lacks its backup, the plan gets a warning.
+fn choose_backup(plan: &mut Plan, target: &Target, changes: Option<&Changes>) -> Option<String> {
+    let first = changes.zip(target.to).and_then(|(changes, time)| changes.first_update_after(time));
+    let Some(FirstUpdate { id, backup }) = first.filter(|_| data::exchanges_images(&plan.reverts)) else {
+        return data::backup_before(&plan.reverts, target.reversal.as_ref());
+    };
+
+    if backup.is_none() && target.application.as_ref().is_some_and(|own| !own.data.is_empty()) {
+        plan.warnings.push(format!(
+            "the data does not go back, because no backup from before the update {id} is known. If an update has \
+             migrated the data, the images that return may damage it. To look for an earlier backup, run: {}",
+            advice::isopod("backup list")
+        ));
+    }
+    backup
 }
 
 /// The last line. `application` has the objects of the state to which a whole application has returned.

@@ -5,11 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use application::check::Check;
 use application::jobs::Job;
-use application::updates::UpdateSummary;
 use application::{Application, ObjectRef};
 use backup::restore::{Handover, WayBack};
 use client::JsonApi;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::bring_back::{self, LargerCommand, Return};
 use recovery::connection::Connection;
@@ -83,18 +81,9 @@ pub fn backup_before(reverts: &[Revert], reversal: Option<&Reversal>) -> Option<
     }
 }
 
-/// The backup of the application's first update after `time`. The backups of later updates have data that a newer image
-/// has used already.
-pub fn backup_of_first_update(jobs: &[Job], application: &Application, time: Timestamp) -> Option<String> {
-    let has_held = |job: &Job| {
-        UpdateSummary::of(job).is_some_and(|update| {
-            (&update.namespace, &update.application) == (&application.namespace, &application.name)
-                && update.outcome.is_some_and(|outcome| !outcome.is_taken_back())
-        })
-    };
-
-    let later = jobs.iter().filter(|job| job.began.is_some_and(|began| began > time) && has_held(job));
-    later.min_by_key(|job| job.began)?.source.clone()
+/// Whether the `reverts` give some workload other images.
+pub fn exchanges_images(reverts: &[Revert]) -> bool {
+    reverts.iter().any(|Revert { earlier, live }| images::images(earlier) != images::images(live))
 }
 
 /// Whether to restore the data from before an update too. That takes rows away from the application, so `--yes` does

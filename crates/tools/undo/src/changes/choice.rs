@@ -7,7 +7,7 @@ use application::jobs::Job;
 use application::updates::UpdateOutcome;
 use application::verdict::Unfinished;
 use history::{Change, ChangeKind, ChangeState};
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use recovery::object::Id;
 use terminal::{CommandLine, command, printable};
 
@@ -41,10 +41,21 @@ pub struct Reversal {
     pub only: Option<BTreeSet<Id>>,
     /// Whether the undo may overwrite what another undo has written. Otherwise, it would go forward again.
     pub may_overwrite_undo: bool,
-    /// For an update with an entry, or an undo that has restored its data, the backup with the data from before it.
+    /// The backup with the data that suits the images from before the change, if the journal names one.
     pub backup: Option<String>,
-    /// Whether the change is an update that the journal does not show. Only its workloads name its backup then.
+    /// Whether the change is, or has installed again, an update that the journal does not show. Only its workloads name
+    /// its backup then.
     pub is_update_without_entry: bool,
+}
+
+/// The earliest of the updates that an undo to a time takes back. The backups of the later ones have data that a newer
+/// image has used already.
+#[derive(Debug, PartialEq)]
+pub struct FirstUpdate {
+    /// Its ID in the list.
+    pub id: String,
+    /// `None` if it has made no backup, or has no entry in the journal.
+    pub backup: Option<String>,
 }
 
 impl Changes {
@@ -112,6 +123,22 @@ impl Changes {
         let mut jobs =
             undos.flat_map(|item| &item.jobs).filter(|job| job.kind == application::jobs::Kind::Step);
         jobs.find(|job| job.has_changed && job.unfinished_places().next().is_some())?.source.clone()
+    }
+
+    /// The first update that has written after `time`, and whose images the application has kept. `None` also if that is
+    /// the last update and has no entry, because its workloads then name its backup.
+    pub fn first_update_after(&self, time: Timestamp) -> Option<FirstUpdate> {
+        let updates = self.items.iter().filter(|item| item.change.kind == ChangeKind::Update);
+
+        let mut kept: Vec<&Item> = Vec::new();
+        for update in updates.rev().filter(|update| update.last_write > Some(time)) {
+            if update.is_in_effect() || kept.last().is_some_and(|next| next.starts_from(update)) {
+                kept.push(update);
+            }
+        }
+
+        let first = kept.pop().filter(|first| !first.jobs.is_empty() || !kept.is_empty())?;
+        Some(FirstUpdate { id: first.change.id.clone(), backup: first.backup_before() })
     }
 
     pub fn is_last(&self, name: &str) -> bool {
@@ -243,14 +270,31 @@ impl Changes {
                 || undo.change.state != ChangeState::Done && target == Some(index)
         };
         let mut undos = self.later_in_effect(index).filter(|later| overlaps(later));
+        let origin =
+            self.reinstalled_update(index).filter(|_| item.backup_before().is_none()).unwrap_or(item);
         Choice::Objects(Some(Reversal {
             id: item.change.id.clone(),
             revision: item.returns_to.unwrap_or_default(),
             only: (!later.is_empty() || has_other_undo).then(|| item.objects.clone()),
             may_overwrite_undo: undos.all(concerns_later_change),
-            backup: item.backup_before(),
-            is_update_without_entry: item.change.kind == ChangeKind::Update && item.jobs.is_empty(),
+            backup: origin.backup_before(),
+            is_update_without_entry: origin.change.kind == ChangeKind::Update && origin.jobs.is_empty(),
         }))
+    }
+
+    /// The first update that the change at `index` has installed again, by taking back the update's undo.
+    fn reinstalled_update(&self, index: usize) -> Option<&Item> {
+        let item = &self.items[index];
+        let undo = self.target_of(item).filter(|undo| *undo < index)?;
+        let undone = self.target_of(&self.items[undo]).filter(|undone| *undone < undo)?;
+        if self.items[undone].change.kind == ChangeKind::Undo {
+            return self.reinstalled_update(undone);
+        }
+
+        // An undo to a time names only the earliest of the changes that it has taken back.
+        self.items[undone..undo].iter().find(|other| {
+            other.change.kind == ChangeKind::Update && !other.objects.is_disjoint(&item.objects)
+        })
     }
 
     /// The position of the change that an undo takes back.
@@ -336,6 +380,13 @@ impl Item {
             ChangeKind::Update => self.jobs.first()?.source.clone(),
             _ => self.jobs.iter().find_map(|job| Some(job.backup.as_ref()?.name.clone())),
         }
+    }
+
+    /// Whether this update has replaced an image that the `earlier` update had installed. If that one is taken back,
+    /// another command has brought its image back since.
+    fn starts_from(&self, earlier: &Item) -> bool {
+        let Some((own, earlier)) = self.update().zip(earlier.update()) else { return false };
+        own.changes.iter().any(|change| earlier.changes.iter().any(|before| before.new == change.old))
     }
 
     /// Whether its undo reverts objects, as opposed to bringing back files.

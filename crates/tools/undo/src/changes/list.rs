@@ -38,6 +38,8 @@ pub(super) struct Item {
     pub jobs: Vec<Job>,
     /// The positions of its writes in the story.
     writes: Vec<usize>,
+    /// When it last wrote an object. An update does so long after its entry was opened, because its backup comes first.
+    pub last_write: Option<Timestamp>,
     /// The revision of the write before which its undo returns the objects. `None` if no object differs afterwards.
     pub returns_to: Option<u64>,
     /// Whether the application had no workload before the change. Undo removes no application.
@@ -124,6 +126,7 @@ impl Item {
     fn add_write(&mut self, story: &Story, position: usize) {
         let write = &story.entries[position];
         self.writes.push(position);
+        self.last_write = self.last_write.max(Some(write.time));
         self.change.revisions.push(write.revision);
         self.change.author.get_or_insert_with(|| write.author());
     }
@@ -357,6 +360,8 @@ fn infer_targets(items: &mut [Item], story: &Story) {
 
         // The changes after a reverted one, whose objects the undo has overwritten too.
         let mut overwritten: Vec<&mut Item> = Vec::new();
+        // The undo's objects for which no reverted change has been found yet.
+        let mut unexplained = undo.objects.clone();
         for item in earlier.iter_mut().rev().filter(|item| item.change.kind != ChangeKind::Undo) {
             let Some(first) = item.returns_to.and_then(|revision| story.position_of(revision)) else {
                 continue;
@@ -367,10 +372,11 @@ fn infer_targets(items: &mut [Item], story: &Story) {
 
             if is_candidate && story.is_as_before(&item.objects, first, last) {
                 undo.change.takes_back = Some(item.change.id.clone());
+                unexplained.retain(|id| !item.objects.contains(id));
                 for reverted in overwritten.drain(..).chain([item]) {
                     reverted.taken_back_by = Some(undo.change.id.clone());
                 }
-            } else if undo.change.takes_back.is_some() {
+            } else if unexplained.is_empty() {
                 break;
             } else if is_candidate && item.objects.is_subset(&undo.objects) {
                 overwritten.push(item);

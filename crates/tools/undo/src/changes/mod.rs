@@ -18,7 +18,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use history::Change;
 
-pub(crate) use self::choice::{Choice, Reversal};
+pub(crate) use self::choice::{Choice, FirstUpdate, Reversal};
 pub(crate) use self::list::Changes;
 use crate::error::{Error, cannot};
 use crate::records::Records;

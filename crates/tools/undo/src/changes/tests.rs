@@ -1,5 +1,6 @@
 use application::jobs::{Kind, Place, ReplacedBackup, Scope};
 use history::{ChangeKind, ChangeState};
+use jiff::Timestamp;
 use recovery::writes::REVERT_MANAGER;
 
 use super::*;
@@ -43,6 +44,38 @@ impl Project {
 
     fn undo(&mut self, id: &str, target: &str, work: impl FnOnce(&mut Stage)) {
         self.entry(id, Job { kind: Kind::WayBack, takes_back: Some(target.into()), ..Job::default() }, work);
+    }
+
+    /// An update whose backup, `before-ID`, takes a minute.
+    fn update(&mut self, id: &str, old: &str, new: &str) {
+        let mut job = Job { source: Some(format!("before-{id}")), ..held_update("shop") };
+        job.update.as_mut().unwrap()["changes"] = serde_json::json!([{"kind": "StatefulSet", "name": "web", "container": "a", "old": old, "new": new}]);
+
+        self.entry(id, job, |stage| {
+            stage.second += 60;
+            stage.update(new, UPDATE_BACKUP);
+        });
+    }
+
+    /// An undo to a time, which brings back these objects.
+    fn undo_to(&mut self, id: &str, objects: &[serde_json::Value]) {
+        self.entry(id, Job { kind: Kind::WayBack, ..Job::default() }, |stage| {
+            objects.iter().for_each(|object| stage.write(REVERT_MANAGER, object));
+        });
+    }
+
+    fn edit(&mut self, object: &serde_json::Value) {
+        self.stage.second += 3600;
+        self.stage.write("kubectl", object);
+    }
+
+    fn backup_at(&self, time: Timestamp) -> Option<String> {
+        self.changes().first_update_after(time).unwrap().backup
+    }
+
+    fn backup_for_undo_of(&self, id: &str) -> Option<String> {
+        let Some(Choice::Objects(Some(reversal))) = self.changes().choose_named(id) else { panic!("{id}") };
+        reversal.backup
     }
 
     fn changes(&self) -> Changes {
@@ -362,8 +395,7 @@ fn an_undo_to_a_time_takes_back_all_changes_since_and_has_the_data_from_before_t
         let update = Job { source: Some(format!("before-{id}")), ..held_update("shop") };
         project.entry(id, update, |stage| stage.update(image, UPDATE_BACKUP));
     }
-    let backup = crate::data::backup_of_first_update(&project.jobs, &project_in("shop"), before);
-    assert_eq!(backup.as_deref(), Some("before-first"));
+    assert_eq!(project.backup_at(before).as_deref(), Some("before-first"));
 
     let undo = Job { kind: Kind::WayBack, ..Job::default() };
     project.entry("back", undo, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
@@ -373,6 +405,112 @@ fn an_undo_to_a_time_takes_back_all_changes_since_and_has_the_data_from_before_t
         states,
         [ChangeState::Done, ChangeState::TakenBack, ChangeState::TakenBack, ChangeState::Done]
     );
+}
+
+#[test]
+fn an_undo_to_a_time_during_the_backup_of_an_update_has_that_backup() {
+    let mut project = Project::new();
+    project.update("first", "app@1", "app@2");
+    let after_first = project.stage.second;
+    project.update("second", "app@2", "app@3");
+
+    assert_eq!(project.backup_at(at(after_first - 30)).as_deref(), Some("before-first"));
+    assert_eq!(project.backup_at(at(after_first)).as_deref(), Some("before-second"));
+}
+
+#[test]
+fn an_undo_to_a_time_has_no_backup_if_its_first_update_made_none() {
+    let mut project = Project::new();
+    let before = at(project.stage.second);
+    project.update("first", "app@1", "app@2");
+    project.update("second", "app@2", "app@3");
+    project.jobs[0].source = None;
+
+    let expected = FirstUpdate { id: "first".into(), backup: None };
+    assert_eq!(project.changes().first_update_after(before), Some(expected));
+}
+
+#[test]
+fn an_undo_to_a_time_leaves_the_backup_to_the_annotation_only_after_a_single_update_without_an_entry() {
+    let mut project = Project::new();
+    let before = at(project.stage.second);
+    project.update("first", "app@1", "app@2");
+    project.jobs.clear();
+    assert_eq!(project.changes().first_update_after(before), None);
+
+    project.update("second", "app@2", "app@3");
+    assert_eq!(project.backup_at(before), None);
+}
+
+#[test]
+fn an_undo_to_a_time_passes_over_an_undone_update_unless_its_image_has_returned() {
+    for (image, expected) in [("app@1", "before-second"), ("app@2", "before-first")] {
+        let mut project = Project::new();
+        let before = at(project.stage.second);
+        project.update("first", "app@1", "app@2");
+        project.undo("back", "first", |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+        project.edit(&web(image));
+        project.update("second", image, "app@3");
+
+        assert_eq!(project.backup_at(before).as_deref(), Some(expected), "{image}");
+    }
+}
+
+#[test]
+fn an_interrupted_undo_to_a_time_continues_with_the_backup_that_it_has_begun_to_restore() {
+    let mut project = Project::new();
+    project.update("update", "app@1", "app@2");
+    project.undo_to("back", &[web("app@1")]);
+    project.jobs[1].is_open = true;
+
+    let mut step = Job { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
+    step.source = Some("before-update".into());
+    step.places[0].is_finished = false;
+    project.jobs.push(step);
+
+    assert_eq!(project.changes().interrupted_rollback(None).as_deref(), Some("before-update"));
+}
+
+#[test]
+fn an_undo_to_a_time_takes_back_the_updates_before_an_edit_of_another_object() {
+    let mut project = Project::new();
+    project.update("first", "app@1", "app@2");
+    project.update("second", "app@2", "app@3");
+    project.edit(&variables("b"));
+    project.undo_to("back", &[variables("a"), web("app@1")]);
+
+    let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
+    assert_eq!(states[1..4], [ChangeState::TakenBack; 3]);
+    assert!(project.named("second").starts_with("complete"));
+}
+
+#[test]
+fn an_undo_to_a_time_does_not_take_back_earlier_changes_that_began_in_the_same_state() {
+    let mut project = Project::new();
+    for password in ["b", "a", "b"] {
+        project.edit(&variables(password));
+    }
+    project.undo_to("back", &[variables("a")]);
+
+    let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
+    assert_eq!(states[1..4], [ChangeState::Done, ChangeState::Done, ChangeState::TakenBack]);
+}
+
+#[test]
+fn taking_back_an_undo_that_has_installed_an_update_again_offers_the_backup_of_that_update() {
+    let mut project = Project::new();
+    project.update("update", "app@1", "app@2");
+
+    for (number, image, expected) in [
+        (1, "app@1", None),
+        (2, "app@2", Some("before-update")),
+        (3, "app@1", None),
+        (4, "app@2", Some("before-update")),
+    ] {
+        let (id, target) = (format!("undo-{number}"), project.jobs.last().unwrap().id.clone());
+        project.undo(&id, &target, |stage| stage.write(REVERT_MANAGER, &web(image)));
+        assert_eq!(project.backup_for_undo_of(&id).as_deref(), expected, "{id}");
+    }
 }
 
 #[test]
