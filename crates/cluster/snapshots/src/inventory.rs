@@ -136,10 +136,12 @@ fn keep_last<T>(items: &mut Vec<T>, count: usize) {
     items.drain(..surplus);
 }
 
-/// Whether an object, given as `NAME` or `NAMESPACE/NAME`, is one that an empty cluster has too.
+/// Whether an object, given as `NAME` or `NAMESPACE/NAME`, is one that no user has created: an empty cluster has it
+/// too, or `isopod update` keeps its last check in it.
 fn is_built_in(path: &[u8]) -> bool {
     path.starts_with(b"kube-")
         || path.ends_with(b"/kube-root-ca.crt")
+        || path.ends_with(b"/isopod-image-versions")
         || path == b"default"
         || path == b"default/kubernetes"
 }
@@ -184,5 +186,11 @@ mod tests {
         assert_eq!(held_after(&[11, 10, 10, 0]), "0 2", "the last good one is not the fullest");
         assert_eq!(held_after(&[100, 60, 60, 60, 40]), "", "the fullest is gone already");
         assert_eq!(held_after(&[9, 0].repeat(7)), "4 6 8 10 12");
+    }
+
+    #[test]
+    fn the_stored_check_for_updates_is_no_object_of_a_user() {
+        assert!(is_built_in(b"shop/isopod-image-versions"));
+        assert!(!is_built_in(b"shop/my-isopod-image-versions"));
     }
 }
