@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use terminal::{Consent, Steps, command, print_line};
 use tokio::time::Instant;
 
-use super::visit;
+use super::visit::{self, Answer};
 use crate::cli::installation::Installation;
 use crate::cli::servers;
 
@@ -67,8 +67,9 @@ pub async fn publish(installation: &Installation, host: &str, consent: Consent) 
     }
 
     let mut addresses = Addresses { of_cluster: vec![], of_name: look_up(host).await };
-    let certificates = until_it_answers(&api, host, &survey.proxy_addresses(), &mut addresses).await?;
-    print_line!("{}", next_steps(host, addresses.dns_advice(host), certificates.is_private(host, now())));
+    let (certificates, answer) = until_it_answers(&api, host, &survey, &mut addresses).await?;
+    let is_private = certificates.is_private(host, now());
+    print_line!("{}", next_steps(host, answer, addresses.dns_advice(host), is_private));
     Ok(())
 }
 
@@ -145,13 +146,15 @@ impl Addresses {
     }
 }
 
-/// Waits until the console's page comes through a proxy, with a certificate that the cluster has for the host.
+/// Waits until the console's page comes through a proxy, with a certificate that the cluster has for the host. If the
+/// Ingress restricts its visitors, the proxy's refusal has to do.
 async fn until_it_answers(
     api: &JsonApi,
     host: &str,
-    proxies: &[SocketAddr],
+    survey: &Survey,
     addresses: &mut Addresses,
-) -> Result<SiteCertificates> {
+) -> Result<(SiteCertificates, Answer)> {
+    let proxies: &[SocketAddr] = &survey.proxy_addresses();
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     loop {
         let certificates = SiteCertificates::read(api).await?;
@@ -162,8 +165,8 @@ async fn until_it_answers(
             "it has no certificate yet".to_owned()
         } else {
             let places = [&addresses.of_cluster[..], proxies, &addresses.of_name].concat();
-            match visit::at_any(host, &places, ready).await {
-                Ok(()) => return Ok(certificates),
+            match visit::at_any(host, &places, ready, survey.restricts_visitors()).await {
+                Ok(answer) => return Ok((certificates, answer)),
                 Err(error) => format!("{error:#}"),
             }
         };
@@ -180,8 +183,14 @@ async fn until_it_answers(
     }
 }
 
-fn next_steps(host: &str, dns_advice: Option<String>, is_private: bool) -> String {
-    let mut lines = vec![format!("The console answers at https://{host}")];
+fn next_steps(host: &str, answer: Answer, dns_advice: Option<String>, is_private: bool) -> String {
+    let mut lines = vec![match answer {
+        Answer::Page => format!("The console answers at https://{host}"),
+        Answer::Refusal(status) => format!(
+            "The console is published at https://{host}\nIts page was not checked: its Ingress restricts visitors, and \
+             answers this machine with {status}."
+        ),
+    }];
     lines.extend(dns_advice);
     if is_private {
         lines.push(
@@ -294,5 +303,11 @@ mod tests {
         assert_eq!(advice(&[]).unwrap(), "In your DNS, point a.lan to 192.0.2.1.");
         assert!(advice(&["198.51.100.1:443"]).unwrap().starts_with("a.lan resolves to 198.51.100.1."));
         assert_eq!(advice(&["198.51.100.1:443", "192.0.2.1:443"]), None);
+    }
+
+    #[test]
+    fn a_console_that_has_refused_this_machine_is_not_said_to_answer() {
+        let text = next_steps("a.lan", Answer::Refusal(http::StatusCode::FORBIDDEN), None, false);
+        assert!(text.contains("not checked") && !text.contains("The console answers"), "{text}");
     }
 }

@@ -17,7 +17,7 @@ use crate::config::gateway::api::GROUP;
 use crate::config::gateway::attach::Input;
 use crate::config::overview::HttpsOverview;
 use crate::config::ports::ports_taken_by;
-use crate::config::{objects, server_names, table};
+use crate::config::{annotations, objects, server_names, table};
 use crate::privileged::acme::owners;
 use crate::privileged::announcement::SERVES_CONSOLE;
 use crate::privileged::private_ca;
@@ -83,6 +83,14 @@ impl Survey {
     /// The host at which the console is published now.
     pub fn published_host(&self) -> Option<&str> {
         self.ingresses.iter().find_map(super::host)
+    }
+
+    /// Whether the console's Ingress has annotations that demand a password, or that refuse some addresses.
+    pub fn restricts_visitors(&self) -> bool {
+        self.ingresses.iter().filter(|ingress| super::host(ingress).is_some()).any(|ingress| {
+            let own = annotations::read_for_console(ingress, &table::settings(&self.classes));
+            own.auth_secret.is_some() || !own.sources.allowed.is_empty() || !own.sources.denied.is_empty()
+        })
     }
 
     /// The name of an IngressClass of the built-in proxy.

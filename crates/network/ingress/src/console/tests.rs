@@ -157,3 +157,21 @@ fn only_a_certificate_that_isopod_has_issued_makes_way_for_another_host() {
     secret.metadata.annotations = read(json!({ISSUED: issued}));
     assert_verdict("allowed", |survey| survey.certificates.own = Some(secret));
 }
+
+#[test]
+fn only_a_password_or_a_range_on_the_consoles_own_ingress_restricts_its_visitors() {
+    for (namespace, key, value, restricts) in [
+        (NAMESPACE, "allowlist-source-range", "192.0.2.0/24", true),
+        (NAMESPACE, "denylist-source-range", "192.0.2.0/24", true),
+        (NAMESPACE, "auth-secret", "users", true),
+        (NAMESPACE, "auth-realm", "Home", false),
+        ("shop", "auth-secret", "users", false),
+    ] {
+        let mut ingress = manifest(HOST, "isopod");
+        ingress["metadata"]["namespace"] = namespace.into();
+        ingress["metadata"]["annotations"] = json!({format!("ingress.isopod.local/{key}"): value});
+
+        let survey = Survey { ingresses: vec![read(ingress)], ..fresh() };
+        assert_eq!(survey.restricts_visitors(), restricts, "{namespace} {key}");
+    }
+}
