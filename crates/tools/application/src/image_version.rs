@@ -17,14 +17,20 @@ pub struct Label {
 }
 
 impl Labels {
-    /// The version of the image with this digest.
+    /// The label of the image with this digest. To show it, use [`Labels::version_under`].
     pub fn version(&self, digest: &str) -> Option<&str> {
         self.0.iter().find(|label| label.digest == digest)?.version.as_deref()
     }
 
+    /// The version of the image with this digest, when it goes by a `name` such as `shop:2.3`. A label that contradicts
+    /// the version in the tag is ignored, because images inherit the labels of their base.
+    pub fn version_under(&self, name: &str, digest: &str) -> Option<&str> {
+        self.version(digest).filter(|label| agrees_with_tag(label, name))
+    }
+
     /// The version of an image whose name ends with a digest.
     fn version_of(&self, image: &str) -> Option<&str> {
-        self.version(digest_in(image)?)
+        self.version_under(image, digest_in(image)?)
     }
 
     /// Such as `6.7.1`, or `6.7.1 (3f1c09a27e44)` if `other` has that version too, or only those digits without a label.
@@ -47,6 +53,18 @@ impl Labels {
             None => format!("{name} ({version})"),
         })
     }
+}
+
+/// Whether the label's numbers begin with the tag's numbers, as `v16.4` does for `16-alpine`. Every label agrees with a
+/// tag that is no version, such as `latest` or the hash of a commit.
+fn agrees_with_tag(label: &str, image: &str) -> bool {
+    let is_of_number = |character: char| character.is_ascii_digit() || character == '.';
+    let tag = versioned_name(image).and_then(|name| name.rsplit(':').next());
+    let numbers = tag.and_then(|tag| tag.trim_start_matches('v').split(['-', '_']).next());
+    let Some(numbers) = numbers.filter(|numbers| numbers.chars().all(is_of_number)) else { return true };
+
+    let rest = label.trim_start_matches(|first: char| !first.is_ascii_digit()).strip_prefix(numbers);
+    rest.is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_digit()))
 }
 
 /// The first 12 digits of the image's digest, if a reader needs them: if its `version` is unknown, or is also the
@@ -108,6 +126,24 @@ mod tests {
         ] {
             assert_eq!(short_name(&format!("{name}@sha256:{}", "a".repeat(64)), other), expected);
             assert_eq!(short_name(name, other), name);
+        }
+    }
+
+    #[test]
+    fn a_label_that_contradicts_the_version_in_the_tag_is_ignored() {
+        for (name, label, is_used) in [
+            ("shop:2.3.0", "v2.8.4", false),
+            ("shop:1", "10.2", false),
+            ("shop:2.3", "v2.3.1", true),
+            ("shop:v2.3.0", "2.3.0-ls4", true),
+            ("db:16-alpine", "16.4", true),
+            ("lab:5000/shop", "2.8.4", true),
+            ("shop:latest", "2.8.4", true),
+            ("shop:3f1c09a", "2.8.4", true),
+        ] {
+            let labels = Labels(vec![Label { digest: "sha256:aa".into(), version: Some(label.into()) }]);
+            assert_eq!(labels.version_under(name, "sha256:aa").is_some(), is_used, "{name} {label}");
+            assert_eq!(labels.labelled_name(&format!("{name}@sha256:aa"), "").is_some(), is_used, "{name}");
         }
     }
 }

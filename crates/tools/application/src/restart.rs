@@ -1,4 +1,4 @@
-//! Restarts an application without changing what it runs.
+//! Restarts an application without changing what it runs, except for its [`pulled_images`].
 //!
 //! [`Restart::prepare`] decides what to restart, or refuses before anything has changed. The crate `compose` then
 //! restarts a Compose project. [`Restart::roll_out`] restarts every other application as `kubectl rollout restart` does,
@@ -16,12 +16,14 @@ use terminal::{command, print_line};
 
 use crate::check::{Check, Promise};
 use crate::deployer::DeployerKind;
+use crate::image_names::digest_in;
 use crate::listing::FindError;
 use crate::model::Application;
 use crate::object_ref::{ObjectRef, name_of};
 use crate::objects::Objects;
 use crate::verdict::Unfinished;
-use crate::workload::{Readiness, Workload, is_ready};
+use crate::versions::Checks;
+use crate::workload::{ContainerImage, Readiness, Workload, is_ready};
 use crate::{advice, derive};
 
 /// The annotation of a pod template whose new value replaces the pods.
@@ -60,6 +62,25 @@ pub fn patch() -> Value {
     json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: jiff::Timestamp::now()}}}}})
 }
 
+/// The images whose tags a restart pulls again, so that it installs whichever image they point to by then.
+pub fn pulled_images(application: &Application) -> BTreeSet<&str> {
+    let restarted =
+        application.workloads.iter().filter(|workload| is_of_restarted_kind(application, workload));
+    let running = restarted.filter(|workload| workload.readiness != Readiness::Stopped);
+    running.flat_map(pulling_containers).map(|container| container.image.as_str()).collect()
+}
+
+/// The containers that have the pull policy `Always`, and no digest in the name of their image.
+fn pulling_containers(workload: &Workload) -> impl Iterator<Item = &ContainerImage> {
+    workload.images.iter().filter(|own| digest_in(&own.image).is_none()).filter(|own| {
+        let specs = workload.template.spec.iter();
+        let mut containers =
+            specs.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+        containers
+            .any(|found| found.name == own.container && found.image_pull_policy.as_deref() == Some("Always"))
+    })
+}
+
 impl Restart {
     /// Plans the restart of the application `name`, and checks that the user may do all of it.
     pub async fn prepare(api: &JsonApi, namespace: &str, name: &str) -> Result<Restart, Refusal> {
@@ -67,6 +88,12 @@ impl Restart {
         let application = derive(&objects).find(name)?.clone();
         let unfinished = Unfinished::read_all(api).await?;
         let restart = Restart::plan(application, &objects, &unfinished).map_err(Refusal::Unfit)?;
+
+        let checks = match Checks::read(api, Some(namespace)).await {
+            Err(error) if error.code() == Some(403) => Checks::default(),
+            checks => checks?,
+        };
+        restart.refuse_waiting_update(&checks).map_err(Refusal::Unfit)?;
 
         for (verb, group, object) in restart.needed_rights() {
             let resource = format!("{}s", object.kind.to_lowercase());
@@ -98,13 +125,8 @@ impl Restart {
         }
 
         let is_project = is_project(&application);
-        let kinds = if is_project {
-            ["Deployment", "StatefulSet", "Job"]
-        } else {
-            ["Deployment", "StatefulSet", "DaemonSet"]
-        };
         let mut workloads = application.workloads.clone();
-        workloads.retain(|workload| kinds.contains(&workload.object.kind.as_str()));
+        workloads.retain(|workload| is_of_restarted_kind(&application, workload));
         if workloads.is_empty() && !application.workloads.is_empty() {
             return Err(format!(
                 "{name} has no Deployment, StatefulSet or DaemonSet that would replace its pods"
@@ -128,6 +150,25 @@ impl Restart {
             }
         }
         Ok(Restart { application, workloads, blocking_pods })
+    }
+
+    /// Fails if the last check for updates has found another image behind a tag that the new pods would pull.
+    fn refuse_waiting_update(&self, checks: &Checks) -> Result<(), String> {
+        let Application { namespace, name, .. } = &self.application;
+        for workload in &self.workloads {
+            if let Some(container) =
+                pulling_containers(workload).find(|own| checks.has_moved(&self.application, workload, own))
+            {
+                return Err(format!(
+                    "{} has a newer image, and {} has the pull policy Always. A restart would install it without a \
+                     backup or a way back. Instead, run: {}",
+                    container.image,
+                    workload.object,
+                    advice::isopod(command!("update -n", namespace, name))
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Whether the application is a Compose project, which the crate `compose` restarts.
@@ -225,6 +266,15 @@ async fn await_controller(api: &JsonApi, workload: &Workload) -> anyhow::Result<
 fn is_project(application: &Application) -> bool {
     let deployer = application.deployer.as_ref();
     deployer.is_some_and(|own| own.kind == DeployerKind::Compose) && application.name == application.namespace
+}
+
+fn is_of_restarted_kind(application: &Application, workload: &Workload) -> bool {
+    match workload.object.kind.as_str() {
+        "Deployment" | "StatefulSet" => true,
+        "DaemonSet" => !is_project(application),
+        "Job" => is_project(application),
+        _ => false,
+    }
 }
 
 fn describe_stopped(application: &Application) -> String {
@@ -373,5 +423,35 @@ mod tests {
 
         assert!(writes(&values, &[update("blog")]).unwrap_err().ends_with("isopod update -n blog blog"));
         assert_eq!(writes(&values, &[update("wiki")]).unwrap(), ["patch deployment/web"]);
+    }
+
+    #[test]
+    fn a_restart_that_pulls_a_tag_is_warned_of_and_is_refused_if_the_tag_has_moved() {
+        let stored = serde_json::from_str(include_str!("../released/image-versions.json")).unwrap();
+        let checks = Checks([("blog".to_owned(), stored)].into());
+
+        for (case, image, policy, digest, is_pulled, is_refused) in [
+            ("moved", "app:1.2", "Always", "sha256:old", true, true),
+            ("taken back", "db:5", "Always", "sha256:good", true, true),
+            ("current", "app:1.2", "Always", "sha256:new", true, false),
+            ("unchecked", "other", "Always", "sha256:old", true, false),
+            ("pinned", "app:1.2@sha256:old", "Always", "sha256:old", false, false),
+            ("kept on the node", "app:1.2", "IfNotPresent", "sha256:old", false, false),
+        ] {
+            let (mut set, mut pod) = (workload("StatefulSet/db", helm(), json!({})), pod("db-0", true));
+            pod["spec"] =
+                json!({"containers": [{"name": "main", "image": image, "imagePullPolicy": policy}]});
+            pod["status"]["containerStatuses"] = json!([{"name": "main", "image": image, "imageID": format!("app@{digest}"), "ready": true, "restartCount": 0}]);
+            set["spec"]["template"]["spec"] = pod["spec"].clone();
+
+            let objects = Objects::from_values([&set, &pod]);
+            let application = derive(&objects).applications.remove(0);
+            assert_eq!(pulled_images(&application).contains(image), is_pulled, "{case}");
+
+            let refusal =
+                Restart::plan(application, &objects, &[]).unwrap().refuse_waiting_update(&checks).err();
+            assert_eq!(refusal.is_some(), is_refused, "{case}");
+            assert!(refusal.is_none_or(|text| text.ends_with("run: isopod update -n blog blog")), "{case}");
+        }
     }
 }

@@ -143,6 +143,7 @@ fn row(
         "data": Value::from_iter(data),
         "change": change,
         "versions": versions_row(namespace, versions),
+        "pulledImages": application::restart::pulled_images(application),
         "restoreCommand": advice::isopod(command!("backup restore latest -n", namespace, argument)),
     })
 }

@@ -45,6 +45,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {Data[]} data
  * @property {{time: string, author: string, object: string} | null} change The last one.
  * @property {import("./versions.js").Versions} versions
+ * @property {string[]} pulledImages The images whose tags a restart pulls again.
  * @property {string} restoreCommand
  */
 /**

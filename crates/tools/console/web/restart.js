@@ -15,14 +15,18 @@ const restarts = new Map();
 export const progressOf = ({ key }) => restarts.get(key);
 
 /** Resolves to whether the user has agreed. @param {Application} application @returns {Promise<boolean>} */
-function confirm({ name, namespace, deployer }) {
+function confirm({ name, namespace, deployer, pulledImages }) {
   const dialog = byId("confirm-restart", HTMLDialogElement);
   const how =
     deployer?.title === "Compose"
       ? "Its services stop and start again, in the order of their dependencies. Services that have finished run again."
       : "Its pods are replaced by new ones.";
+  const warning =
+    pulledImages.length > 0
+      ? ` It pulls ${pulledImages.join(", ")} again, which may install a newer image without a backup or a way back.`
+      : "";
   byId("restart-title", HTMLElement).textContent = `Restart ${name} in ${namespace}?`;
-  byId("restart-effect", HTMLElement).textContent = `${how} Visitors may get errors meanwhile.`;
+  byId("restart-effect", HTMLElement).textContent = `${how} Visitors may get errors meanwhile.${warning}`;
 
   dialog.returnValue = "";
   dialog.showModal();

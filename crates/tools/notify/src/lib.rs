@@ -27,7 +27,7 @@ mod webhook;
 use std::time::Duration;
 
 pub use announcements::announce;
-use client::{Client, LeaderElection};
+use client::{Client, JsonApi, LeaderElection};
 use futures::future::OptionFuture;
 use membership::tasks::{Task, Tasks};
 pub use start::report_slow_start;
@@ -51,6 +51,15 @@ pub struct Config {
     pub delay: Duration,
     /// Names the sender in each message.
     pub server_name: String,
+}
+
+/// Whether the cluster is known to have no `--notify-url`. The flag is cluster-wide, so any server can tell.
+pub async fn is_off(api: &JsonApi) -> bool {
+    api.get_as::<Vec<Task>>(membership::tasks::PATH).await.is_ok_and(|tasks| !posts_messages(&tasks))
+}
+
+fn posts_messages(tasks: &[Task]) -> bool {
+    tasks.iter().any(|task| task.name == NOTIFICATIONS)
 }
 
 /// One server's part in notifications. Its tasks are listed for as long as it exists.

@@ -352,7 +352,8 @@ impl<U: UserLogins> Context<'_, U> {
     }
 
     async fn survey(&self, namespace: Option<&str>) -> Result<Survey> {
-        Ok(Survey::read(&self.api, namespace).await?.with_architectures(&self.api).await)
+        let survey = Survey::read(&self.api, namespace).await?;
+        Ok(survey.with_nodes(self.api.list_all().await.unwrap_or_default()))
     }
 
     /// A line for each application that has newer images, and that only its deployer may change.

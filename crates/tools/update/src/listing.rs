@@ -72,7 +72,8 @@ impl<'a> Image<'a> {
             State::Newer { from, to } => (Some(from), Some(to)),
             _ => (image.running.first().map(|running| &running.digest), None),
         };
-        let version = |digest: Option<&String>| Some(check.labels.version(digest?)?.to_owned());
+        let version =
+            |digest: Option<&String>| Some(check.labels.version_under(written, digest?)?.to_owned());
         let has_failed = newer.is_some_and(|digest| image.has_failed_with(digest));
 
         Image {
@@ -82,7 +83,7 @@ impl<'a> Image<'a> {
             new_version: version(newer),
             newer_tags: result.map(|result| result.newer_tags.clone()).unwrap_or_default(),
             tags_problem: result.and_then(|result| result.tags_problem.clone()),
-            state_text: describe(&state, has_failed, &check.labels),
+            state_text: describe(without_digest(written), &state, has_failed, &check.labels),
             state,
         }
     }
@@ -100,10 +101,10 @@ impl<'a> Image<'a> {
     }
 }
 
-fn describe(state: &State, has_failed: bool, labels: &Labels) -> Option<String> {
+fn describe(name: &str, state: &State, has_failed: bool, labels: &Labels) -> Option<String> {
     Some(match state {
         State::Newer { from, to } => {
-            let (old, new) = (format!("@{from}"), format!("@{to}"));
+            let (old, new) = (format!("{name}@{from}"), format!("{name}@{to}"));
             let (from, to) = (labels.version_or_digits(&old, &new), labels.version_or_digits(&new, &old));
             if has_failed {
                 format!("newer, but was taken back: {to}")

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use crate::UserLogins;
 use crate::reference::Tag;
-use crate::registry::Query;
+use crate::registry::{Query, add_logins};
 use crate::survey::Survey;
 
 pub async fn queries(
@@ -46,8 +46,7 @@ pub async fn queries(
             if image.tag_to_ask().is_some() {
                 query.running.extend(image.running.iter().cloned());
             }
-            logins.retain(|login| !query.logins.contains(login));
-            query.logins.extend(logins);
+            add_logins(query.logins.entry(application.namespace.clone()).or_default(), &logins);
         }
     }
     queries

@@ -34,8 +34,13 @@ pub async fn post(api: &JsonApi, subject: &str, text: &str) {
     }
 }
 
-/// Returns whether the notifier has the message. Only administrators may give it one, so a refusal is no failure.
+/// Returns whether a notifier has the message. Only administrators may give it one, so a refusal is no failure.
 pub async fn post_news(api: &JsonApi, text: &str) -> bool {
+    // The message would expire unsent, and its versions would count as announced once notifications are on.
+    if notify::is_off(api).await {
+        return false;
+    }
+
     let Err(error) = notify::announce(api, "new versions", text).await else { return true };
     if !is_forbidden(&error) {
         terminal::note!("warning: no notification of the new versions will be sent: {error:#}");

@@ -1,6 +1,6 @@
 //! Which images an application runs, and how they compare with their tags.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
@@ -30,6 +30,8 @@ pub struct Survey {
     pub listing: Listing,
     /// By the names of the nodes. Empty unless they were read.
     pub architectures: BTreeMap<String, String>,
+    /// The nodes that are not ready. Empty unless the nodes were read.
+    pub unready_nodes: BTreeSet<String>,
 }
 
 /// The image of one container of a workload.
@@ -58,16 +60,18 @@ pub enum State {
 
 impl Survey {
     pub fn new(objects: Objects) -> Survey {
-        Survey { listing: application::derive(&objects), objects, architectures: BTreeMap::new() }
+        Survey { listing: application::derive(&objects), objects, ..Survey::default() }
     }
 
     pub async fn read(api: &JsonApi, namespace: Option<&str>) -> Result<Survey> {
         Ok(Survey::new(Objects::read(api, namespace).await?))
     }
 
-    /// Also reads the nodes' architectures. Without the right to that, the images of all are compared.
-    pub async fn with_architectures(mut self, api: &JsonApi) -> Survey {
-        let nodes: Vec<Node> = api.list_all().await.unwrap_or_default();
+    /// Adds the nodes' architectures and readiness. Without the nodes, the images of all architectures are compared.
+    pub fn with_nodes(mut self, nodes: Vec<Node>) -> Survey {
+        let unready = nodes.iter().filter(|node| !is_ready(node));
+        self.unready_nodes = unready.filter_map(|node| node.metadata.name.clone()).collect();
+
         let of_node = |node: Node| Some((node.metadata.name?, node.status?.node_info?.architecture));
         self.architectures = nodes.into_iter().filter_map(of_node).collect();
         self
@@ -252,6 +256,11 @@ impl ImageUse<'_> {
             },
         }
     }
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 pub fn find_container<'a>(spec: &'a PodSpec, name: &str) -> Option<&'a Container> {

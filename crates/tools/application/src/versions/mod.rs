@@ -56,7 +56,8 @@ pub struct Versions {
 pub struct ImageVersion {
     /// The name as its owner wrote it, without a digest, such as `ghost:6`.
     pub image: String,
-    /// The version in the running image's label, such as `6.7.1`, or else the tag, if that is a version.
+    /// The version in the running image's label, such as `6.7.1`, unless it contradicts the tag. Otherwise it is the
+    /// tag, if that is a version.
     pub version: Option<String>,
     /// The digest that runs, such as `sha256:3f1c…`. `None` if no pod shows it, or if the image is from no registry.
     pub digest: Option<String>,
@@ -116,6 +117,18 @@ impl Checks {
     /// The version labels that the checks of a namespace have seen, also of images that no longer run.
     pub fn labels(&self, namespace: &str) -> Labels {
         self.0.get(namespace).map(|check| check.labels.clone()).unwrap_or_default()
+    }
+
+    /// Whether the tag of a container pointed to another image than its pods run, even to one that was taken back.
+    pub(crate) fn has_moved(
+        &self,
+        application: &Application,
+        workload: &Workload,
+        container: &ContainerImage,
+    ) -> bool {
+        let check = self.0.get(&application.namespace);
+        check
+            .is_some_and(|check| image_version(check, application, workload, container).newer_image.is_some())
     }
 
     /// The versions of an application. Without a check, they are only what its tags say.
@@ -218,7 +231,7 @@ fn image_version(
         let mut failed = annotation(&workload.metadata, FAILED_IMAGES).unwrap_or_default().split_whitespace();
         NewerImage {
             digest: moved.to.clone(),
-            version: check.labels.version(&moved.to).map(str::to_owned),
+            version: check.labels.version_under(name, &moved.to).map(str::to_owned),
             was_taken_back: moved.was_taken_back || failed.any(|image| digest_in(image) == Some(&moved.to)),
         }
     });
@@ -227,7 +240,10 @@ fn image_version(
     let tag = versioned_name(name).and_then(|name| name.rsplit(':').next());
     let mut version = ImageVersion {
         image: name.to_owned(),
-        version: digest.and_then(|digest| check.labels.version(digest)).or(tag).map(str::to_owned),
+        version: digest
+            .and_then(|digest| check.labels.version_under(name, digest))
+            .or(tag)
+            .map(str::to_owned),
         digest: digest.map(str::to_owned),
         newer_image,
         newer_tags: result.map(|result| result.newer_tags.clone()).unwrap_or_default(),

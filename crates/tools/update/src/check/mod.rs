@@ -129,13 +129,31 @@ async fn read_node_labels(
     applications: &[&Application],
     checks: &Checks,
 ) -> Vec<(String, Label)> {
+    let wanted = unread_labels(survey, applications, checks);
+    let reading = wanted.into_iter().map(|((namespace, digest), (node, image))| async move {
+        let version = labels::read_on_node(api, &node, &image).await.ok()?;
+        Some((namespace, Label { digest, version }))
+    });
+    let read = stream::iter(reading).buffer_unordered(LABELS_AT_ONCE).filter_map(future::ready);
+    read.take_until(tokio::time::sleep(NODES_TIMEOUT)).collect().await
+}
+
+/// The running images that no check has seen, by namespace and digest, each with a node to ask and its name there. A
+/// node that is not ready is not asked, because its requests would hold up all others.
+fn unread_labels(
+    survey: &Survey,
+    applications: &[&Application],
+    checks: &Checks,
+) -> BTreeMap<(String, String), (String, String)> {
     let mut wanted = BTreeMap::new();
     for application in applications {
         for image in survey.images_of(application).iter().filter(|image| image.reference != Reference::Local)
         {
             let pods = survey.pods_of(image.workload);
-            let node = pods.iter().find_map(|pod| pod.spec.as_ref()?.node_name.clone());
-            let Some(node) = node.or_else(|| application.project.as_ref()?.node.clone()) else { continue };
+            let of_pods = pods.iter().filter_map(|pod| pod.spec.as_ref()?.node_name.as_ref());
+            let mut nodes =
+                of_pods.chain(application.project.as_ref().and_then(|project| project.node.as_ref()));
+            let Some(node) = nodes.find(|node| !survey.unready_nodes.contains(*node)) else { continue };
 
             let seen = checks.0.get(&application.namespace).map_or(&[][..], |check| &check.labels.0);
             for running in
@@ -146,11 +164,5 @@ async fn read_node_labels(
             }
         }
     }
-
-    let reading = wanted.into_iter().map(|((namespace, digest), (node, image))| async move {
-        let version = labels::read_on_node(api, &node, &image).await.ok()?;
-        Some((namespace, Label { digest, version }))
-    });
-    let read = stream::iter(reading).buffer_unordered(LABELS_AT_ONCE).filter_map(future::ready);
-    read.take_until(tokio::time::sleep(NODES_TIMEOUT)).collect().await
+    wanted
 }

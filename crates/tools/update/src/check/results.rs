@@ -8,8 +8,8 @@ use application::image_version::Label;
 use application::versions::{Checks, ImageVersion, MovedTag, NewerTag, StoredCheck};
 use jiff::Timestamp;
 
-use crate::newer_tags::newer_tags;
-use crate::registry::{Answers, TagLists};
+use crate::newer_tags::{merge_newer_tags, newer_tags};
+use crate::registry::{Answers, ListKey, TagLists};
 use crate::survey::{ImageUse, Survey};
 
 /// How many labels of images that no longer run a namespace keeps, for the history and for undo.
@@ -71,7 +71,13 @@ pub fn by_namespace(
 impl Results {
     fn add(&mut self, image: &ImageUse<'_>, answers: &Answers, tag_lists: &TagLists) {
         let answer = image.tag_to_ask().and_then(|tag| answers.get(tag));
-        let listed = image.version_tag().and_then(|tag| Some((tag_lists.get(&tag.repository_name())?, tag)));
+        let listed = image.version_tag().and_then(|tag| {
+            let key = ListKey {
+                namespace: image.workload.object.namespace.clone(),
+                repository: tag.repository_name(),
+            };
+            Some((tag_lists.get(&key)?, tag))
+        });
         if answer.is_none() && listed.is_none() {
             return;
         }
@@ -114,9 +120,10 @@ impl Results {
                 image.moved = merged(image.moved.take(), moved);
             }
             if let Some((newer, problem)) = tags {
-                if problem.is_none() || image.newer_tags.is_empty() {
-                    image.newer_tags.clone_from(newer);
-                }
+                // The stored tags may be in the part of the list that was not read.
+                let earlier = if problem.is_some() { &image.newer_tags[..] } else { &[] };
+                let running = name.rsplit(':').next().unwrap_or_default();
+                image.newer_tags = merge_newer_tags(running, newer, earlier);
                 image.tags_problem.clone_from(problem);
             }
         }

@@ -1,20 +1,25 @@
 //! Runs several checks of one Deployment against the same stored result.
 
+use std::sync::Arc;
+
+use serde_json::json;
+
 use super::*;
-use crate::registry::TagList;
+use crate::registry::{ListKey, TagList};
 use crate::testing::{answers, deployment, survey};
 
 /// Checks a Deployment that runs `sha256:old`, and marks the news as announced. `tags` is `None` if the registry is
-/// unreachable. Returns the news.
+/// unreachable, and ends with `...` if the list is cut short. Returns the news.
 fn check(checks: &mut Checks, image: &str, tags: Option<&str>) -> Vec<String> {
     let survey = survey(&deployment("web", image, "app@sha256:old"));
     let application = &survey.listing.applications[0];
     let list = TagList {
         tags: tags.unwrap_or_default().split(' ').map(str::to_owned).collect(),
-        problem: tags.is_none().then(|| "it does not answer".to_owned()),
+        problem: tags.is_none_or(|tags| tags.ends_with("...")).then(|| "it does not answer".to_owned()),
     };
 
-    let (answers, lists) = (answers(tags.is_some()), [("docker.io/library/app".to_owned(), list)].into());
+    let key = ListKey { namespace: "home".into(), repository: "docker.io/library/app".into() };
+    let (answers, lists) = (answers(tags.is_some()), [(key, Arc::new(list))].into());
     let results = results::by_namespace(&survey, &[application], &answers, &lists, Timestamp::now());
     *checks = Findings::new(answers, checks.clone(), results).checks;
 
@@ -72,4 +77,49 @@ fn a_namespace_keeps_the_labels_of_running_images_and_only_so_many_others() {
         ["sha256:old", "0", "499"].map(|digest| labels.version(digest).is_some()),
         [true, false, true]
     );
+}
+
+#[test]
+fn a_list_that_is_cut_short_adds_its_newer_tags_to_the_stored_ones() {
+    let checks = &mut Checks::default();
+
+    for (tags, expected) in [
+        ("1.1 7.0 12.0 ...", "1.1 12.0"),
+        ("1.1 1.2 2.0 ...", "1.2 12.0"),
+        ("1.1 ...", "1.2 12.0"),
+        ("1.1", "1.1"),
+    ] {
+        check(checks, "app:1.0", Some(tags));
+        let stored = &checks.0["home"].images["app:1.0"].newer_tags;
+        assert_eq!(stored.iter().map(|newer| newer.tag.as_str()).collect::<Vec<_>>().join(" "), expected);
+    }
+}
+
+#[test]
+fn a_moved_tag_is_news_although_both_images_have_the_label_of_their_base() {
+    let label = |digest: &str| Label { digest: digest.into(), version: Some("v2.8.4".into()) };
+    let checks = &mut Checks::default();
+    checks.0.entry("home".into()).or_default().labels.0 = vec![label("sha256:old"), label("sha256:new")];
+
+    assert_eq!(check(checks, "app:1", Some("1")), ["home/web: app:1 can be updated to a newer image (new)"]);
+}
+
+#[test]
+fn a_label_is_read_only_on_a_node_that_is_ready() {
+    let mut objects = deployment("web", "app:1", "app@sha256:old");
+    objects.push(objects[1].clone());
+    objects[2]["metadata"]["name"] = "web-1-b".into();
+    objects[1]["spec"]["nodeName"] = "a".into();
+    objects[2]["spec"]["nodeName"] = "b".into();
+
+    for (a, b, expected) in [("True", "False", "a"), ("Unknown", "True", "b"), ("Unknown", "False", "")] {
+        let nodes = [("a", a), ("b", b)].map(|(name, ready)| {
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            apimachinery::object::typed(&json!({"metadata": {"name": name}, "status": status})).unwrap()
+        });
+        let survey = survey(&objects).with_nodes(nodes.into());
+
+        let wanted = unread_labels(&survey, &[&survey.listing.applications[0]], &Checks::default());
+        assert_eq!(wanted.into_values().map(|(node, _)| node).collect::<String>(), expected);
+    }
 }

@@ -59,6 +59,22 @@ pub fn newer_tags(running: &str, tags: &[String]) -> Vec<NewerTag> {
     let majors = plausible_majors(&running, &candidates, &family);
     candidates.retain(|(_, version)| majors.contains(&version.numbers[0]));
 
+    newest_of_each_step(&running, candidates)
+}
+
+/// Merges the results of [`newer_tags`] for two parts of a repository's tags. Each part has shown its own major versions
+/// to be plausible, which the few tags in the results could not show again.
+pub fn merge_newer_tags(running: &str, first: &[NewerTag], second: &[NewerTag]) -> Vec<NewerTag> {
+    let Some(running) = Version::parse(running) else { return Vec::new() };
+    let tags = first.iter().chain(second).map(|newer| &newer.tag);
+    let versions: Vec<_> = tags.filter_map(|tag| Some((tag, Version::parse(tag)?))).collect();
+    newest_of_each_step(
+        &running,
+        versions.iter().filter(|(_, version)| version.can_follow(&running)).collect(),
+    )
+}
+
+fn newest_of_each_step(running: &Version<'_>, candidates: Vec<&(&String, Version<'_>)>) -> Vec<NewerTag> {
     let mut newest: BTreeMap<Step, &(&String, Version<'_>)> = BTreeMap::new();
     for candidate in candidates {
         let known = newest.entry(running.step_to(&candidate.1)).or_insert(candidate);

@@ -12,6 +12,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -74,7 +75,8 @@ pub struct Running {
 /// All that the cluster wants to know about one tag.
 #[derive(Default)]
 pub struct Query {
-    pub logins: Vec<Login>,
+    /// The logins of each namespace that uses the tag. A namespace without logins has an empty entry.
+    pub logins: BTreeMap<String, Vec<Login>>,
     /// Empty if only the repository's other tags are wanted.
     pub running: BTreeSet<Running>,
     /// The digests whose labels are known already.
@@ -94,8 +96,16 @@ pub struct Answer {
 /// For each tag, the answer or why there is none.
 pub type Answers = BTreeMap<Tag, Result<Answer, String>>;
 
-/// The tags of each repository, by names such as `docker.io/library/nginx`.
-pub type TagLists = BTreeMap<String, TagList>;
+/// The tags of each repository, as each namespace may see them.
+pub type TagLists = BTreeMap<ListKey, Arc<TagList>>;
+
+/// A repository, and a namespace that uses it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ListKey {
+    pub namespace: String,
+    /// Such as `docker.io/library/nginx`.
+    pub repository: String,
+}
 
 /// Asks where the tags point of which images run.
 pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Answers {
@@ -110,33 +120,70 @@ pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Ans
             answer.labels = read_labels(&session.noting_failures_in(label_hosts), tag, query, &images).await;
             Ok(answer)
         };
+        let mut logins = Vec::new();
+        add_logins(&mut logins, query.logins.values().flatten());
         let answer =
-            async move { (tag.clone(), ask_endpoints(settings, hosts, tag, &query.logins, question).await) };
+            async move { (tag.clone(), ask_endpoints(settings, hosts, tag, &logins, question).await) };
         (tag, answer)
     });
     by_registry(asking).await.into_iter().collect()
 }
 
-/// Lists each repository once of which a tag is a version.
+/// Lists the repositories of which a tag is a version. A namespace gets only a list that its own logins have opened,
+/// because its users can read the result. Namespaces with the same logins share one request.
 pub async fn list_tags(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> TagLists {
-    let mut repositories: BTreeMap<String, (&Tag, Vec<Login>)> = BTreeMap::new();
-    for (tag, query) in queries.iter().filter(|(tag, _)| is_version(&tag.tag)) {
-        let (_, logins) = repositories.entry(tag.repository_name()).or_insert((tag, Vec::new()));
-        let new: Vec<Login> = query.logins.iter().filter(|login| !logins.contains(login)).cloned().collect();
-        logins.extend(new);
-    }
-
     let hosts = &FailingHosts::default();
-    let listing = repositories.into_iter().map(|(name, (tag, logins))| {
+    let listing = list_requests(queries).into_iter().map(|ListRequest { tag, logins, keys }| {
         let question =
             async |mut session: Session<'_>, logins: &[Login]| tags::list(&mut session, logins).await;
-        let list = async move {
+        let lists = async move {
             let list = ask_endpoints(settings, hosts, tag, &logins, question).await;
-            (name, list.unwrap_or_else(|reason| TagList { tags: Vec::new(), problem: Some(reason) }))
+            let list =
+                Arc::new(list.unwrap_or_else(|reason| TagList { tags: Vec::new(), problem: Some(reason) }));
+            keys.into_iter().map(|key| (key, list.clone())).collect::<Vec<_>>()
         };
-        (tag, list)
+        (tag, lists)
     });
-    by_registry(listing).await.into_iter().collect()
+    by_registry(listing).await.into_iter().flatten().collect()
+}
+
+/// One listing of a repository, for the namespaces that have exactly these logins.
+struct ListRequest<'a> {
+    /// Any tag of the repository.
+    tag: &'a Tag,
+    logins: Vec<Login>,
+    keys: Vec<ListKey>,
+}
+
+fn list_requests(queries: &BTreeMap<Tag, Query>) -> Vec<ListRequest<'_>> {
+    let mut wanted: BTreeMap<ListKey, (&Tag, Vec<Login>)> = BTreeMap::new();
+    for (tag, query) in queries.iter().filter(|(tag, _)| is_version(&tag.tag)) {
+        for (namespace, own) in &query.logins {
+            let key = ListKey { namespace: namespace.clone(), repository: tag.repository_name() };
+            add_logins(&mut wanted.entry(key).or_insert((tag, Vec::new())).1, own);
+        }
+    }
+
+    let mut requests: Vec<ListRequest<'_>> = Vec::new();
+    for (key, (tag, logins)) in wanted {
+        match requests
+            .iter_mut()
+            .find(|same| same.keys[0].repository == key.repository && same.logins == logins)
+        {
+            Some(same) => same.keys.push(key),
+            None => requests.push(ListRequest { tag, logins, keys: vec![key] }),
+        }
+    }
+    requests
+}
+
+/// Appends the `new` logins that are not among the `known` ones.
+pub fn add_logins<'a>(known: &mut Vec<Login>, new: impl IntoIterator<Item = &'a Login>) {
+    for login in new {
+        if !known.contains(login) {
+            known.push(login.clone());
+        }
+    }
 }
 
 /// Runs the requests about each tag. Each registry has its own queue, so that one that fails delays no other.

@@ -74,7 +74,7 @@ impl Registry {
             (
                 tag,
                 Query {
-                    logins: logins.to_vec(),
+                    logins: [("home".to_owned(), logins.to_vec())].into(),
                     running: [running].into(),
                     labelled: ['a', 'b'].map(digest).into(),
                 },
@@ -89,12 +89,14 @@ impl Registry {
     fn query(&self, tag: &str, logins: &[Login]) -> (Tag, Query) {
         let tag = Tag { registry: self.host.clone(), repository: "app".into(), tag: tag.into() };
         let running = [Running { digest: digest('b'), architecture: None }].into();
-        (tag, Query { logins: logins.to_vec(), running, labelled: BTreeSet::new() })
+        let logins = [("home".to_owned(), logins.to_vec())].into();
+        (tag, Query { logins, running, labelled: BTreeSet::new() })
     }
 
     async fn list(&self, logins: &[Login]) -> TagList {
         let queries = ["1", "2", "latest"].map(|tag| self.query(tag, logins)).into();
-        list_tags(&NodeSettings::default(), &queries).await.pop_first().unwrap().1
+        let (_, list) = list_tags(&NodeSettings::default(), &queries).await.pop_first().unwrap();
+        Arc::into_inner(list).unwrap()
     }
 }
 
@@ -221,6 +223,24 @@ async fn the_pages_of_tags_are_followed_with_the_token_of_the_first() {
 
     let list = registry.list(&[]).await;
     assert_eq!((list.tags.join(" "), list.problem), ("1 2".to_owned(), None));
+}
+
+#[tokio::test]
+async fn a_namespace_gets_only_the_tags_that_its_own_logins_open() {
+    let registry = Registry::start(|request, host| match request.starts_with("GET /token") {
+        true if request.contains("Basic YWRhOnJpZ2h0") => response(200, &[], r#"{"token": "granted"}"#),
+        false if request.contains("Bearer granted") => Reply::json(&json!({"tags": ["2"]})),
+        _ => challenge(host),
+    });
+    let (tag, mut query) = registry.query("1", &[login("right")]);
+    query.logins.insert("shop".into(), vec![login("right")]);
+    query.logins.insert("tenant".into(), Vec::new());
+
+    let lists = list_tags(&NodeSettings::default(), &[(tag, query)].into()).await;
+
+    let seen: Vec<_> = lists.iter().map(|(key, list)| (key.namespace.as_str(), list.tags.len())).collect();
+    assert_eq!(seen, [("home", 1), ("shop", 1), ("tenant", 0)]);
+    assert_eq!(registry.requests.lock().iter().filter(|line| line.contains("Bearer granted")).count(), 1);
 }
 
 #[tokio::test]
