@@ -152,13 +152,13 @@ fn inspection(kind: Kind) -> Vec<Row> {
             "127.0.0.1",
         ),
         row(Api, Lists, "console login", "phone", "").fails("the console is not published"),
-        row(Api, Lists, "console logins", "", "items"),
-        row(Api, Changes, "console revoke", "phone", "").fails("there is no login phone"),
         row(Api, Changes, "private-ca", "", "BEGIN CERTIFICATE").before(
             "$KUBECTL annotate --overwrite ingressclass --all ingress.isopod.local/private-domains=lan",
         ),
         row(Api, Plans, "console publish", "console.lan", "answers at https://console.lan")
             .before("isopod private-ca $SELECTOR --widen lan"),
+        row(Api, Lists, "console logins", "", "phone").before("isopod console login $SELECTOR phone"),
+        row(Api, Changes, "console revoke", "phone", "phone"),
         row(Api, Plans, "console withdraw", "", "withdrawn"),
         row(RootOnServer, Changes, "log-level", "--reset", "info"),
         row(
