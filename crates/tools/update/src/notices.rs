@@ -70,4 +70,3 @@ pub async fn describe(api: &JsonApi, namespace: &str, change: &Change) -> String
 pub fn is_forbidden(error: &anyhow::Error) -> bool {
     error.downcast_ref().and_then(ApiError::code) == Some(403)
 }
-
