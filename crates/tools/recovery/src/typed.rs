@@ -241,6 +241,17 @@ impl Pod {
     pub fn is_mirror(&self) -> bool {
         self.annotation("kubernetes.io/config.mirror").is_some()
     }
+
+    /// Whether the pod serves its machine, and is made to start on new ones, so that its host paths hold no application's
+    /// files. That is a DaemonSet's pod, or one that an operator gives the machine's whole file system, as Longhorn does.
+    pub fn is_node_agent(&self) -> bool {
+        let Some(owner) = self.controller() else { return false };
+
+        let is_of_operator =
+            crate::object::is_custom(&json!({"apiVersion": owner.api_version, "kind": owner.kind}));
+        let mut host_paths = self.volumes().iter().filter_map(|volume| volume.host_path.as_ref());
+        owner.kind == "DaemonSet" || is_of_operator && host_paths.any(|host| host.path == "/")
+    }
 }
 
 impl Claim {

@@ -64,7 +64,7 @@ impl Workload {
     /// Its pod, unless that is made to start on new machines as a DaemonSet's is, or it is a Deployment's revision.
     pub fn pod_with_files(&self) -> Option<&Pod> {
         let owner = object::controller(&self.object).map(|owner| kind(owner).1);
-        (kind(&self.object).1 != "DaemonSet" && !matches!(owner, Some("DaemonSet" | "Deployment")))
+        (kind(&self.object).1 != "DaemonSet" && owner != Some("Deployment") && !self.pod.is_node_agent())
             .then_some(&self.pod)
     }
 }

@@ -316,8 +316,7 @@ fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Pr
     let owners = [&pod.metadata, scope];
     let path = &mount.path;
     let is_configuration = project.is_some_and(|project| project.contains(path));
-    // A DaemonSet is made to start on new machines.
-    let is_agent = pod.is_controlled_by("DaemonSet");
+    let is_agent = pod.is_node_agent();
     let keeps_files =
         (mount.is_writable || is_configuration) && !is_agent && !is_interface(path) && !mount.is_special;
 

@@ -66,6 +66,25 @@ fn a_dry_run_that_fails_for_another_reason_than_pod_security_is_a_problem_that_g
 }
 
 #[test]
+fn the_host_paths_of_a_nodes_agent_need_no_backup() {
+    for (api_version, kind, paths, problems) in [
+        ("apps/v1", "DaemonSet", &["/var/lib/agent"][..], 0),
+        ("storage.example/v1", "Engine", &["/", "/var/lib/agent"], 0),
+        ("database.example/v1", "Cluster", &["/srv/data"], 1),
+        ("apps/v1", "ReplicaSet", &["/", "/srv/data"], 2),
+    ] {
+        let owner =
+            json!({"apiVersion": api_version, "kind": kind, "name": "a", "uid": "1", "controller": true});
+        let mut pod = pod(paths, Value::Null);
+        pod.edit(|pod| pod.metadata.owner_references = Some(vec![serde_json::from_value(owner).unwrap()]));
+
+        let objects = Objects { namespaces: shop(Value::Null), pods: vec![pod], ..Objects::default() };
+        let verdicts = verdicts(&objects, &[]);
+        assert_eq!(verdicts.len(), problems, "{kind}: {verdicts:?}");
+    }
+}
+
+#[test]
 fn the_template_of_pods_that_the_cluster_refuses_adds_no_host_path() {
     let workload = workload("shop", &pod(&["/srv"], Value::Null));
     let mut objects = Objects {

@@ -51,7 +51,7 @@ impl Versions {
     pub fn of(saved: &[Pod]) -> Versions {
         let has_data = |pod: &&Pod| {
             let mut volumes = pod.volumes().iter();
-            !pod.is_controlled_by("DaemonSet")
+            !pod.is_node_agent()
                 && volumes
                     .any(|volume| volume.persistent_volume_claim.is_some() || volume.host_path.is_some())
         };

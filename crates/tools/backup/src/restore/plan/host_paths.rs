@@ -22,9 +22,9 @@ use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::inventory::inner_disks::is_below;
 use crate::inventory::{Objects, State, is_excluded};
 
-/// The host paths in which these pods and templates expect their files. A DaemonSet is made to start on new machines.
+/// The host paths in which these pods and templates expect their files. A node's agent expects none.
 pub fn used_by<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
-    let mounts = pods.into_iter().filter(|pod| !pod.is_controlled_by("DaemonSet")).flat_map(host_mounts);
+    let mounts = pods.into_iter().filter(|pod| !pod.is_node_agent()).flat_map(host_mounts);
     mounts.map(|mount| mount.path).filter(|path| !is_interface(path)).collect()
 }
 
