@@ -16,8 +16,10 @@ use tokio::runtime::Handle;
 
 use crate::cli::installation::Installation;
 use crate::cli::server::ServerParts;
-use crate::cli::{rehearsal, remote};
+use crate::cli::{promotion, rehearsal, remote, up_agent};
 use crate::settings::{CONFIG, ClusterPaths, configuration, runtime_flags, secret_flags};
+
+const NEEDS_SERVER: &str = "this machine is an agent. Run the command on a server";
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -89,8 +91,10 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
     }
 
     let only_reads = matches!(command, Command::List { .. } | Command::Verify { .. });
-    let server = ThisServer::find(installation)?;
-    if !only_reads {
+    let mut server = ThisServer::find(installation)?;
+    if matches!(command, Command::Restore(_)) && agent::has_joined(&server.paths.data_dir) {
+        server = server.in_place_of_agent().await?;
+    } else if !only_reads {
         check_live(&server.paths.data_dir)?;
     }
 
@@ -167,7 +171,7 @@ pub fn check_live(data_dir: &Path) -> Result<()> {
     if rehearsal::is_marked(data_dir) {
         return rehearsal::refuse("this command", data_dir);
     }
-    ensure!(!agent::has_joined(data_dir), "this machine is an agent. Run the command on a server");
+    ensure!(!agent::has_joined(data_dir), NEEDS_SERVER);
     Ok(())
 }
 
@@ -179,6 +183,8 @@ struct ThisServer {
     given: Settings,
     /// Whether it is the first of `--nodes`.
     is_simulated: bool,
+    /// The flags of the agent that this server is to replace. `None` unless a restore runs on an agent.
+    agent_flags: Option<Settings>,
 }
 
 impl ThisServer {
@@ -191,7 +197,33 @@ impl ThisServer {
             paths: parts.paths(),
             parts,
             given: installation.settings().given(),
+            agent_flags: None,
         })
+    }
+
+    /// The server that a restore makes of an agent. It keeps the node's name, and so its volumes. Fails unless the agent
+    /// is stopped and none of its servers is ready, because the cluster would otherwise run twice.
+    async fn in_place_of_agent(self) -> Result<ThisServer> {
+        let local = self.installation.local()?;
+        if let Some(server) = promotion::ready_server(local).await {
+            bail!("{NEEDS_SERVER}, such as the one at {server}");
+        }
+        ensure!(
+            local.first().process().is_none() && local.first().record.is_none(),
+            "{NEEDS_SERVER}. If all servers are lost, run {}, and repeat the command to restore the cluster here",
+            local.command("down")
+        );
+
+        let mut flags = promotion::inherited_flags(local, self.installation.settings())?;
+        flags.remove("server");
+        let settings = up_agent::with_defaults(self.installation.settings(), flags.clone());
+        let parts = ServerParts::of_existing(&settings, self.parts.paths(), None)?;
+        Ok(ThisServer { parts, agent_flags: Some(flags), ..self })
+    }
+
+    /// An agent has only keys to move aside, which needs no `--force`.
+    fn restore_options(&self, force: bool) -> snapshots::RestoreOptions {
+        snapshots::RestoreOptions { force: force || self.is_agent(), rehearse: false }
     }
 
     /// The flags that `up` has saved, and those of the configuration files.
@@ -261,15 +293,24 @@ impl Machine for ThisServer {
         run_dir::server(&self.paths.run_dir).is_some()
     }
 
+    fn is_agent(&self) -> bool {
+        self.agent_flags.is_some()
+    }
+
     fn check_restorable(&self, force: bool) -> Result<()> {
         ensure!(
             !self.is_simulated,
             "a whole cluster is restored on one node, without --nodes. Choose another --name or --data-dir"
         );
-        snapshots::check_restorable(
-            &self.parts.snapshots()?,
-            snapshots::RestoreOptions { force, rehearse: false },
-        )
+        snapshots::check_restorable(&self.parts.snapshots()?, self.restore_options(force))
+    }
+
+    fn check_snapshot(&self, snapshot: &Path, force: bool) -> Result<()> {
+        ensure!(
+            force || !self.is_agent() || !snapshots::has_other_authority(snapshot, &self.paths.data_dir),
+            "this machine is an agent of another cluster than the backup's. To restore that backup here anyway, add --force"
+        );
+        Ok(())
     }
 
     fn volumes_dir(&self, saved: &Settings) -> PathBuf {
@@ -280,17 +321,23 @@ impl Machine for ThisServer {
     }
 
     fn restore_snapshot(&self, snapshot: &Path, force: bool) -> Result<()> {
-        let options = snapshots::RestoreOptions { force, rehearse: false };
+        let options = self.restore_options(force);
         if let Some(directory) =
             snapshots::restore(snapshot, &self.parts.snapshots()?, options)?.previous_state
         {
             print_line!("moved the previous state to {}", directory.display());
+        }
+
+        if self.is_agent() {
+            let file = agent::Cluster::file(&self.paths.data_dir);
+            std::fs::remove_file(&file).with_context(|| format!("delete {}", file.display()))?;
         }
         Ok(())
     }
 
     fn adopt(&self, mut settings: Settings) -> Result<()> {
         let own = self.configured()?;
+        settings.extend(self.agent_flags.clone().unwrap_or_default());
         settings.retain(|flag, _| !own.contains_key(flag));
         crate::settings::saved::keep_flags(&self.paths.data_dir.join(data_dir::UP_FLAGS), &settings)
     }

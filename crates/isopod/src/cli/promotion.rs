@@ -70,6 +70,21 @@ pub async fn run(local: &Local, settings: &Settings) -> Result<()> {
 
 /// The user's settings, with the agent's flags, its server and its node's name.
 async fn server_settings(local: &Local, settings: &Settings) -> Result<Settings> {
+    let mut flags = inherited_flags(local, settings)?;
+
+    // The server that the agent once joined may be the one that it is to replace.
+    if let Some(server) = ready_server(local).await {
+        flags.insert("server".into(), vec![server]);
+    } else if settings.value("server").is_none() {
+        flags
+            .entry("server".into())
+            .or_insert(local.role().other_servers().iter().take(1).cloned().collect());
+    }
+    Ok(up_agent::with_defaults(settings, flags))
+}
+
+/// The flags that a server takes over from the agent on its machine, with the node's name.
+pub fn inherited_flags(local: &Local, settings: &Settings) -> Result<Flags> {
     let certificate = pki::files::read(&local.data_dir.join("pki/node.crt"))?.unwrap_or_default();
     let user = pki::certificate::common_name(&certificate).unwrap_or_default();
     let name = user.strip_prefix("system:node:").context("the agent has no certificate. Start it first")?;
@@ -83,20 +98,11 @@ async fn server_settings(local: &Local, settings: &Settings) -> Result<Settings>
     // On a server, this flag is cluster-wide.
     flags.remove("trash-retention");
     flags.insert("node-name".into(), vec![name.to_owned()]);
-
-    // The server that the agent once joined may be the one that it is to replace.
-    if let Some(server) = ready_server(local).await {
-        flags.insert("server".into(), vec![server]);
-    } else if settings.value("server").is_none() {
-        flags
-            .entry("server".into())
-            .or_insert(local.role().other_servers().iter().take(1).cloned().collect());
-    }
-    Ok(up_agent::with_defaults(settings, flags))
+    Ok(flags)
 }
 
 /// The first of the agent's servers that is ready.
-async fn ready_server(local: &Local) -> Option<String> {
+pub async fn ready_server(local: &Local) -> Option<String> {
     let kubeconfig = client::kubeconfig::read(local.data_dir.join("pki/node.kubeconfig")).ok()?;
     let config = client::kubeconfig::config(kubeconfig).await.ok()?;
     local.role().ready_servers(&config).await.into_iter().next()

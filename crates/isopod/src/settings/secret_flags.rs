@@ -5,14 +5,15 @@ use std::process::Command;
 use super::Flags;
 
 /// Each flag and its variable.
-const SECRET: [(&str, &str); 8] = [
+const SECRET: [(&str, &str); 9] = [
     ("token", "ISOPOD_TOKEN"),
     ("etcd-s3-access-key", "ISOPOD_ETCD_S3_ACCESS_KEY"),
     ("etcd-s3-secret-key", "ISOPOD_ETCD_S3_SECRET_KEY"),
     ("etcd-s3-session-token", "ISOPOD_ETCD_S3_SESSION_TOKEN"),
     ("etcd-s3-proxy", "ISOPOD_ETCD_S3_PROXY"),
-    // Its URL may hold a password.
+    // Their URLs may hold passwords.
     ("backup-repository", "ISOPOD_BACKUP_REPOSITORY"),
+    ("backup-second-repository", "ISOPOD_BACKUP_SECOND_REPOSITORY"),
     ("notify-url", "ISOPOD_NOTIFY_URL"),
     ("notify-heartbeat-url", "ISOPOD_NOTIFY_HEARTBEAT_URL"),
 ];

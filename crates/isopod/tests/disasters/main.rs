@@ -20,6 +20,7 @@ mod sequences;
 mod short_pods;
 mod steps;
 mod tools;
+mod two_machines;
 mod waiting;
 mod workloads;
 mod writer;
@@ -29,6 +30,7 @@ use std::process::ExitCode;
 
 use sandbox::Sandbox;
 use sandbox::runner::{self, Test};
+use two_machines::Loss;
 
 fn main() -> ExitCode {
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -38,6 +40,12 @@ fn main() -> ExitCode {
         test("an_agent_that_starts_without_a_server_uses_its_new_token_later", late_token::run),
         test("a_single_server_follows_its_network_and_runs_without_one", home_server::run),
         test("a_machine_without_power_keeps_only_what_was_synced", power_cuts::check_machine),
+        test("two_machines_outlive_the_agent", |sandbox, program| {
+            two_machines::run(sandbox, program, Loss::Agent)
+        }),
+        test("two_machines_outlive_the_server", |sandbox, program| {
+            two_machines::run(sandbox, program, Loss::Server)
+        }),
         Test::new("the_default_seeds_reach_every_kind_of_step", |_| steps::check_default_seeds()),
     ];
     tests.extend(seeded(

@@ -1,6 +1,6 @@
 //! A server's flags about backups.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow};
 use apimachinery::cron::Schedule;
@@ -18,6 +18,9 @@ pub struct Flags {
     /// Restic repository for backups: an absolute directory, s3://BUCKET/FOLDER, s3:https://HOST/BUCKET/FOLDER, or none
     #[arg(long, value_name = "DIR-OR-URL", value_parser = location, hide_env_values = true)]
     pub backup_repository: Option<String>,
+    /// Another repository, with the same password, that gets each backup of the cluster too, such as sftp:HOST:DIR, or none
+    #[arg(long, value_name = "DIR-OR-URL", value_parser = location, hide_env_values = true)]
+    pub backup_second_repository: Option<String>,
     /// File with the repository's password. Keep a copy elsewhere: nothing can be restored without it
     #[arg(long, value_name = "FILE")]
     pub backup_password_file: Option<PathBuf>,
@@ -79,6 +82,11 @@ impl Flags {
         self.backup_repository.as_deref().filter(|location| *location != NONE)
     }
 
+    /// `None` also while backups are off.
+    pub fn second_repository(&self) -> Option<&str> {
+        self.repository().and(self.backup_second_repository.as_deref()).filter(|location| *location != NONE)
+    }
+
     /// A repository that is merely not set may be a mistake, which must not silence the alerts.
     pub fn is_turned_off(&self) -> bool {
         self.backup_repository.as_deref() == Some(NONE)
@@ -88,6 +96,11 @@ impl Flags {
         anyhow::ensure!(
             self.repository().is_none() || self.backup_password_file.is_some(),
             "--backup-repository needs --backup-password-file"
+        );
+        anyhow::ensure!(
+            self.second_repository()
+                .is_none_or(|second| Some(Path::new(second)) != self.repository().map(Path::new)),
+            "--backup-second-repository must differ from --backup-repository"
         );
         self.schedule().map(drop)
     }
@@ -112,8 +125,44 @@ impl Config {
         LocalServer { data_dir: &self.data_dir, node_name: &self.node_name }
     }
 
+    /// The same configuration, with the two repositories swapped. `None` if there is no second repository.
+    pub(crate) fn for_second_repository(&self) -> Option<Config> {
+        let flags = Flags {
+            backup_repository: Some(self.flags.second_repository()?.to_owned()),
+            backup_second_repository: self.flags.backup_repository.clone(),
+            ..self.flags.clone()
+        };
+        Some(Config { flags, ..self.clone() })
+    }
+
     /// The file that names the backup whose snapshot has been restored, until its volumes are too.
     pub(crate) fn restore_marker(&self) -> PathBuf {
         self.data_dir.join(BACKUP_STATE).join("restoring")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    fn with_repositories(first: &str, second: &str) -> Flags {
+        let line = format!(
+            "up --backup-password-file /password --backup-repository {first} --backup-second-repository {second}"
+        );
+        let matches = Flags::augment_args(clap::Command::new("up")).get_matches_from(line.split(' '));
+        Flags::from_arg_matches(&matches).unwrap()
+    }
+
+    #[test]
+    fn the_second_repository_differs_from_the_first_and_is_turned_off_with_it() {
+        let both = with_repositories("/backups", "sftp:b:/backups");
+        assert!(both.check().is_ok());
+        assert_eq!(both.second_repository(), Some("sftp:b:/backups"));
+
+        assert_eq!(with_repositories("/backups", "none").second_repository(), None);
+        assert_eq!(with_repositories("none", "sftp:b:/backups").second_repository(), None);
+        assert!(with_repositories("/backups", "/backups/").check().is_err());
     }
 }

@@ -67,7 +67,24 @@ pub trait Server {
     fn settings(&self) -> Result<Settings>;
 }
 
+/// The repository that a backup of the whole cluster goes to.
+#[derive(Clone, Copy, PartialEq)]
+enum Target {
+    /// `--backup-repository`.
+    First,
+    /// `--backup-second-repository`, in a command that has been running since `command_began`.
+    Second { command_began: Timestamp },
+}
+
+/// How an attempt at a backup has ended, unless it has failed.
+enum Attempt {
+    Complete,
+    /// Another server has made the scheduled backup.
+    NotDue,
+}
+
 /// Makes a backup, deletes expired ones, and records the outcome in the cluster. Only a complete backup is a success.
+/// A second repository then gets a backup of its own, even if the first has failed.
 ///
 /// Other commands do not wait for the upload, and what was read meanwhile may be half changed. After an update, the
 /// backup therefore starts again. After a restore it ends, because its hooks could overwrite a restored dump.
@@ -76,15 +93,57 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
         return application::create(config, api, options, name);
     }
 
+    let command_began = Timestamp::now();
+    let first = match create_despite_updates(config, api, server, options, Target::First) {
+        Ok(Attempt::NotDue) => return Ok(()),
+        Err(error) if error.is::<Overtaken>() => return give_way(api, options),
+        outcome => outcome.map(drop),
+    };
+
+    match (first, create_second(config, api, server, options, command_began)) {
+        (Err(first), Err(second)) => bail!("{first:#}; and {second:#}"),
+        (first, second) => first.and(second),
+    }
+}
+
+/// Makes a backup in the second repository, if there is one. Copying the first backup would spread its repository's damage.
+fn create_second(
+    config: &Config,
+    api: &Connection,
+    server: &dyn Server,
+    options: &CreateOptions,
+    command_began: Timestamp,
+) -> Result<()> {
+    let Some(second) = config.for_second_repository() else { return Ok(()) };
+    // The user has sent this one backup elsewhere, such as to a USB disk.
+    if !options.if_due && !Status::load(api)?.is_usual(&Restic::new(config)?.location()) {
+        return Ok(());
+    }
+
+    say!("backing up to the second repository");
+    let outcome = create_despite_updates(&second, api, server, options, Target::Second { command_began });
+    let recorded =
+        Status::record_second_attempt(api, outcome.as_ref().err().map(|error| format!("{error:#}")));
+    outcome.context("the backup to the second repository failed").and(recorded)
+}
+
+/// Repeats a manual backup that an update has interrupted. Fails with [`Overtaken`] after other interruptions.
+fn create_despite_updates(
+    config: &Config,
+    api: &Connection,
+    server: &dyn Server,
+    options: &CreateOptions,
+    target: Target,
+) -> Result<Attempt> {
     loop {
         let mut earlier = Vec::new();
-        match create_once(config, api, server, options, &mut earlier) {
+        match create_once(config, api, server, options, target, &mut earlier) {
             Err(error) if error.is::<Overtaken>() => {}
             outcome => return outcome,
         }
 
         if options.if_due || !has_only_updates(&Journal::load(api)?.jobs, &earlier) {
-            return give_way(api, options);
+            bail!(Overtaken);
         }
         say!("note: an update has interrupted the backup, which now starts again");
     }
@@ -98,25 +157,34 @@ fn create_once(
     api: &Connection,
     server: &dyn Server,
     options: &CreateOptions,
+    target: Target,
     earlier_jobs: &mut Vec<Job>,
-) -> Result<()> {
+) -> Result<Attempt> {
     let restic = &Restic::new(config)?;
     let schedule = config.flags.schedule()?;
     let (transfers, lock) = Lock::take_with_transfers(api, config.server(), &Extent::cluster())?;
     let status = Status::load(api)?;
     let now = Timestamp::now();
-    if options.if_due
+    if let Target::Second { command_began } = target {
+        // Its hooks could overwrite a restored dump.
+        ensure!(!status.was_restored_since(command_began), "a restore has come in between");
+    } else if options.if_due
         && schedule.as_ref().and_then(|schedule| status.due(schedule, now)).is_none_or(|due| due > now)
     {
-        return Ok(());
+        return Ok(Attempt::NotDue);
     }
 
-    let is_usual = options.if_due || status.is_usual(&restic.location());
+    let is_second = target != Target::First;
+    let is_usual = !is_second && (options.if_due || status.is_usual(&restic.location()));
+    let (prune_deferred_since, expiry) = match is_second {
+        true => (status.second.prune_deferred_since, status.second.expiry.clone()),
+        false => (status.prune_deferred_since.filter(|_| is_usual), status.faults.expiry.clone()),
+    };
     let backup = Backup::begin(Lineage::load(api)?, now);
     let mut run = Run {
         is_scheduled: options.if_due,
-        prune_deferred_since: status.prune_deferred_since.filter(|_| is_usual),
-        faults: Faults { expiry: status.faults.expiry.clone(), ..Faults::default() },
+        prune_deferred_since,
+        faults: Faults { expiry, ..Faults::default() },
         ..Run::new(config, api, restic, backup)
     };
 
@@ -166,14 +234,19 @@ fn create_once(
             status.inherited = std::mem::take(&mut run.inherited);
             status.record_attempt(Timestamp::now(), None);
             status.record_faults(run.faults);
+            if config.flags.second_repository().is_some() {
+                status.second.behind_since.get_or_insert(Timestamp::now());
+            }
         } else {
             status.record_attempt(Timestamp::now(), failure);
         }
+    } else if is_second {
+        status.record_second_backup(saved_to, run.faults, run.prune_deferred_since);
     } else {
         status.record_elsewhere(saved_to, failure);
     }
     status.follow(schedule.as_ref(), now);
-    outcome.and(status.save(api))
+    outcome.and(status.save(api)).map(|()| Attempt::Complete)
 }
 
 /// Ends a backup that a restore has overtaken. That is no fault of the backups, unless it makes them overdue.
@@ -281,7 +354,10 @@ impl<'a> Run<'a> {
     fn warn_of_shared_disk(&self) {
         let location = self.restic.location();
         let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-        if self.restic.is_local() && device(location.as_ref()) == device(&self.config.data_dir) {
+        let shares_disk = |location: &str| {
+            location.starts_with('/') && device(location.as_ref()) == device(&self.config.data_dir)
+        };
+        if shares_disk(&location) && self.config.flags.second_repository().is_none_or(shares_disk) {
             say!(
                 "warning: the repository {location} is on the same disk as the cluster's data, and would be lost with it"
             );

@@ -15,7 +15,7 @@ use wall_clock::schedule::Recurring;
 
 use crate::config::Config;
 use crate::restic::Restic;
-use crate::status::{CONFIG_MAP, Status};
+use crate::status::{CONFIG_MAP, SecondRepository, Status};
 
 /// Runs until it is dropped, which kills a backup under way. `command` is `isopod backup create --if-due`.
 pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command + Send) -> Result<()> {
@@ -23,6 +23,9 @@ pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command
     let repository = Restic::new(config).ok().map(|restic| restic.location());
     let announce = |status: &mut Status| {
         status.usual_repository = repository;
+        if config.flags.second_repository().is_none() {
+            status.second = SecondRepository::default();
+        }
         status.follow(schedule.as_ref(), Timestamp::now());
     };
     update(client, announce).await?;
@@ -60,6 +63,8 @@ impl<C: Fn() -> Command + Send> Recurring for ScheduledBackups<'_, C> {
         let record = |status: &mut Status| {
             if status.last_attempt == before {
                 status.record_attempt(Timestamp::now(), Some(format!("{error:#}")));
+            } else {
+                status.second.record_interruption(format!("{error:#}"));
             }
         };
         update(self.client, record).await.map(drop)

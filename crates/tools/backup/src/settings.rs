@@ -14,6 +14,7 @@ const NOT_PORTABLE: &[&str] = &[
     "backup-env-file",
     "backup-password-file",
     "backup-repository",
+    "backup-second-repository",
     "bind-address",
     "cgroup-root",
     "cluster-init",

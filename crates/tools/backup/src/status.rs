@@ -57,6 +57,43 @@ pub(crate) struct Faults {
     pub expiry: Option<String>,
 }
 
+/// The outcome of the backups to `--backup-second-repository`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct SecondRepository {
+    /// Why the latest attempt made no complete backup.
+    failure: Option<String>,
+    /// Since when only the first repository has had new backups. This reveals attempts that were killed or hang.
+    pub behind_since: Option<Timestamp>,
+    /// Why expired backups could not be deleted.
+    pub expiry: Option<String>,
+    /// Since when the space of expired backups has not been freed.
+    pub prune_deferred_since: Option<Timestamp>,
+}
+
+impl SecondRepository {
+    fn is_empty(&self) -> bool {
+        *self == SecondRepository::default()
+    }
+
+    /// Records the error of a command that has ended between its backups to the two repositories, if it did.
+    pub fn record_interruption(&mut self, error: String) {
+        if self.behind_since.is_some() {
+            self.failure.get_or_insert(shortened(error));
+        }
+    }
+
+    /// The rest of a sentence after "the".
+    fn problem(&self, now: Timestamp) -> Option<String> {
+        if let Some(why) = &self.failure {
+            return Some(format!("latest backup to the second repository failed: {why}"));
+        }
+
+        let since = self.behind_since.filter(|since| now.duration_since(*since) > OVERDUE_AFTER)?;
+        Some(format!("second repository has had no complete backup since {}", since.strftime("%F %R UTC")))
+    }
+}
+
 /// A volume or host path without a sound copy in the latest backup.
 pub struct UnprotectedPlace<'a> {
     /// Short, and the same from one backup to the next.
@@ -90,6 +127,8 @@ pub struct Status {
     pub(crate) usual_repository: Option<String>,
     /// Why the latest attempt failed, if that was made to another repository.
     failure_elsewhere: Option<String>,
+    #[serde(skip_serializing_if = "SecondRepository::is_empty")]
+    pub(crate) second: SecondRepository,
     /// Every location that has had a backup.
     repositories: BTreeSet<String>,
     /// The PersistentVolumes in the latest backup.
@@ -164,6 +203,22 @@ impl Status {
     pub(crate) fn record_restore(api: &Connection) -> Result<()> {
         let _lock = recovery::lock::take_status(api)?;
         Status { last_restore: Some(Timestamp::now()), ..Status::load(api)? }.save(api)
+    }
+
+    pub(crate) fn was_restored_since(&self, time: Timestamp) -> bool {
+        // A wrong clock may have recorded a time in the future.
+        self.last_restore.is_some_and(|restore| (time..=Timestamp::now()).contains(&restore))
+    }
+
+    /// Records the outcome of an attempt at the second repository. It stands until the next such attempt.
+    pub(crate) fn record_second_attempt(api: &Connection, failure: Option<String>) -> Result<()> {
+        let _lock = recovery::lock::take_status(api)?;
+        let mut status = Status::load(api)?;
+        if failure.is_none() {
+            status.second.behind_since = None;
+        }
+        status.second.failure = failure.map(shortened);
+        status.save(api)
     }
 
     pub(crate) fn data(&self) -> Value {
@@ -263,10 +318,28 @@ impl Status {
         self.failure_elsewhere = failure.map(shortened);
     }
 
+    /// Records what the next backup to the second repository needs to know.
+    pub(crate) fn record_second_backup(
+        &mut self,
+        saved_to: Option<String>,
+        faults: Faults,
+        prune_deferred_since: Option<Timestamp>,
+    ) {
+        self.repositories.extend(saved_to);
+        self.second.expiry = faults.expiry.map(shortened);
+        self.second.prune_deferred_since = prune_deferred_since;
+    }
+
     fn has_failure(&self) -> bool {
-        [&self.failure, &self.failure_elsewhere, &self.faults.parts, &self.faults.read_back]
-            .into_iter()
-            .any(Option::is_some)
+        [
+            &self.failure,
+            &self.failure_elsewhere,
+            &self.second.failure,
+            &self.faults.parts,
+            &self.faults.read_back,
+        ]
+        .into_iter()
+        .any(Option::is_some)
     }
 
     /// Notes when the next backup is overdue, for readers that do not know the schedule.
@@ -312,9 +385,17 @@ impl Status {
             (Subject::Parts, explain("latest backup is partial", &self.faults.parts)),
             (
                 Subject::Elsewhere,
-                explain("latest backup to another repository failed", &self.failure_elsewhere),
+                self.second
+                    .problem(now)
+                    .or(explain("latest backup to another repository failed", &self.failure_elsewhere)),
             ),
-            (Subject::Expiry, explain("expired backups could not be deleted", &self.faults.expiry)),
+            (
+                Subject::Expiry,
+                explain("expired backups could not be deleted", &self.faults.expiry).or(explain(
+                    "second repository's expired backups could not be deleted",
+                    &self.second.expiry,
+                )),
+            ),
         ];
         problems.into_iter().filter_map(|(subject, text)| Some((subject, text?))).collect()
     }
@@ -549,6 +630,35 @@ mod tests {
         assert!(
             status.problems(day(2))[&Subject::Saving].contains("the disk is full") && status.has_used("/usb")
         );
+    }
+
+    #[test]
+    fn a_backup_to_the_usual_repository_does_not_clear_the_second_repositorys_faults() {
+        let mut status = Status::of(&json!({"data": {"status":
+            r#"{"second":{"failure":"no route to host","expiry":"forbidden","pruneDeferredSince":null}}"#}}));
+        status.record_attempt(day(2), None);
+
+        let problems = status.problems(day(2));
+        assert_eq!(
+            problems[&Subject::Elsewhere],
+            "latest backup to the second repository failed: no route to host"
+        );
+        assert!(problems[&Subject::Expiry].starts_with("second repository's"));
+        assert!(status.metrics(day(2)).contains("\nisopod_backup_failed 1\n"));
+    }
+
+    #[test]
+    fn a_second_backup_that_records_no_outcome_becomes_a_problem() {
+        let mut second = SecondRepository::default();
+        second.record_interruption("the first backup is partial".into());
+        assert_eq!(second.problem(day(9)), None);
+
+        second.behind_since = Some(day(2));
+        assert_eq!(second.problem(day(2)), None, "it is still running");
+        assert!(second.problem(day(3)).unwrap().starts_with("second repository has had no complete backup"));
+
+        second.record_interruption("killed".into());
+        assert_eq!(second.problem(day(2)).unwrap(), "latest backup to the second repository failed: killed");
     }
 
     #[test]

@@ -225,6 +225,19 @@ impl Machine {
         Running { child: self.spawn(command), output }
     }
 
+    /// Starts a shell script, in which `isopod` is the program under test.
+    pub fn start_script(&self, script: &str) -> Running {
+        let output = self.home.join("command.out");
+        let _ = std::fs::remove_file(&output);
+        let file = File::options().create(true).append(true).open(&output).expect("open a command's output");
+
+        let programs = self.program.parent().expect("the program's directory");
+        let mut command = self.command(Path::new("bash"));
+        command.args(["-euc", script]).env("PATH", path_with(&[programs, Path::new(TEST_TOOLS)]));
+        command.stdin(Stdio::null()).stdout(file.try_clone().expect("share the output")).stderr(file);
+        Running { child: self.spawn(command), output }
+    }
+
     /// A command with the machine's environment, for [`Machine::spawn`].
     pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new(program);

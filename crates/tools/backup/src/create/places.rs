@@ -216,7 +216,8 @@ impl<'a> Run<'a> {
             (_, skipped) => return skipped.map_or(Admission::Save, Admission::Skip),
         };
 
-        let own = [self.config.data_dir.clone(), self.restic.location().into()];
+        let mut own = vec![self.config.data_dir.clone(), self.restic.location().into()];
+        own.extend(self.config.flags.second_repository().map(Into::into));
         let own = if root.node() == self.config.node_name { &own[..] } else { &[] };
         let find = || {
             if skipped.is_none() && (was_saved || matches!(place.rule, Rule::Save | Rule::Requested)) {

@@ -53,8 +53,12 @@ pub trait Machine {
     /// The cluster's name in plans.
     fn name(&self) -> String;
     fn is_running(&self) -> bool;
+    /// Whether it is a stopped agent. Restoring a snapshot makes it a server, with the same node.
+    fn is_agent(&self) -> bool;
     /// Fails if the data directory cannot take a snapshot, as when it holds a cluster and `force` is not set.
     fn check_restorable(&self, force: bool) -> Result<()>;
+    /// Fails if the snapshot would make an agent the server of another cluster than its own, and `force` is not set.
+    fn check_snapshot(&self, snapshot: &Path, force: bool) -> Result<()>;
     /// Where its node will keep volumes, given the backup's settings.
     fn volumes_dir(&self, saved: &Settings) -> PathBuf;
     fn restore_snapshot(&self, snapshot: &Path, force: bool) -> Result<()>;
@@ -77,7 +81,7 @@ pub struct Unfinished {
     pub backup: String,
     /// The `--keep-node` of the first command. Later ones are in the entry, where version 0.6.0 added them here.
     kept_nodes: Vec<String>,
-    /// The machine held this very cluster before, so other nodes that do not answer are probably only stopped.
+    /// The machine was a server of this very cluster before, so other nodes that do not answer are probably only stopped.
     keeps_all_nodes: bool,
     /// The paths of this machine that have other files than the backup. Pods wait until the restore has dealt with them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -125,6 +129,12 @@ pub fn approve(
     } else {
         plan::of_server(&survey::contents(source), &source.index.nodes, occupied, &config.data_dir, request)
     };
+    if machine.is_agent() {
+        steps.insert(
+            0,
+            format!("make the agent {} the cluster's only server; its volumes stay", config.node_name),
+        );
+    }
     if !resumes {
         steps.extend(older_images::look_ahead(source, &config.node_name)?.steps);
     }
@@ -206,12 +216,16 @@ pub fn restore_server(
         machine.adopt(settings::portable(saved, &state_dir.join(FILES)))?;
 
         let authority = || fs::read(config.data_dir.join("pki/ca.crt")).ok();
+        // An agent has the CA too, but is restored because other machines are lost. A repeated restore knows no more
+        // about those machines than its first attempt did.
+        let was_server =
+            !machine.is_agent() && unfinished(config)?.is_none_or(|earlier| earlier.keeps_all_nodes);
         let earlier_authority = authority();
         machine.restore_snapshot(&unpacked.join(SNAPSHOT), request.replaces_cluster())?;
         let marker = Unfinished {
             backup: source.backup.name.clone(),
             kept_nodes: request.keep_node.clone(),
-            keeps_all_nodes: authority() == earlier_authority,
+            keeps_all_nodes: was_server && authority() == earlier_authority,
             occupied_paths,
         };
         marker.save(config)?;
@@ -238,6 +252,7 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, request: &Request, unpacked
         unpacked.join(SNAPSHOT).exists(),
         "this cluster had an external datastore. Restore that with its tools, start the server, and repeat the command"
     );
+    machine.check_snapshot(&unpacked.join(SNAPSHOT), request.replaces_cluster())?;
     let saved =
         serde_json::from_slice(&fs::read(unpacked.join(SETTINGS))?).context("read the backup's settings")?;
 
