@@ -110,6 +110,7 @@ const WITHOUT_SERVER: &[Scenario] = &[
     ("outside_programs_real_vault_admits_only_the_right_pod", programs::vault::admits_only_the_right_pod),
     ("outside_programs_real_jupyterhub_keeps_a_users_file", programs::jupyterhub::keeps_a_users_file),
     ("outside_programs_real_prometheus_discovers_the_cluster", programs::prometheus::discovers_the_cluster),
+    ("outside_programs_real_traefik_takes_over_the_ingresses", programs::traefik::takes_over_the_ingresses),
     (
         "outside_programs_a_small_machine_kills_only_the_hungry_pod",
         small_machine::a_hungry_pod_is_killed_and_a_larger_application_is_not,
@@ -362,6 +363,7 @@ fn downloads(scenario: &str) -> fn() {
         ("outside_programs_real_vault_", || programs::images::VAULT.build()),
         ("outside_programs_real_jupyterhub_", || programs::images::JUPYTERHUB.build()),
         ("outside_programs_real_prometheus_", || programs::images::PROMETHEUS.build()),
+        ("outside_programs_real_traefik_", || programs::images::TRAEFIK.build()),
     ];
     by_prefix.iter().find(|(prefix, _)| scenario.starts_with(prefix)).map_or(|| (), |(_, download)| *download)
 }

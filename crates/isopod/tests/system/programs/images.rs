@@ -13,6 +13,7 @@ use crate::sandbox::{self, path_with};
 
 /// Where `make test-all` installs conda-forge's programs.
 const VAULT_PROGRAM: &str = "/usr/local/lib/isopod-vault/bin/vault";
+const TRAEFIK_PROGRAM: &str = "/usr/local/lib/isopod-traefik/bin/traefik";
 const NODE_PROGRAM: &str = "/usr/local/lib/isopod-nodejs/bin/node";
 
 /// Debian's own. The one in `PATH` may have another version than Debian's packages.
@@ -38,6 +39,8 @@ pub struct Recipe {
 pub const PATRONI: Recipe = Recipe { name: "patroni", version: "4.1.6", needs: &[PIP], assemble: patroni };
 pub const VAULT: Recipe =
     Recipe { name: "vault", version: "2.0.1", needs: &[VAULT_PROGRAM], assemble: vault };
+pub const TRAEFIK: Recipe =
+    Recipe { name: "traefik", version: "3.7.1", needs: &[TRAEFIK_PROGRAM], assemble: traefik };
 pub const JUPYTERHUB: Recipe =
     Recipe { name: "jupyterhub", version: "5.5.4", needs: &[PIP, NODE_PROGRAM], assemble: jupyterhub };
 /// Debian sid keeps only its latest package, so the test prints the exact version.
@@ -102,6 +105,13 @@ fn patroni(version: &str, scratch: &Path) -> Image {
 fn vault(_version: &str, _scratch: &Path) -> Image {
     let mut image = empty("/usr/local/bin");
     image.copy(VAULT_PROGRAM, "/usr/local/bin/vault").unwrap();
+    image
+}
+
+/// The program needs glibc's loader, which BusyBox's image has.
+fn traefik(_version: &str, _scratch: &Path) -> Image {
+    let mut image = empty("/usr/local/bin");
+    image.copy(TRAEFIK_PROGRAM, "/usr/local/bin/traefik").unwrap();
     image
 }
 

@@ -5,6 +5,7 @@ pub mod jupyterhub;
 pub mod patroni;
 pub mod prometheus;
 mod tools;
+pub mod traefik;
 pub mod vault;
 
 use std::io::Write;
@@ -37,6 +38,15 @@ trait Program {
 
 /// Starts a node, and applies the program's manifests in a namespace of its name. `None` skips the test.
 fn install<'a>(cluster: &'a Cluster, recipe: &Recipe, manifests: &str) -> Option<(Lab<'a>, Namespace<'a>)> {
+    let lab = start(cluster, recipe)?;
+
+    let namespace = cluster.namespace(recipe.name);
+    namespace.apply(manifests);
+    Some((lab, namespace))
+}
+
+/// Starts a node, and pushes the program's image. `None` skips the test.
+fn start<'a>(cluster: &'a Cluster, recipe: &Recipe) -> Option<Lab<'a>> {
     if let Some(path) = recipe.lack() {
         prerequisites::missing(path);
         return None;
@@ -49,10 +59,7 @@ fn install<'a>(cluster: &'a Cluster, recipe: &Recipe, manifests: &str) -> Option
     // The sandbox reaches no resolver, which the lookup of a deleted Service would bring to light.
     cluster.kubectl("annotate node node-1 isopod.io/why-ignore=resolvers-unresponsive");
     lab.push_on_busybox(recipe.name, &recipe.archive());
-
-    let namespace = cluster.namespace(recipe.name);
-    namespace.apply(manifests);
-    Some((lab, namespace))
+    Some(lab)
 }
 
 /// An HTTP request from the node to the cluster IP of a Service, at its first port.

@@ -15,6 +15,13 @@ pub(super) fn work_with(program: &impl Program, lab: &Lab<'_>, original: &Namesp
     owner.a_copy_stays_apart();
 }
 
+/// Neither `why` nor `status` may find a problem. The program and its namespace have this `name`.
+pub(super) fn find_nothing_with(lab: &Lab<'_>, name: &str) {
+    assert_eq!(run(lab, "why").trim(), "ok    Nothing is broken.");
+    run(lab, &format!("why -n {name} {name}"));
+    assert!(run(lab, "status --check").starts_with("The cluster is healthy."));
+}
+
 struct Owner<'a, P> {
     program: &'a P,
     lab: &'a Lab<'a>,
@@ -24,10 +31,7 @@ struct Owner<'a, P> {
 impl<P: Program> Owner<'_, P> {
     fn nothing_is_found(&self) {
         self.original.wait("condition=Ready", "pods --all");
-
-        assert_eq!(run(self.lab, "why").trim(), "ok    Nothing is broken.");
-        run(self.lab, &format!("why -n {0} {0}", self.original.name));
-        assert!(run(self.lab, "status --check").starts_with("The cluster is healthy."));
+        find_nothing_with(self.lab, self.original.name);
     }
 
     fn a_deleted_namespace_returns_with_its_data(&self) {
