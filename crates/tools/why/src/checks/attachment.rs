@@ -103,7 +103,9 @@ fn check_holder(facts: &Facts, claim: &Value, holder: &str) -> Flow {
         Some(None) => {
             let node = Object::new(NODE.name, None, holder);
             let text = format!("{} is still attached to {node}, which was removed.", claim.id());
-            waiting(claim.id(), text).with(["The volume is detached six minutes after its last pod there."]).end()
+            waiting(claim.id(), text)
+                .with(["The volume is detached six minutes after its last pod there."])
+                .end()
         }
         _ => if_broken(node::is_up(facts, holder)),
     }
