@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use health::impact::{Facts, Impact};
 use host::run_dir::{self, NodeRecord, Record};
 use host::{departure, forwarding, node_cleanup, node_lock, privileges, process, purge, unit};
-use kubelet::runtime::drain::{Progress, drain};
+use kubelet::runtime::drain::{Progress, drain_node};
 use node::usual_paths::UsualPaths;
 use terminal::{Consent, note, print_line};
 
@@ -265,7 +265,9 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
             let runtime = &config.containerd;
             runtime.revive().await.unwrap_or_else(|error| ungraceful(&error));
             if !force && kubelet::runtime::containerd::answers(&runtime.endpoint()).await {
-                drain(&runtime.endpoint(), |_| true, show).await.unwrap_or_else(|error| ungraceful(&error));
+                drain_node(&runtime.endpoint(), &config.root_dir, |_| true, show)
+                    .await
+                    .unwrap_or_else(|error| ungraceful(&error));
             }
             print_line!("stopping the runtime");
             runtime.stop().await.context("stop the runtime")?;
@@ -275,7 +277,9 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
             let own = kubelet::pod_logs::known_pods(&config.root_dir);
             let is_own = |uid: &str| own.iter().any(|own| own == uid);
             if !force {
-                drain(endpoint, is_own, show).await.unwrap_or_else(|error| ungraceful(&error));
+                drain_node(endpoint, &config.root_dir, is_own, show)
+                    .await
+                    .unwrap_or_else(|error| ungraceful(&error));
             }
             print_line!("removing pods");
             if let Err(error) = kubelet::runtime::end_pods(endpoint, is_own).await {

@@ -16,7 +16,7 @@ use crate::model::pods::PodHandle;
 use crate::model::spec;
 use crate::pod::Dependencies;
 use crate::pod::operations::PodContext;
-use crate::runtime::drain::NETWORK_PLUGINS;
+use crate::runtime::network_mounts::NETWORK_PLUGINS;
 
 const RETRY: Duration = Duration::from_secs(30);
 /// What a pod that uses up its grace period has left for flushing its network volumes.

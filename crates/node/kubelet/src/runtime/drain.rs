@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
@@ -9,11 +10,10 @@ use mounts::MountTable;
 use serde::de::DeserializeOwned;
 
 use super::cri::{self, Cri, api};
+use super::network_mounts::{self, NETWORK_PLUGINS};
 use super::{anonymous_volumes, lifecycle, observer, stopping};
 use crate::model::observed::Instance;
 
-/// The volume plugins whose storage a pod may serve.
-pub(crate) const NETWORK_PLUGINS: [&str; 4] = ["csi", "file-system", "iscsi", "nfs"];
 /// Timeout for writing out a pod's volumes, whose storage may not answer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -52,6 +52,29 @@ pub async fn drain(
     drain_through(Cri::new(endpoint), chosen, report).await
 }
 
+/// Like [`drain`], for all pods of the node whose kubelet has the directory `root`. Their network volumes are unmounted
+/// before the pods of the next priority stop.
+pub async fn drain_node(
+    endpoint: &str,
+    root: &Path,
+    is_own: impl Fn(&str) -> bool,
+    report: impl Fn(Progress),
+) -> cri::Result<()> {
+    let cri = Cri::new(endpoint);
+    let groups = by_priority(&cri, cri.list_containers(None).await?, is_own).await?;
+
+    for (position, pods) in groups.iter().enumerate() {
+        let running = groups[position..].iter().flatten().filter_map(|pod| pod.sandbox.metadata.as_ref());
+        let running = running.map(|metadata| metadata.uid.as_str()).collect();
+        if let Err(error) = network_mounts::release(root, &running).await {
+            tracing::warn!(%error, "failed to unmount network volumes while their storage still runs");
+        }
+
+        stop_together(&cri, pods, &report).await;
+    }
+    Ok(())
+}
+
 pub(crate) async fn drain_through(
     cri: Cri,
     chosen: impl Fn(&str) -> bool,
@@ -64,10 +87,22 @@ pub(crate) async fn drain_through(
 /// Like [`drain`], for a caller that has listed the containers and added the annotations that another kubelet omits.
 pub async fn drain_containers(
     cri: Cri,
-    mut containers: Vec<api::Container>,
+    containers: Vec<api::Container>,
     chosen: impl Fn(&str) -> bool,
     report: impl Fn(Progress),
 ) -> cri::Result<()> {
+    for pods in by_priority(&cri, containers, chosen).await? {
+        stop_together(&cri, &pods, &report).await;
+    }
+    Ok(())
+}
+
+/// The chosen pods that have a running container, in groups of rising priority.
+async fn by_priority(
+    cri: &Cri,
+    mut containers: Vec<api::Container>,
+    chosen: impl Fn(&str) -> bool,
+) -> cri::Result<Vec<Vec<Running>>> {
     containers.retain(|container| container.state() == api::ContainerState::Running);
     let sandboxes = cri.list_sandboxes(None).await?.into_iter();
     let pods = sandboxes.filter(|sandbox| sandbox.metadata.as_ref().is_some_and(|meta| chosen(&meta.uid)));
@@ -87,13 +122,13 @@ pub async fn drain_containers(
             .or_default()
             .push(pod);
     }
+    Ok(by_priority.into_values().collect())
+}
 
-    for pods in by_priority.into_values() {
-        let Some(seconds) = pods.iter().map(Running::grace).max() else { continue };
-        report(Progress::Stopping { pods: pods.len(), seconds });
-        futures::future::join_all(pods.iter().map(|pod| pod.stop(&cri, &report))).await;
-    }
-    Ok(())
+async fn stop_together(cri: &Cri, pods: &[Running], report: &impl Fn(Progress)) {
+    let Some(seconds) = pods.iter().map(Running::grace).max() else { return };
+    report(Progress::Stopping { pods: pods.len(), seconds });
+    futures::future::join_all(pods.iter().map(|pod| pod.stop(cri, report))).await;
 }
 
 /// Stops one container gracefully, in such a way that its pod's worker starts it again.

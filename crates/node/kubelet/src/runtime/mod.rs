@@ -12,6 +12,7 @@ pub(crate) mod layers;
 pub(crate) mod lifecycle;
 pub(crate) mod log_links;
 pub(crate) mod logs;
+pub(crate) mod network_mounts;
 pub(crate) mod observer;
 pub mod pod_logs;
 mod snapshotter;
