@@ -13,8 +13,9 @@ use crate::image_names::digest_in;
 use crate::object_ref::{ObjectRef, annotation, label, name_of, namespace_of};
 use crate::objects::Objects;
 
-/// The labels of the containers of `compose run`, and of the pods with which `isopod update` pulls images.
-const TEMPORARY: [&str; 2] = [ONE_OFF, "isopod.io/update"];
+/// The labels of the containers of `compose run`, of the pods with which `isopod update` pulls images, and of the pods
+/// that keep a volume mounted for a backup or a restore.
+const TEMPORARY: [&str; 3] = [ONE_OFF, "isopod.io/update", "isopod.io/volume-holder"];
 
 /// How a workload is doing by its own status, from the worst to the least notable. A ready pod may still answer with errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -425,6 +426,15 @@ mod tests {
 
     use super::*;
     use crate::verdict::workload_fault;
+
+    #[test]
+    fn the_pod_that_mounts_a_volume_for_a_restore_is_no_workload() {
+        for (key, expected) in [("isopod.io/volume-holder", 0), ("app", 1)] {
+            let metadata = json!({"namespace": "shop", "name": "a", "labels": {key: "true"}});
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
+            assert_eq!(workloads(&Objects::from_values([&pod])).len(), expected, "{key}");
+        }
+    }
 
     #[test]
     fn a_cron_job_has_a_fault_if_the_newest_run_that_has_ended_has_failed() {
