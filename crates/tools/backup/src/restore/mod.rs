@@ -32,6 +32,7 @@ mod own_storage;
 mod pins;
 mod plan;
 mod project_folders;
+mod provisioning;
 mod request;
 mod rollback;
 mod running_cluster;

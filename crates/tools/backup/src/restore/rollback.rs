@@ -27,7 +27,7 @@ use terminal::{WithoutTerminal, command, shell_word};
 use super::in_place::{self, Target};
 use super::request::{ChosenFiles, Request};
 use super::source::{Restore, Source};
-use super::{other_claims, other_images, own_storage, survey, way_back};
+use super::{other_claims, other_images, own_storage, provisioning, survey, way_back};
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::status::Status;
@@ -583,10 +583,14 @@ fn is_unfinished(
 /// The saved files, each with the place where the application has them now.
 fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>) -> Result<Vec<Target<'a>>> {
     let Restore { api, source, request, .. } = *restore;
+    let scope = request.scope().unwrap_or_default();
+    for claim in &chosen.claims {
+        provisioning::await_volume(api, scope, claim)?;
+    }
+
     let mut objects = Objects::read(api)?;
     objects.try_templates(api);
     let inventory = Inventory::of(&objects, &Status::load(api)?.inventory);
-    let scope = request.scope().unwrap_or_default();
 
     let mut targets = Vec::new();
     for claim in &chosen.claims {
