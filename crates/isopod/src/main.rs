@@ -11,7 +11,7 @@
 //!
 //! # Component identities
 //!
-//! `server/local.rs` creates in-process clients that carry a user instead of a certificate.
+//! The crate `in-process` creates the components' clients, which carry a user instead of a certificate.
 //!
 //! - The scheduler is `system:kube-scheduler`, kube-proxy is `system:kube-proxy`, and the kubelet is
 //!   `system:node:<name>` in the group `system:nodes`. Flannel is a service account of `kube-system`.

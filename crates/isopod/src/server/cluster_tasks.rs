@@ -5,13 +5,13 @@ use std::sync::Arc;
 use anyhow::ensure;
 use client::LeaderElector;
 use component::Supervisor;
+use in_process::Local;
 use membership::claims::Claims;
 use node::network;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::identities::{Elections, administrator, service_account_clients};
-use super::local::Local;
 use super::maintenance::{Reloader, with_signers};
 use super::{Config, approver, cluster_info, helm_chart};
 

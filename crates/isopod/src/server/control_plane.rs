@@ -5,12 +5,12 @@ use std::sync::Arc;
 use anyhow::Result;
 use client::{Alone, Client};
 use component::Supervisor;
+use in_process::Local;
 use pki::Pki;
 use tokio::sync::watch;
 
 use super::Config;
 use super::identities::{Elections, administrator, component, service_account_clients};
-use super::local::Local;
 use super::local_storage;
 use super::maintenance::{Signers, with_signers};
 use crate::settings::{self, Part};

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use client::{Informers, JsonApi};
 use evidence::{Evidence, Kind, Node, Query};
 use futures::FutureExt as _;
+use in_process::Local;
 use jiff::Timestamp;
 use kube_apiserver::Handle;
 use kube_apiserver::interfaces::{Objects as _, RequestInfo};
@@ -16,7 +17,6 @@ use kube_apiserver::server::Asked;
 use tokio_util::sync::CancellationToken;
 
 use super::identities::administrator;
-use super::local::Local;
 
 pub fn serve(handle: &Handle, shutdown: CancellationToken) {
     let local = Local::new(handle.clone(), Informers::new(shutdown.clone()));

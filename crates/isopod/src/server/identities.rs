@@ -2,8 +2,8 @@
 
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
 use client::{Alone, Client, LeaderElection};
+use in_process::Local;
 
-use super::local::Local;
 use super::store::Opened;
 
 /// The client of the server's own tasks.

@@ -6,13 +6,13 @@ use apimachinery::status::Status;
 use client::Informers;
 use futures::FutureExt as _;
 use image_transfer::{CATALOG_PATH, Catalog};
+use in_process::Local;
 use kube_apiserver::Handle;
 use kube_apiserver::interfaces::RequestInfo;
 use kube_apiserver::server::Asked;
 use tokio_util::sync::CancellationToken;
 
 use super::identities::administrator;
-use super::local::Local;
 
 /// Call it before the API server answers: a node that finds no catalog takes the image that it has for the right one.
 pub fn serve(handle: &Handle, store: Arc<dyn storage::Store>, shutdown: CancellationToken) {

@@ -24,7 +24,6 @@ mod helm_chart;
 mod history;
 mod identities;
 mod images;
-mod local;
 mod local_storage;
 mod maintenance;
 mod manifest_editions;

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use apimachinery::user::SYSTEM_MASTERS;
 use client::{Alone, Client};
 use component::Supervisor;
+use in_process::Local;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube_apiserver::authentication::node_holder::Holder;
@@ -18,7 +19,6 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::identities::{component, service_account_clients};
-use crate::server::local::Local;
 
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
 

@@ -10,13 +10,13 @@ use agent::certificates::{NODE_SIGNER, request_certificate};
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
 use futures::FutureExt as _;
+use in_process::Local;
 use kube_apiserver::Handle;
 use kube_apiserver::authentication::returning_node;
 use kube_apiserver::server::Asked;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster_info::NODES;
-use super::local::Local;
 
 const ISSUED_WITHIN: Duration = Duration::from_secs(15);
 

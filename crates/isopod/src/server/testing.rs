@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use apimachinery::user::SYSTEM_MASTERS;
 use client::{Client, Informers};
+use in_process::Local;
 use membership::claims::Claims;
 use pki::Pki;
 use pki::keyring::{Keyring, Wait};
@@ -13,7 +14,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::api_config::apiserver_config;
 use super::identities::component;
-use super::local::Local;
 
 /// The servers `a` and `b`, and one API server.
 pub struct TwoServers {

@@ -64,6 +64,7 @@ pub const COMPONENTS: Table = &[
             "health",
             "host",
             "import",
+            "in_process",
             "logging",
             "machine",
             "metrics",

@@ -1,5 +1,9 @@
-//! The in-process transport: components call the API server's handler directly, under their own identity, and
-//! informers are fed the watch cache's own objects. No TLS, no HTTP framing, no copies.
+//! Clients for the components that run in the API server's own process.
+//!
+//! A component calls the API server's handler directly, under the component's own identity, and informers get the watch
+//! cache's own objects. So a request needs no TLS, no HTTP framing and no copies.
+
+#![forbid(unsafe_code)]
 
 use std::convert::Infallible;
 use std::future::Future;
