@@ -232,7 +232,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_directory_of_another_server_says_whether_it_runs() {
-        let servers = crate::server::testing::TwoServers::start().await;
+        let servers = crate::server::testing::start_two_servers().await;
         let [a, b] = &servers.claims;
         b.set(Subject::AcmeDirectory, &["staging".to_owned()].into()).await.unwrap();
         let of_b = async || directories_of_others(a.clone()).await.unwrap().remove("b").unwrap();

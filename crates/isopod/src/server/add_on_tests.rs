@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::node_objects::NodeObjects;
-use super::testing::TwoServers;
+use super::testing::start_two_servers;
 use super::{local_storage, own_node};
 
 const WAIT: Wait = Wait::seconds(30);
@@ -21,7 +21,7 @@ const WAIT: Wait = Wait::seconds(30);
 async fn a_restart_keeps_the_administrators_default_classes() {
     const INGRESS: &str = "ingressclass.kubernetes.io/is-default-class";
     const STORAGE: &str = "storageclass.kubernetes.io/is-default-class";
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
 
     let classes = servers.admin.all::<IngressClass>();
     apply_ingress_class(&servers.admin, true).await.unwrap();
@@ -41,7 +41,7 @@ async fn a_restart_keeps_the_administrators_default_classes() {
 
 #[tokio::test]
 async fn a_new_server_gets_the_role_label_of_the_others() {
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
     let nodes = servers.admin.all::<Node>();
     let labels = json!({"node-role.kubernetes.io/control-plane": "true"});
     for node in [json!({"metadata": {"name": "a", "labels": labels}}), json!({"metadata": {"name": "b"}})] {
@@ -54,7 +54,7 @@ async fn a_new_server_gets_the_role_label_of_the_others() {
 
 #[tokio::test]
 async fn the_address_from_another_load_balancer_stays() {
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
     let services = servers.admin.namespaced::<Service>("default");
     let config = service_lb::Config { pools: vec!["192.0.2.16/28".parse().unwrap()], ..Default::default() };
 
@@ -91,7 +91,7 @@ async fn the_address_from_another_load_balancer_stays() {
 
 #[tokio::test]
 async fn agents_of_a_server_without_a_node_have_cluster_dns() {
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
     let config = super::Config::of("--disable-agent").unwrap();
     let objects = NodeObjects::new(&config.node, None).unwrap();
     tokio::spawn(objects.keep(servers.admin.clone(), CancellationToken::new()));
@@ -108,7 +108,7 @@ async fn agents_of_a_server_without_a_node_have_cluster_dns() {
 
 #[tokio::test]
 async fn a_proxy_that_lost_its_ports_is_no_longer_listed() {
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
     let node = typed(&json!({"metadata": {"name": "a"}})).unwrap();
     servers.admin.all::<Node>().create(&PostParams::default(), &node).await.unwrap();
     let slices = servers.admin.namespaced::<EndpointSlice>("kube-system");
@@ -126,7 +126,7 @@ async fn a_proxy_that_lost_its_ports_is_no_longer_listed() {
 
 #[tokio::test]
 async fn disabling_cluster_dns_keeps_a_service_that_leads_to_coredns() {
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
     let services = servers.admin.namespaced::<Service>("kube-system");
 
     for (selector, stays) in [(json!(null), false), (json!({"k8s-app": "kube-dns"}), true)] {
@@ -142,7 +142,7 @@ async fn disabling_cluster_dns_keeps_a_service_that_leads_to_coredns() {
 
 #[tokio::test]
 async fn the_administrators_dns_service_is_told_from_the_built_in_one() {
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
     let services = servers.admin.namespaced::<Service>("kube-system");
     let dns = [[10, 96, 0, 10].into()];
 
@@ -160,7 +160,7 @@ async fn the_administrators_dns_service_is_told_from_the_built_in_one() {
 
 #[tokio::test]
 async fn an_address_that_another_load_balancer_assigned_is_not_given_out_again() {
-    let servers = TwoServers::start().await;
+    let servers = start_two_servers().await;
     let services = servers.admin.namespaced::<Service>("default");
     for name in ["theirs", "ours"] {
         let service =

@@ -266,8 +266,9 @@ fn config_maps(
 
 #[cfg(test)]
 mod tests {
+    use two_servers::TwoServers;
+
     use super::*;
-    use crate::server::testing::TwoServers;
     use crate::settings::flags_of;
 
     #[tokio::test]

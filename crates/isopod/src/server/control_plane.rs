@@ -172,7 +172,7 @@ mod tests {
     use kube_apiserver::Component::{Port, Within};
 
     use super::*;
-    use crate::server::testing::TwoServers;
+    use crate::server::testing::start_two_servers;
 
     #[test]
     fn a_disabled_component_is_probed_instead_of_reported_healthy() {
@@ -188,7 +188,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_provisioner_alone_leaves_the_controller_managers_lease_free() {
-        let servers = TwoServers::start().await;
+        let servers = start_two_servers().await;
         let mut components = Supervisor::default();
         start_provisioner(&mut components, &Elections::among_others("a"), &servers.local);
 

@@ -29,7 +29,7 @@ mod tests {
 
     use super::*;
     use crate::server::identities::component;
-    use crate::server::testing::TwoServers;
+    use crate::server::testing::start_two_servers;
 
     const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/default/helmcharts";
     const SECRETS: &str = "/api/v1/namespaces/default/secrets";
@@ -46,7 +46,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn all_rights_in_a_namespace_do_not_suffice_to_install_or_change_a_chart() {
-        let servers = TwoServers::start().await;
+        let servers = start_two_servers().await;
         let admin = &servers.admin;
         let tenant = &component(&servers.local, "tenant", &[], "test");
         let binding = json!({"metadata": {"name": "a"}, "subjects": [{"kind": "User", "name": "tenant"}],

@@ -682,9 +682,9 @@ fn is_missing_kind(error: &kube::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
+    use two_servers::TwoServers;
 
     use super::*;
-    use crate::server::testing::TwoServers;
 
     fn in_file(file: impl AsRef<Path>, text: &str) -> Vec<(Applied, Value)> {
         objects(file.as_ref(), manifest::read(text.as_bytes()).unwrap()).collect()

@@ -65,9 +65,9 @@ fn renewal(csr: &CertificateSigningRequest) -> Option<(&str, Certificate)> {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;
+    use two_servers::TwoServers;
 
     use super::*;
-    use crate::server::testing::TwoServers;
 
     /// A request of node `n`, with a certificate that begins in `year`.
     fn issued(year: i32, revision: u64) -> CertificateSigningRequest {

@@ -256,7 +256,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_names_of_a_stopped_server_are_reserved_until_it_is_removed() {
-        let servers = crate::server::testing::TwoServers::start().await;
+        let servers = two_servers::TwoServers::start().await;
         let [a, b] = &servers.claims;
         let config = crate::server::Config::of("--node-name b --node-ip 192.0.2.2 --tls-san api.example.com");
         b.set(Subject::Names, &config.unwrap().api.server_names()).await.unwrap();
