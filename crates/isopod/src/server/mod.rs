@@ -26,8 +26,6 @@ mod identities;
 mod images;
 mod local_storage;
 mod maintenance;
-mod manifest_editions;
-pub mod manifests;
 mod node_holders;
 mod node_objects;
 pub mod node_token;

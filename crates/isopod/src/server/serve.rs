@@ -30,9 +30,7 @@ use super::identities::{Elections, administrator};
 use super::maintenance::{self, Configure, Loaded, Reloader};
 use super::secrets_encryption::{self, Secrets};
 use super::shared_settings::SharedSettings;
-use super::{
-    Config, Datastore, acme, api_vip, control_plane, credentials, manifests, own_node, routes, store,
-};
+use super::{Config, Datastore, acme, api_vip, control_plane, credentials, own_node, routes, store};
 
 const INFORMER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -67,6 +67,7 @@ pub const COMPONENTS: Table = &[
             "in_process",
             "logging",
             "machine",
+            "manifests",
             "metrics",
             "mounts",
             "netlink",

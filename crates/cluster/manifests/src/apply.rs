@@ -1,0 +1,102 @@
+//! Applies one object of a manifest to the cluster, by server-side apply.
+
+use std::collections::HashMap;
+
+use anyhow::{Context, Result, bail};
+use client::{Api, Client};
+use kube::api::{DynamicObject, Patch, PatchParams};
+use kube::core::GroupVersionKind;
+use kube::discovery::{ApiResource, Scope, pinned_kind};
+use serde_json::{Value, json};
+
+use crate::record::Applied;
+use crate::refusal::for_the_log;
+
+const MANAGER: &str = "isopod-manifests";
+/// k3s applies its manifests as this field manager, followed by the node's name.
+const K3S_MANAGER: &str = "deploy@";
+/// Metadata that the API server sets for one instance of an object. A file saved by `kubectl get -o yaml` has it.
+const INSTANCE_FIELDS: [&str; 8] = [
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "generation",
+    "managedFields",
+    "resourceVersion",
+    "selfLink",
+    "uid",
+];
+
+/// The kinds that were looked up, by API version and kind. Each value is the kind's resource, and whether it is namespaced.
+pub type Kinds = HashMap<(String, String), (ApiResource, bool)>;
+
+/// The API of a kind, which the server may only just have started serving.
+pub async fn api(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<Api<DynamicObject>> {
+    let key = (object.api_version.clone(), object.kind.clone());
+    if !kinds.contains_key(&key) {
+        let (group, version) = object.api_version.rsplit_once('/').unwrap_or(("", &object.api_version));
+        let kind = GroupVersionKind::gvk(group, version, &object.kind);
+        let (resource, capabilities) = pinned_kind(&admin.kube(), &kind).await?;
+        kinds.insert(key.clone(), (resource, capabilities.scope == Scope::Namespaced));
+    }
+    let (resource, namespaced) = &kinds[&key];
+    Ok(match (namespaced, object.namespace.as_str()) {
+        (false, _) => Api::all_with(admin.kube(), resource),
+        (true, "") => Api::namespaced_with(admin.kube(), "default", resource),
+        (true, namespace) => Api::namespaced_with(admin.kube(), namespace, resource),
+    })
+}
+
+pub async fn apply(
+    admin: &Client,
+    kinds: &mut Kinds,
+    object: &Applied,
+    value: &Value,
+) -> Result<Option<String>> {
+    let api = match api(admin, kinds, object).await {
+        Err(error)
+            if object.is_for_helm() && error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) =>
+        {
+            bail!(
+                "Helm charts are not enabled. Check that the file is up to date, then run: isopod enable-helm-charts"
+            )
+        }
+        api => api?,
+    };
+
+    let patch = Patch::Apply(without_instance(value));
+    let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &patch).await;
+    let applied = applied.map_err(|error| for_the_log(&object.kind, error))?;
+
+    if let Some(patch) = without_k3s_manager(&applied) {
+        let patched = api.patch(&object.name, &PatchParams::default(), &Patch::Merge(patch)).await;
+        patched.map_err(|error| for_the_log(&object.kind, error)).context("take its fields over from k3s")?;
+    }
+    Ok(applied.metadata.uid)
+}
+
+/// The object without [`INSTANCE_FIELDS`], which the API server would take for preconditions or refuse.
+fn without_instance(object: &Value) -> Value {
+    let mut object = object.clone();
+    if let Some(metadata) = object["metadata"].as_object_mut() {
+        metadata.retain(|field, _| !INSTANCE_FIELDS.contains(&field.as_str()));
+    }
+    object
+}
+
+/// A patch for an object that k3s applied. While k3s owns a field too, removing it from the file has no effect.
+fn without_k3s_manager(object: &DynamicObject) -> Option<Value> {
+    let entries = object.metadata.managed_fields.iter().flatten();
+    let (of_k3s, others): (Vec<_>, Vec<_>) = entries.partition(|entry| {
+        let name = entry.manager.as_deref().unwrap_or_default();
+        // Early versions of k3s wrote everything under the program's name.
+        name.starts_with(K3S_MANAGER) || (name == "k3s" && entry.subresource.is_none())
+    });
+    let version = &object.metadata.resource_version;
+    (!of_k3s.is_empty()).then(|| json!({"metadata": {"resourceVersion": version, "managedFields": others}}))
+}
+
+pub fn is_missing_kind(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Discovery(_))
+        || matches!(error, kube::Error::Api(status) if status.code == 404)
+}

@@ -1,0 +1,92 @@
+//! Deletes the objects that are no longer in any manifest, unless they hold data or another server's manifests have them.
+
+use anyhow::{Context, Result};
+use client::Client;
+use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
+use membership::claims::{Claims, Subject};
+
+use crate::apply::{Kinds, api, is_missing_kind};
+use crate::directory::Wanted;
+use crate::record::Applied;
+
+/// On an object, `"true"` lets pruning delete it and `"false"` forbids that.
+const PRUNE_ANNOTATION: &str = "isopod.io/prune";
+/// Kinds whose deletion destroys data, and which are pruned only with the annotation.
+const HOLD_DATA: [&str; 8] = [
+    "CustomResourceDefinition",
+    "HelmChart",
+    "HelmChartConfig",
+    "Namespace",
+    "PersistentVolume",
+    "PersistentVolumeClaim",
+    "VolumeSnapshot",
+    "VolumeSnapshotContent",
+];
+
+/// Previously applied objects that are no longer in any file.
+pub fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
+    let is_held = |old: &Applied| {
+        let mut named = wanted.objects.iter().map(|(new, _)| new).chain(&wanted.skipped);
+        !wanted.unreadable.is_empty() || named.any(|new| new.is(old)) || wanted.unread.contains(&old.file)
+    };
+    recorded.iter().filter(|old| !is_held(old)).cloned().collect()
+}
+
+/// Another server whose manifests have the object.
+pub async fn other_holder(claims: &Claims, object: &Applied) -> Result<Option<String>> {
+    for (server, claimed) in claims.of_others(Subject::Objects).await? {
+        let claimed = claimed.with_context(|| {
+            format!("server {server} may have it: it is starting, or runs an earlier release")
+        })?;
+        if object.claims().any(|claim| claimed.contains(&claim)) {
+            return Ok(Some(server));
+        }
+    }
+    Ok(None)
+}
+
+pub fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
+    annotation.map_or(!HOLD_DATA.contains(&kind), |value| value == "true")
+}
+
+pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &Applied) -> Result<()> {
+    // Never applied, so an object of that name is not ours.
+    let Some(uid) = &object.uid else { return Ok(()) };
+    let api = match api(admin, kinds, object).await {
+        Ok(api) => api,
+        // The kind was removed, and its objects with it.
+        Err(error) if error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    // Gone, or replaced by another of that name.
+    let live = api.get_opt(&object.name).await?.filter(|live| live.metadata.uid.as_ref() == Some(uid));
+    let Some(metadata) = live.map(|live| live.metadata) else { return Ok(()) };
+    let (kind, name, namespace, file) =
+        (&object.kind, &object.name, &metadata.namespace, object.file.display());
+    let annotation = metadata.annotations.as_ref().and_then(|all| all.get(PRUNE_ANNOTATION));
+    if !may_prune(kind, annotation.map(String::as_str)) {
+        tracing::warn!(
+            namespace,
+            "kept {kind} {name}, which is no longer in {file}; delete it with kubectl if you no longer need it"
+        );
+        return Ok(());
+    }
+    if let Some(server) = other_holder(claims, object).await? {
+        tracing::info!(
+            namespace,
+            "kept {kind} {name}, which is no longer in {file}: server {server} has it, too"
+        );
+        return Ok(());
+    }
+    let params = DeleteParams {
+        preconditions: Some(Preconditions { uid: Some(uid.clone()), resource_version: None }),
+        propagation_policy: Some(PropagationPolicy::Background),
+        ..DeleteParams::default()
+    };
+    match api.delete(name, &params).await {
+        Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => {}
+        Err(error) => return Err(error.into()),
+        Ok(_) => tracing::info!(namespace, "deleted {kind} {name}, which is no longer in {file}"),
+    }
+    Ok(())
+}
