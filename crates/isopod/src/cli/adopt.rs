@@ -7,7 +7,6 @@ use anyhow::{Context, Result};
 use host::{node_cleanup, run_dir};
 
 use crate::cli::server::ServerParts;
-use crate::server::secrets_encryption;
 use crate::settings::catalogue::Catalogue;
 use crate::settings::{Settings, catalogue, configuration, k3s};
 

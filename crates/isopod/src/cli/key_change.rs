@@ -10,7 +10,6 @@ use terminal::{Consent, Steps, print_line};
 
 use crate::cli::installation::Installation;
 use crate::server::credentials::{Key, Request, control};
-use crate::server::secrets_encryption;
 
 pub enum KeyChange {
     Rotate(Vec<Key>),

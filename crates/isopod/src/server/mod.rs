@@ -35,7 +35,6 @@ mod problems;
 mod restart_turn;
 mod returning_nodes;
 mod routes;
-pub mod secrets_encryption;
 mod serve;
 pub mod shared_settings;
 mod store;

@@ -17,6 +17,7 @@ use membership::health::Health;
 use membership::members::Servers;
 use pki::Pki;
 use pki::keyring::Keyring;
+use secrets_encryption::Secrets;
 use snapshots::Saver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +29,6 @@ use super::earlier_secrets::Keeper;
 use super::history::Recording;
 use super::identities::{Elections, administrator};
 use super::maintenance::{self, Configure, Loaded, Reloader};
-use super::secrets_encryption::{self, Secrets};
 use super::shared_settings::SharedSettings;
 use super::{Config, Datastore, acme, api_vip, control_plane, credentials, own_node, routes, store};
 

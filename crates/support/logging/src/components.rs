@@ -80,6 +80,7 @@ pub const COMPONENTS: Table = &[
             "privsep",
             "report",
             "search_path",
+            "secrets_encryption",
             "stream_translation",
             "terminal",
             "transport",

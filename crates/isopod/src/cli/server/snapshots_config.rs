@@ -7,7 +7,6 @@ use membership::Settings;
 use snapshots::Config;
 
 use crate::release;
-use crate::server::secrets_encryption;
 use crate::settings::ServerFlags;
 
 pub fn snapshots_config(flags: &ServerFlags) -> Result<Config> {

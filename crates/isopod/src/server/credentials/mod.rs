@@ -13,10 +13,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use kube_apiserver::authentication::trust::SeenAdministrators;
 use pki::keyring::{Change, Keyring};
+use secrets_encryption::Secrets;
 use serde::{Deserialize, Serialize};
 
 use crate::server::maintenance::Reloader;
-use crate::server::secrets_encryption::{self, Secrets};
 
 /// What can be rotated and revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,10 @@
-//! `isopod secrets-encrypt` and `--secrets-encryption`: encrypts secrets in the store with a key that Isopod manages.
+//! Encrypts the Secrets in the store with a key that Isopod manages, for `isopod secrets-encrypt` and
+//! `--secrets-encryption`.
 //!
-//! Enabling is a rotation whose old key is none. Every step of a rotation is a generation of the keyring that all
-//! servers have applied before the next begins, so no server ever meets a key that it lacks.
+//! Turning encryption on is a rotation from no key to the first key. All servers apply each step of a rotation, through
+//! `pki::keyring`, before the next step begins. So no server ever reads a Secret that is encrypted with a key it lacks.
+
+#![forbid(unsafe_code)]
 
 mod keys;
 
