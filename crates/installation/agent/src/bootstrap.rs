@@ -89,7 +89,7 @@ async fn request_at(
 /// Whether the failure is a permanent denial rather than a transient error.
 pub fn denied(error: anyhow::Error) -> Failure {
     let refused = error.chain().any(|cause| {
-        cause.is::<certificates::Denied>()
+        cause.is::<joining::node_certificate::Denied>()
             || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if matches!(status.code, 401 | 403))
     });
     if refused { Failure::Refused(format!("{error:#}")) } else { Failure::Unavailable(error) }

@@ -4,27 +4,19 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use backoff::Backoff;
+use anyhow::{Context, Result};
 use client::Api;
 use jiff::Timestamp;
-use k8s_openapi::ByteString;
-use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use joining::identities;
+use joining::node_certificate::{
+    Denied, ISSUER_ANNOTATION, NODE_SIGNER, SERVING_SIGNER, request_certificate,
+};
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams};
 use pki::certificate::{blocks, common_name, is_plausible, is_signed_by, key_id, validity};
 use pki::files::{self, Locked};
 use pki::{Pair, Subject};
-use terminal::command;
-use tokio::time::Instant;
 
-use super::published;
-
-/// The signers of the kubelet's client certificate and of its serving certificate.
-pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
-/// On a Node after a rotation of the CA: the [`key_id`] of the CA that all of its certificates are from.
-pub const ISSUER_ANNOTATION: &str = "isopod.io/certificate-authority";
 pub(super) const AUTHORITIES: &str = "ca.crt";
 /// CAs that the cluster has revoked. They are not trusted, but show that a token which pins one is not another cluster's.
 const FORMER_AUTHORITIES: &str = "former-ca.pem";
@@ -173,11 +165,13 @@ impl Certificates {
             Identity::Serving => {
                 f(&Subject { dns_names: &names, addresses: &self.addresses, server: true, ..node })
             }
-            Identity::KubeProxy => f(&Subject { common_name: published::KUBE_PROXY, ..Subject::default() }),
-            Identity::Flannel => f(&Subject { common_name: published::FLANNEL, ..Subject::default() }),
-            Identity::ClusterDns => f(&Subject { common_name: published::CLUSTER_DNS, ..Subject::default() }),
+            Identity::KubeProxy => f(&Subject { common_name: identities::KUBE_PROXY, ..Subject::default() }),
+            Identity::Flannel => f(&Subject { common_name: identities::FLANNEL, ..Subject::default() }),
+            Identity::ClusterDns => {
+                f(&Subject { common_name: identities::CLUSTER_DNS, ..Subject::default() })
+            }
             Identity::NetworkPolicy => {
-                f(&Subject { common_name: published::NETWORK_POLICY, ..Subject::default() })
+                f(&Subject { common_name: identities::NETWORK_POLICY, ..Subject::default() })
             }
         }
     }
@@ -272,58 +266,6 @@ async fn server_time(client: &kube::Client) -> Option<Timestamp> {
 fn is_from_earlier_ca(certificate: &str, bundle: &str) -> bool {
     !is_signed_by(certificate, bundle) && blocks(bundle).iter().any(|ca| is_signed_by(certificate, ca))
 }
-
-/// Submits a CSR to one of the cluster's signers and waits for the certificate.
-pub async fn request_certificate(
-    client: &kube::Client,
-    signer: &str,
-    request: String,
-    within: Duration,
-) -> Result<String> {
-    let usage = if signer == SERVING_SIGNER { "server auth" } else { "client auth" };
-    let csr = CertificateSigningRequest {
-        metadata: ObjectMeta { generate_name: Some("node-csr-".into()), ..ObjectMeta::default() },
-        spec: CertificateSigningRequestSpec {
-            request: ByteString(request.into_bytes()),
-            signer_name: signer.into(),
-            usages: Some(vec!["digital signature".into(), usage.into()]),
-            ..CertificateSigningRequestSpec::default()
-        },
-        status: None,
-    };
-    let requests: Api<CertificateSigningRequest> = Api::all(client.clone());
-    let mut current = requests.create(&PostParams::default(), &csr).await?;
-    let name = current.metadata.name.clone().unwrap_or_default();
-    let deadline = Instant::now() + within;
-    let mut delays = Backoff::new(Duration::from_millis(20), Duration::from_secs(1)).delays();
-    loop {
-        let status = current.status.unwrap_or_default();
-        if let Some(certificate) = status.certificate.filter(|c| !c.0.is_empty()) {
-            return Ok(String::from_utf8(certificate.0)?);
-        }
-        for condition in status.conditions.unwrap_or_default() {
-            if condition.type_ == "Denied" || condition.type_ == "Failed" {
-                let why = condition.message.or(condition.reason).unwrap_or_default();
-                return Err(anyhow::Error::new(Denied(why)));
-            }
-        }
-        if Instant::now() > deadline {
-            bail!(
-                "the CSR {name} was neither approved nor denied within {} s; a server must be running, or an administrator must \
-                 approve it ({})",
-                within.as_secs(),
-                command!("kubectl certificate approve", name)
-            );
-        }
-        tokio::time::sleep(delays.next_delay()).await;
-        current = requests.get(&name).await?;
-    }
-}
-
-/// The CSR was denied, with this reason.
-#[derive(Debug, thiserror::Error)]
-#[error("denied: {0}")]
-pub struct Denied(String);
 
 /// Writes the CA bundle to `directory`. Returns whether it changed.
 pub fn write_authorities(directory: &Path, bundle: &str) -> Result<bool> {

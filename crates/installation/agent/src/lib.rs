@@ -344,7 +344,7 @@ async fn settings_of_others(node: &Connection) -> Option<BTreeMap<String, String
 
 async fn settings(client: &kube::Client) -> Result<BTreeMap<String, String>> {
     let maps = kube::Api::<ConfigMap>::namespaced(client.clone(), "kube-system");
-    let map = maps.get(published::SETTINGS).await.context("read the cluster's settings")?;
+    let map = maps.get(joining::cluster_info::SETTINGS).await.context("read the cluster's settings")?;
     Ok(published::shared_flags(map))
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use client::{Client, Informers, RemoteSource, Selection};
+use joining::cluster_info::{AUTHORITIES_ANNOTATION, SETTINGS};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use membership::join_token::Token;
@@ -21,7 +22,7 @@ use super::cluster::Cluster;
 use super::components::Identities;
 use super::connection::Connection;
 use super::failover::Choice;
-use super::published::{AUTHORITIES_ANNOTATION, SETTINGS, parse_settings, shared_flags};
+use super::published::{parse_settings, shared_flags};
 
 /// How many servers are remembered after they have left; more than a cluster has.
 const ABSENT_MAX: usize = 9;

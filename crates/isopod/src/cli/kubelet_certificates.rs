@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent::certificates::{NODE_SIGNER, SERVING_SIGNER, request_certificate};
 use anyhow::{Context, Result};
 use client::Client;
+use joining::node_certificate::{NODE_SIGNER, SERVING_SIGNER, request_certificate};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::Api;
 use kube::config::{AuthInfo, Context as KubeContext, Kubeconfig, NamedAuthInfo, NamedCluster, NamedContext};

@@ -17,12 +17,12 @@ use anyhow::{Context, Result, bail};
 use host::namespaces::{Machine, NamespaceDir, Overlay};
 use host::{dns_relay, process, purge, run_dir};
 use ipnet::IpNet;
+use joining::node_token;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 use terminal::{command, print_line};
 
 use crate::cli::{published_ports, shared_registries, status};
-use crate::server::node_token;
 use crate::settings;
 use crate::settings::{Flags, Part, secret_flags};
 

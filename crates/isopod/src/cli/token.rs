@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent::published::{AUTHORITIES_ANNOTATION, SERVER_ANNOTATION, SETTINGS};
 use anyhow::{Context, Result, bail, ensure};
 use client::Api;
 use jiff::Timestamp;
+use joining::cluster_info::{AUTHORITIES_ANNOTATION, SERVER_ANNOTATION, SETTINGS};
+use joining::node_token::{NAME_PREFIX, NAMESPACE, all, create, field, random};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::DeleteParams;
 use membership::join_token::{pinned, split};
@@ -14,7 +15,6 @@ use terminal::{Consent, Output, Steps, print_line};
 
 use crate::cli::installation::Installation;
 use crate::cli::key_change::KeyChange;
-use crate::server::node_token::{NAME_PREFIX, NAMESPACE, all, create, field, random};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -72,7 +72,7 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
             let client = installation.client().await?;
             installation.announce();
             let (server, ca) = reach(&client).await?;
-            create(&client, &id, &secret, ttl, &description).await?;
+            create(&client, &id, &secret, ttl, &description, &application::advice::selector()).await?;
             let token = pinned(&ca, &id, &secret);
             match print_join_command {
                 // Scripts run this line with `$(...)`, which would keep quotes around an IPv6 address.

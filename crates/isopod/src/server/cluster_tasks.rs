@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::identities::{Elections, administrator, service_account_clients};
 use super::maintenance::{Reloader, with_signers};
-use super::{Config, approver, cluster_info, helm_chart};
+use super::{Config, approver, helm_chart, join_objects};
 
 /// Cluster-wide tasks that run on one server at a time, other than controllers and scheduler.
 #[derive(Clone)]
@@ -100,7 +100,7 @@ impl ForCluster {
                 async move {
                     let config = &this.config;
                     let server = config.api.public_url();
-                    cluster_info::publish(&client, &config.node, &config.flag_values, &server, &signers.ca)
+                    join_objects::publish(&client, &config.node, &config.flag_values, &server, &signers.ca)
                         .await?;
                     stop.cancelled().await;
                     Ok(())

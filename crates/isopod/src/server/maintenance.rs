@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use joining::node_token;
 use kube_apiserver::Handle;
 use pki::Pki;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::server::api_config::{Certificates, write_kubeconfig};
-use crate::server::{ApiConfig, Config, Datastore, node_token};
+use crate::server::{ApiConfig, Config, Datastore};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 

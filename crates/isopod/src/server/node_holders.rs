@@ -1,8 +1,8 @@
 //! Records which machine holds a node's name. [`node_holder`] describes how the API server uses the records.
 
-use agent::certificates::NODE_SIGNER;
 use client::Client;
 use jiff::Timestamp;
+use joining::node_certificate::NODE_SIGNER;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};

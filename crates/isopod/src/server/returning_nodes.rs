@@ -6,17 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent::certificates::{NODE_SIGNER, request_certificate};
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
 use futures::FutureExt as _;
 use in_process::Local;
+use joining::identities::NODES;
+use joining::node_certificate::{NODE_SIGNER, request_certificate};
 use kube_apiserver::Handle;
 use kube_apiserver::authentication::returning_node;
 use kube_apiserver::server::Asked;
 use tokio_util::sync::CancellationToken;
-
-use super::cluster_info::NODES;
 
 const ISSUED_WITHIN: Duration = Duration::from_secs(15);
 

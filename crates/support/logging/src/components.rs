@@ -65,6 +65,7 @@ pub const COMPONENTS: Table = &[
             "host",
             "import",
             "in_process",
+            "joining",
             "logging",
             "machine",
             "manifests",

@@ -6,15 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use agent::published::{CLUSTER_DNS, FLANNEL, KUBE_PROXY, NETWORK_POLICY};
 use apimachinery::validation::is_dns1123_subdomain;
 use ipnet::IpNet;
+use joining::identities::{CLUSTER_DNS, FLANNEL, JOINERS, KUBE_PROXY, NETWORK_POLICY, NODES};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use k8s_openapi::api::core::v1::Node;
 use terminal::command;
 use x509::{AlternativeNames, Request};
-
-use crate::server::cluster_info::{JOINERS, NODES};
 
 const BOOTSTRAP_USER: &str = "system:bootstrap:";
 const NODE_USER: &str = "system:node:";

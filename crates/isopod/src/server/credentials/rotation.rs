@@ -3,8 +3,9 @@
 //! A new key stays in memory until it signs. So a command that is run again after an interruption starts with another
 //! key, which no server that was removed meanwhile has seen.
 
-use agent::certificates::ISSUER_ANNOTATION;
 use anyhow::{Context, Result, ensure};
+use joining::node_certificate::ISSUER_ANNOTATION;
+use joining::node_token;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::Api;
 use membership::join_token::is_chosen;
@@ -17,7 +18,6 @@ use pki::{Pki, SA_KEY, SA_PUBLIC, SERVER_PASSWORD};
 use rcgen::KeyPair;
 
 use super::{Key, Operator};
-use crate::server::node_token;
 
 pub async fn rotate(operator: &Operator, keys: &[Key]) -> Result<String> {
     let (mut change, mut lines) = (begin(operator, keys).await?, Vec::new());

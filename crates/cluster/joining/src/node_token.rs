@@ -11,9 +11,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 use membership::join_token::{derived, pinned, split};
-use terminal::command;
+use terminal::{CommandLine, command};
 
-use crate::server::cluster_info::JOINERS;
+use crate::identities::JOINERS;
 
 pub const NAMESPACE: &str = "kube-system";
 pub const NAME_PREFIX: &str = "bootstrap-token-";
@@ -21,16 +21,20 @@ const TYPE: &str = "bootstrap.kubernetes.io/token";
 /// The description by which the servers' own tokens are known.
 const OWN: &str = "The token in a server's data directory";
 
+/// The ID and the secret of a new token.
 pub fn random() -> (String, String) {
     (pki::random_text(6), pki::random_text(16))
 }
 
+/// Creates a token, which never expires if `ttl` is zero. If its ID is taken, the error advises a command with the flags
+/// in `cluster_selector`, such as `--name blue`.
 pub async fn create(
     client: &kube::Client,
     id: &str,
     secret: &str,
     ttl: Duration,
     description: &str,
+    cluster_selector: &CommandLine,
 ) -> Result<()> {
     let mut data = BTreeMap::from([
         ("token-id", id.to_owned()),
@@ -55,7 +59,7 @@ pub async fn create(
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match secrets.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let delete = ::application::advice::isopod(command!("token delete", id));
+            let delete = command!("isopod token delete", id, ..cluster_selector.clone());
             bail!("a token with the id {id} exists already; delete it first: {delete}")
         }
         outcome => outcome.map(drop).context("create the token"),
@@ -98,7 +102,7 @@ pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str, chosen: 
         create_chosen(client, chosen).await?;
     }
     let (id, secret) = random();
-    create(client, &id, &secret, Duration::ZERO, OWN).await?;
+    create(client, &id, &secret, Duration::ZERO, OWN, &CommandLine::default()).await?;
     pki::write_private(&path, &format!("{}\n", pinned(ca, &id, &secret)))
 }
 
@@ -106,7 +110,7 @@ pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str, chosen: 
 pub async fn create_chosen(client: &kube::Client, chosen: &str) -> Result<()> {
     let (id, secret) = derived(chosen);
     if all(client).await?.iter().all(|token| field(token, "token-id") != id) {
-        create(client, &id, &secret, Duration::ZERO, OWN).await?;
+        create(client, &id, &secret, Duration::ZERO, OWN, &CommandLine::default()).await?;
     }
     Ok(())
 }
