@@ -3,6 +3,7 @@
 pub mod addons;
 mod archives;
 mod cluster_config;
+pub mod cluster_objects;
 pub mod compose_init;
 pub mod config;
 mod disabled;

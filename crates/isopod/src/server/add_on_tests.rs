@@ -8,10 +8,10 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
 use node::addons::{self, apply_ingress_class, is_marked};
+use node::cluster_objects::NodeObjects;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::node_objects::NodeObjects;
 use super::testing::start_two_servers;
 use super::{local_storage, own_node};
 

@@ -27,7 +27,6 @@ mod join_objects;
 mod local_storage;
 mod maintenance;
 mod node_holders;
-mod node_objects;
 mod notifications;
 mod own_node;
 mod problems;

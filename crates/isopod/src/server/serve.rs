@@ -309,7 +309,8 @@ impl Server<'_> {
         super::backups::start(&mut components, &self.settings, &config.commands, &api.handle, &admin);
 
         let own_node = config.has_node.then(|| (config.name.clone(), config.api.node_ips.clone()));
-        super::node_objects::NodeObjects::new(&config.node, own_node)?.start(&mut components, admin.clone());
+        node::cluster_objects::NodeObjects::new(&config.node, own_node)?
+            .start(&mut components, admin.clone());
         if !config.has_node {
             erased::spawn(async move {
                 if token_written.wait_for(|written| *written).await.is_ok() {

@@ -7,12 +7,13 @@ use anyhow::Result;
 use client::{Client, Selection};
 use component::Supervisor;
 use k8s_openapi::api::core::v1::Node;
-use node::{addons, dns_endpoints};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::settings::Part;
+use crate::config::{Config, Part};
+use crate::{addons, dns_endpoints};
 
+/// A server's task that maintains the accounts of the nodes' components, and the Service of cluster DNS.
 #[derive(Clone)]
 pub struct NodeObjects {
     /// The addresses of the DNS Service; `None` if cluster DNS is disabled.
@@ -22,7 +23,7 @@ pub struct NodeObjects {
 }
 
 impl NodeObjects {
-    pub fn new(node: &node::Config, own_node: Option<(String, Vec<IpAddr>)>) -> Result<NodeObjects> {
+    pub fn new(node: &Config, own_node: Option<(String, Vec<IpAddr>)>) -> Result<NodeObjects> {
         let dns = node.has(Part::ClusterDns).then(|| node.cluster_dns()).transpose()?;
         Ok(NodeObjects { dns, own_node })
     }
