@@ -22,10 +22,10 @@
 //! - The confined processes have no identity. Their events are recorded as the accounts `ingress` and
 //!   `cluster-dns`.
 //!
-//! On agents, each component has a certificate from a CSR that `server/approver` approved. All are read-only except
-//! the kubelet and flannel, which write as the node. The approver records the key of each join
-//! (`server/node_holders.rs`), and the API server then refuses the node's earlier certificates
-//! (`authentication/node_holder.rs`). An expired certificate can only be renewed (`server/returning_nodes.rs`).
+//! On agents, each component has a certificate from a CSR that the crate `node-approver` approved. All are read-only
+//! except the kubelet and flannel, which write as the node (`server/join_objects.rs` has their rights). The approver
+//! records the key of each join, and the API server then refuses the node's earlier certificates
+//! (`authentication/node_holder.rs`). An expired certificate can only be renewed (`node_approver::returning_nodes`).
 //!
 //! # Invariants
 //!

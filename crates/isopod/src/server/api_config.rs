@@ -195,6 +195,18 @@ pub fn write_kubeconfig(api: &ApiConfig, pki: &Pki) -> Result<()> {
 mod tests {
     use super::*;
 
+    /// The approver refuses these names to nodes.
+    #[test]
+    fn a_server_tells_the_others_the_names_that_the_user_has_added() {
+        let line = "--data-dir /nonexistent --node-ip 192.0.2.1 --tls-san api.example.com,192.0.2.7";
+        let config = crate::server::Config::of(line).unwrap();
+        let reported = membership::about::About::this_server(&config.membership).names;
+
+        for name in ["api.example.com", "192.0.2.7"].map(String::from) {
+            assert!(reported.contains(&name) && config.api.server_names().contains(&name), "{name}");
+        }
+    }
+
     #[tokio::test]
     async fn only_the_servers_own_certificate_is_a_front_proxy() {
         let directory = tempfile::tempdir().unwrap();

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::identities::{Elections, administrator, service_account_clients};
 use super::maintenance::{Reloader, with_signers};
-use super::{Config, approver, helm_chart, join_objects};
+use super::{Config, helm_chart, join_objects};
 
 /// Cluster-wide tasks that run on one server at a time, other than controllers and scheduler.
 #[derive(Clone)]
@@ -108,10 +108,16 @@ impl ForCluster {
             })
         });
 
-        let reserved = approver::Reserved::new(&self.config.node.cluster, &self.config.api.server_names());
+        let cluster = &self.config.node.cluster;
+        let reserved = node_approver::Reserved::new(
+            [&cluster.service_cidr[..], &cluster.cluster_cidr].concat(),
+            cluster.load_balancer_pool.iter().map(service_lb::Pool::addresses).collect(),
+            cluster.cluster_domain.clone(),
+            &self.config.api.server_names(),
+        );
         let claims = self.claims.clone();
         components.keep_running("node-approver", move |shutdown| {
-            approver::run(admin.clone(), reserved.clone(), claims.clone(), shutdown)
+            node_approver::run(admin.clone(), reserved.clone(), claims.clone(), shutdown)
         });
     }
 }

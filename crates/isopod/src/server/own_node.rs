@@ -13,6 +13,7 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube_apiserver::authentication::node_holder::Holder;
 use node::edge::Access;
 use node::{Clients, Node, kubelet_certificate};
+use node_approver::node_holders;
 use pki::Pki;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
@@ -77,7 +78,7 @@ pub(super) async fn keep_role(admin: Client, name: String, shutdown: Cancellatio
     loop {
         if !unlabelled.values().is_empty() {
             // An agent may have had the name before. A server's kubelet has no client certificate, and thus no key.
-            super::node_holders::record(&admin, &name, &Holder::since(jiff::Timestamp::now())).await;
+            node_holders::record(&admin, &name, &Holder::since(jiff::Timestamp::now())).await;
 
             // kubeadm's value is empty and k3s' is `true`. The administrator's choice holds for further servers.
             let servers =

@@ -273,7 +273,7 @@ impl Server<'_> {
         let mut components = Supervisor::default();
 
         let reloader = self.start_credentials(&mut components, api, &admin, loaded).await?;
-        super::returning_nodes::serve(&api.handle, local.clone(), api.shutdown.clone());
+        node_approver::returning_nodes::serve(&api.handle, local.clone(), api.shutdown.clone());
         let is_only_server = control_plane::start(
             &mut components,
             config,

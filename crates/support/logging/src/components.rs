@@ -74,6 +74,7 @@ pub const COMPONENTS: Table = &[
             "netlink",
             "netwatch",
             "node",
+            "node_approver",
             "pause_program",
             "pki",
             "pod_rules",

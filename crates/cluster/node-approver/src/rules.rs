@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use apimachinery::validation::is_dns1123_subdomain;
 use ipnet::IpNet;
@@ -67,18 +68,20 @@ pub struct Reserved {
     server_addresses: Vec<IpAddr>,
     /// Of services and pods.
     networks: Vec<IpNet>,
-    balancers: Vec<service_lb::Pool>,
+    balancers: Vec<RangeInclusive<IpAddr>>,
     cluster_domain: String,
 }
 
 impl Reserved {
-    pub fn new(cluster: &node::ClusterConfig, server_names: &BTreeSet<String>) -> Reserved {
-        let mut reserved = Reserved {
-            networks: [&cluster.service_cidr[..], &cluster.cluster_cidr].concat(),
-            balancers: cluster.load_balancer_pool.clone(),
-            cluster_domain: cluster.cluster_domain.clone(),
-            ..Reserved::default()
-        };
+    /// `networks` are the address ranges of Services and pods, and `balancers` are the load balancers' pools.
+    /// `server_names` are the names and addresses by which clients know this server.
+    pub fn new(
+        networks: Vec<IpNet>,
+        balancers: Vec<RangeInclusive<IpAddr>>,
+        cluster_domain: String,
+        server_names: &BTreeSet<String>,
+    ) -> Reserved {
+        let mut reserved = Reserved { networks, balancers, cluster_domain, ..Reserved::default() };
         server_names.iter().for_each(|name| reserved.add_server(name));
         reserved
     }
@@ -120,7 +123,7 @@ impl Reserved {
     fn has_address(&self, address: IpAddr) -> bool {
         self.server_addresses.contains(&address)
             || self.networks.iter().any(|network| network.contains(&address))
-            || self.balancers.iter().any(|pool| pool.contains(address))
+            || self.balancers.iter().any(|pool| pool.contains(&address))
             || address.is_loopback()
             || address.is_unspecified()
             || address.is_multicast()

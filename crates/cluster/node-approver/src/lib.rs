@@ -1,8 +1,15 @@
-//! Approves or denies node CSRs: a bootstrap token can add a new node but never impersonate a running one or a server,
-//! and a node gets certificates only for itself. `rules` decides; this module gathers what it needs.
+//! Approves or denies the nodes' certificate signing requests (CSRs). A bootstrap token can add a new node, but can never
+//! impersonate a running node or a server, and a node gets certificates only for itself.
+//!
+//! [`run`] gathers the facts about each request, and `rules` decides. [`node_holders`] records the key of each join, so
+//! that the API server refuses the node's earlier certificates. [`returning_nodes`] renews an expired certificate.
 //!
 //! Renewals of a node's own client certificate are approved by upstream's standard CSR approver.
 
+#![forbid(unsafe_code)]
+
+pub mod node_holders;
+pub mod returning_nodes;
 mod rules;
 
 use std::net::IpAddr;
@@ -24,7 +31,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use x509::Request;
 
-use super::node_holders;
 pub use rules::Reserved;
 use rules::{Decision, Wanted};
 
@@ -237,10 +243,8 @@ mod tests {
 
     #[test]
     fn no_node_gets_a_name_that_only_another_server_has() {
-        let config = crate::server::Config::of(
-            "--data-dir /nonexistent --node-ip 192.0.2.1 --tls-san api.example.com,192.0.2.7",
-        );
-        let about = membership::about::About::this_server(&config.unwrap().membership);
+        let names = ["api.example.com", "192.0.2.7"].map(String::from).to_vec();
+        let about = membership::about::About { names, ..Default::default() };
         let mut reserved = Reserved::default();
         add_member(&members::Server { about, ..members::Server::default() }, &mut reserved);
         for (name, address, is_denied) in
@@ -258,8 +262,8 @@ mod tests {
     async fn the_names_of_a_stopped_server_are_reserved_until_it_is_removed() {
         let servers = two_servers::TwoServers::start().await;
         let [a, b] = &servers.claims;
-        let config = crate::server::Config::of("--node-name b --node-ip 192.0.2.2 --tls-san api.example.com");
-        b.set(Subject::Names, &config.unwrap().api.server_names()).await.unwrap();
+        let names = std::collections::BTreeSet::from(["b", "192.0.2.2", "api.example.com"].map(String::from));
+        b.set(Subject::Names, &names).await.unwrap();
         let is_denied = async || {
             let (mut reserved, mut names) = (Reserved::default(), x509::AlternativeNames::default());
             add_servers(&servers.admin, a, &mut reserved).await.unwrap();
