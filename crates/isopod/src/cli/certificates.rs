@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use agent::certificates::Identity;
 use anyhow::{Context, Result, bail, ensure};
+use credentials::{Key, Request, control};
 use jiff::Timestamp;
 use pki::certificate;
 use terminal::{Consent, Output, Steps, print_line};
 
 use crate::cli::installation::Installation;
 use crate::cli::key_change::KeyChange;
-use crate::server::credentials::{Key, Request, control};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {

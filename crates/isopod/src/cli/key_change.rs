@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
+use credentials::{Key, Request, control};
 use pki::authority::Authority;
 use pki::files::{CLIENT_CA, Locked};
 use pki::holders::Holders;
 use terminal::{Consent, Steps, print_line};
 
 use crate::cli::installation::Installation;
-use crate::server::credentials::{Key, Request, control};
 
 pub enum KeyChange {
     Rotate(Vec<Key>),

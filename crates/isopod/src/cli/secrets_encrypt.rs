@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+use credentials::{Request, control};
 use secrets_encryption::{Command as Action, has_settled_key};
 use terminal::{Consent, Output, Steps, print_line};
 
 use crate::cli::installation::Installation;
 use crate::cli::key_change::KeyChange;
-use crate::server::credentials::{Request, control};
 
 const STATUS_WITHIN: Duration = Duration::from_secs(10);
 

@@ -13,7 +13,6 @@ pub mod cluster_flags;
 mod cluster_tasks;
 mod config;
 mod control_plane;
-pub mod credentials;
 mod datastore_id;
 mod earlier_secrets;
 mod evidence;

@@ -30,7 +30,7 @@ use super::history::Recording;
 use super::identities::{Elections, administrator};
 use super::maintenance::{self, Configure, Loaded, Reloader};
 use super::shared_settings::SharedSettings;
-use super::{Config, Datastore, acme, api_vip, control_plane, credentials, own_node, routes, store};
+use super::{Config, Datastore, acme, api_vip, control_plane, own_node, routes, store};
 
 const INFORMER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -357,16 +357,20 @@ impl Server<'_> {
         let engine = self.opened.engine.clone();
         let secrets = Secrets::new(&config.data_dir, api.handle.clone(), engine, api.manages_encryption)?;
 
+        let reloading = reloader.clone();
         let running = credentials::Running {
             secrets: secrets.clone(),
             node_name: self.config.name.clone(),
             url: config.api.public_url(),
             admin: admin.kube(),
-            reloader: reloader.clone(),
+            reload: Box::new(move || {
+                let reloader = reloading.clone();
+                async move { reloader.reload().await }.boxed()
+            }),
             seen_administrators: api.handle.seen_administrators(),
         };
 
-        start_keys(components, &config.data_dir, &self.keyring, running);
+        start_keys(components, &config.data_dir, &self.keyring, reloader.clone(), running);
 
         if config.requires_secrets_encryption {
             secrets.require(&self.keyring).await?;
@@ -488,15 +492,15 @@ fn start_keys(
     components: &mut Supervisor,
     data_dir: &Path,
     keyring: &Arc<Keyring>,
+    reloader: Arc<Reloader>,
     running: credentials::Running,
 ) {
-    let reloader = running.reloader.clone();
+    let reloading = reloader.clone();
     keyring.on_change(Box::new(move || {
-        let reloader = reloader.clone();
+        let reloader = reloading.clone();
         async move { reloader.reload().await }.boxed()
     }));
 
-    let reloader = running.reloader.clone();
     components.keep_running("maintenance", move |shutdown| maintenance::run(reloader.clone(), shutdown));
     let secrets = running.secrets.clone();
     keyring.on_change(Box::new(move || secrets.clone().apply().boxed()));

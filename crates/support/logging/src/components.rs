@@ -58,6 +58,7 @@ pub const COMPONENTS: Table = &[
             "compose",
             "compose_init",
             "console",
+            "credentials",
             "data_dir",
             "erased",
             "evidence",

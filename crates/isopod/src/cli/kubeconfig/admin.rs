@@ -1,10 +1,10 @@
 //! The administrator's kubeconfig, as the commands hand it out.
 
 use anyhow::{Context, Result, anyhow};
+use credentials::{Request, control};
 use terminal::note;
 
 use crate::cli::installation::Installation;
-use crate::server::credentials::{Request, control};
 
 /// A kubeconfig like the server's own, but with a certificate that is listed with `label` and can be revoked by itself.
 ///

@@ -1,6 +1,9 @@
 //! The kubeconfigs of colleagues, which the server on this machine issues and revokes.
 
 use anyhow::{Result, ensure};
+use credentials::node_access::NodeAccess;
+use credentials::users::Wanted;
+use credentials::{Request, control};
 use jiff::Timestamp;
 use pki::files::Locked;
 use pki::holders::{Holders, User};
@@ -8,9 +11,6 @@ use serde_json::json;
 use terminal::{Consent, Output, Steps, command, note, print_line};
 
 use crate::cli::installation::Installation;
-use crate::server::credentials::node_access::NodeAccess;
-use crate::server::credentials::users::Wanted;
-use crate::server::credentials::{Request, control};
 
 pub async fn issue(installation: &Installation, wanted: Wanted) -> Result<String> {
     let data_dir = installation.data_dir()?;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::builder::NonEmptyStringValueParser;
+use credentials::users::Wanted;
 use serde_json::Value;
 use terminal::{Consent, Output};
 
 use self::export::Export;
 use crate::cli::installation::Installation;
-use crate::server::credentials::users::Wanted;
 
 const TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 

@@ -1,6 +1,9 @@
 //! Rotates and revokes credentials on all servers, and gives colleagues limited access.
 //!
-//! A command sends a [`Request`] to the server on its machine ([`control`]), which performs it in steps of the keyring.
+//! A command sends a [`Request`] to the server on its machine, through the socket of [`control`]. That server's
+//! [`Operator`] performs the request in steps, and `pki::keyring` takes each step to all servers.
+
+#![forbid(unsafe_code)]
 
 pub mod control;
 pub mod node_access;
@@ -11,12 +14,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use futures::future::BoxFuture;
 use kube_apiserver::authentication::trust::SeenAdministrators;
 use pki::keyring::{Change, Keyring};
 use secrets_encryption::Secrets;
 use serde::{Deserialize, Serialize};
-
-use crate::server::maintenance::Reloader;
 
 /// What can be rotated and revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,12 +77,14 @@ pub struct Operator {
     pub running: Option<Running>,
 }
 
+/// The parts of a running server that requests need.
 pub struct Running {
     pub node_name: String,
     /// Where other machines reach this server.
     pub url: String,
     pub admin: kube::Client,
-    pub reloader: Arc<Reloader>,
+    /// Makes the server use the keys on its disk, after it has reissued the certificates that are missing or due.
+    pub reload: Box<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>,
     pub secrets: Arc<Secrets>,
     pub seen_administrators: SeenAdministrators,
 }
@@ -89,7 +93,7 @@ impl Operator {
     /// Returns what to tell the user.
     pub async fn perform(&self, request: &Request) -> Result<String> {
         match request {
-            Request::Reload => self.running()?.reloader.reload().await.map(|()| String::new()),
+            Request::Reload => (self.running()?.reload)().await.map(|()| String::new()),
             Request::Rotate { keys } => rotation::rotate(self, keys).await,
             Request::Revoke { keys, force } => rotation::revoke(self, keys, *force).await,
             Request::RotateToken { new } => rotation::token(self, new.as_deref()).await,

@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(export("laptop").await, first);
         assert_eq!(export("desktop").await.len(), 2);
 
-        super::super::rotation::rotate(&operator, &[super::super::Key::Ca]).await.unwrap();
+        crate::rotation::rotate(&operator, &[crate::Key::Ca]).await.unwrap();
         let renewed = export("laptop").await.pop().unwrap();
         assert!(renewed.credential == first[0].credential && renewed.issuer != first[0].issuer);
 
