@@ -59,67 +59,143 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let ephemeral: Vec<Container> = spec::ephemeral_containers(pod).iter().map(spec::as_container).collect();
     let ephemeral = container_statuses(i, Kind::Ephemeral, &ephemeral, false);
 
-    let old_phase = i.old.phase.as_deref().unwrap_or("Pending");
-    let is_refused = i.verdict.is_some() || old_phase == "Failed";
+    let is_refused = i.verdict.is_some() || old_phase(i) == "Failed";
     if is_refused && i.observed.instances.is_empty() && i.old.container_statuses.is_none() {
         // A rejected pod has no containers to report.
         init.clear();
         main.clear();
     }
+
+    let reset = unfinished_reset(i);
+    let phase = phase_with_restarts(i, phase(pod, &init, &main, i.terminating), reset);
     let running = |s: &ContainerStatus| s.state.as_ref().is_some_and(|s| s.running.is_some());
     let any_running = init.iter().chain(&main).any(running);
-    let mut phase = phase(pod, &init, &main, i.terminating);
+    let ReportedPhase { phase, reason, message } = reported_phase(i, phase, any_running);
 
-    let could_reset = spec::could_restart_all(pod);
-    let reset = if could_reset { last_reset(pod, i.observed) } else { 0 };
+    let ended = is_terminal(phase);
+    if ended && i.terminating {
+        give_up(&mut init, &mut main);
+    }
+
+    let conditions = pod_conditions(i, &init, &main, phase, reset.is_some());
+    let ips = pod_ips(i, ended);
+    let allocated = allocated_resources(pod);
+    let requests = allocated.requests.clone();
+    // The pod has its old resources until a resize is applied.
+    let resources = i.resize.and_then(|_| i.old.resources.clone()).unwrap_or(allocated);
+
+    let some = |v: Vec<ContainerStatus>| Some(v).filter(|v| !v.is_empty());
+    PodStatus {
+        phase: Some(phase.to_owned()),
+        reason,
+        message,
+        conditions: Some(conditions),
+        container_statuses: some(main),
+        init_container_statuses: some(init),
+        ephemeral_container_statuses: some(ephemeral),
+        host_ip: i.host_ips.first().cloned(),
+        host_ips: Some(i.host_ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect::<Vec<_>>())
+            .filter(|v| !v.is_empty()),
+        pod_ip: ips.first().cloned(),
+        pod_ips: Some(ips.into_iter().map(|ip| PodIP { ip }).collect::<Vec<_>>()).filter(|v| !v.is_empty()),
+        start_time: i.old.start_time.clone().or(Some(Time(whole(i.now)))),
+        qos_class: Some(spec::qos(pod).name().to_owned()),
+        observed_generation: pod.metadata.generation,
+        resources: Some(resources),
+        allocated_resources: requests,
+        nominated_node_name: i.old.nominated_node_name.clone(),
+        resize: i.old.resize.clone(),
+        resource_claim_statuses: i.old.resource_claim_statuses.clone(),
+        extended_resource_claim_status: i.old.extended_resource_claim_status.clone(),
+        node_allocatable_resource_claim_statuses: i.old.node_allocatable_resource_claim_statuses.clone(),
+        volume_health: None,
+    }
+}
+
+/// The phase in the pod's current API status, or `Pending` if that status has none.
+fn old_phase<'a>(i: &Inputs<'a>) -> &'a str {
+    i.old.phase.as_deref().unwrap_or("Pending")
+}
+
+fn is_terminal(phase: &str) -> bool {
+    matches!(phase, "Failed" | "Succeeded")
+}
+
+/// Identifies the `RestartAllContainers` action that is in progress, as [`last_reset`] does. `None` if there was no
+/// such action, or if no container's newest instance predates it.
+fn unfinished_reset(i: &Inputs<'_>) -> Option<i64> {
+    let pod = i.pod;
+    let reset = if spec::could_restart_all(pod) { last_reset(pod, i.observed) } else { 0 };
     let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
     let mut newest = containers.filter_map(|c| i.observed.newest(&c.name));
-    let resetting = reset > 0 && newest.any(|run| is_past(run, reset));
-    if resetting && !i.terminating && matches!(phase, "Failed" | "Succeeded") {
-        // Containers stopped for this reason have not failed.
-        phase = if old_phase == "Pending" { "Pending" } else { "Running" };
-    }
-    let mut init_runs = spec::init_containers(pod).iter().filter_map(|c| i.observed.newest(&c.name));
-    if resetting
-        && phase == "Succeeded"
-        && init_runs.any(|run| run.ran_out_of_memory() && !is_past(run, reset))
-    {
-        // The exit codes of the main containers are from before the restart.
-        phase = "Failed";
+    (reset > 0 && newest.any(|run| is_past(run, reset))).then_some(reset)
+}
+
+/// Corrects the `phase` that the containers' exit codes give, for restarts that those codes do not show: the restart
+/// of all containers (`reset`, from [`unfinished_reset`]), and the restart of an interrupted container.
+fn phase_with_restarts(i: &Inputs<'_>, mut phase: &'static str, reset: Option<i64>) -> &'static str {
+    let pod = i.pod;
+    if let Some(reset) = reset {
+        if !i.terminating && is_terminal(phase) {
+            // Containers that were stopped for the restart of all containers have not failed.
+            phase = if old_phase(i) == "Pending" { "Pending" } else { "Running" };
+        }
+        let mut init_runs = spec::init_containers(pod).iter().filter_map(|c| i.observed.newest(&c.name));
+        if phase == "Succeeded" && init_runs.any(|run| run.ran_out_of_memory() && !is_past(run, reset)) {
+            // The exit codes of the main containers are from before the restart.
+            phase = "Failed";
+        }
     }
 
     let is_restarted = |c: &Container| i.observed.newest(&c.name).is_some_and(|run| run.is_restarted(pod, c));
-    if matches!(phase, "Failed" | "Succeeded")
-        && !i.terminating
-        && spec::spec(pod).containers.iter().any(is_restarted)
-    {
-        // One exited because it was interrupted.
+    if is_terminal(phase) && !i.terminating && spec::spec(pod).containers.iter().any(is_restarted) {
+        // A container exited only because it was interrupted, and will run again.
         phase = "Running";
     }
+    phase
+}
 
+/// The values for the `phase`, `reason` and `message` fields of a pod's status.
+struct ReportedPhase {
+    phase: &'static str,
+    reason: Option<String>,
+    message: Option<String>,
+}
+
+/// Decides which phase to report, given the `phase` of the containers. A verdict (such as an eviction) fails the pod,
+/// a terminal phase in the API is kept, and a new terminal phase waits until the pod has stopped.
+fn reported_phase(i: &Inputs<'_>, mut phase: &'static str, any_running: bool) -> ReportedPhase {
     let (mut reason, mut message) = (None, None);
     if let Some(verdict) = i.verdict {
         phase = "Failed";
         reason = Some(verdict.reason.clone());
         message = Some(verdict.message.clone());
     }
-    if matches!(old_phase, "Failed" | "Succeeded") {
+
+    let old_phase = old_phase(i);
+    if is_terminal(old_phase) {
         // A terminal phase and its reason never change.
         phase = if old_phase == "Failed" { "Failed" } else { "Succeeded" };
         if reason.is_none() {
             (reason, message) = (i.old.reason.clone(), i.old.message.clone());
         }
-    } else if matches!(phase, "Failed" | "Succeeded") && (any_running || i.holds_resources) {
+    } else if is_terminal(phase) && (any_running || i.holds_resources) {
         // A terminal phase is reported only after every container has exited.
         phase = if old_phase == "Pending" { "Pending" } else { "Running" };
         (reason, message) = (i.old.reason.clone(), i.old.message.clone());
     }
+    ReportedPhase { phase, reason, message }
+}
 
-    let ended = matches!(phase, "Failed" | "Succeeded");
-    if ended && i.terminating {
-        give_up(&mut init, &mut main);
-    }
-
+/// Computes all conditions of a pod. `resetting` is true while `RestartAllContainers` is in progress.
+fn pod_conditions(
+    i: &Inputs<'_>,
+    init: &[ContainerStatus],
+    main: &[ContainerStatus],
+    phase: &str,
+    resetting: bool,
+) -> Vec<PodCondition> {
+    let pod = i.pod;
     let mut conditions = Conditions { inputs: i, list: vec![] };
     let obstacle = match i.observed.sandboxes.first() {
         None => "no pod sandbox exists",
@@ -127,10 +203,10 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         Some(_) => "",
     };
     conditions.put("PodReadyToStartContainers", obstacle.is_empty(), "", obstacle.to_owned());
-    let (status, why, text) = initialized(pod, &init, &main, phase);
+    let (status, why, text) = initialized(pod, init, main, phase);
     conditions.put("Initialized", status, why, text);
 
-    let ready = containers_ready(pod, &init, &main, phase);
+    let ready = containers_ready(pod, init, main, phase);
     let gates = readiness_gates(pod, i.old);
     if !ready.0 || gates.is_empty() {
         conditions.put("Ready", ready.0, ready.1, ready.2.clone());
@@ -140,7 +216,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     conditions.put("ContainersReady", ready.0, ready.1, ready.2);
     conditions.put("PodScheduled", true, "", String::new());
 
-    if could_reset {
+    if spec::could_restart_all(pod) {
         let (why, text) = match (phase, resetting) {
             ("Succeeded", _) => ("PodCompleted", ""),
             ("Failed", _) => ("PodFailed", ""),
@@ -151,16 +227,8 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         conditions.put("AllContainersRestarting", running, why, text.to_owned());
     }
 
-    if i.verdict.is_some_and(|v| v.disruption) {
-        let text = i.verdict.map(|v| v.message.clone()).unwrap_or_default();
-        conditions.put("DisruptionTarget", true, "TerminationByKubelet", text);
-    } else if i.shutting_down
-        && !matches!(old_phase, "Failed" | "Succeeded")
-        && spec::spec(pod).restart_policy.as_deref() == Some("Never")
-        && i.observed.instances.iter().any(|run| run.running() || run.interrupted)
-    {
-        // This pod does not restart after the boot, and its Job need not count that as a failure.
-        conditions.put("DisruptionTarget", true, "TerminationByKubelet", "The node is shutting down.".into());
+    if let Some(message) = disruption_message(i) {
+        conditions.put("DisruptionTarget", true, "TerminationByKubelet", message);
     }
     if let Some((reason, message)) = i.resize_pending {
         conditions.put("PodResizePending", true, reason, message.clone());
@@ -177,16 +245,37 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
             list.push(foreign.clone());
         }
     }
+    list
+}
 
-    let ips: Vec<String> = if spec::host_network(pod) {
+/// The message of the `DisruptionTarget` condition. `None` if the kubelet does not disrupt the pod.
+fn disruption_message(i: &Inputs<'_>) -> Option<String> {
+    if let Some(verdict) = i.verdict.filter(|verdict| verdict.disruption) {
+        return Some(verdict.message.clone());
+    }
+
+    // This pod does not restart after the boot, and its Job need not count that as a failure.
+    let ends_with_shutdown = i.shutting_down
+        && !is_terminal(old_phase(i))
+        && spec::spec(i.pod).restart_policy.as_deref() == Some("Never")
+        && i.observed.instances.iter().any(|run| run.running() || run.interrupted);
+    ends_with_shutdown.then(|| "The node is shutting down.".to_owned())
+}
+
+/// The pod's IP addresses. A pod that has `ended` or is terminating keeps its reported addresses after its sandbox
+/// has stopped.
+fn pod_ips(i: &Inputs<'_>, ended: bool) -> Vec<String> {
+    if spec::host_network(i.pod) {
         i.host_ips.to_vec()
     } else if i.observed.ips().is_empty() && (ended || i.terminating) {
         i.old.pod_ips.iter().flatten().map(|p| p.ip.clone()).collect()
     } else {
         i.observed.ips().to_vec()
-    };
+    }
+}
 
-    let some = |v: Vec<ContainerStatus>| Some(v).filter(|v| !v.is_empty());
+/// The total requests of a pod's spec, and its total CPU and memory limits.
+fn allocated_resources(pod: &Pod) -> ResourceRequirements {
     let some_amounts = |amounts: BTreeMap<String, Quantity>| Some(amounts).filter(|a| !a.is_empty());
     let requests = Asks::of(pod, |r| r.requests.as_ref()).total().to_typed();
     let totals = crate::model::totals::pod_totals(pod);
@@ -195,38 +284,10 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         memory: totals.memory_limit.unwrap_or(0),
         ..pod_rules::Resources::default()
     };
-    let allocated = ResourceRequirements {
+    ResourceRequirements {
         claims: None,
-        requests: some_amounts(requests.clone()),
+        requests: some_amounts(requests),
         limits: some_amounts(limits.to_typed()),
-    };
-    // The pod has its old resources until a resize is applied.
-    let resources = i.resize.and_then(|_| i.old.resources.clone()).unwrap_or(allocated);
-
-    PodStatus {
-        phase: Some(phase.to_owned()),
-        reason,
-        message,
-        conditions: Some(list),
-        container_statuses: some(main),
-        init_container_statuses: some(init),
-        ephemeral_container_statuses: some(ephemeral),
-        host_ip: i.host_ips.first().cloned(),
-        host_ips: Some(i.host_ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect::<Vec<_>>())
-            .filter(|v| !v.is_empty()),
-        pod_ip: ips.first().cloned(),
-        pod_ips: Some(ips.into_iter().map(|ip| PodIP { ip }).collect::<Vec<_>>()).filter(|v| !v.is_empty()),
-        start_time: i.old.start_time.clone().or(Some(Time(whole(i.now)))),
-        qos_class: Some(spec::qos(pod).name().to_owned()),
-        observed_generation: pod.metadata.generation,
-        resources: Some(resources),
-        allocated_resources: some_amounts(requests),
-        nominated_node_name: i.old.nominated_node_name.clone(),
-        resize: i.old.resize.clone(),
-        resource_claim_statuses: i.old.resource_claim_statuses.clone(),
-        extended_resource_claim_status: i.old.extended_resource_claim_status.clone(),
-        node_allocatable_resource_claim_statuses: i.old.node_allocatable_resource_claim_statuses.clone(),
-        volume_health: None,
     }
 }
 
