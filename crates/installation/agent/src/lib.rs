@@ -4,7 +4,8 @@
 //! and the cluster's settings, and runs the node's components. Later starts need no token. This state is persisted, so
 //! the node also starts while no server is reachable.
 //!
-//! `published` is the format in which it gets the cluster's settings.
+//! `published` is the format in which it gets the cluster's settings. [`kubelet_certificates`] gets and renews the
+//! certificates of a kubelet that runs without an agent.
 //!
 //! # Invariants
 //!
@@ -18,6 +19,7 @@ mod cluster;
 mod components;
 mod connection;
 mod failover;
+pub mod kubelet_certificates;
 mod member;
 pub mod published;
 mod rejoin;

@@ -6,13 +6,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use agent::kubelet_certificates;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use host::heap;
 use host::process::shutdown_on_signal;
 
 use crate::cli::api_connection::{Connection, connect};
-use crate::cli::kubelet_certificates;
 use crate::server::apiserver;
 use crate::settings::FlagValues;
 
@@ -101,7 +101,9 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
             config.trash_retention = trash_retention;
             flags.apply(&mut config)?;
             config.flag_values = flag_values;
-            let client = kubelet_certificates::connect(&flags, &mut config, &shutdown).await?;
+            let without_rotation = connect(flags.kubeconfig.as_deref(), "kubelet");
+            let client =
+                kubelet_certificates::connect(&flags, &mut config, without_rotation, &shutdown).await?;
             if config.container_runtime_endpoint.is_none() {
                 config.on_runtime_ready = Some(node::pause::importer());
             }

@@ -27,7 +27,6 @@ mod installation;
 mod key_change;
 mod kubeconfig;
 mod kubectl_version;
-mod kubelet_certificates;
 mod local_cluster;
 mod log_level;
 mod node_check;

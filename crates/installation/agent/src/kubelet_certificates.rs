@@ -1,5 +1,6 @@
-//! TLS bootstrapping and certificate rotation for a standalone kubelet, with the file names of upstream's kubelet and
-//! kubeadm.
+//! Requests and rotates the certificates of a standalone kubelet (`isopod kubelet`), by Kubernetes' TLS bootstrapping.
+//! The files have the names that upstream's kubelet and kubeadm use. An agent's certificates are in
+//! [`crate::certificates`].
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,8 +14,6 @@ use kube::api::Api;
 use kube::config::{AuthInfo, Context as KubeContext, Kubeconfig, NamedAuthInfo, NamedCluster, NamedContext};
 use pki::Subject;
 use tokio_util::sync::CancellationToken;
-
-use crate::cli::api_connection;
 
 /// An administrator may have to approve a request.
 const ISSUED_WITHIN: Duration = Duration::from_secs(15 * 60);
@@ -35,10 +34,11 @@ struct KubeletCertificates {
 }
 
 /// Builds the kubelet's client from its flags and configuration. If they enable it, requests certificates and rotates
-/// them until `shutdown`.
+/// them until `shutdown`. `connect_without_rotation` is awaited only if the client certificate is not rotated.
 pub async fn connect(
     flags: &kubelet::Flags,
     config: &mut kubelet::Config,
+    connect_without_rotation: impl Future<Output = Result<Client>>,
     shutdown: &CancellationToken,
 ) -> Result<Client> {
     let certificates = KubeletCertificates {
@@ -53,13 +53,13 @@ pub async fn connect(
 
     let client = match (flags.kubeconfig.as_deref(), config.rotate_certificates) {
         (Some(kubeconfig), true) => certificates.rotating_client(kubeconfig, shutdown).await?,
-        (kubeconfig, rotates) => {
+        (_, rotates) => {
             if rotates {
                 tracing::warn!(
                     "the kubelet's client certificate will not be renewed, because --kubeconfig is not set"
                 );
             }
-            api_connection::connect(kubeconfig, "kubelet").await?
+            connect_without_rotation.await?
         }
     };
 
