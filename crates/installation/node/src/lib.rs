@@ -19,6 +19,7 @@ pub mod network;
 mod own_faults;
 pub mod pause;
 pub mod pod_logs;
+pub mod readiness;
 pub mod requirements;
 mod resolvers;
 mod runtime_classes;

@@ -14,7 +14,7 @@ use terminal::{Consent, note, print_line};
 
 use crate::cli::down_plan::Teardown;
 use crate::cli::installation::{Installation, Local, Outage, Role, Scope};
-use crate::cli::{impact, local_cluster, rehearsal};
+use crate::cli::{impact, rehearsal};
 use crate::settings::ClusterPaths;
 
 pub const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
@@ -88,7 +88,10 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     // What a stopped cluster has left behind is cleaned up without a question.
     let consent = Consent { yes: options.consent.yes || teardown.is_harmless(), ..options.consent };
     let act = async || match &local.plan {
-        Some(plan) => local_cluster::down(plan, &paths.kubeconfig, options).await,
+        Some(plan) => {
+            let options = local_cluster::DownOptions { purge: options.purge, force: options.force };
+            local_cluster::down(plan, &paths.kubeconfig, options).await
+        }
         None => end_machine(&paths, record.as_ref(), &role, options).await,
     };
     let check = async |_: &()| teardown.check_outcome(local);

@@ -12,10 +12,11 @@ use anyhow::{Context, Result, bail};
 use host::run_dir::{self, Progress, Record};
 use host::{process, unit};
 use k8s_openapi::api::core::v1::Node;
+use node::readiness::{client_of, is_ready};
 use terminal::{command, print_line, shell_word};
 
 use crate::cli::installation::{Installation, Local, is_under_sudo};
-use crate::cli::{kubectl_version, local_cluster, node_check, rehearsal, status};
+use crate::cli::{kubectl_version, node_check, rehearsal, status};
 use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly};
 use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
 
@@ -59,8 +60,10 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
             kubeconfig: flags.write_kubeconfig.clone(),
             api_port: flags.https_listen_port,
             publish: flags.publish.clone(),
+            pass_flags: secret_flags::pass,
         };
-        let not_running = local_cluster::up(&config, plan, given).await?;
+        let nodes = local_cluster::up(&config, plan, given).await?;
+        let not_running = node_check::pods::not_running(&client_of(&config.kubeconfig).await?, &nodes).await;
         keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given))?;
         warn(settings.lost_at_next_start(&lasting(given)));
         return conclude(flags, settings, not_running).await;
@@ -358,11 +361,6 @@ async fn answers(flags: &ServerFlags, settings: &Settings, pid: i32) -> Result<(
     finish(flags, settings).await
 }
 
-/// A client with the kubeconfig that a server has just written.
-pub async fn client_of(kubeconfig: &Path) -> Result<kube::Client> {
-    Ok(client::connect(client::kubeconfig::config(client::kubeconfig::read(kubeconfig)?).await?)?)
-}
-
 /// False if new nodes are not Ready until the user has started a network plugin, or a controller manager that gives
 /// them their pod CIDRs.
 fn nodes_become_ready(flags: &ServerFlags) -> bool {
@@ -378,7 +376,7 @@ async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
     }
     let name = flags.node_name()?;
     let node = kube::Api::<Node>::all(client).get_opt(&name).await?;
-    Ok((!node.as_ref().is_some_and(status::is_ready)).then(|| format!("node {name} is not Ready")))
+    Ok((!node.as_ref().is_some_and(is_ready)).then(|| format!("node {name} is not Ready")))
 }
 
 /// Shows that the node works, and how to reach the cluster.
@@ -405,8 +403,7 @@ async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         let tried = async {
             let object = kube::Api::<Node>::all(client.clone()).get_opt(&node.name).await?;
             // Without flannel, it is not Ready until the user has installed a network plugin.
-            let problems =
-                object.iter().filter(|node| status::is_ready(node)).flat_map(node_check::conditions);
+            let problems = object.iter().filter(|node| is_ready(node)).flat_map(node_check::conditions);
             let problems: Vec<String> = problems.collect();
             anyhow::ensure!(problems.is_empty(), "{}", problems.join("; "));
             node_check::try_pod(&flags.run_dir, &flags.disable, &record, &client, SERVICE_WITHIN).await

@@ -67,6 +67,7 @@ pub const COMPONENTS: Table = &[
             "import",
             "in_process",
             "joining",
+            "local_cluster",
             "logging",
             "machine",
             "manifests",

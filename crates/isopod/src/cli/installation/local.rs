@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use host::run_dir::{self, Record};
+use local_cluster::Plan;
 use pki::certificate::blocks;
 use terminal::{CommandLine, command};
 
 use super::choice::Choice;
-use crate::cli::local_cluster::Plan;
 use crate::settings::{ClusterPaths, Origin, Settings, Unread};
 
 /// A cluster of this machine, which need not run or exist.

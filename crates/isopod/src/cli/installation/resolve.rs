@@ -8,10 +8,10 @@ use std::slice;
 use super::choice::{Choice, UserFiles};
 use super::local::{Relation, is_same_path, may_exist};
 use super::{Installation, Local, Need, Outage, Scope};
-use crate::cli::local_cluster::Plan;
 use crate::settings::{Origin, RUN_DIR, Settings};
 use host::run_dir::{self, Record};
 use host::witness;
+use local_cluster::Plan;
 
 /// The flags that choose among the clusters of this machine.
 pub(super) const LOCAL_SELECTORS: [&str; 4] = ["name", "data-dir", "run-dir", "config"];

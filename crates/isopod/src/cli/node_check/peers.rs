@@ -7,9 +7,9 @@ use host::run_dir::{self, Record};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 use liveness::Survey;
+use node::readiness::is_ready;
 
 use super::Finding;
-use crate::cli::status::is_ready;
 use crate::settings::{Part, flannel_files};
 
 /// Finds nothing where flannel is not the node's network.

@@ -10,11 +10,12 @@ use kube::ResourceExt as _;
 use kube::api::ListParams;
 use membership::members::Server;
 use membership::version::{SERVER_LABEL, skew_of_machine};
+use node::readiness::is_ready;
 use serde::Serialize;
 
 use super::redundancy::Redundancy;
 use super::releases::{self, Release};
-use super::{is_ready, print_details, print_section, summary};
+use super::{print_details, print_section, summary};
 use crate::cli::installation::Local;
 use crate::cli::node_check::{self, Finding};
 use crate::cli::{backup, secrets_encrypt, volume};

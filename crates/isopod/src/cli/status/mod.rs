@@ -20,7 +20,6 @@ use std::time::Duration;
 use admin_api::Request;
 use anyhow::{Context, Result, anyhow, ensure};
 use health::Report;
-use k8s_openapi::api::core::v1::Node;
 use serde::Serialize;
 use terminal::{Output, print_line, printable};
 use tokio::time::timeout;
@@ -314,11 +313,6 @@ async fn read_config(path: &Path) -> Result<kube::Config> {
         anyhow!("{error}. Is the cluster up (isopod up), and are you allowed to read it?")
     })?;
     Ok(client::kubeconfig::config(kubeconfig).await?)
-}
-
-pub fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
-    conditions.iter().any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 /// Prints the first line beside the label, and the others below it.

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use anyhow::{Context, Result};
 
-use crate::settings::publish::{Port, PortOrNone};
+use crate::publish::{Port, PortOrNone};
 
 /// The ports that `--publish` asks for. Fails for one that a program has, since the rules would take its connections.
 pub fn wanted(publish: &[PortOrNone]) -> Result<Vec<Port>> {
@@ -57,14 +57,14 @@ pub fn chains(ports: &[Port], link: &str, node: Ipv4Addr) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::flags_of;
+    use crate::publish::parse;
 
     #[test]
     fn a_port_that_a_program_listens_on_is_not_published() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let error = wanted(&flags_of(&format!("--publish {address}:80")).publish).unwrap_err();
+        let error = wanted(&[parse(&format!("{address}:80")).unwrap()]).unwrap_err();
         assert_eq!(error.to_string(), format!("--publish: cannot use {address}"));
-        assert!(wanted(&flags_of("--publish none").publish).unwrap().is_empty());
+        assert!(wanted(&[parse("none").unwrap()]).unwrap().is_empty());
     }
 }

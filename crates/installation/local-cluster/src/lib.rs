@@ -1,6 +1,14 @@
-//! `isopod up --nodes N`: a multi-node cluster on one host. Each machine is a set of namespaces running a server or an
-//! agent. All attach to one switch, which connects to an interface of the host.
+//! Starts and stops a cluster of several nodes on one host, for `isopod up --nodes N`.
+//!
+//! Each node's machine is a set of Linux namespaces, in which a server or an agent runs. All machines attach to one
+//! switch, which connects to an interface of the host. The [`Plan`] records the machines' names, addresses and
+//! directories.
 
+pub mod publish;
+mod published_ports;
+mod shared_registries;
+
+use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
 use std::ffi::OsString;
 use std::fs::OpenOptions;
@@ -19,12 +27,13 @@ use host::{dns_relay, process, purge, run_dir};
 use ipnet::IpNet;
 use joining::node_token;
 use k8s_openapi::api::core::v1::Node;
+use node::config::{Part, join};
+use node::readiness::{client_of, is_ready};
 use serde::{Deserialize, Serialize};
 use terminal::{command, print_line};
 
-use crate::cli::{published_ports, shared_registries, status};
-use crate::settings;
-use crate::settings::{Flags, Part, secret_flags};
+/// The values of the flags that the user has given, by the flags' names.
+pub type Flags = BTreeMap<String, Vec<String>>;
 
 const FILE: &str = "nodes.json";
 const DNS_RELAY: &str = "dns-relay";
@@ -64,7 +73,18 @@ pub struct Config {
     pub awaits_ready: bool,
     pub kubeconfig: PathBuf,
     pub api_port: u16,
-    pub publish: Vec<settings::publish::PortOrNone>,
+    pub publish: Vec<publish::PortOrNone>,
+    /// Adds flags to the command that starts the server, so that no secret value appears in its arguments.
+    pub pass_flags: fn(&mut Command, &Flags),
+}
+
+/// How [`down`] stops the cluster.
+#[derive(Clone, Copy)]
+pub struct DownOptions {
+    /// Whether to delete the cluster's state too, including the pods' volumes.
+    pub purge: bool,
+    /// Whether to kill the pods at once, without their grace periods.
+    pub force: bool,
 }
 
 /// The machines of a cluster and their layout on this host.
@@ -298,9 +318,9 @@ fn warn_of_neighbour_tables(plan: &Plan) {
     }
 }
 
-/// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start. Returns a
-/// description of the pods that do not run, if there are any.
-pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Option<String>> {
+/// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start. Returns each
+/// node's name with the endpoint of its container runtime.
+pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Vec<(String, String)>> {
     let node = &config.node;
     if !config.has_node || node.container_runtime_endpoint.is_some() {
         bail!(
@@ -366,9 +386,9 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
 
     let program = std::env::current_exe().context("find the isopod executable")?;
     let mut server = machine(&plan, 1)?.command(&program)?;
-    secret_flags::pass(server.arg("up").args(plan.place(1)), &common_flags(given));
+    (config.pass_flags)(server.arg("up").args(plan.place(1)), &common_flags(given));
     let address = plan.server_address().to_string();
-    server.args(["--node-ip", &settings::join(&plan.addresses(1)), "--advertise-address", &address]);
+    server.args(["--node-ip", &join(&plan.addresses(1)), "--advertise-address", &address]);
     if node.cluster.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
         server.args(["--load-balancer-pool", &plan.load_balancer_pool.join(",")]);
     }
@@ -393,9 +413,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
     wait_ready(&plan, config, &progress).await?;
 
     let runtime = |number| kubelet::Config::new("", plan.data_of(number), plan.run_of(number)).containerd;
-    let nodes = Vec::from_iter(plan.numbers().map(|number| (plan.name(number), runtime(number).endpoint())));
-    let client = super::up::client_of(&config.kubeconfig).await?;
-    Ok(super::node_check::pods::not_running(&client, &nodes).await)
+    Ok(plan.numbers().map(|number| (plan.name(number), runtime(number).endpoint())).collect())
 }
 
 fn machine(plan: &Plan, number: u8) -> Result<Machine> {
@@ -403,7 +421,7 @@ fn machine(plan: &Plan, number: u8) -> Result<Machine> {
 }
 
 fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> Result<()> {
-    let server = settings::url(plan.server_address(), config.api_port);
+    let server = membership::url(plan.server_address(), config.api_port);
     for number in plan.numbers().skip(1) {
         if run_dir::server(&plan.run_of(number)).is_some() {
             continue;
@@ -414,7 +432,7 @@ fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> R
         let log = options.open(&path).with_context(|| format!("open {}", path.display()))?;
         let mut agent = machine(plan, number)?.command(program)?;
         agent.arg("agent").args(plan.place(number)).args(["--server", &server, "--token-file"]).arg(token);
-        agent.args(["--node-ip", &settings::join(&plan.addresses(number))]);
+        agent.args(["--node-ip", &join(&plan.addresses(number))]);
         agent.args(config.node.components.words());
         if let Some(image) = &config.node.pod_infra_container_image {
             agent.args(["--pod-infra-container-image", image]);
@@ -431,7 +449,7 @@ fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> R
 }
 
 async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> Result<()> {
-    let nodes: kube::Api<Node> = kube::Api::all(super::up::client_of(&config.kubeconfig).await?);
+    let nodes: kube::Api<Node> = kube::Api::all(client_of(&config.kubeconfig).await?);
     let started = Instant::now();
     let mut waiting: Vec<u8> = plan.numbers().skip(1).collect();
     let word = if config.awaits_ready { "Ready" } else { "there" };
@@ -440,7 +458,7 @@ async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> R
             waiting.retain(|number| {
                 let name = plan.name(*number);
                 let node = list.items.iter().find(|n| n.metadata.name.as_ref() == Some(&name));
-                let ready = node.is_some_and(|node| status::is_ready(node) || !config.awaits_ready);
+                let ready = node.is_some_and(|node| is_ready(node) || !config.awaits_ready);
                 if ready {
                     progress(&format!("node {name} is {word}"));
                 }
@@ -543,7 +561,7 @@ fn masquerade(plan: &Plan, family: &str, range: &str) -> Result<()> {
 }
 
 /// Replaces the ports that lead from the host to the first machine.
-fn publish(plan: &Plan, ports: &[settings::publish::Port]) -> Result<()> {
+fn publish(plan: &Plan, ports: &[publish::Port]) -> Result<()> {
     let (link, table) = (plan.host_link(), format!("ip isopod-{}-ports", plan.id));
     let delete = format!("add table {table}\ndelete table {table}\n");
     let route_localnet =
@@ -619,7 +637,7 @@ fn overlays(plan: &Plan, node: &node::Config, number: u8) -> Result<Vec<Overlay>
 }
 
 /// Stops the cluster and removes its machines and their network; with `purge` its state too.
-pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Options) -> Result<()> {
+pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Result<()> {
     if !options.force {
         print_line!("stopping the nodes; pods get their grace periods (--force does not wait)");
     }
@@ -697,8 +715,11 @@ mod tests {
 
     #[test]
     fn machines_get_flags_of_their_own() {
-        let given =
-            settings::pairs("nodes=3 tls-san=a data-dir=/d run-dir=/r node-name=x write-kubeconfig=/k");
-        assert_eq!(common_flags(&given), settings::pairs("tls-san=a write-kubeconfig=/k"));
+        let pairs = |text: &str| -> Flags {
+            let pairs = text.split_whitespace().map(|word| word.split_once('=').unwrap());
+            pairs.map(|(flag, value)| (flag.to_owned(), vec![value.to_owned()])).collect()
+        };
+        let given = pairs("nodes=3 tls-san=a data-dir=/d run-dir=/r node-name=x write-kubeconfig=/k");
+        assert_eq!(common_flags(&given), pairs("tls-san=a write-kubeconfig=/k"));
     }
 }
