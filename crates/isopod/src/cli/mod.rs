@@ -46,6 +46,7 @@ mod snapshot;
 mod status;
 mod token;
 mod tools;
+mod trash;
 mod undo;
 mod up;
 mod up_agent;
@@ -197,7 +198,7 @@ pub enum Command {
     /// The list also has events, restarts and node conditions.
     History(Box<history::Flags>),
     /// List, erase or restore the deleted volumes that the nodes still keep
-    Trash(volume::trash::Flags),
+    Trash(trash::Flags),
     /// Take back the last change or the deletion of an application or object
     Undo(Box<undo::Flags>),
     /// List newer images, or update an application so that it can be taken back
@@ -472,7 +473,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::Upgrade(arguments) => upgrade::run(&cluster()?, &arguments).await,
         Command::History(flags) => history::run(&cluster()?, &flags).await,
         Command::Policy { command } => policy::run(&cluster()?, command).await,
-        Command::Trash(flags) => volume::trash::run(&cluster()?, flags).await,
+        Command::Trash(flags) => trash::run(&cluster()?, flags).await,
         Command::Component(component) => components::run(component, flag_values).await,
         Command::Agent => {
             let (flags, _) = settings()?.complete::<AgentFlags>()?;

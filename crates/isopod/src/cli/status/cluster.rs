@@ -18,7 +18,7 @@ use super::releases::{self, Release};
 use super::{print_details, print_section, summary};
 use crate::cli::installation::Local;
 use crate::cli::node_check::{self, Finding};
-use crate::cli::{backup, secrets_encrypt, volume};
+use crate::cli::{backup, secrets_encrypt, trash};
 
 /// Without `--verbose`, more nodes than this are named on one line, and more findings about the network are counted.
 const DETAILS_MAX: usize = 5;
@@ -102,7 +102,7 @@ impl Cluster {
         let (mut trial, network, trash, applications) = tokio::join!(
             trying_pod,
             trying_peers,
-            volume::trash::summary(&client),
+            recovery::trash::summary(&client, trash::find_down_nodes),
             Box::pin(summary::applications(&client))
         );
         let tried = trial.iter().chain(&network).cloned().collect();
@@ -185,7 +185,7 @@ impl Cluster {
 
         print_section(
             "trash",
-            self.trash.iter().filter(|line| is_verbose || *line != volume::trash::NOTHING),
+            self.trash.iter().filter(|line| is_verbose || *line != recovery::trash::NOTHING),
         );
         print_section("redundancy", self.redundancy.iter().flat_map(Redundancy::lines));
         print_section(

@@ -1,4 +1,4 @@
-//! `isopod volume list`.
+//! Lists the PersistentVolumes with their claims, nodes and usage, for `isopod volume list`.
 
 use anyhow::{Context, Result};
 use apimachinery::quantity::Quantity;
@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 use terminal::{Output, note, size, table};
 
-use super::nodes::{self, LIST_TIMEOUT, Listing};
+use crate::node_directories::{self, FindDownNodes, LIST_TIMEOUT, Listing};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -30,7 +30,7 @@ impl Volume {
         let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let claim = text("/spec/claimRef/namespace").zip(text("/spec/claimRef/name"));
         let capacity = text("/spec/capacity/storage").and_then(|text| Quantity::parse(&text).ok());
-        let local_path = recovery::volumes::Volume::read(object)?;
+        let local_path = crate::volumes::Volume::read(object)?;
 
         Ok(Volume {
             volume: text("/metadata/name"),
@@ -57,7 +57,7 @@ impl Volume {
 
     fn row(&self) -> [String; 7] {
         let is_placeholder =
-            |bytes| self.node.is_some() && recovery::volumes::Volume::is_placeholder_capacity(bytes);
+            |bytes| self.node.is_some() && crate::volumes::Volume::is_placeholder_capacity(bytes);
         let cells = [
             self.claim.clone(),
             self.node.clone(),
@@ -71,7 +71,8 @@ impl Volume {
     }
 }
 
-pub async fn run(api: &JsonApi, only: Option<&str>, output: Output) -> Result<()> {
+/// Prints the volumes of all nodes, or those of the node `only`.
+pub async fn run(api: &JsonApi, only: Option<&str>, output: Output, find_down: FindDownNodes) -> Result<()> {
     let objects = api.list("/api/v1/persistentvolumes").await.context("list the volumes")?;
     let mut volumes: Vec<Volume> = objects.iter().map(Volume::of).collect::<Result<_>>()?;
     volumes.retain(|volume| only.is_none_or(|node| volume.is_on(node)));
@@ -79,21 +80,23 @@ pub async fn run(api: &JsonApi, only: Option<&str>, output: Output) -> Result<()
 
     // A deleted node may still have volumes, so only a name without any is checked.
     if volumes.is_empty() && only.is_some() {
-        nodes::names(api, only).await?;
+        node_directories::names(api, only).await?;
     }
 
     let mut names: Vec<String> = volumes.iter().filter_map(|volume| volume.node.clone()).collect();
     names.sort();
     names.dedup();
     let mut failures = Vec::new();
-    for (node, answer) in nodes::list_all(&api.with_timeout(LIST_TIMEOUT), names, "?usage=true").await {
+    for (node, answer) in
+        node_directories::list_all(&api.with_timeout(LIST_TIMEOUT), names, "?usage=true", find_down).await
+    {
         let on_node = volumes.iter_mut().filter(|volume| volume.is_on(&node));
         match answer {
             Ok(listing) => on_node.for_each(|volume| volume.read_usage(&listing)),
             Err(error) => failures.push((node.clone(), error)),
         }
     }
-    for (nodes, error) in nodes::describe_failures(&failures) {
+    for (nodes, error) in node_directories::describe_failures(&failures) {
         note!("isopod: warning: the usage of the volumes on {nodes} is not known: {error}");
     }
 

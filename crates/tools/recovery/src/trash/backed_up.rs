@@ -3,16 +3,13 @@
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::jobs::{self, Job, KEPT_FOR};
-use backup::restore::WayBack;
 use client::JsonApi;
-use recovery::connection::Connection;
-use recovery::journal::Journal;
-use recovery::lock::Extent;
-use terminal::{Consent, command, print_line};
+use terminal::{command, print_line};
 
-use super::nodes::DeletedDirectory;
-use crate::cli::backup::local_backups;
-use crate::cli::installation::Installation;
+use crate::connection::Connection;
+use crate::journal::Journal;
+use crate::lock::Extent;
+use crate::node_directories::DeletedDirectory;
 
 /// The restores that can be taken back by their IDs. Empty for a user who may not read the journal.
 pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
@@ -35,26 +32,11 @@ pub fn directory(job: &Job) -> DeletedDirectory {
     }
 }
 
-pub async fn restore(
-    installation: &Installation,
-    job: &Job,
-    consent: Consent,
-    wait_timeout: Option<std::time::Duration>,
-) -> Result<()> {
-    let api = &Connection::new(installation.kube_config().await?)?;
-    let config = local_backups(installation);
-    let cluster = &installation.name_for_plan();
-
-    let way_back = WayBack { config: config.as_ref(), api, cluster, consent, wait_timeout };
-    tokio::task::block_in_place(|| way_back.run(job))
-}
-
 /// Takes the entry out of the trash. Deleting from the repository can take hours, and has its own command.
-pub async fn forget(installation: &Installation, name: &str, backup: &str) -> Result<()> {
-    let api = &Connection::new(installation.kube_config().await?)?;
+pub fn forget(api: &Connection, name: &str, backup: &str) -> Result<()> {
     tokio::task::block_in_place(|| {
         let extent = Extent { job: Some(name.to_owned()), ..Extent::default() };
-        let _lock = recovery::lock::take_as_client(api, &[], extent)?;
+        let _lock = crate::lock::take_as_client(api, &[], extent)?;
         let mut journal = Journal::load(api)?;
         let is_needed = journal.jobs.iter().any(|job| job.id == name && !job.is_finished());
         ensure!(!is_needed, "an unfinished restore needs these files. Repeat its command first");

@@ -1,4 +1,4 @@
-//! Asks kubelets about their `local-path` directories, through the API server.
+//! Asks the kubelets, through the API server, for the directories of their `local-path` volumes and of their trash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,12 +7,16 @@ use anyhow::{Context, Result, ensure};
 use client::path::segment;
 use client::{ApiError, JsonApi};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// A node may have to count the files of its volumes first.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const PARALLEL_REQUESTS: usize = 64;
+
+/// Finds the names of the nodes that are known to be down. The crate `health` decides that, and depends on this crate.
+pub type FindDownNodes = fn(&kube::Client) -> BoxFuture<'_, BTreeSet<String>>;
 
 /// A kubelet's answer.
 #[derive(Deserialize)]
@@ -73,8 +77,9 @@ pub async fn list_all(
     api: &JsonApi,
     nodes: Vec<String>,
     query: &str,
+    find_down: FindDownNodes,
 ) -> Vec<(String, Result<Listing, ApiError>)> {
-    let down = &if nodes.len() > 1 { health::down_nodes(api.kube()).await } else { BTreeSet::new() };
+    let down = &if nodes.len() > 1 { find_down(api.kube()).await } else { BTreeSet::new() };
     let ask = |node: String| async move {
         let answer = match down.contains(&node) {
             true => Err(ApiError::Refused { code: 503, message: "the node is down".to_owned() }),

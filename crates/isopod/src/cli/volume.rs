@@ -1,10 +1,5 @@
 //! `isopod volume`.
 
-mod backed_up;
-mod list;
-mod nodes;
-pub mod trash;
-
 use admin_api::Request;
 use anyhow::Result;
 use backup::MoveOptions;
@@ -14,7 +9,7 @@ use terminal::Output;
 
 use crate::cli::backup::{check_live, move_here};
 use crate::cli::installation::Installation;
-use crate::cli::remote;
+use crate::cli::{remote, trash};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -37,7 +32,8 @@ pub enum Command {
 pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     match command {
         Command::List { node, output } => {
-            list::run(&JsonApi::new(installation.client().await?), node.as_deref(), output).await
+            let api = JsonApi::new(installation.client().await?);
+            recovery::volume_list::run(&api, node.as_deref(), output, trash::find_down_nodes).await
         }
         Command::Move(options) => move_volumes(installation, options).await,
         Command::Trash(flags) => trash::run(installation, flags).await,

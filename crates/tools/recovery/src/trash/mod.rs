@@ -1,4 +1,7 @@
-//! `isopod trash`: the deleted `local-path` volumes and the replaced files that the nodes still keep.
+//! Lists, restores and erases the trash, for `isopod trash`. The trash has the deleted `local-path` volumes that the nodes
+//! still keep, and the files that restores have replaced.
+
+mod backed_up;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,64 +16,58 @@ use client::{ApiError, JsonApi};
 use erased::Sort;
 use http::Method;
 use jiff::Timestamp;
-use recovery::bring_back::{self, Return};
-use recovery::connection::Connection;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{Consent, Output, Plan, Steps, WithoutTerminal, count, note, print_line};
 
-use super::backed_up;
-use super::nodes::{self, DeletedDirectory, LIST_TIMEOUT};
-use crate::cli::installation::Installation;
+use crate::bring_back::{self, Return};
+use crate::connection::Connection;
+use crate::node_directories::{self, DeletedDirectory, FindDownNodes, LIST_TIMEOUT};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Erasing millions of files takes long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const EMPTY: &str = "the trash is empty";
 
-#[derive(Debug, clap::Args)]
-pub struct Flags {
-    #[command(subcommand)]
-    command: Command,
-    /// Only the trash of this node [default: all nodes]
-    #[arg(long, global = true)]
-    node: Option<String>,
+/// The cluster that the user has chosen, and the work of the crates that depend on this crate.
+pub trait Cluster {
+    /// The cluster's address and credentials.
+    fn kube_config(&self) -> impl Future<Output = Result<kube::Config>>;
+
+    /// The name to show above a plan.
+    fn name_for_plan(&self) -> String;
+
+    /// Undoes the restore `job`, whose replaced files may be in a backup.
+    fn undo_restore(
+        &self,
+        job: &Job,
+        consent: Consent,
+        wait_timeout: Option<Duration>,
+    ) -> impl Future<Output = Result<()>>;
 }
 
-#[derive(Debug, clap::Subcommand)]
-enum Command {
-    /// List the deleted volumes, with their sizes and when they expire
-    #[command(alias = "ls")]
+/// What the user wants to do with the trash.
+pub enum Request {
     List(Output),
-    /// Erase deleted volumes for good
-    #[command(aliases = ["empty", "rm", "remove"])]
+    /// Erases the volumes with these names, or all volumes if there are no names.
     Delete {
-        /// Volumes as `isopod trash list` names them [default: all]
-        #[arg(value_name = "VOLUME")]
         volumes: Vec<String>,
-        #[command(flatten)]
         consent: Consent,
     },
-    /// Move files back into their claim or host path, or else only out of the trash
     Restore(RestoreOptions),
 }
 
-#[derive(Debug, clap::Args)]
-struct RestoreOptions {
-    /// Volumes as `isopod trash list` names them
-    #[arg(value_name = "VOLUME", required = true)]
-    volumes: Vec<String>,
-    /// Leave the claim alone: only move the directory out of the trash, and print its path
-    #[arg(long)]
-    directory_only: bool,
-    /// Bring back a part of a volume although the rest has changed since, which can corrupt a database
-    #[arg(long, conflicts_with = "directory_only")]
-    allow_mixed: bool,
-    /// How long to wait for the applications to answer; 0 skips that check [default: 5m]
-    #[arg(long, value_name = "DURATION", value_parser = terminal::duration::parse, conflicts_with = "directory_only")]
-    wait_timeout: Option<Duration>,
-    #[command(flatten)]
-    consent: Consent,
+/// Which volumes to restore from the trash, and how.
+pub struct RestoreOptions {
+    /// The volumes' names, as the list of the trash shows them.
+    pub volumes: Vec<String>,
+    /// If true, each directory only leaves the trash, and its claim is left alone.
+    pub directory_only: bool,
+    /// If true, a part of a volume is restored even if the rest of the volume has changed since.
+    pub allow_mixed: bool,
+    /// How long to wait for the applications to answer; `None` for the default.
+    pub wait_timeout: Option<Duration>,
+    pub consent: Consent,
 }
 
 #[derive(Clone, Serialize)]
@@ -157,7 +154,8 @@ impl DeletedVolume {
     }
 
     async fn change(&self, api: &JsonApi, method: Method, action: &str) -> Result<Value, ApiError> {
-        let path = format!("{}/{}/{action}", nodes::path(&self.node)?, segment(&self.directory.name)?);
+        let path =
+            format!("{}/{}/{action}", node_directories::path(&self.node)?, segment(&self.directory.name)?);
         api.with_timeout(CHANGE_TIMEOUT).request(method, &path, None).await
     }
 
@@ -175,15 +173,16 @@ impl DeletedVolume {
         }
     }
 
-    async fn erase(&self, installation: &Installation, api: &JsonApi) -> Result<()> {
+    async fn erase(&self, cluster: &impl Cluster, api: &JsonApi) -> Result<()> {
         if let Some(backup) = &self.backup {
-            return backed_up::forget(installation, &self.volume, backup).await;
+            let api = Connection::new(cluster.kube_config().await?)?;
+            return backed_up::forget(&api, &self.volume, backup);
         }
         if self.directory.expires.is_some() {
             return Ok(self.change(api, Method::DELETE, "trash").await.map(drop)?);
         }
 
-        let api = Connection::new(installation.kube_config().await?)?;
+        let api = Connection::new(cluster.kube_config().await?)?;
         let DeletedVolume { node, directory, .. } = self.clone();
         erased::spawn_blocking(move || {
             bring_back::erase(&api, &node, &directory.name, directory.persistent_volume.as_deref())
@@ -193,8 +192,9 @@ impl DeletedVolume {
 
     /// The path of the directory that has this name outside the trash.
     async fn path_in_place(&self, api: &JsonApi) -> Result<Option<String>> {
-        let listing =
-            nodes::list(api, &self.node, "").await.with_context(|| format!("look for {}", self.label()))?;
+        let listing = node_directories::list(api, &self.node, "")
+            .await
+            .with_context(|| format!("look for {}", self.label()))?;
         Ok(listing
             .volumes
             .into_iter()
@@ -213,10 +213,16 @@ struct Contents {
     without_trash: Vec<String>,
 }
 
-pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
-    let api = JsonApi::new(installation.client().await?);
-    let Contents { mut volumes, failures, without_trash } =
-        read(&api, flags.node.as_deref(), LIST_TIMEOUT).await?;
+/// Carries out `request` on the trash of all nodes, or on that of the node `only`.
+pub async fn run(
+    cluster: &impl Cluster,
+    client: kube::Client,
+    only: Option<&str>,
+    request: Request,
+    find_down: FindDownNodes,
+) -> Result<()> {
+    let api = JsonApi::new(client);
+    let Contents { mut volumes, failures, without_trash } = read(&api, only, LIST_TIMEOUT, find_down).await?;
     match &without_trash[..] {
         [] => {}
         [node] => note!("isopod: node {node} has no trash for deleted volumes; upgrade Isopod on that node"),
@@ -225,17 +231,17 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
             terminal::names(all)
         ),
     }
-    for (nodes, error) in nodes::describe_failures(&failures) {
+    for (nodes, error) in node_directories::describe_failures(&failures) {
         note!("isopod: failed to read the trash of {nodes}: {error}");
     }
 
     let is_empty = volumes.is_empty() && failures.is_empty();
-    match flags.command {
-        Command::List(output) => {
+    match request {
+        Request::List(output) => {
             output.print_list(&volumes, || if is_empty { EMPTY.into() } else { table(&volumes) })?
         }
-        Command::Restore(mut options) => {
-            take_back_restores(installation, &api, &mut options).await?;
+        Request::Restore(mut options) => {
+            take_back_restores(cluster, &api, &mut options).await?;
             if options.volumes.is_empty() {
                 return Ok(());
             }
@@ -243,24 +249,24 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
             let mut missing = options.volumes.clone();
             missing.retain(|name| !volumes.iter().any(|volume| volume.is_called(name)));
             if !missing.is_empty() && !options.directory_only {
-                volumes.extend(unused(&api, flags.node.as_deref(), &missing).await?);
+                volumes.extend(unused(&api, only, &missing, find_down).await?);
             }
 
             let is_all_gone =
                 options.volumes.iter().all(|name| !volumes.iter().any(|volume| volume.is_called(name)));
-            if is_all_gone && failures.is_empty() && conclude_interrupted(installation, &options).await? {
+            if is_all_gone && failures.is_empty() && conclude_interrupted(cluster, &options).await? {
                 return Ok(());
             }
 
             // A node that has not answered may have any of the names.
             let done = if failures.is_empty() { count_gone(&volumes, &options.volumes) } else { 0 };
-            return restore(installation, &api, latest(&volumes, &options.volumes[done..])?, options).await;
+            return restore(cluster, &api, latest(&volumes, &options.volumes[done..])?, options).await;
         }
-        Command::Delete { volumes: names, consent } if !names.is_empty() => {
-            return Erasure { volumes: select(volumes, &names)? }.run(installation, &api, consent).await;
+        Request::Delete { volumes: names, consent } if !names.is_empty() => {
+            return Erasure { volumes: select(volumes, &names)? }.run(cluster, &api, consent).await;
         }
-        Command::Delete { consent, .. } if is_empty && !consent.dry_run => print_line!("{EMPTY}"),
-        Command::Delete { consent, .. } => Erasure { volumes }.run(installation, &api, consent).await?,
+        Request::Delete { consent, .. } if is_empty && !consent.dry_run => print_line!("{EMPTY}"),
+        Request::Delete { consent, .. } => Erasure { volumes }.run(cluster, &api, consent).await?,
     }
     ensure!(failures.is_empty(), "the trash of some nodes was left out");
     Ok(())
@@ -268,7 +274,7 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
 
 /// Takes back the restores that are named by their IDs, and removes their names from the options.
 async fn take_back_restores(
-    installation: &Installation,
+    cluster: &impl Cluster,
     api: &JsonApi,
     options: &mut RestoreOptions,
 ) -> Result<()> {
@@ -283,7 +289,7 @@ async fn take_back_restores(
             );
         }
 
-        backed_up::restore(installation, job, options.consent, options.wait_timeout).await?;
+        cluster.undo_restore(job, options.consent, options.wait_timeout).await?;
         options.volumes.retain(|other| *other != name);
     }
     Ok(())
@@ -293,9 +299,9 @@ async fn take_back_restores(
 pub const NOTHING: &str = "empty";
 
 /// The line of `isopod status`; none for a caller who may not ask the nodes.
-pub async fn summary(client: &kube::Client) -> Option<String> {
+pub async fn summary(client: &kube::Client, find_down: FindDownNodes) -> Option<String> {
     let is_forbidden = |error: &ApiError| error.code() == Some(403);
-    let contents = read(&JsonApi::new(client.clone()), None, STATUS_TIMEOUT).await;
+    let contents = read(&JsonApi::new(client.clone()), None, STATUS_TIMEOUT, find_down).await;
     let Contents { volumes, failures, without_trash } = match contents {
         Ok(contents) if contents.failures.iter().any(|(_, error)| is_forbidden(error)) => return None,
         Ok(contents) => contents,
@@ -316,11 +322,16 @@ pub async fn summary(client: &kube::Client) -> Option<String> {
     Some(if parts.is_empty() { NOTHING.to_owned() } else { parts.join("; ") })
 }
 
-async fn read(api: &JsonApi, only: Option<&str>, timeout: Duration) -> Result<Contents> {
-    let names = nodes::names(api, only).await?;
+async fn read(
+    api: &JsonApi,
+    only: Option<&str>,
+    timeout: Duration,
+    find_down: FindDownNodes,
+) -> Result<Contents> {
+    let names = node_directories::names(api, only).await?;
 
     let mut contents = Contents::default();
-    for (node, answer) in nodes::list_all(&api.with_timeout(timeout), names, "").await {
+    for (node, answer) in node_directories::list_all(&api.with_timeout(timeout), names, "", find_down).await {
         match answer {
             Ok(listing) => {
                 contents.volumes.extend(
@@ -385,12 +396,12 @@ impl Plan for Erasure {
 }
 
 impl Erasure {
-    async fn run(&self, installation: &Installation, api: &JsonApi, consent: Consent) -> Result<()> {
-        let cluster = &installation.name_for_plan();
+    async fn run(&self, cluster: &impl Cluster, api: &JsonApi, consent: Consent) -> Result<()> {
+        let name = &cluster.name_for_plan();
         let erased = consent.carry_out(
-            cluster,
+            name,
             self,
-            async || self.erase(installation, api).await,
+            async || self.erase(cluster, api).await,
             async |_| self.check(api).await,
         );
         if erased.await?.is_some() {
@@ -401,10 +412,10 @@ impl Erasure {
         Ok(())
     }
 
-    async fn erase(&self, installation: &Installation, api: &JsonApi) -> Result<()> {
+    async fn erase(&self, cluster: &impl Cluster, api: &JsonApi) -> Result<()> {
         let mut failures = 0;
         for volume in &self.volumes {
-            if let Err(error) = volume.erase(installation, api).await {
+            if let Err(error) = volume.erase(cluster, api).await {
                 note!("isopod: failed to erase {}: {error:#}", volume.label());
                 failures += 1;
             }
@@ -416,7 +427,7 @@ impl Erasure {
     async fn check(&self, api: &JsonApi) -> Result<()> {
         let on_nodes = self.volumes.iter().filter(|volume| volume.backup.is_none());
         for node in on_nodes.map(|volume| &volume.node).collect::<BTreeSet<_>>() {
-            let left = nodes::list(api, node, "").await?;
+            let left = node_directories::list(api, node, "").await?;
             for volume in self.volumes.iter().filter(|volume| volume.node == *node) {
                 let is_gone =
                     left.trash.iter().chain(&left.replaced).all(|other| other.name != volume.directory.name);
@@ -428,10 +439,17 @@ impl Erasure {
 }
 
 /// The directories of these names that no PersistentVolume has, such as those of a cluster that a restore has replaced.
-async fn unused(api: &JsonApi, only: Option<&str>, names: &[String]) -> Result<Vec<DeletedVolume>> {
-    let node_names = nodes::names(api, only).await?;
+async fn unused(
+    api: &JsonApi,
+    only: Option<&str>,
+    names: &[String],
+    find_down: FindDownNodes,
+) -> Result<Vec<DeletedVolume>> {
+    let node_names = node_directories::names(api, only).await?;
     let mut found = Vec::new();
-    for (node, answer) in nodes::list_all(&api.with_timeout(LIST_TIMEOUT), node_names, "").await {
+    for (node, answer) in
+        node_directories::list_all(&api.with_timeout(LIST_TIMEOUT), node_names, "", find_down).await
+    {
         for present in answer.map(|listing| listing.volumes).unwrap_or_default() {
             let directory = DeletedDirectory {
                 name: present.name,
@@ -521,9 +539,9 @@ impl Restoration {
 }
 
 /// Whether an interrupted command had only its last step left, which this takes.
-async fn conclude_interrupted(installation: &Installation, options: &RestoreOptions) -> Result<bool> {
+async fn conclude_interrupted(cluster: &impl Cluster, options: &RestoreOptions) -> Result<bool> {
     let Some(name) = options.volumes.last().filter(|_| !options.consent.dry_run) else { return Ok(false) };
-    let api = Connection::new(installation.kube_config().await?)?;
+    let api = Connection::new(cluster.kube_config().await?)?;
 
     let work = async |check: &Check| {
         let has_ended = tokio::task::block_in_place(|| bring_back::conclude_interrupted(&api, check, name))?;
@@ -536,13 +554,13 @@ async fn conclude_interrupted(installation: &Installation, options: &RestoreOpti
 }
 
 async fn restore(
-    installation: &Installation,
+    cluster: &impl Cluster,
     api: &JsonApi,
     volumes: Vec<DeletedVolume>,
     options: RestoreOptions,
 ) -> Result<()> {
     let RestoreOptions { consent, wait_timeout, .. } = options;
-    let blocking = Arc::new(Connection::new(installation.kube_config().await?)?);
+    let blocking = Arc::new(Connection::new(cluster.kube_config().await?)?);
     let planner = blocking.clone();
     let Restoration { returns, directories, steps } =
         erased::spawn_blocking(move || Restoration::plan(&planner, volumes, &options)).await??;
@@ -554,7 +572,7 @@ async fn restore(
     }
 
     let rule = if returns.is_empty() { WithoutTerminal::Proceed } else { WithoutTerminal::Refuse };
-    if !consent.approve(&installation.name_for_plan(), &Steps::new("Restore it?", steps).with_rule(rule))? {
+    if !consent.approve(&cluster.name_for_plan(), &Steps::new("Restore it?", steps).with_rule(rule))? {
         return Ok(());
     }
 
@@ -576,8 +594,8 @@ async fn restore(
     let work = async |check: &Check| {
         let stopped = tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns, None))?;
 
-        let namespaces = stopped.iter().map(recovery::object::namespace).collect();
-        for line in recovery::values::Live::read(api, namespaces).await?.other_values(&stopped) {
+        let namespaces = stopped.iter().map(crate::object::namespace).collect();
+        for line in crate::values::Live::read(api, namespaces).await?.other_values(&stopped) {
             print_line!("warning: {line}");
             check.advise(line);
         }
