@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use super::{Operator, Request};
+use crate::{Operator, Request};
 
 const SOCKET: &str = "control.sock";
 const REQUEST_MAX: u64 = 64 << 10;

@@ -7,29 +7,17 @@
 
 pub mod control;
 pub mod node_access;
+mod operator;
 mod rotation;
 pub mod users;
 
-use std::path::PathBuf;
-use std::sync::Arc;
-
-use anyhow::{Context, Result};
-use futures::future::BoxFuture;
-use kube_apiserver::authentication::trust::SeenAdministrators;
-use pki::keyring::{Change, Keyring};
-use secrets_encryption::Secrets;
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-/// What can be rotated and revoked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Key {
-    Ca,
-    ServiceAccount,
-    Admin,
-    FrontProxyCa,
-    StoreCa,
-}
+pub use crate::operator::{Operator, Running};
+pub use crate::rotation::Key;
 
+/// What a command asks the server on its machine to do.
 #[derive(Serialize, Deserialize)]
 pub enum Request {
     /// Reissues this server's certificates that are missing.
@@ -69,26 +57,6 @@ impl Request {
     }
 }
 
-/// Performs requests.
-pub struct Operator {
-    pub data_dir: PathBuf,
-    pub keyring: Arc<Keyring>,
-    /// `None` within a command whose server is stopped.
-    pub running: Option<Running>,
-}
-
-/// The parts of a running server that requests need.
-pub struct Running {
-    pub node_name: String,
-    /// Where other machines reach this server.
-    pub url: String,
-    pub admin: kube::Client,
-    /// Makes the server use the keys on its disk, after it has reissued the certificates that are missing or due.
-    pub reload: Box<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>,
-    pub secrets: Arc<Secrets>,
-    pub seen_administrators: SeenAdministrators,
-}
-
 impl Operator {
     /// Returns what to tell the user.
     pub async fn perform(&self, request: &Request) -> Result<String> {
@@ -124,26 +92,5 @@ impl Operator {
             Request::Secrets(_) => self.running()?.secrets.begin(&self.keyring).await.map(drop),
             _ => anyhow::bail!("this request cannot be checked in advance"),
         }
-    }
-
-    fn running(&self) -> Result<&Running> {
-        self.running.as_ref().context("the server is not running. Start it first: isopod up")
-    }
-
-    /// Logs what a change did, and says which servers have it.
-    fn conclude(&self, change: &Change<'_>, mut lines: Vec<String>) -> String {
-        if self.running.is_some() {
-            lines.iter().for_each(|line| tracing::info!("{line}"));
-        }
-        for (applied, what) in
-            [(true, "applied on"), (false, "not running, and applied before they serve again")]
-        {
-            let servers = change.servers().iter().filter(|state| state.applied == applied);
-            let names: Vec<&str> = servers.map(|state| state.server.name.as_str()).collect();
-            if !names.is_empty() {
-                lines.push(format!("{what}: {}", names.join(", ")));
-            }
-        }
-        lines.join("\n")
     }
 }

@@ -16,8 +16,19 @@ use pki::holders::Holders;
 use pki::keyring::{Change, Wait};
 use pki::{Pki, SA_KEY, SA_PUBLIC, SERVER_PASSWORD};
 use rcgen::KeyPair;
+use serde::{Deserialize, Serialize};
 
-use super::{Key, Operator};
+use crate::operator::Operator;
+
+/// What can be rotated and revoked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Key {
+    Ca,
+    ServiceAccount,
+    Admin,
+    FrontProxyCa,
+    StoreCa,
+}
 
 pub async fn rotate(operator: &Operator, keys: &[Key]) -> Result<String> {
     let (mut change, mut lines) = (begin(operator, keys).await?, Vec::new());

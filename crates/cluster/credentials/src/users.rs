@@ -17,8 +17,8 @@ use pki::keyring::Wait;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::Operator;
-use super::node_access::{self, NodeAccess};
+use crate::node_access::{self, NodeAccess};
+use crate::operator::Operator;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 /// The limit of a certificate's common name.
