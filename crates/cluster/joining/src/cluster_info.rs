@@ -19,12 +19,12 @@ pub const SETTINGS: &str = "isopod-cluster";
 /// The annotation of [`SETTINGS`] with the cluster's CAs. Agents follow this copy, so that the right to write in
 /// `kube-public` does not control them.
 pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
-/// The annotation of [`SETTINGS`] with the URL for join commands. They too must not trust the copy in `kube-public`.
+/// The annotation of [`SETTINGS`] with the URL for join commands, which must not trust the copy in `kube-public`.
 pub const SERVER_ANNOTATION: &str = "isopod.io/server";
 /// The annotation of [`SETTINGS`] with `--trash-retention`. Agents of earlier releases refuse unknown flags in the map's
 /// data.
 pub const TRASH_RETENTION_ANNOTATION: &str = "isopod.io/trash-retention";
-/// The annotation of [`SETTINGS`] with `--failover`. It is no data for the same reason as [`TRASH_RETENTION_ANNOTATION`].
+/// The annotation of [`SETTINGS`] with `--failover`, which earlier agents would refuse in the map's data too.
 pub const FAILOVER_ANNOTATION: &str = "isopod.io/failover";
 
 /// In a store that comes from a kubeadm cluster, these hold the configuration that kubeadm needs to take over again.
@@ -50,7 +50,8 @@ pub struct Config {
     pub failover: Option<&'static str>,
 }
 
-/// Applies all these objects. `server` is the URL at which other machines reach this server.
+/// Applies the config maps that a joining machine reads, and the RBAC rules to join and to read them.
+/// `server` is the URL at which other machines reach this server.
 pub async fn publish(admin: &Client, config: &Config, server: &str, ca: &str) -> Result<()> {
     grant(admin, cluster_roles()).await?;
 
@@ -162,6 +163,7 @@ fn config_maps(config: &Config, server: &str, ca: &str) -> Vec<Published> {
 
 #[cfg(test)]
 mod tests {
+    use kube::api::{Patch, PatchParams};
     use two_servers::TwoServers;
 
     use super::*;

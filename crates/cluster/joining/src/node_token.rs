@@ -59,7 +59,7 @@ pub async fn create(
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match secrets.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let delete = command!("isopod token delete", id, ..cluster_selector.clone());
+            let delete = command!("isopod token delete", id, ..cluster_selector);
             bail!("a token with the id {id} exists already; delete it first: {delete}")
         }
         outcome => outcome.map(drop).context("create the token"),
