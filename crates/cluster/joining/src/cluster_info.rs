@@ -21,8 +21,8 @@ pub const SETTINGS: &str = "isopod-cluster";
 pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
 /// The annotation of [`SETTINGS`] with the URL for join commands, which must not trust the copy in `kube-public`.
 pub const SERVER_ANNOTATION: &str = "isopod.io/server";
-/// The annotation of [`SETTINGS`] with `--trash-retention`. Agents of earlier releases refuse unknown flags in the map's
-/// data.
+/// The annotation of [`SETTINGS`] with `--trash-retention`. Agents of earlier releases refuse unknown flags in the
+/// map's data.
 pub const TRASH_RETENTION_ANNOTATION: &str = "isopod.io/trash-retention";
 /// The annotation of [`SETTINGS`] with `--failover`, which earlier agents would refuse in the map's data too.
 pub const FAILOVER_ANNOTATION: &str = "isopod.io/failover";

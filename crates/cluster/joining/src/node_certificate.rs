@@ -14,7 +14,8 @@ use tokio::time::Instant;
 /// The signers of the kubelet's client certificate and of its serving certificate.
 pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
-/// On a Node after a rotation of the CA: the [`pki::certificate::key_id`] of the CA that all of its certificates are from.
+/// On a Node after a rotation of the CA: the [`pki::certificate::key_id`] of the CA that all of its certificates are
+/// from.
 pub const ISSUER_ANNOTATION: &str = "isopod.io/certificate-authority";
 
 /// Submits a CSR to one of the cluster's signers and waits for the certificate.

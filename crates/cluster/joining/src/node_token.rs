@@ -26,8 +26,8 @@ pub fn random() -> (String, String) {
     (pki::random_text(6), pki::random_text(16))
 }
 
-/// Creates a token, which never expires if `ttl` is zero. If its ID is taken, the error advises a command with the flags
-/// in `cluster_selector`, such as `--name blue`.
+/// Creates a token, which never expires if `ttl` is zero. If its ID is taken, the error advises a command with the
+/// flags in `cluster_selector`, such as `--name blue`.
 pub async fn create(
     client: &kube::Client,
     id: &str,

@@ -27,7 +27,8 @@ const INSTANCE_FIELDS: [&str; 8] = [
     "uid",
 ];
 
-/// The kinds that were looked up, by API version and kind. Each value is the kind's resource, and whether it is namespaced.
+/// The kinds that were looked up, by API version and kind. Each value is the kind's resource, and whether it is
+/// namespaced.
 pub type Kinds = HashMap<(String, String), (ApiResource, bool)>;
 
 /// The API of a kind, which the server may only just have started serving.

@@ -1,4 +1,4 @@
-//! Deletes the objects that are no longer in any manifest, unless they hold data or another server's manifests have them.
+//! Deletes the objects that are no longer in any manifest, unless they hold data or another server has them.
 
 use anyhow::{Context, Result};
 use client::Client;

@@ -1,5 +1,5 @@
-//! Approves or denies the nodes' certificate signing requests (CSRs). A bootstrap token can add a new node, but can never
-//! impersonate a running node or a server, and a node gets certificates only for itself.
+//! Approves or denies the nodes' certificate signing requests (CSRs). A bootstrap token can add a new node, but can
+//! never impersonate a running node or a server, and a node gets certificates only for itself.
 //!
 //! [`run`] gathers the facts about each request, and `rules` decides. [`node_holders`] records the key of each join, so
 //! that the API server refuses the node's earlier certificates. [`returning_nodes`] renews an expired certificate.

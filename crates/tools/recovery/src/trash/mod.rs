@@ -1,5 +1,5 @@
-//! Lists, restores and erases the trash, for `isopod trash`. The trash has the deleted `local-path` volumes that the nodes
-//! still keep, and the files that restores have replaced.
+//! Lists, restores and erases the trash, for `isopod trash`. The trash has the deleted `local-path` volumes that the
+//! nodes still keep, and the files that restores have replaced.
 
 mod backed_up;
 
