@@ -103,7 +103,7 @@ pub struct Config {
     /// The program that the plugins run; by default the running executable.
     pub plugin_binary: Option<PathBuf>,
     /// Gets the outcome of each attempt to set up the devices, routes and masquerading rules.
-    pub attempts: liveness::Attempts,
+    pub attempts: component::Attempts,
 }
 
 impl Config {
@@ -128,7 +128,7 @@ impl Config {
             subnet_env: "/run/flannel/subnet.env".into(),
             cni_state_dir: "/var/lib/cni".into(),
             plugin_binary: None,
-            attempts: liveness::Attempts::default(),
+            attempts: component::Attempts::default(),
         }
     }
 

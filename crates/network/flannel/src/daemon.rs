@@ -449,7 +449,7 @@ mod tests {
         node: Namespace,
         _wire: Namespace,
         dir: tempfile::TempDir,
-        attempts: liveness::Attempts,
+        attempts: component::Attempts,
         stop: CancellationToken,
         daemon: Option<std::thread::JoinHandle<()>>,
     }
@@ -493,7 +493,7 @@ mod tests {
         }
 
         fn reports(&self, text: &str) -> bool {
-            matches!(self.attempts.last(), liveness::Attempt::Failed(error) if error.contains(text))
+            matches!(self.attempts.last(), component::Attempt::Failed(error) if error.contains(text))
         }
     }
 
@@ -555,7 +555,7 @@ mod tests {
 
         // No event tells the daemon of a new route.
         running.node.sh("ip route add 203.0.113.0/24 dev eth0");
-        eventually("the retry", &|| running.attempts.last() == liveness::Attempt::Succeeded);
+        eventually("the retry", &|| running.attempts.last() == component::Attempt::Succeeded);
         assert_eq!(running.routes()[0], "10.244.2.0/24");
 
         running
@@ -568,7 +568,7 @@ mod tests {
         eventually("both failures", &|| running.reports("Node far and of 1 more"));
         api.delete("nodes", "", "far");
         api.delete("nodes", "", "near");
-        eventually("no failure", &|| running.attempts.last() == liveness::Attempt::Succeeded);
+        eventually("no failure", &|| running.attempts.last() == component::Attempt::Succeeded);
         assert_eq!(running.routes(), [""; 0], "a route to an old address is left");
     }
 

@@ -37,7 +37,7 @@ pub struct Config {
     pub conntrack: Conntrack,
     pub feature_gates: FeatureGates,
     /// Gets the outcome of each attempt to apply the rules.
-    pub attempts: liveness::Attempts,
+    pub attempts: component::Attempts,
 }
 
 /// How long the kernel keeps flows; zero leaves its own setting.
@@ -104,7 +104,7 @@ impl Config {
             conntrack_max_per_core: 32_768,
             conntrack: Conntrack::default(),
             feature_gates: FeatureGates::default(),
-            attempts: liveness::Attempts::default(),
+            attempts: component::Attempts::default(),
         }
     }
 }

@@ -7,8 +7,8 @@ pub enum OwnFault {
     Ingress,
     Dns,
     Resolvers,
-    /// The last [attempt](crate::Attempts) to apply this state has failed. While a release on trial has yet to make
-    /// its first attempt, the condition's status is `Unknown`.
+    /// The last attempt (`component::Attempts`) to apply this state has failed. While a release on trial has yet to
+    /// make its first attempt, the condition's status is `Unknown`.
     NotApplied(NodeState),
 }
 

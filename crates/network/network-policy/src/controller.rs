@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::{Client, Informer, Projection, Selection};
+use component::Attempts;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod as ApiPod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use liveness::Attempts;
 use nftables::{Applied, Driver, Table};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
