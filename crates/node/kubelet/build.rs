@@ -3,18 +3,7 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let protocols = [
-        "containerd",
-        "cri",
-        "csi",
-        "device_plugin",
-        "dra",
-        "health",
-        "image_store",
-        "plugin_registration",
-        "pod_resources",
-        "pods",
-    ];
+    let protocols = ["csi", "device_plugin", "dra", "health", "plugin_registration", "pod_resources", "pods"];
     let descriptors = protox::compile(protocols.map(|name| format!("{name}.proto")), ["proto"])?;
     Ok(prost_build::Config::new().btree_map(["."]).compile_fds(descriptors)?)
 }

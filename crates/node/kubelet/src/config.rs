@@ -170,7 +170,7 @@ pub struct Config {
     pub runtime_request_timeout: Duration,
     pub serialize_image_pulls: bool,
     /// Which images on the node a pod needs credentials for.
-    pub image_access: crate::runtime::images::access::Policy,
+    pub image_access: image_sources::access::Policy,
     /// The configuration of credential provider plugins, and the directory of their programs.
     pub image_credential_provider: Option<(PathBuf, PathBuf)>,
     /// How long a shutdown of the machine waits for pods, and how much of that is for critical ones. Zero: not at all.
@@ -198,7 +198,7 @@ pub struct Config {
     pub on_runtime_ready: Option<RuntimeReady>,
     /// Metrics of the node's other components, which `/metrics` includes.
     pub node_metrics: ::metrics::Families,
-    pub image_source: Option<std::sync::Arc<dyn crate::runtime::images::source::ImageSource>>,
+    pub image_source: Option<std::sync::Arc<dyn image_sources::ImageSource>>,
     /// Keeps the last lines of failed containers, and past usage.
     pub evidence: Option<std::sync::Arc<evidence::Recorder>>,
     /// Whether the node was Ready in the last status that this process reported. Every report counts as a change, and the
@@ -316,7 +316,7 @@ impl Config {
             image_minimum_gc_age: Duration::from_secs(120),
             image_maximum_gc_age: None,
             removes_superseded_images: false,
-            runtime_request_timeout: crate::runtime::cri::DEFAULT_TIMEOUT,
+            runtime_request_timeout: cri::DEFAULT_TIMEOUT,
             serialize_image_pulls: false,
             image_access: Default::default(),
             image_credential_provider: None,

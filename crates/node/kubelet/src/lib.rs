@@ -69,24 +69,23 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use client::{Client, Selection};
+use image_sources::DockerConfig;
+use image_sources::access::ImageAccess;
 use k8s_openapi::api::core::v1::{Node, Service};
 use tokio_util::sync::CancellationToken;
 
 pub use component::inotify;
 pub use config::{Config, Flags, RuntimeReady};
+pub use host::bounded;
 pub use host::heartbeat::Heartbeat;
-pub use host::{bounded, files};
+pub use image_sources::access::Policy as ImageAccessPolicy;
+pub use image_sources::{ImageSource, Provided};
 pub use model::sysctls::refusal as sysctl_refusal;
 pub use node::trial;
 pub use plugins::grpc;
 pub use plugins::host_view;
 pub use resources::{devices, dra, pod_resources};
-pub use runtime::images::access::{ImageAccess, Policy as ImageAccessPolicy};
-pub use runtime::images::credentials::in_secret as logins_in_secret;
-pub use runtime::images::docker_config::DockerConfig;
-pub use runtime::images::normalize as full_image_name;
-pub use runtime::images::source::{ImageSource, Provided};
-pub use runtime::{cri, pod_logs};
+pub use runtime::pod_logs;
 pub use server::pods_api;
 pub use volume_copy::worker as copy_worker;
 pub use volumes::in_memory::remove_from_disk as remove_secrets_from_disk;
@@ -150,7 +149,9 @@ async fn run_with(
     };
     let metrics = metrics::Metrics::default();
     let cri = handles.cri.unwrap_or_else(|| cri::Cri::new(&endpoint));
-    let cri = cri.counted(metrics.runtime.clone()).with_timeout(config.runtime_request_timeout);
+    let calls = metrics.runtime.clone();
+    let cri = cri.counted(move |method, took, failed| calls.ended(method, took, failed));
+    let cri = cri.with_timeout(config.runtime_request_timeout);
     let version = wait_for_runtime(&cri, &endpoint, &shutdown).await?;
     if config.container_runtime_endpoint.is_some() {
         // If the kubelet's and the runtime's cgroup drivers differed, limits would be ignored or containers fail to start.
@@ -204,7 +205,7 @@ async fn run_with(
         runtime::images::private_ca::PrivateCa::new(&client, config.containerd.registry_dir.clone())
     });
     if !is_simulated {
-        images.docker_config = runtime::images::docker_config::DockerConfig::of_node(&config.root_dir);
+        images.docker_config = DockerConfig::of_node(&config.root_dir);
     }
     images.source = config.image_source.clone();
     remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;

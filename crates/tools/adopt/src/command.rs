@@ -40,7 +40,7 @@ pub async fn adopt(config: &Config, host: &dyn Host) -> Result<()> {
             }
 
             files::create_parent(&config.work_dir())?;
-            kubelet::files::make_private(&config.work_dir())?;
+            atomic_file::make_private(&config.work_dir())?;
             data_dir::sync(&config.data_dir)?;
             Checklist::create(&config.work_dir(), plan.facts, plan.steps)?
         }

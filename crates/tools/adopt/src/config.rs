@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
+use cri::Cri;
+use cri::api::Container;
+use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::Flags;
@@ -41,7 +44,19 @@ pub struct Join {
     pub token: String,
 }
 
-/// What only the binary knows: its flags and its processes.
+/// Chooses pods: it returns true for the UID of each chosen pod.
+pub type PodFilter<'a> = &'a dyn Fn(&str) -> bool;
+
+/// Says which pods a kubelet with certain settings could not start.
+pub trait KubeletSettings {
+    /// Why the kubelet would refuse the pod's sysctls. `None` if it allows them all.
+    fn sysctl_refusal(&self, pod: &Pod) -> Option<String>;
+
+    /// True if the kubelet would start its own containerd, and that containerd would have no such runtime handler.
+    fn lacks_handler(&self, handler: &str) -> bool;
+}
+
+/// What only the binary knows: its flags, its processes and its kubelet.
 #[async_trait::async_trait(?Send)]
 pub trait Host {
     /// Reads a file of flags with its drop-ins. k3s and Isopod share the format. A repeated key has its last value.
@@ -54,7 +69,17 @@ pub trait Host {
     fn check_start(&self, flags: &Flags) -> Vec<String>;
 
     /// The settings of the kubelet that these flags would start.
-    fn kubelet_config(&self, flags: &Flags) -> Result<kubelet::Config>;
+    fn kubelet_settings(&self, flags: &Flags) -> Result<Box<dyn KubeletSettings>>;
+
+    /// The CRI endpoint of the containerd that Isopod's kubelet starts with these directories.
+    fn runtime_endpoint(&self, data_dir: &Path, run_dir: &Path) -> String;
+
+    /// Stops the chosen pods' `containers` as a kubelet would, with their preStop hooks and grace periods, by rising
+    /// priority. Prints a line for each stopped pod and each failure; only a failure to list the pods is an error.
+    async fn drain(&self, cri: Cri, containers: Vec<Container>, chosen: PodFilter<'_>) -> Result<()>;
+
+    /// Kills and removes the chosen pods of the runtime at `endpoint`. Only a failure to list the pods is an error.
+    async fn end_pods(&self, endpoint: &str, chosen: PodFilter<'_>) -> Result<()>;
 
     /// The objects of a file, as the server reads them from its manifests directory.
     fn read_manifest(&self, file: &Path) -> Result<Vec<serde_json::Value>>;

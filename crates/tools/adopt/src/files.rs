@@ -31,8 +31,7 @@ pub fn read_yaml(path: &Path) -> Result<Value> {
 
 /// Sorted. A missing directory has none.
 pub fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mut entries =
-        kubelet::files::entries(directory).with_context(|| format!("read {}", directory.display()))?;
+    let mut entries = mounts::entries(directory).with_context(|| format!("read {}", directory.display()))?;
     entries.sort();
     Ok(entries)
 }
@@ -65,7 +64,7 @@ pub fn write(path: &Path, contents: impl AsRef<[u8]>, mode: u32) -> Result<()> {
 
 /// Deletes a file or a directory, but nothing that is mounted in it.
 pub fn remove(path: &Path) -> Result<()> {
-    kubelet::files::remove_tree(path).with_context(|| format!("delete {}", path.display()))
+    mounts::remove_tree(path).with_context(|| format!("delete {}", path.display()))
 }
 
 /// The path itself, or the nearest directory above it that exists, without links.

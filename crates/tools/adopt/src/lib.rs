@@ -22,5 +22,5 @@ mod testing;
 mod workloads;
 
 pub use command::{adopt, check_may_start, revert};
-pub use config::{Config, Host, Join};
+pub use config::{Config, Host, Join, KubeletSettings, PodFilter};
 pub use settings::Flags;

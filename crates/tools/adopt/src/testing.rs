@@ -3,8 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
+use cri::Cri;
+use cri::api::Container;
 
-use crate::config::Host;
+use crate::config::{Host, KubeletSettings, PodFilter};
 use crate::files;
 use crate::settings::Flags;
 
@@ -35,7 +37,19 @@ impl Host for TestHost {
         Vec::new()
     }
 
-    fn kubelet_config(&self, _: &Flags) -> Result<kubelet::Config> {
+    fn kubelet_settings(&self, _: &Flags) -> Result<Box<dyn KubeletSettings>> {
+        bail!("this host has no kubelet")
+    }
+
+    fn runtime_endpoint(&self, _: &Path, run_dir: &Path) -> String {
+        format!("unix://{}", run_dir.join("containerd.sock").display())
+    }
+
+    async fn drain(&self, _: Cri, _: Vec<Container>, _: PodFilter<'_>) -> Result<()> {
+        bail!("this host has no kubelet")
+    }
+
+    async fn end_pods(&self, _: &str, _: PodFilter<'_>) -> Result<()> {
         bail!("this host has no kubelet")
     }
 

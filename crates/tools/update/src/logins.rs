@@ -34,7 +34,8 @@ pub async fn queries(
             }
 
             let own = secrets[&image.workload.object].iter();
-            let mut logins = Vec::from_iter(own.flat_map(|data| kubelet::logins_in_secret(data, &name)));
+            let mut logins =
+                Vec::from_iter(own.flat_map(|data| image_sources::logins::in_secret(data, &name)));
             if application.project.is_some() {
                 logins.extend(user.find(&name).await);
             }

@@ -69,7 +69,7 @@ impl Reference {
             return Reference::DigestOnly;
         }
 
-        let Some(full) = kubelet::full_image_name(name) else { return Reference::Invalid };
+        let Some(full) = image_sources::full_image_name(name) else { return Reference::Invalid };
         let Some((path, tag)) = full.rsplit_once(':') else { return Reference::Invalid };
         match path.split_once('/') {
             Some((LOCAL_REGISTRY, _)) => Reference::Local,

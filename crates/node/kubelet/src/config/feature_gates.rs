@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use apimachinery::config_file::Problem;
 use component::feature_gates::{Component, FeatureGates, GateError};
+use image_sources::access::Policy;
 use jiff::SignedDuration;
 use serde_json::Value;
 
 use super::{CRASH_LOOP_MAX, Config};
-use crate::runtime::images::access::Policy;
 
 /// The settings that need a gate, each with it.
 const GATED: [(&str, &str); 7] = [

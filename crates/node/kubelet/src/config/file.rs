@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use apimachinery::config_file::{self, Problem};
 use component::feature_gates::FeatureGates;
+use image_sources::access::Policy;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Deserializer};
@@ -20,7 +21,6 @@ use super::eviction::Eviction;
 use super::file_flags::merge;
 use super::{Authorization, Config, parse_driver};
 use crate::resources::swap::Behavior;
-use crate::runtime::images::access::Policy;
 
 const GROUP: &str = "kubelet.config.k8s.io";
 

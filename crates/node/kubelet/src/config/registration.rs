@@ -63,7 +63,7 @@ pub(crate) fn record(config: &Config) -> io::Result<()> {
     if std::fs::read(&path).is_ok_and(|recorded| recorded == json) {
         return Ok(());
     }
-    crate::host::files::replace(&path, &json)
+    atomic_file::replace(&path, &json)
 }
 
 /// Fails at labels that a node may not set, unless the kubelet has already run with them.
@@ -206,8 +206,7 @@ mod tests {
         let json = r#"{"labels":{"disk":"ssd"},"taints":["a=b:NoSchedule"]}"#;
         let directory = tempfile::tempdir().unwrap();
         let config = configure(directory.path(), &["disk=ssd"], &["a=b:NoSchedule"]).unwrap();
-        crate::host::files::replace(&directory.path().join("kubelet/registration.json"), json.as_bytes())
-            .unwrap();
+        atomic_file::replace(&directory.path().join("kubelet/registration.json"), json.as_bytes()).unwrap();
         assert_eq!(LastStart::read(&config), Some(LastStart::of(&config)));
     }
 }

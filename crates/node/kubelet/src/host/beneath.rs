@@ -6,11 +6,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Component, Path, PathBuf};
 
+use mounts::path_of;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::sys::stat::{Mode, mkdirat};
-
-use super::files::path_of;
 
 /// As [`open`], but creates nothing.
 pub fn open_existing(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {

@@ -42,14 +42,14 @@ impl TcpSocket {
 /// Fails for a process in another network namespace.
 pub fn received_by(pid: i32) -> io::Result<Received> {
     let process = PathBuf::from(format!("/proc/{pid}"));
-    if !super::files::is_same_file(&process.join("ns/net"), "/proc/thread-self/ns/net".as_ref()) {
+    if !mounts::is_same_file(&process.join("ns/net"), "/proc/thread-self/ns/net".as_ref()) {
         return Err(io::Error::other(format!("process {pid} is not in this network namespace")));
     }
 
     let inode = |descriptor: &PathBuf| -> Option<u32> {
         descriptor.read_link().ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
     };
-    let own: HashSet<u32> = super::files::entries(&process.join("fd"))?.iter().filter_map(inode).collect();
+    let own: HashSet<u32> = mounts::entries(&process.join("fd"))?.iter().filter_map(inode).collect();
 
     let mut sockets = tcp_sockets()?;
     sockets.retain(|socket| own.contains(&socket.inode));

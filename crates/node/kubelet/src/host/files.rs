@@ -1,18 +1,12 @@
-//! Atomic writes of state files, private directories, deletion of trees, and access to paths whose file system may not respond.
+//! Disk usage, syncs, and access to paths whose file system may not respond.
 
 use std::collections::HashSet;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-pub use mounts::remove_tree;
-pub(crate) use mounts::{names, path_of};
-
-/// Puts a path before an error's message; for `map_err`.
-pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-}
+use atomic_file::at;
 
 /// Calls `step` for every item, also after a failure, and returns the first error.
 pub(crate) fn try_all<T>(
@@ -32,37 +26,6 @@ pub(crate) fn ensure_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() { Ok(()) } else { fs::create_dir_all(path) }
 }
 
-/// Creates a directory if it is missing, and closes it to all users but its owner and group.
-pub fn make_private(path: &Path) -> io::Result<()> {
-    fs::create_dir_all(path)?;
-    let mode = fs::metadata(path)?.permissions().mode() & 0o7777;
-    if mode & 0o007 == 0 {
-        Ok(())
-    } else {
-        fs::set_permissions(path, fs::Permissions::from_mode(mode & !0o007))
-    }
-}
-
-/// Whether both paths exist and lead to one file.
-pub fn is_same_file(a: &Path, b: &Path) -> bool {
-    let identity = |path: &Path| path.metadata().ok().map(|meta| (meta.dev(), meta.ino()));
-    identity(a).is_some_and(|a| Some(a) == identity(b))
-}
-
-/// Replaces a file atomically and durably. Only root may read it.
-pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("/"));
-    create_directories(directory)?;
-    atomic_file::write(path, content, 0o600)
-}
-
-/// Creates a directory and those above it, so that they survive a power cut.
-pub(crate) fn create_directories(path: &Path) -> io::Result<()> {
-    let missing: Vec<&Path> = path.ancestors().take_while(|above| !above.exists()).collect();
-    fs::create_dir_all(path)?;
-    missing.into_iter().try_for_each(atomic_file::sync_parent)
-}
-
 /// Waits until all that was written to the file system of `path` has reached the disk.
 pub async fn sync_file_system(path: PathBuf) -> io::Result<()> {
     blocking(move || fs::File::open(&path).and_then(|file| Ok(nix::unistd::syncfs(file)?)).map_err(at(&path)))
@@ -80,17 +43,6 @@ pub async fn blocking<T: Send + 'static, E: From<io::Error> + Send + 'static>(
         return work();
     }
     erased::spawn_blocking(work).await.map_err(io::Error::other)?
-}
-
-/// The entries of a directory; none if there is no such directory.
-pub fn entries(path: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(path) {
-        Ok(list) => list.map(|entry| entry.map(|entry| entry.path())).collect(),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(Vec::new())
-        }
-        Err(error) => Err(error),
-    }
 }
 
 /// Bytes on disk and inodes at and beneath a path, which symbolic links do not lead out of. A file with several names counts once;

@@ -3,7 +3,6 @@
 
 pub mod admission;
 pub mod api_error;
-pub mod cri;
 pub mod draining;
 pub mod env;
 pub mod env_file;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use cri::api::{ContainerState, Signal};
 use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
-use super::cri::{ContainerState, Signal};
 use super::spec;
 
 /// A container instance in the runtime: one run of a container in the spec.

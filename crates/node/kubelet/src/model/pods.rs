@@ -546,7 +546,7 @@ mod tests {
 
     #[test]
     fn the_previous_log_is_that_of_the_last_state() {
-        use crate::model::cri::ContainerState::{Created, Exited, Running};
+        use cri::api::ContainerState::{Created, Exited, Running};
         let handle = admit(&Pods::default(), "p").unwrap();
         // The newest instance's state, the last state's instance, and the current and previous logs.
         for (state, last, want) in [

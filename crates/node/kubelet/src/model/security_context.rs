@@ -1,8 +1,8 @@
 //! AppArmor profiles, SELinux labels and recursively read-only mounts: applied, or the pod does not run.
 
+use cri::api::{ProfileType, SeLinuxOption, SecurityProfile};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, SELinuxOptions, VolumeMount};
 
-use super::cri::{ProfileType, SeLinuxOption, SecurityProfile};
 use super::spec;
 
 const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";

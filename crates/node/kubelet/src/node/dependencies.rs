@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use client::{Client, EventRecorder, Informer};
+use cri::Cri;
 use k8s_openapi::api::core::v1::Node;
 
 use super::machine::Machine;
@@ -16,7 +17,6 @@ use crate::model::pods::Pods;
 use crate::resources::cgroup::Cgroups;
 use crate::resources::devices::Devices;
 use crate::runtime::RuntimeInfo;
-use crate::runtime::cri::Cri;
 use crate::runtime::images::Images;
 use crate::volumes::csi::Csi;
 use crate::volumes::local_path::Roots;

@@ -3,10 +3,10 @@
 use std::os::unix::fs::DirBuilderExt;
 
 use anyhow::{Context, Result};
+use atomic_file::make_private;
 
 use crate::config::Config;
 use crate::host::bounded;
-use crate::host::files::make_private;
 
 /// Below the root directory; pods may get these as hostPath volumes.
 const OWN: [&str; 6] = ["pods", "plugins", "plugins_registry", "pod-resources", "pods-api", "device-plugins"];

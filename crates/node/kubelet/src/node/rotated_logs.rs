@@ -7,8 +7,9 @@ use std::path::Path;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use mounts::entries;
 
-use crate::host::files::{entries, try_all};
+use crate::host::files::try_all;
 
 /// Leaves the newest `keep` of the files `LOG.TIME`, and compresses all but the last, which collectors may still be reading.
 pub(super) fn shrink(log: &Path, keep: usize) -> io::Result<()> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cri::api::{RuntimeCondition, StatusResponse};
 use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -20,8 +21,6 @@ use tokio::time::Instant;
 use super::StatusDependencies;
 use crate::config::Config;
 use crate::host::machine::architecture;
-use crate::runtime::cri;
-use crate::runtime::cri::api::{RuntimeCondition, StatusResponse};
 
 pub const VERSION: &str = apimachinery::version::GIT_VERSION;
 

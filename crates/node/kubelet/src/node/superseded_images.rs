@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::runtime::cri::api::Image;
-use crate::runtime::images::access::repository;
+use cri::api::Image;
+use image_sources::repository;
 
 /// Twice as long as the history is kept by default, from which `isopod undo` takes earlier images.
 pub const UNUSED_FOR: Duration = Duration::from_secs(14 * 24 * 3600);

@@ -5,9 +5,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
+use cri::{Cri, CriError};
+
 use crate::resources::cgroup::Cgroups;
 use crate::runtime::containerd::OWN_SHIM;
-use crate::runtime::cri::{Cri, CriError};
 use crate::runtime::trial::{remove_sandboxes, sandbox_config};
 
 /// The rules for Services may still be on their way, so attempts are short.

@@ -9,10 +9,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use atomic_file::{at, make_private};
 use component::inotify::Watcher;
+use mounts::entries;
 use parking_lot::Mutex;
-
-use crate::host::files::{at, entries, make_private};
 
 /// In the kubelet's directory.
 const VIEW: &str = "host-view";

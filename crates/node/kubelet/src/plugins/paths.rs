@@ -33,7 +33,7 @@ impl PluginPaths {
     /// Whether the pods' directories are at their usual path in the file system `top`.
     fn has_usual_name_in(&self, top: &Path) -> bool {
         let usual = top.join(USUAL_ROOT.trim_start_matches('/'));
-        crate::host::files::is_same_file(&usual.join("pods"), &self.root.join("pods"))
+        mounts::is_same_file(&usual.join("pods"), &self.root.join("pods"))
     }
 
     /// How a plugin sees a path of this kubelet's. `root` is from [`Self::root_named_by`].

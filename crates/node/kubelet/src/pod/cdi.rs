@@ -3,11 +3,11 @@
 
 use std::path::Path;
 
+use cri::api::{Device, Mount, MountPropagation};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::container_edits::ContainerEdits;
-use crate::runtime::cri::api::{Device, Mount, MountPropagation};
 
 /// The CDI spec directories; the second takes precedence.
 const DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];

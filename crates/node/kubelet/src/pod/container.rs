@@ -1,5 +1,6 @@
 //! A container's configuration for CRI.
 
+use cri::api::*;
 use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile};
 
 use super::container_edits::ContainerEdits;
@@ -8,8 +9,6 @@ use super::user_namespace::Users;
 use crate::config::Config;
 use crate::model::{security_context, spec};
 use crate::resources::cgroup::Cgroups;
-use crate::runtime::cri;
-use crate::runtime::cri::api::*;
 
 /// Why `runAsNonRoot` refuses a container. `place` names it and its pod.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +116,7 @@ const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys",
 /// Includes the processors' throttling counters, a side channel between containers.
 fn masked_paths() -> Vec<String> {
     static PATHS: std::sync::LazyLock<Vec<String>> = std::sync::LazyLock::new(|| {
-        let cpus = crate::host::files::entries("/sys/devices/system/cpu".as_ref()).unwrap_or_default();
+        let cpus = mounts::entries("/sys/devices/system/cpu".as_ref()).unwrap_or_default();
         let counters = cpus.iter().map(|cpu| cpu.join("thermal_throttle")).filter(|path| path.exists());
         MASKED.map(str::to_owned).into_iter().chain(counters.map(|path| path.display().to_string())).collect()
     });

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use cri::api::{Device, Mount};
+
 use crate::resources::devices::api::ContainerAllocateResponse;
-use crate::runtime::cri::api::{Device, Mount};
 
 #[derive(Debug, Default, PartialEq)]
 pub struct ContainerEdits {

@@ -1,11 +1,12 @@
 //! When a pod deals with the [anonymous volumes](crate::runtime::anonymous_volumes) that would hide parts of its volumes.
 
+use cri::api::{Container, ContainerState};
+use cri::{CONTAINER_NAME_LABEL, POD_NAME_LABEL, POD_NAMESPACE_LABEL, POD_UID_LABEL};
+
 use super::operations::PodContext;
 use crate::model::observed::Observed;
 use crate::model::spec;
 use crate::runtime::anonymous_volumes::{self, Cover, Error, Occasion, vacancy};
-use crate::runtime::cri::api::{Container, ContainerState};
-use crate::runtime::cri::{CONTAINER_NAME_LABEL, POD_NAME_LABEL, POD_NAMESPACE_LABEL, POD_UID_LABEL};
 use crate::runtime::drain::stop_for_restart;
 
 const REASON: &str = "ImageVolumeHidesData";

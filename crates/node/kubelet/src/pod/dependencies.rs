@@ -6,6 +6,7 @@ use std::sync::Arc;
 use apimachinery::object::Encoded;
 use bytes::Bytes;
 use client::{Client, EventRecorder, Informer};
+use cri::Cri;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::api::{DeleteParams, Preconditions};
 use serde_json::{Value, json};
@@ -20,7 +21,6 @@ use crate::model::pods::Pods;
 use crate::model::spec;
 use crate::resources::Managers;
 use crate::runtime::RuntimeInfo;
-use crate::runtime::cri::Cri;
 use crate::runtime::images::Images;
 use crate::volumes;
 

@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use cri::api::DnsConfig;
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
 
 use crate::config::Config;
 use crate::model::spec;
-use crate::runtime::cri::api::DnsConfig;
 
 /// The name of a pod's `/etc/hosts` in its directory.
 pub const HOSTS_FILE: &str = "etc-hosts";
@@ -115,7 +115,7 @@ pub fn dns_config(pod: &Pod, config: &Config) -> std::io::Result<(DnsConfig, Vec
     } else {
         let own = match read(file) {
             Err(error) if has_no_resolver(file, error.kind()) => DnsConfig::default(),
-            own => own.map_err(crate::host::files::at(file))?,
+            own => own.map_err(atomic_file::at(file))?,
         };
         let resolved = || read(Path::new(RESOLVED)).unwrap_or_default();
         if spec::host_network(pod) { own } else { reachable_from_pods(own, resolved, &cluster_dns) }

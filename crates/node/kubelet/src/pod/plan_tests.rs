@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use cri::api::ContainerState::{self, Created, Exited, Running};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -11,7 +12,6 @@ use super::plan::{Action, Backoff, Knowledge, Plan, Unhealthy, plan};
 use crate::config::{CRASH_LOOP_FIRST, CRASH_LOOP_MAX};
 use crate::model::observed::{Instance, Observed, Sandbox};
 use crate::model::spec::Kind;
-use crate::runtime::cri::api::ContainerState::{self, Created, Exited, Running};
 
 const NOW: i64 = 1_000_000;
 

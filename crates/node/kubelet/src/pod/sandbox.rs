@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use cri::api::*;
 use k8s_openapi::api::core::v1::{Pod, SeccompProfile};
 
 use super::network;
@@ -10,8 +11,6 @@ use super::user_namespace::Users;
 use crate::config::Config;
 use crate::model::{quantity, security_context, spec};
 use crate::resources::cgroup::Cgroups;
-use crate::runtime::cri;
-use crate::runtime::cri::api::*;
 
 /// The directory of a pod's container logs.
 pub fn log_dir(config: &Config, pod: &Pod) -> PathBuf {

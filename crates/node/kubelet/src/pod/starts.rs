@@ -4,9 +4,8 @@
 
 use std::sync::Arc;
 
+use cri::CriError;
 use tokio::sync::RwLock;
-
-use crate::runtime::cri::{self, CriError};
 
 /// Each call holds the lock for reading. Its value says whether further calls are refused.
 #[derive(Clone, Default)]

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cri::api::ContainerState::{self, Exited, Running};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, Vi
 use crate::model::observed::{Instance, Observed, Sandbox};
 use crate::model::spec::Kind;
 use crate::model::verdict::Verdict;
-use crate::runtime::cri::api::ContainerState::{self, Exited, Running};
 
 /// A pod, its runtime state, and a fake clock.
 struct World {

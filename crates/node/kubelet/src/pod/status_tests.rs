@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cri::api::ContainerState::{self, Created, Exited, Running, Unknown};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
@@ -10,7 +11,6 @@ use serde_json::{Value, json};
 use super::status::{Inputs, generate};
 use crate::model::observed::{Instance, Observed, Sandbox};
 use crate::model::verdict::Verdict;
-use crate::runtime::cri::api::ContainerState::{self, Created, Exited, Running, Unknown};
 
 const NOW: i64 = 1_000_000;
 

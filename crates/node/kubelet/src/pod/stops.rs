@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cri::CriError;
 use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +12,6 @@ use crate::model::events::container_reference;
 use crate::model::observed::{Instance, Observed};
 use crate::model::spec::{self, Kind};
 use crate::resources::container_groups;
-use crate::runtime::cri::CriError;
 use crate::runtime::observer::mark_interrupted;
 use crate::runtime::{lifecycle, stopping};
 

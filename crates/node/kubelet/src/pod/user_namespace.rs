@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::Path;
 
+use cri::api::{IdMapping, NamespaceMode, RuntimeHandler, UserNamespace};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
@@ -14,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::Action;
 use crate::model::spec;
-use crate::runtime::cri::api::{IdMapping, NamespaceMode, RuntimeHandler, UserNamespace};
 use crate::volumes::pod_dir;
 
 /// The number of user and group IDs per pod.
@@ -185,7 +185,7 @@ pub fn allocate(pod: &Pod, root: &Path, etc: &Path) -> Result<Users, Error> {
     let record = Record { uid_mappings: mapping.clone(), gid_mappings: mapping };
     // Persist the range before any process can use its IDs.
     let record = serde_json::to_vec(&record).map_err(|e| Error::Write(e.into()))?;
-    crate::host::files::replace(&pod_dir(root, uid).join(FILE), &record).map_err(Error::Write)?;
+    atomic_file::replace(&pod_dir(root, uid).join(FILE), &record).map_err(Error::Write)?;
     Ok(Users::Own { first })
 }
 
@@ -212,8 +212,8 @@ fn read(root: &Path, uid: &str) -> Result<Option<u32>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::cri::api::RuntimeHandlerFeatures;
 
+    use cri::api::RuntimeHandlerFeatures;
     use serde_json::json;
 
     fn pod(uid: &str, host_users: Option<bool>) -> Pod {
@@ -246,9 +246,9 @@ mod tests {
         // A record written by upstream's kubelet.
         let record = r#"{"uidMappings":[{"hostId":196608,"containerId":0,"length":65536}],
             "gidMappings":[{"hostId":196608,"containerId":0,"length":65536}]}"#;
-        crate::host::files::replace(&pod_dir(root, "e").join(FILE), record.as_bytes()).unwrap();
+        atomic_file::replace(&pod_dir(root, "e").join(FILE), record.as_bytes()).unwrap();
         assert_eq!(of(&pod("e", Some(false)), root), Ok(Users::Own { first: 196_608 }));
-        crate::host::files::replace(&pod_dir(root, "e").join(FILE), record.replace("196608", "0").as_bytes())
+        atomic_file::replace(&pod_dir(root, "e").join(FILE), record.replace("196608", "0").as_bytes())
             .unwrap();
         assert!(of(&pod("e", Some(false)), root).is_err(), "the machine's own users");
     }

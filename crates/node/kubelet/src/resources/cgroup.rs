@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cri::api::{HugepageLimit, LinuxContainerResources};
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -17,7 +18,6 @@ use crate::metrics::CgroupCalls;
 use crate::model::quantity;
 use crate::model::spec::{self, Qos};
 use crate::model::totals::{Totals, pod_totals};
-use crate::runtime::cri::api::{HugepageLimit, LinuxContainerResources};
 
 const ROOT: &str = "/sys/fs/cgroup";
 const CPU_PERIOD: i64 = 100_000;

@@ -66,8 +66,9 @@ fn tree(top: &Path) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use atomic_file::replace;
+
     use super::*;
-    use crate::host::files::replace;
 
     #[test]
     fn containers_are_found_with_either_driver_and_helpers_are_not() {

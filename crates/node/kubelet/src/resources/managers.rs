@@ -234,9 +234,10 @@ fn has_completed(observed: &Observed, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use cri::api::ContainerState::{Created, Exited};
+
     use super::*;
     use crate::model::observed::{Instance, Sandbox};
-    use crate::runtime::cri::api::ContainerState::{Created, Exited};
 
     #[test]
     fn an_init_container_that_completed_in_the_running_sandbox_needs_no_devices() {

@@ -11,7 +11,6 @@ mod leftovers;
 mod netns;
 mod pod_helper;
 mod program;
-mod registries;
 mod release;
 pub mod runtimes;
 mod shims;
@@ -24,6 +23,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use backoff::Backoff;
+use cri::Cri;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -32,8 +32,6 @@ pub use self::config::Additions;
 pub(crate) use self::handler::OWN_SHIM;
 pub use self::pod_helper::PodHelper;
 pub(crate) use self::program::UpdateWatch;
-pub use self::registries::Registries;
-use super::cri::Cri;
 use super::snapshotter;
 
 const USUAL_START: Duration = Duration::from_secs(30);
@@ -160,7 +158,7 @@ impl Containerd {
             fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
         let snapshotter = self.additions.snapshotter().map_or_else(|| snapshotter::choose(&self.root), Ok)?;
-        crate::host::files::replace(&self.config_file(), self.config(snapshotter)?.as_bytes())?;
+        atomic_file::replace(&self.config_file(), self.config(snapshotter)?.as_bytes())?;
         // For image imports that bypass CRI.
         fs::write(self.state.join("snapshotter"), snapshotter)?;
         self.start().await
@@ -287,7 +285,7 @@ impl Containerd {
         let plugins = ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"];
         for dir in plugins.map(of_plugin).iter().chain([&self.root, &super::exits::directory(&self.socket())])
         {
-            crate::host::files::make_private(dir).with_context(|| format!("creating {}", dir.display()))?;
+            atomic_file::make_private(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
         Ok(())
     }
@@ -504,7 +502,7 @@ pub(crate) mod tests {
         let directory = tempfile::tempdir().unwrap();
         let containerd = crate::Config::new("n", directory.path(), directory.path().join("run")).containerd;
         let log = "earlier\n".repeat(500) + "invalid plugin config\n";
-        crate::host::files::replace(&containerd.root.join("containerd.log"), log.as_bytes()).unwrap();
+        atomic_file::replace(&containerd.root.join("containerd.log"), log.as_bytes()).unwrap();
         let error = containerd.wait_for_start().await.unwrap_err();
         assert!(error.to_string().contains("start: invalid plugin config;"), "{error}");
     }

@@ -5,11 +5,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use cri::{Cri, api};
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use mounts::MountTable;
 use serde::de::DeserializeOwned;
 
-use super::cri::{self, Cri, api};
 use super::network_mounts::{self, NETWORK_PLUGINS};
 use super::{anonymous_volumes, lifecycle, observer, stopping};
 use crate::model::observed::Instance;

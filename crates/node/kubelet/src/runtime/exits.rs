@@ -4,10 +4,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use cri::Cri;
 use serde::{Deserialize, Serialize};
 
-use super::cri::Cri;
-use crate::host::files::{self, blocking};
+use crate::host::files::blocking;
 use crate::model::observed::Instance;
 
 /// What containerd reports after it has lost a container's shim, and its task.
@@ -69,7 +69,7 @@ fn differing_exit(record: &Path, reported: &Instance) -> Option<Exit> {
 /// Removes the records of containers that no longer exist. What fails is left to the next time.
 pub async fn sweep(cri: &Cri) {
     // Listed first, so that no record is newer than the list of containers.
-    let records = files::entries(&directory(cri.socket())).unwrap_or_default();
+    let records = mounts::entries(&directory(cri.socket())).unwrap_or_default();
     if records.is_empty() {
         return;
     }
@@ -100,10 +100,10 @@ mod tests {
         };
         let record = directory(&socket).join("job");
 
-        files::replace(&record, b"").unwrap();
+        atomic_file::replace(&record, b"").unwrap();
         assert_eq!(code_of("job").await, 255);
 
-        files::replace(&record, br#"{"id":"job","code":0,"at":1,"oom_killed":false}"#).unwrap();
+        atomic_file::replace(&record, br#"{"id":"job","code":0,"at":1,"oom_killed":false}"#).unwrap();
         assert_eq!(code_of("job").await, 0);
 
         fs::remove_file(&record).unwrap();

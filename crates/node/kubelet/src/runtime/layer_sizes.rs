@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cri::Cri;
+use cri::api::SnapshotUsage;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use super::cri::api::SnapshotUsage;
-use super::cri::{self, Cri};
 use super::stats::Usage;
 
 /// How often the managed containerd still walks the layers by itself.
@@ -145,8 +145,9 @@ impl LayerSizes {
 
 #[cfg(test)]
 mod tests {
+    use cri::CriError;
+
     use super::*;
-    use crate::runtime::cri::CriError;
 
     const RUNTIMES_FIGURE: u64 = 7;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use cri::{Cri, CriError};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::cri::{Cri, CriError};
 use crate::host::net;
 
 /// Hooks have no timeout field; a hung one ends with its pod or its grace period, which may last days.

@@ -1,9 +1,7 @@
-//! The container runtime: its process, its CRI client, and the containers, images and logs that it has.
+//! The container runtime: its process, and the containers, images and logs that it has. The crate `cri` is its client.
 
 pub(crate) mod anonymous_volumes;
 pub mod containerd;
-pub mod cri;
-pub mod ctr;
 pub mod drain;
 pub(crate) mod exits;
 pub(crate) mod images;
@@ -20,7 +18,7 @@ pub(crate) mod stats;
 pub(crate) mod stopping;
 pub(crate) mod trial;
 
-use self::cri::Cri;
+use cri::Cri;
 
 /// What the kubelet has learned from the runtime.
 #[derive(Default)]

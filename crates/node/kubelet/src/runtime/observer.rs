@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
-use super::cri::api::{self, ContainerState};
-use super::cri::{self, Cri};
+use cri::Cri;
+use cri::api::{self, ContainerState};
+
 use crate::host::files::blocking;
 use crate::model::observed::{Instance, Observed, Sandbox};
 

@@ -10,8 +10,11 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use atomic_file::make_private;
+use mounts::{entries, remove_tree};
+
 use super::log_links;
-use crate::host::files::{blocking, entries, make_private, remove_tree};
+use crate::host::files::blocking;
 
 fn records(root: &Path) -> PathBuf {
     root.join("pod_logs")
@@ -56,7 +59,7 @@ pub fn remove(root: &Path, logs: &Path, uids: &[String]) -> io::Result<()> {
     for directory in entries(logs)? {
         let Some(uid) = uids.iter().find(|uid| uid_of(&directory) == Some(uid)) else { continue };
         if let Err(error) = remove_tree(&directory) {
-            outcome = Err(crate::host::files::at(&directory)(error));
+            outcome = Err(atomic_file::at(&directory)(error));
             remaining.push(uid);
         }
     }

@@ -15,12 +15,12 @@ pub const NATIVE: &str = "native";
 pub fn choose(directory: &Path) -> io::Result<&'static str> {
     let place = directory.join("overlay-check");
     let outcome = try_overlay(&place);
-    let _ = crate::host::files::remove_tree(&place);
+    let _ = mounts::remove_tree(&place);
     match outcome {
         Ok(()) => Ok(OVERLAYFS),
         // With another snapshotter containerd would not find the layers that it has.
         Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-            Err(crate::host::files::at(directory)(error))
+            Err(atomic_file::at(directory)(error))
         }
         Err(error) => {
             tracing::warn!(

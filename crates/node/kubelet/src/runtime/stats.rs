@@ -1,8 +1,8 @@
 //! Containers' resource usage, as the runtime measures it.
 
+use cri::{Cri, api};
 use jiff::Timestamp;
 
-use super::cri::{self, Cri, api};
 use crate::model::pods::Pods;
 
 #[derive(Default)]

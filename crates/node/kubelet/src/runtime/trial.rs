@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::cri::api::*;
-use super::cri::{self, Cri, CriError};
+use cri::api::*;
+use cri::{Cri, CriError};
 
 /// Marks the sandboxes of trials. They lack the label with a pod's UID, so the kubelet leaves them alone.
 const LABEL: &str = "isopod.io/trial";

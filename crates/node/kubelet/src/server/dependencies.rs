@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use client::Client;
+use cri::Cri;
 
 use super::rates::Rates;
 use crate::config::Config;
@@ -13,7 +14,6 @@ use crate::model::pods::Pods;
 use crate::node::machine::Machine;
 use crate::resources::cgroup::Cgroups;
 use crate::runtime::RuntimeInfo;
-use crate::runtime::cri::Cri;
 use crate::volumes;
 
 pub struct Dependencies {

@@ -61,7 +61,7 @@ fn find(base: &Path, parts: &[String]) -> io::Result<Found> {
     }
     // Pods may write links here. The checks are made on the open file, so that replacing a link gains nothing.
     let handle = open(&base.join(parts.join("/")), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-    let opened = crate::host::files::path_of(&handle);
+    let opened = mounts::path_of(&handle);
     let refuse = |why: String| Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     if !std::fs::read_link(&opened)?.starts_with(base.canonicalize()?) {
         return refuse(format!("outside of {}", base.display()));

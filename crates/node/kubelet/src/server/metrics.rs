@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use ::metrics::{Process, Samples};
+use cri::api;
 use jiff::Timestamp;
 
 use super::Dependencies;
 use super::stats::{self, Outcome};
 use crate::model::spec;
 use crate::resources::cgroup_stats;
-use crate::runtime::cri::api;
 use crate::runtime::stats::value;
 use crate::volumes;
 

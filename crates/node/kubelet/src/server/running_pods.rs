@@ -23,9 +23,9 @@ mod tests {
     use std::sync::Arc;
 
     use apimachinery::object::Encoded;
+    use cri::api::ContainerState::{Exited, Running};
 
     use super::*;
-    use crate::model::cri::ContainerState::{Exited, Running};
     use crate::model::observed::{Instance, Observed};
     use crate::model::pods::PodHandle;
 

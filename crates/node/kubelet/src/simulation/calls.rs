@@ -3,6 +3,8 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
+use cri::api::*;
+use cri::{Channel, Cri, POD_UID_LABEL};
 use futures::channel::{mpsc, oneshot};
 use futures::stream::{self, Stream, StreamExt};
 use http_body_util::{BodyExt, StreamBody};
@@ -13,8 +15,6 @@ use tonic::body::Body;
 
 use super::NODE;
 use super::world::{Shared, World};
-use crate::runtime::cri::api::*;
-use crate::runtime::cri::{Channel, Cri, POD_UID_LABEL};
 
 pub type Answer = Result<Vec<u8>, Status>;
 

@@ -442,7 +442,7 @@ fn logs_are_rotated_reopened_and_removed_with_their_container() {
     sim.run(3000);
     let log = std::path::PathBuf::from(&sim.world().runtime.runs[0].status.log_path);
     let of_first_run = || {
-        let files = crate::files::entries(log.parent().unwrap()).unwrap();
+        let files = mounts::entries(log.parent().unwrap()).unwrap();
         files.iter().filter(|file| file.file_name().unwrap().to_string_lossy().starts_with("0.")).count()
     };
     std::fs::write(&log, "more than ten bytes").unwrap();
@@ -477,7 +477,7 @@ fn a_static_pod_follows_its_manifest_also_with_a_uid_of_its_own_and_in_a_new_dir
     let directory = sim.directory.path().join("manifests");
     sim.config.manifest_path = Some(directory.clone());
     for image in ["app:1", "app:2", "app:3"] {
-        crate::files::remove_tree(&directory.with_extension("old")).unwrap();
+        mounts::remove_tree(&directory.with_extension("old")).unwrap();
         let _ = std::fs::rename(&directory, directory.with_extension("old"));
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "static", "uid": "fixed"},
             "spec": spec(json!({"image": image}), json!({}))});

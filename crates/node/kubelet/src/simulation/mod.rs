@@ -128,7 +128,7 @@ impl Simulation {
         self.world().lose_power();
         self.world().step_clock(clock_error);
         self.mounts.mounted.lock().clear();
-        crate::files::remove_tree(&self.cgroups()).unwrap();
+        mounts::remove_tree(&self.cgroups()).unwrap();
         self.kill(1000);
     }
 
@@ -161,7 +161,7 @@ impl Simulation {
     fn leftover(&self, world: &World) -> Option<String> {
         let root = &self.config.root_dir;
         let below = |directories: &[PathBuf]| -> Vec<PathBuf> {
-            directories.iter().flat_map(|directory| crate::files::entries(directory).unwrap()).collect()
+            directories.iter().flat_map(|directory| mounts::entries(directory).unwrap()).collect()
         };
         let groups = ["", "burstable", "besteffort"].map(|class| self.cgroups().join("kubepods").join(class));
         let mut while_active = [below(&groups), below(&[root.join("pods")])].concat();

@@ -1,12 +1,12 @@
 //! What a kubelet must never do, checked as it happens, and the state that it must reach once faults end. They read the
 //! pods' JSON themselves, so that they share no mistake with the kubelet.
 
+use cri::api::{ContainerState, ExecSyncRequest};
 use serde_json::Value;
 
 use super::calls::Call;
 use super::runtime::Run;
 use super::world::World;
-use crate::runtime::cri::api::{ContainerState, ExecSyncRequest};
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()

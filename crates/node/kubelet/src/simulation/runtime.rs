@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use cri::POD_UID_LABEL;
+use cri::api::ContainerState::{Created, Exited, Running, Unknown};
+use cri::api::{self, *};
 use futures::channel::mpsc;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -11,9 +14,6 @@ use tonic::Status;
 use super::NODE;
 use super::calls::{Answer, Call};
 use super::world::World;
-use crate::runtime::cri::POD_UID_LABEL;
-use crate::runtime::cri::api::ContainerState::{Created, Exited, Running, Unknown};
-use crate::runtime::cri::api::{self, *};
 
 /// What a container does. Times are in milliseconds.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]

@@ -113,7 +113,7 @@ fn show(dir: &Path, payload: &Payload, current: &Path) -> io::Result<()> {
                 let _ = fs::remove_file(entry.path());
             }
         } else if shown != current && shown != Path::new(DATA) {
-            let _ = crate::host::files::remove_tree(&entry.path());
+            let _ = mounts::remove_tree(&entry.path());
         }
     }
     Ok(())

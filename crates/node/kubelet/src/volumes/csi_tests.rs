@@ -219,7 +219,7 @@ async fn files_that_a_driver_renews_in_an_inline_volume_are_given_to_the_group()
     let spec = json!({"volumes": [volume_of("d")], "containers": [container], "securityContext": context});
     let handle = pod_handle("u", spec);
     for file in ["first", "renewed"].map(|name| target.join(name)) {
-        crate::host::files::replace(&file, b"key").unwrap();
+        atomic_file::replace(&file, b"key").unwrap();
         state.sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
         until(|| file.metadata().unwrap().permissions().mode() & 0o777 == 0o660).await;
     }
@@ -245,7 +245,7 @@ async fn a_volume_of_an_earlier_kubelet_is_staged_and_published_again_and_usable
     let (node, mut state) = (Node::new(), PodVolumes::default());
     let (volume, root) = (mounted_disk(&node), &node.deps.paths.root);
     let record = br#"{"driverName": "d", "volumeHandle": "h", "volumeLifecycleMode": "Persistent"}"#;
-    crate::host::files::replace(&volume_dir(root, "u", "csi", "pv/vol_data.json"), record).unwrap();
+    atomic_file::replace(&volume_dir(root, "u", "csi", "pv/vol_data.json"), record).unwrap();
     node.sync(&mut state, &volume).await.expect("usable before its driver has registered");
     let driver = DiskDriver::start(&node);
     for (refused, method, count) in [("StageVolume", "StageVolume", 2), ("", "PublishVolume", 1)] {

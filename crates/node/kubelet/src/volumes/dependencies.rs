@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use client::{Client, EventRecorder};
+use cri::Cri;
 
 use super::claims::SoleUsers;
 use super::csi::Csi;
@@ -18,7 +19,6 @@ use crate::model::node::NodeState;
 use crate::model::pods::Pods;
 use crate::plugins::PluginPaths;
 use crate::runtime::RuntimeInfo;
-use crate::runtime::cri::Cri;
 use crate::runtime::images::Images;
 
 pub struct Dependencies {

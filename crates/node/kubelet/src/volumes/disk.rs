@@ -50,7 +50,7 @@ pub async fn run(mounter: &Mounter, program: &Path, arguments: &[&str]) -> Resul
 }
 
 async fn run_to_end(mounter: &Mounter, program: &Path, arguments: &[&str]) -> io::Result<(i32, String)> {
-    let output = mounter.run(program, arguments).await.map_err(crate::host::files::at(program))?;
+    let output = mounter.run(program, arguments).await.map_err(atomic_file::at(program))?;
     let said = [output.stdout, output.stderr].concat();
     Ok((output.status.code().unwrap_or(-1), String::from_utf8_lossy(&said).trim().to_owned()))
 }

@@ -6,12 +6,12 @@ use std::path::Path;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
+use mounts::entries;
 use nix::mount::MsFlags;
 
 use super::mounter::Mounter;
 use super::setup::{Outcome, Setup, VolumeType};
 use super::{Dependencies, TMPFS};
-use crate::host::files::entries;
 use crate::model::mounted::Mounted;
 use crate::model::totals::pod_totals;
 use crate::model::{quantity, spec};

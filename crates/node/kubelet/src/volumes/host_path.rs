@@ -112,7 +112,7 @@ pub async fn check(path: &Path, kind: &str) -> Result<(), Error> {
 }
 
 fn check_blocking(path: &Path, kind: &str) -> Result<(), Error> {
-    let failed = |error| Error::Io(crate::host::files::at(path)(error));
+    let failed = |error| Error::Io(atomic_file::at(path)(error));
     let wrong = |wanted| Err(Error::WrongType { path: path.to_owned(), wanted });
     let meta = fs::metadata(path);
     match kind {

@@ -6,15 +6,16 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use async_trait::async_trait;
+use atomic_file::at;
+use cri::api;
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
+use mounts::path_of;
 use nix::mount::MsFlags;
 
 use super::Dependencies;
 use super::mounter::Mounter;
 use super::setup::{Outcome, Setup, VolumeType};
-use crate::host::files::{at, path_of};
 use crate::model::mounted::{Measure, Mounted};
-use crate::runtime::cri::api;
 
 /// Leaves room in a page for the other mount options.
 const LAYER_LIST_BYTES_MAX: usize = 3800;
@@ -28,7 +29,7 @@ pub enum Error {
     #[error("mounting an image: {0}")]
     Mount(nix::Error),
     #[error(transparent)]
-    Runtime(#[from] crate::runtime::cri::CriError),
+    Runtime(#[from] cri::CriError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }
@@ -165,7 +166,7 @@ mod tests {
         };
         let path = directory.path().join("volume");
         mount(&mounter, &[view], &path).unwrap();
-        let files = crate::host::files::entries(&path);
+        let files = mounts::entries(&path);
         mounter.detach(&path, false).unwrap();
         assert_eq!(files.unwrap().len(), LAYERS);
     }

@@ -3,11 +3,12 @@
 use std::io;
 use std::path::Path;
 
+use mounts::{entries, remove_tree};
 use nix::mount::MsFlags;
 
 use super::mounter::Mounter;
 use super::{TMPFS, volume_dir};
-use crate::host::files::{entries, remove_tree, try_all};
+use crate::host::files::try_all;
 
 /// The plugins whose volumes may hold secrets, as annotations may.
 pub const PLUGINS: [&str; 3] = ["secret", "projected", "downward-api"];

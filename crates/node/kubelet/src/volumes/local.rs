@@ -80,7 +80,7 @@ fn mounts(root: &Path) -> PathBuf {
 }
 
 async fn metadata(path: &Path) -> io::Result<std::fs::Metadata> {
-    crate::host::bounded::call(path, |path| path.metadata().map_err(crate::host::files::at(path))).await
+    crate::host::bounded::call(path, |path| path.metadata().map_err(atomic_file::at(path))).await
 }
 
 /// Whether a pod has the volume.

@@ -6,11 +6,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
+use mounts::{names, path_of};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 
 use super::mounter::Mounter;
-use crate::host::files::{names, path_of};
 use crate::model::spec;
 
 /// The permissions added for owner and group. New files inherit the group of their directory.

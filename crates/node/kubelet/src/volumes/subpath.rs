@@ -5,11 +5,12 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
+use mounts::{is_same_file, path_of};
 use nix::mount::MsFlags;
 
 use super::mounter::Mounter;
 use crate::host::beneath::open;
-use crate::host::files::{is_listed, is_same_file, path_of};
+use crate::host::files::is_listed;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

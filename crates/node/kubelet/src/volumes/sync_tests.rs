@@ -10,7 +10,9 @@ use std::sync::Arc;
 use apimachinery::object::Encoded;
 use async_trait::async_trait;
 use client::Client;
+use cri::Cri;
 use fixtures::{Answer, Service};
+use image_sources::access::ImageAccess;
 use mounts::MountTable;
 use nix::mount::{MntFlags, MsFlags};
 use parking_lot::Mutex;
@@ -25,9 +27,7 @@ use super::{Dependencies, PodVolumes, pod_dir, teardown};
 use crate::model::node::NodeState;
 use crate::model::pods::PodHandle;
 use crate::plugins::{Handler as _, PluginInfo, PluginPaths, grpc};
-use crate::runtime::cri::Cri;
 use crate::runtime::images::Images;
-use crate::runtime::images::access::ImageAccess;
 
 #[derive(Default)]
 pub(crate) struct FakeMounts {
@@ -783,7 +783,7 @@ async fn a_volume_that_an_earlier_release_left_on_the_disk_causes_one_warning() 
     std::fs::create_dir_all(super::volume_dir(&node.deps.paths.root, "u", "downward-api", "data/old"))
         .unwrap();
     let handle = user_of("u", &[json!({"name": "data", "downwardAPI": {}})]);
-    let running = Instance { state: crate::model::cri::ContainerState::Running, ..Instance::default() };
+    let running = Instance { state: cri::api::ContainerState::Running, ..Instance::default() };
     handle.set_observed(Arc::new(Observed { sandboxes: Vec::new(), instances: vec![running.into()] }));
     let log = tempfile::NamedTempFile::new().unwrap();
     let _logging = tracing::subscriber::set_default(

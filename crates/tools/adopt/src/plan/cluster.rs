@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use api::value::Read;
+use cri::Cri;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
-use kubelet::cri::Cri;
 use serde_json::Value;
 
 use super::draft::Plan;

@@ -64,8 +64,8 @@ impl Plan<'_> {
             self.settings.refusals.push(problem + hint);
         }
         // If this fails, the refusals above say why.
-        if let Ok(kubelet) = self.host.kubelet_config(&flags) {
-            self.try_pods(&kubelet)?;
+        if let Ok(kubelet) = self.host.kubelet_settings(&flags) {
+            self.try_pods(&*kubelet)?;
         }
 
         // A later drop-in would win without a word.

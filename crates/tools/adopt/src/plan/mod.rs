@@ -16,8 +16,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use cri::Cri;
 pub use draft::Plan;
-use kubelet::cri::Cri;
 
 use crate::config::{Config, Host};
 use crate::files;

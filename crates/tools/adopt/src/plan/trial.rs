@@ -9,12 +9,13 @@ use apimachinery::schema::{self, Schema};
 use serde_json::Value;
 
 use super::draft::Plan;
+use crate::config::KubeletSettings;
 use crate::workloads::full_name;
 
 const UNAPPLIED: &str = "Until the file is corrected, Isopod also deletes no object that leaves a manifest";
 
 impl Plan<'_> {
-    pub fn try_pods(&mut self, kubelet: &kubelet::Config) -> Result<()> {
+    pub fn try_pods(&mut self, kubelet: &dyn KubeletSettings) -> Result<()> {
         for pod in &self.running_pods {
             if let Some(why) = pod_problem(pod, &self.runtime_classes, kubelet)? {
                 let name = full_name(pod);
@@ -61,19 +62,17 @@ impl Plan<'_> {
 }
 
 /// A kubelet asks neither for room nor for tolerations when it finds a pod that was running.
-fn pod_problem(pod: &Value, classes: &[Value], kubelet: &kubelet::Config) -> Result<Option<String>> {
+fn pod_problem(pod: &Value, classes: &[Value], kubelet: &dyn KubeletSettings) -> Result<Option<String>> {
     let typed =
         apimachinery::object::typed(pod).with_context(|| format!("read the pod {}", full_name(pod)))?;
-    if let Some(why) = kubelet::sysctl_refusal(&typed, &kubelet.allowed_unsafe_sysctls) {
+    if let Some(why) = kubelet.sysctl_refusal(&typed) {
         return Ok(Some(format!(
             "{why}. List the unsafe sysctls of all pods in --set kubelet-arg=allowed-unsafe-sysctls=NAME,NAME"
         )));
     }
 
     let class = classes.iter().find(|class| class.text("metadata.name") == pod.text("spec.runtimeClassName"));
-    let is_missing = |handler: &&str| {
-        kubelet.container_runtime_endpoint.is_none() && !kubelet.containerd.has_handler(handler)
-    };
+    let is_missing = |handler: &&str| kubelet.lacks_handler(handler);
     Ok(class.map(|class| class.text("handler")).filter(is_missing).map(|handler| {
         format!("containerd has no runtime {handler}. Install it, or define it in /etc/isopod/containerd.d")
     }))
@@ -129,14 +128,27 @@ fn try_object(object: &Value, definitions: &[&Value]) -> Result<Trial> {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Pod;
     use serde_json::json;
 
     use super::*;
 
+    /// Allows the sysctls `net.ipv4.*`, and has only runc.
+    struct Kubelet;
+
+    impl KubeletSettings for Kubelet {
+        fn sysctl_refusal(&self, pod: &Pod) -> Option<String> {
+            let sysctls = pod.spec.as_ref()?.security_context.as_ref()?.sysctls.as_ref()?;
+            sysctls.iter().map(|sysctl| sysctl.name.clone()).find(|name| !name.starts_with("net.ipv4."))
+        }
+
+        fn lacks_handler(&self, handler: &str) -> bool {
+            handler != "runc"
+        }
+    }
+
     #[test]
     fn a_pod_needs_its_sysctls_and_its_runtime() {
-        let mut kubelet = kubelet::Config::new("", Path::new("/data"), Path::new("/run"));
-        kubelet.allowed_unsafe_sysctls = vec!["net.ipv4.*".into()];
         let classes = ["runc", "spin"].map(|name| json!({"metadata": {"name": name}, "handler": name}));
 
         for (sysctl, class, want) in [
@@ -146,7 +158,7 @@ mod tests {
         ] {
             let pod = json!({"spec": {"containers": [], "runtimeClassName": class,
                 "securityContext": {"sysctls": [{"name": sysctl, "value": "1"}]}}});
-            let problem = pod_problem(&pod, &classes, &kubelet).unwrap().unwrap_or_default();
+            let problem = pod_problem(&pod, &classes, &Kubelet).unwrap().unwrap_or_default();
             assert!(problem.contains(want) && problem.is_empty() == want.is_empty(), "{problem}");
         }
     }

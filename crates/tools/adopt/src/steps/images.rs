@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use kubelet::cri::Cri;
-use kubelet::cri::api::Image;
+use cri::Cri;
+use cri::api::Image;
+use image_sources::access::ImageAccess;
 use terminal::print_line;
 
 use super::context::Context;
@@ -28,7 +29,7 @@ pub async fn export(context: &Context<'_>, may_lose: bool) -> Result<()> {
     let mut images = runtime.cri.list_images().await?;
     images.retain(|image| names(image).next().is_some());
     let directory = context.config.data_dir.join("images");
-    kubelet::files::make_private(&directory)?;
+    atomic_file::make_private(&directory)?;
 
     // One archive has each shared layer once, but fails as a whole.
     let archive = |name: &str| directory.join(format!("{PREFIX}{name}.tar"));
@@ -74,7 +75,7 @@ fn was_pulled(image: &Image) -> bool {
 /// Lets Isopod's kubelet collect the images that the old one pulled. It never collects an imported image.
 pub fn record_pulls(context: &Context<'_>) -> Result<()> {
     let pulled = files::read_text(&context.config.work_dir().join(PULLED))?;
-    let records = kubelet::ImageAccess::open(&context.config.data_dir.join("kubelet"), Default::default())?;
+    let records = ImageAccess::open(&context.config.data_dir.join("kubelet"), Default::default())?;
     for (id, name) in pulled.lines().filter_map(|line| line.split_once(' ')) {
         records.end_pull(name, Some((id, None)));
     }
@@ -84,13 +85,13 @@ pub fn record_pulls(context: &Context<'_>) -> Result<()> {
 async fn write_archive(cri: &Cri, images: &[Image], archive: &Path) -> Result<()> {
     let ctr = || {
         let mut command = program::command("ctr");
-        command.args(kubelet::runtime::ctr::command(cri.socket()).get_args()).arg("images");
+        command.args(cri::ctr::command(cri.socket()).get_args()).arg("images");
         command
     };
     // The CRI also reports names that it has derived, and that containerd does not have.
     let stored = program::output(ctr().args(["list", "--quiet"])).await?;
     let is_wanted = |name: &&str| {
-        let full = kubelet::full_image_name(name);
+        let full = image_sources::full_image_name(name);
         images.iter().flat_map(names).any(|wanted| wanted == name || full.as_ref() == Some(wanted))
     };
 
@@ -119,7 +120,7 @@ pub fn remove_archives(context: &Context<'_>) -> Result<()> {
 pub async fn remove_imported(context: &Context<'_>) -> Result<()> {
     let Some(archive) = archives(context)?.pop() else { return Ok(()) };
     let config = context.config;
-    let endpoint = kubelet::Config::new("", &config.data_dir, &config.run_dir).containerd.endpoint();
+    let endpoint = context.host.runtime_endpoint(&config.data_dir, &config.run_dir);
     let exported = files::read_text(&config.work_dir().join(EXPORTED))?;
 
     let present = Cri::new(&endpoint).list_images().await;

@@ -162,12 +162,12 @@ impl Context<'_> {
         let old = &self.facts.old;
         let mut moves = Vec::new();
         for from in store::volumes(old)? {
-            kubelet::files::make_private(&self.facts.volumes_dir)?;
+            atomic_file::make_private(&self.facts.volumes_dir)?;
             moves.push(Step::Move { to: self.facts.volumes_dir.join(files::name(&from)), from });
         }
 
         let kubelet_dir = self.config.data_dir.join("kubelet");
-        kubelet::files::make_private(&kubelet_dir)?;
+        atomic_file::make_private(&kubelet_dir)?;
         for from in store::empty_dirs(old)? {
             moves.push(Step::Move { to: kubelet_dir.join(from.strip_prefix(&old.kubelet_dir)?), from });
         }

@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kubelet::cri::{self, Cri};
-use kubelet::runtime::drain::{Progress, drain_containers};
-use terminal::print_line;
+use cri::Cri;
 
 use super::context::{Context, POLL_INTERVAL, is_listening};
 use crate::old::{CONTROL_PLANE, Installation, Kind};
@@ -116,10 +114,10 @@ async fn remove_pods(context: &Context<'_>) -> Result<()> {
     // A network plugin may need the API to release addresses.
     let is_workload = |uid: &str| is_own(uid) && !api_server.contains(uid) && !etcd.contains(uid);
     drain(context, cri, is_workload).await?;
-    kubelet::runtime::end_pods(&endpoint(&facts.old), is_workload).await?;
+    context.host.end_pods(&endpoint(&facts.old), &is_workload).await?;
     drain(context, cri, |uid| api_server.contains(uid)).await?;
     drain(context, cri, |uid| etcd.contains(uid)).await?;
-    Ok(kubelet::runtime::end_pods(&endpoint(&facts.old), is_own).await?)
+    context.host.end_pods(&endpoint(&facts.old), &is_own).await
 }
 
 fn has_network_volume(pod_dir: &Path) -> Result<bool> {
@@ -148,12 +146,7 @@ async fn drain(context: &Context<'_>, cri: &Cri, chosen: impl Fn(&str) -> bool) 
         container.annotations.insert(cri::PRIORITY_ANNOTATION.into(), priority.to_string());
     }
 
-    let report = |progress| match progress {
-        Progress::Stopping { pods, seconds } => tracing::debug!(pods, seconds, "stopping pods"),
-        Progress::Stopped { pod } => print_line!("  stopped {pod}"),
-        Progress::Failed { pod, why } => print_line!("  pod {pod}: {why}"),
-    };
-    drain_containers(cri.clone(), containers, &chosen, report).await?;
+    context.host.drain(cri.clone(), containers, &chosen).await?;
 
     for container in cri.list_containers(None).await? {
         let is_running = container.state() == cri::api::ContainerState::Running;

@@ -180,12 +180,12 @@ fn the_released_list_of_pulled_images_is_read() {
     images::record_pulls(&trial.context()).unwrap();
 
     let records =
-        kubelet::ImageAccess::open(&trial.config.data_dir.join("kubelet"), Default::default()).unwrap();
+        image_sources::access::ImageAccess::open(&trial.config.data_dir.join("kubelet"), Default::default())
+            .unwrap();
     for (id, name, is_imported) in
         [("sha256:01", "hub.test/web:1", false), ("sha256:03", "hub.test/own:1", true)]
     {
-        let image =
-            kubelet::cri::api::Image { id: id.into(), repo_tags: vec![name.into()], ..Default::default() };
+        let image = cri::api::Image { id: id.into(), repo_tags: vec![name.into()], ..Default::default() };
         assert_eq!(records.is_imported_as(name, &image), is_imported, "{name}");
     }
 }

@@ -74,7 +74,7 @@ pub fn of_registry(settings: Option<&Path>, registry: &str) -> Result<Vec<Endpoi
     match std::fs::read_to_string(&file) {
         Ok(text) => parse(&text, &directory, registry).with_context(|| format!("in {}", file.display())),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let mut certificates = kubelet::files::entries(&directory)?;
+            let mut certificates = mounts::entries(&directory)?;
             certificates.retain(|path| path.extension().is_some_and(|extension| extension == "crt"));
 
             let mut endpoints = parse("", &directory, registry)?;

@@ -243,7 +243,7 @@ mod tests {
             || over_limits(&pod, &volume_usage(root.path(), &pod), &Used::new()).map(|over| over.0);
         assert_eq!(exceeded(), None);
         let filling: Vec<u8> = std::iter::repeat_with(rand::random).take(128 << 10).collect();
-        crate::host::files::replace(&hosts_file(root.path(), "u"), &filling).unwrap();
+        atomic_file::replace(&hosts_file(root.path(), "u"), &filling).unwrap();
         assert_eq!(exceeded(), Some("ephemeralpodfs.limit"));
     }
 }

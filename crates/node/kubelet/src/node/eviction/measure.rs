@@ -14,7 +14,6 @@ use crate::model::thresholds::Signal;
 use crate::node::ReclaimDependencies;
 use crate::pod::resize_admission;
 use crate::resources::cgroup_stats;
-use crate::runtime::cri;
 use crate::runtime::layer_sizes::LONG_WAIT;
 use crate::runtime::stats::{self, Usage, value};
 use crate::volumes::usage::files;

@@ -19,7 +19,6 @@ use crate::model::spec;
 use crate::model::thresholds::{Observation, Observations, Signal, Threshold, Watch, add_allocatable};
 use crate::model::verdict::Verdict;
 use crate::resources::cgroup_stats;
-use crate::runtime::cri;
 use crate::volumes::usage::files;
 
 mod limits;

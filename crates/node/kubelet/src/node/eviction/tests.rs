@@ -1,16 +1,17 @@
 //! Evictions on a node whose runtime does not answer, or has nothing to say.
 
 use apimachinery::object::Encoded;
+use cri::api::{Container, ContainerState, Image};
+use cri::{Channel, Cri};
 use http_body_util::{BodyExt, Full};
+use image_sources::access::ImageAccess;
 use serde_json::json;
 
 use super::*;
 use crate::model::observed::{Instance, Observed, Sandbox};
 use crate::node::gc::{Age, removable};
 use crate::resources::cgroup::Cgroups;
-use crate::runtime::cri::api::{Container, ContainerState, Image};
-use crate::runtime::cri::{Channel, Cri};
-use crate::runtime::images::{Images, access::ImageAccess};
+use crate::runtime::images::Images;
 
 fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
     let url = format!("http://{}", api.local_addr().unwrap());

@@ -12,12 +12,12 @@ mod shared_network;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use cri::api::{Any, Device};
 use pod_options::Options;
 
 use super::container_edits::ContainerEdits;
 use super::operations::PodContext;
 use crate::model::{options, spec};
-use crate::runtime::cri::api::{Any, Device};
 
 pub(super) use self::shared_network::needs_fresh_network;
 

@@ -6,18 +6,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use cri::{Cri, DEFAULT_TIMEOUT};
 use erased::Sort;
 use k8s_openapi::api::core::v1::Pod;
+use mounts::is_same_file;
 use nix::sched::{CloneFlags, setns};
 use pod_options::{GROUP_LABEL, Options};
 use serde_json::Value;
 
 use super::oci;
-use crate::host::files::is_same_file;
 use crate::model::observed::{Instance, Observed};
 use crate::model::pods::Pods;
 use crate::model::{options, spec};
-use crate::runtime::cri::{Cri, DEFAULT_TIMEOUT};
 
 pub struct Neighbour {
     pub pod: Pod,

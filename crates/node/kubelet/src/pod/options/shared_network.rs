@@ -3,6 +3,8 @@
 use std::io;
 
 use anyhow::{Context, Result};
+use cri::CONTAINER_NAME_LABEL;
+use cri::api::ContainerState;
 use k8s_openapi::api::core::v1::Pod;
 use netlink::route::{Netlink, Route};
 use pod_options::{NetworkOwner, Vpn};
@@ -13,8 +15,6 @@ use super::{oci, rules};
 use crate::model::observed::Observed;
 use crate::model::{options, spec};
 use crate::pod::operations::PodContext;
-use crate::runtime::cri::CONTAINER_NAME_LABEL;
-use crate::runtime::cri::api::ContainerState;
 use crate::runtime::drain::stop_for_restart;
 
 /// nft looks for cgroups below this directory.

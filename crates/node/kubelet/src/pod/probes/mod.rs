@@ -370,7 +370,7 @@ impl Task {
                     output.truncate(10 << 10);
                     Outcome::Failure(String::from_utf8_lossy(&output).into_owned())
                 }
-                Err(crate::runtime::cri::CriError::Timeout(_)) => Outcome::Failure(format!(
+                Err(cri::CriError::Timeout(_)) => Outcome::Failure(format!(
                     "command timed out: {:?} timed out after {}s",
                     exec.command.as_deref().unwrap_or_default().join(" "),
                     timeout.as_secs()

@@ -162,8 +162,7 @@ async fn changed(watch: Option<&Watcher>) {
 type Text = (&'static str, String, Result<Vec<u8>, String>);
 
 fn read_all(path: &Path) -> std::io::Result<Vec<Text>> {
-    let mut files =
-        if path.is_file() { vec![path.to_path_buf()] } else { crate::host::files::entries(path)? };
+    let mut files = if path.is_file() { vec![path.to_path_buf()] } else { mounts::entries(path)? };
     files.sort();
     let read = |path: &Path| -> Result<Vec<u8>, String> {
         let size = std::fs::metadata(path).map_err(|e| e.to_string())?.len();

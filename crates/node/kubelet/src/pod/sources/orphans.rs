@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backoff::Backoff;
+use cri::{CriError, POD_UID_LABEL};
 use futures::FutureExt as _;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
@@ -13,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::pod::Dependencies;
 use crate::resources::dra::Dra;
-use crate::runtime::cri::{CriError, POD_UID_LABEL};
 use crate::runtime::{anonymous_volumes, pod_logs};
 use crate::volumes::{self, teardown};
 

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cri::POD_UID_LABEL;
+use cri::api::{ContainerState, PodSandboxState};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::pod::Dependencies;
-use crate::runtime::cri::api::{ContainerState, PodSandboxState};
-use crate::runtime::cri::{self, POD_UID_LABEL};
 
 const PERIOD: Duration = Duration::from_secs(60);
 /// No worker can act without the lists. After this long the node is not ready, so that its pods go elsewhere.

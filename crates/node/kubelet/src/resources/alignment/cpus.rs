@@ -157,7 +157,7 @@ impl Cpus {
             entries: self.own.iter().map(|(pod, c)| (pod.clone(), c.iter().map(one).collect())).collect(),
             checksum: 0,
         };
-        crate::host::files::replace(&root.join(FILE), &serde_json::to_vec(&file)?)
+        atomic_file::replace(&root.join(FILE), &serde_json::to_vec(&file)?)
     }
 
     pub fn of(&self, pod: &str, container: &str) -> Option<&CpuSet> {

@@ -143,7 +143,7 @@ impl Memory {
             entries: self.own.clone(),
             checksum: 0,
         };
-        crate::host::files::replace(&root.join(FILE), &serde_json::to_vec(&file)?)
+        atomic_file::replace(&root.join(FILE), &serde_json::to_vec(&file)?)
     }
 
     pub fn of(&self, pod: &str, container: &str) -> &[Block] {

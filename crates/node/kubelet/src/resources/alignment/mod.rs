@@ -10,6 +10,8 @@ pub mod memory;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use cri::Cri;
+use cri::api::LinuxContainerResources;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -22,8 +24,6 @@ use self::memory::{Amounts, Block, Memory};
 use crate::model::admission::Refusal;
 use crate::model::pods::Pods;
 use crate::model::{quantity, spec};
-use crate::runtime::cri::Cri;
-use crate::runtime::cri::api::LinuxContainerResources;
 
 /// Machines with more nodes have too many combinations to choose from.
 const NODES_MAX: usize = 8;
@@ -527,7 +527,7 @@ mod tests {
         use crate::model::observed::{Instance, Observed};
         let root = tempfile::tempdir().unwrap();
         let (managers, pod) = (managers(root.path(), false), with_pod_level(serde_json::json!({})));
-        let state = crate::runtime::cri::api::ContainerState::Running;
+        let state = cri::api::ContainerState::Running;
         let instances = vec![Instance { name: "c".into(), state, ..Instance::default() }.into()];
         assert!(managers.allocate(&pod, &Observed { instances, ..Observed::default() }).await.is_ok());
         assert!(managers.allocate(&pod, &Observed::default()).await.is_err());

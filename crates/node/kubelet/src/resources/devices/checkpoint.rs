@@ -106,7 +106,7 @@ pub fn write(
     let registered = registered.into_iter().map(|(name, ids)| (name, Some(ids))).collect();
     let data = Data { pod_device_entries: entries, registered_devices: registered };
     let file = File { checksum: checksum(&data), data };
-    crate::host::files::replace(&directory.join(FILE), &serde_json::to_vec(&file)?)
+    atomic_file::replace(&directory.join(FILE), &serde_json::to_vec(&file)?)
 }
 
 /// Reads the allocations and the registered resources. Fails if the checkpoint is corrupt.

@@ -80,7 +80,7 @@ pub fn write(root: &Path, claims: Vec<Claim>) -> io::Result<()> {
     };
     let data = serde_json::to_string(&data)?;
     let file = File { checksum: checksum(&data), data };
-    crate::host::files::replace(&root.join(FILE), &serde_json::to_vec(&file)?)
+    atomic_file::replace(&root.join(FILE), &serde_json::to_vec(&file)?)
 }
 
 pub fn read(root: &Path) -> io::Result<Vec<Claim>> {

@@ -17,13 +17,13 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use cri::api::{Any, Container, ContainerState};
+use cri::{CONTAINER_NAME_LABEL, Cri, CriError, POD_UID_LABEL};
 use erased::Sort;
 use serde_json::Value;
 use tracing::Instrument;
 
 pub use self::cover::Cover;
-use super::cri::api::{Any, Container, ContainerState};
-use super::cri::{CONTAINER_NAME_LABEL, Cri, CriError, POD_UID_LABEL};
 use crate::host::bounded;
 use crate::host::files::{blocking, disk_usage};
 use crate::host::locks::Locks;

@@ -1,11 +1,11 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
+use mounts::entries;
 use serde_json::json;
 
 use super::transfer::{COMPLETE, PARTIAL};
 use super::*;
-use crate::host::files::entries;
 
 /// Hides `claim/data`, and has the file `base/table`.
 fn cover_in(top: &Path) -> Cover {

@@ -10,11 +10,12 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use mounts::{Space, is_mount_point};
+use atomic_file::create_directories;
+use mounts::{Space, entries, is_mount_point, names, path_of, remove_tree};
 
 use super::cover::Cover;
 use crate::host::beneath;
-use crate::host::files::{create_directories, disk_usage, entries, names, path_of, remove_tree};
+use crate::host::files::disk_usage;
 
 pub(super) const PARTIAL: &str = ".isopod-partial-";
 pub(super) const COMPLETE: &str = ".isopod-complete-";

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use cri::ctr;
 
 use super::{Containerd, find_program};
 use crate::host::files;
-use crate::runtime::ctr;
 
 /// The name by which containerd asks for its default profile.
 const NAME: &str = "cri-containerd.apparmor.d";
@@ -52,7 +52,7 @@ impl Loader {
     fn load(&self) -> Result<()> {
         let (wanted, last) = (self.directory.join("wanted"), self.directory.join(NAME));
         let label = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
-        files::replace(&wanted, text(Path::new(HOST_PROFILES).join(ABI).exists(), &label).as_bytes())?;
+        atomic_file::replace(&wanted, text(Path::new(HOST_PROFILES).join(ABI).exists(), &label).as_bytes())?;
 
         let mut action = "--add";
         if let Some(profile) = find_loaded(Path::new(LOADED_PROFILES))? {
@@ -108,7 +108,10 @@ impl Loader {
     fn generate_containerds(&self, scratch: &Path) -> Result<PathBuf> {
         const UNLOADED_NAME: &str = "isopod-never-loaded";
         let stand_in = scratch.join(PARSER);
-        files::replace(&stand_in, b"#!/bin/sh\nfor last; do :; done\ncp \"$last\" \"$0.input\"\nexit 1\n")?;
+        atomic_file::replace(
+            &stand_in,
+            b"#!/bin/sh\nfor last; do :; done\ncp \"$last\" \"$0.input\"\nexit 1\n",
+        )?;
         fs::set_permissions(&stand_in, fs::Permissions::from_mode(0o700))?;
 
         let output = ctr::command(&self.socket)
@@ -136,7 +139,7 @@ fn text(has_abi: bool, label: &str) -> String {
 
 /// The directory of the loaded profile. The kernel ends its name with a number.
 fn find_loaded(profiles: &Path) -> Result<Option<PathBuf>> {
-    let all = files::entries(profiles).map_err(files::at(profiles))?;
+    let all = mounts::entries(profiles).map_err(atomic_file::at(profiles))?;
     Ok(all.into_iter().find(|profile| profile.file_stem().is_some_and(|stem| stem == NAME)))
 }
 

@@ -9,11 +9,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use cri::Cri;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{Containerd, crun, find_program};
-use crate::runtime::cri::Cri;
 use crate::runtime::snapshotter::OVERLAYFS;
 use crate::runtime::trial;
 
@@ -217,8 +217,9 @@ fn conclude(passed: Option<Choice>, failures: &[(Choice, trial::Error)]) -> Outc
 
 #[cfg(test)]
 mod tests {
+    use cri::CriError;
+
     use super::*;
-    use crate::runtime::cri::CriError;
 
     const BOTH: Choice = Choice { own_shim: true, crun: true };
     const SHIM: Choice = Choice { own_shim: true, crun: false };
@@ -263,12 +264,12 @@ mod tests {
             "summary": "", "warnings": [], "choice": {"own_shim": false, "crun": false},
             "fingerprint": containerd.fingerprint(),
         });
-        crate::files::replace(&containerd.report_file(), record.to_string().as_bytes()).unwrap();
+        atomic_file::replace(&containerd.report_file(), record.to_string().as_bytes()).unwrap();
 
         containerd.presume_choice();
         assert_eq!(containerd.additions.choice, NEITHER);
 
-        crate::files::replace(&shim, b"new").unwrap();
+        atomic_file::replace(&shim, b"new").unwrap();
         containerd.presume_choice();
         assert_eq!(containerd.additions.choice, SHIM);
     }

@@ -5,15 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use image_sources::Registries;
 use serde_json::{Value, json};
 
 use super::choice::{Choice, Shim};
 use super::handler::{self, ShimSetting, has_own_shim, oci_runtime};
-use super::registries::Registries;
 use super::release::{self, Release};
 use super::runtimes::{self, Installed, RUNC_SHIM, RUNTIMES, Runtime};
 use super::{Containerd, GOGC_WITH_RUNC, find_program, has_sys_resource};
-use crate::host::files;
 use crate::runtime::layer_sizes;
 use crate::runtime::snapshotter::OVERLAYFS;
 
@@ -79,7 +78,7 @@ impl Additions {
             additions.read_drop_ins()?;
         }
         if let Some(path) = registries {
-            let text = fs::read(path).map_err(files::at(path))?;
+            let text = fs::read(path).map_err(atomic_file::at(path))?;
             additions.registries =
                 Registries::read(&text).with_context(|| format!("in {}", path.display()))?;
         }
@@ -123,13 +122,13 @@ impl Additions {
 
     fn read_drop_ins(&mut self) -> Result<()> {
         let Some(directory) = &self.drop_in_dir else { return Ok(()) };
-        let mut paths = files::entries(directory).map_err(files::at(directory))?;
+        let mut paths = mounts::entries(directory).map_err(atomic_file::at(directory))?;
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
         paths.sort();
 
         self.drop_ins = Value::Null;
         for path in paths {
-            let text = fs::read_to_string(&path).map_err(files::at(&path))?;
+            let text = fs::read_to_string(&path).map_err(atomic_file::at(&path))?;
             self.add_drop_in(&text).with_context(|| format!("in {}", path.display()))?;
         }
         self.detect_release(find_program);
@@ -478,8 +477,9 @@ impl Containerd {
 
 #[cfg(test)]
 mod tests {
+    use cri::SHARED_PROCESSES_ANNOTATION;
+
     use super::*;
-    use crate::runtime::cri::SHARED_PROCESSES_ANNOTATION;
 
     const SHIM: &str = "/d/containerd-shim-isopod-v2";
 
@@ -717,7 +717,7 @@ mod tests {
         assert!(containerd.with_changed_drop_ins().unwrap().is_none());
 
         let text = "\u{feff}oom_score = -5\r\n";
-        files::replace(&directory.path().join("later/a.toml"), text.as_bytes()).unwrap();
+        atomic_file::replace(&directory.path().join("later/a.toml"), text.as_bytes()).unwrap();
         assert_eq!(containerd.with_changed_drop_ins().unwrap().unwrap().settings(OVERLAYFS)["oom_score"], -5);
     }
 }

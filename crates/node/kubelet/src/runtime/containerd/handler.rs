@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use cri::SHARED_PROCESSES_ANNOTATION;
 use serde_json::{Value, json};
 
 use super::runtimes::RUNC_SHIM;
-use crate::runtime::cri::SHARED_PROCESSES_ANNOTATION;
 
 /// The file name of Isopod's shim.
 pub const OWN_SHIM: &str = "containerd-shim-isopod-v2";

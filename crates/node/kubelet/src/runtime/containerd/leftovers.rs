@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::host::files::remove_tree;
+use mounts::remove_tree;
 
 /// Unfinished downloads. containerd would resume them, and trust what is there.
 const DOWNLOADS: &str = "io.containerd.content.v1.content/ingest";
@@ -27,8 +27,9 @@ fn is_uuid(text: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use atomic_file::replace;
+
     use super::*;
-    use crate::host::files::replace;
 
     #[test]
     fn unfinished_downloads_and_a_damaged_id_are_removed() {

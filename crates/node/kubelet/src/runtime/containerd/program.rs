@@ -33,7 +33,7 @@ fn id_of(program: &Path) -> Option<String> {
 pub(super) fn config_dump(program: &Path, config: &str) -> Result<Command> {
     // In memory, because it may have passwords.
     let file = memfd_create("config.toml", MFdFlags::MFD_CLOEXEC)?;
-    fs::write(crate::host::files::path_of(&file), config)?;
+    fs::write(mounts::path_of(&file), config)?;
 
     let mut command = Command::new(program);
     command.args(["--config", "/proc/self/fd/0", "config", "dump"]).stdin(file);
@@ -138,7 +138,7 @@ mod tests {
         let containerd = crate::Config::new("n", directory.path(), directory.path()).containerd;
         let [old, new, link] = ["old", "new", "link"].map(|name| containerd.state.join(name));
         for program in [&old, &new] {
-            crate::files::replace(program, b"").unwrap();
+            atomic_file::replace(program, b"").unwrap();
         }
         let is_replaced = || containerd.runs_other_than(Pid::this(), &id_of(&link).unwrap());
 

@@ -1,10 +1,7 @@
 //! Ensures that images are present, pulling them with a per-image back-off.
 
-pub mod access;
 pub mod credentials;
-pub mod docker_config;
 pub mod private_ca;
-pub mod source;
 mod stalls;
 
 use std::collections::HashMap;
@@ -12,14 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backoff::Backoff;
+use cri::Cri;
+use cri::api::{AuthConfig, Image, PodSandboxConfig};
+use image_sources::access::{Credential, ImageAccess, Pull};
+use image_sources::{DockerConfig, ImageSource, Provided, full_image_name};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use parking_lot::Mutex;
 
-use self::access::{Credential, ImageAccess, Pull};
-use self::source::{ImageSource, Provided};
-use super::cri::Cri;
-use super::cri::api::{AuthConfig, Image, PodSandboxConfig};
 use super::layers::Layers;
 use crate::host::clock;
 use crate::host::locks::Locks;
@@ -47,7 +44,7 @@ pub struct Images {
     cri: Cri,
     events: client::EventRecorder,
     plugins: credentials::Plugins,
-    pub docker_config: docker_config::DockerConfig,
+    pub docker_config: DockerConfig,
     pub access: ImageAccess,
     /// `None` with a runtime that Isopod does not manage.
     pub layers: Option<Arc<Layers>>,
@@ -131,7 +128,7 @@ impl Images {
         usual: impl Future<Output = Result<Image, ImageError>>,
     ) -> Result<Image, ImageError> {
         let wanted = container.image.as_deref().unwrap_or_default();
-        let (Some(source), Some(name)) = (&self.source, normalize(wanted)) else { return usual.await };
+        let (Some(source), Some(name)) = (&self.source, full_image_name(wanted)) else { return usual.await };
 
         let why = match source.provide(&name, must_start(pod)).await {
             Provided::PresentAs(id) => match self.cri.image_status(&id).await {
@@ -180,7 +177,7 @@ impl Images {
         let had =
             |i: &Image| last.is_some_and(|s| s.image_id == i.id || i.repo_digests.contains(&s.image_id));
         let error = |reason, message, retry_at| ImageError { reason, message, retry_at };
-        let Some(name) = normalize(wanted) else {
+        let Some(name) = full_image_name(wanted) else {
             let message = format!(
                 "Failed to apply default image tag \"{wanted}\": couldn't parse image name \"{wanted}\": invalid reference format"
             );
@@ -401,48 +398,6 @@ async fn first_accepted<T, E, F: Future<Output = Result<T, E>>>(
         }
     }
     pull(None).await.map(|pulled| (pulled, None)).map_err(|error| first_error.unwrap_or(error))
-}
-
-/// The full name of an image: with its registry and tag. `None` if it is no image name.
-pub fn normalize(image: &str) -> Option<String> {
-    if image.is_empty() || image.len() > 512 {
-        return None;
-    }
-    let (name, digest) = match image.split_once('@') {
-        Some((n, d)) => (n, Some(d)),
-        None => (image, None),
-    };
-    let (path, tag) = match name.rsplit_once(':') {
-        Some((p, t)) if !t.contains('/') => (p, Some(t)),
-        _ => (name, None),
-    };
-    let tag_ok = |t: &str| {
-        !t.is_empty() && t.len() <= 128 && t.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
-    };
-    if tag.is_some_and(|t| !tag_ok(t)) || digest.is_some_and(|d| !d.contains(':')) {
-        return None;
-    }
-    let (registry, rest) = match path.split_once('/') {
-        Some(("index.docker.io", rest)) => ("docker.io", rest),
-        Some((r, rest)) if r.contains(['.', ':']) || r == "localhost" => (r, rest),
-        _ => ("docker.io", path),
-    };
-    let library = if registry == "docker.io" && !rest.contains('/') { "library/" } else { "" };
-    let rest = format!("{library}{rest}");
-    let part_ok = |p: &str| {
-        !p.is_empty()
-            && p.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"_.-".contains(&b))
-            && p.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric())
-            && p.bytes().last().is_some_and(|b| b.is_ascii_alphanumeric())
-    };
-    if !rest.split('/').all(part_ok) {
-        return None;
-    }
-    Some(match (tag, digest) {
-        (_, Some(d)) => format!("{registry}/{rest}@{d}"),
-        (Some(t), None) => format!("{registry}/{rest}:{t}"),
-        (None, None) => format!("{registry}/{rest}:latest"),
-    })
 }
 
 #[cfg(test)]

@@ -9,8 +9,6 @@ use anyhow::Result;
 use client::{Api, Client};
 use k8s_openapi::api::core::v1::ConfigMap;
 
-use crate::host::files;
-
 /// The Ingress's issuer keeps it in `kube-system`.
 const CONFIG_MAP: &str = "isopod-private-ca";
 /// containerd trusts each `*.crt` in a registry's directory, unless there is a `hosts.toml`.
@@ -71,9 +69,11 @@ fn set_trust(directory: &Path, certificate: Option<&str>) -> Result<bool> {
     let path = directory.join(FILE);
     match certificate {
         _ if fs::read_to_string(&path).ok().as_deref() == certificate => {}
-        Some(certificate) => files::replace(&path, certificate.as_bytes()).map_err(files::at(&path))?,
+        Some(certificate) => {
+            atomic_file::replace(&path, certificate.as_bytes()).map_err(atomic_file::at(&path))?
+        }
         None => {
-            fs::remove_file(&path).map_err(files::at(&path))?;
+            fs::remove_file(&path).map_err(atomic_file::at(&path))?;
             // An empty directory would hide the one for all registries. It stays if the user has files in it.
             let _ = fs::remove_dir(directory);
         }

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
+use cri::api::{Ingest, LeasedResource};
+use cri::{Cri, CriError};
 use erased::Sort;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 
 use crate::host::connections::{Received, received_by};
 use crate::host::files::blocking;
-use crate::runtime::cri::api::{Ingest, LeasedResource};
-use crate::runtime::cri::{self, Cri, CriError};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Doubles with each stall of an image: a caching registry may be silent while it fetches the image itself.

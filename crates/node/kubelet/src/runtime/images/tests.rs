@@ -2,13 +2,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use cri::Channel;
+use cri::api::{ImageStatusResponse, PullImageRequest, PullImageResponse};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
 use serde_json::json;
 
 use super::*;
-use crate::runtime::cri::Channel;
-use crate::runtime::cri::api::{ImageStatusResponse, PullImageRequest, PullImageResponse};
 
 const IMAGE: &str = "registry.test/app:1";
 
@@ -138,25 +138,6 @@ async fn plugins_are_asked_only_for_a_pull_and_without_the_tag() {
     assert!(gets_image(&images, "Always").await);
     let request: serde_json::Value = serde_json::from_slice(&std::fs::read(asked).unwrap()).unwrap();
     assert_eq!((was_asked_early, request["image"].as_str()), (false, Some("registry.test/app")));
-}
-
-#[test]
-fn image_names_are_normalized() {
-    for (image, want) in [
-        ("nginx", Some("docker.io/library/nginx:latest")),
-        ("docker.io/nginx", Some("docker.io/library/nginx:latest")),
-        ("index.docker.io/nginx:1", Some("docker.io/library/nginx:1")),
-        ("index.docker.io/a/b:1", Some("docker.io/a/b:1")),
-        ("a/b:1", Some("docker.io/a/b:1")),
-        ("localhost:5000/x", Some("localhost:5000/x:latest")),
-        ("r.io/x@sha256:ab", Some("r.io/x@sha256:ab")),
-        ("Bad Image", None),
-        ("", None),
-        ("x:", None),
-        ("registry.k8s.io/e2e/A:1", None),
-    ] {
-        assert_eq!(normalize(image).as_deref(), want, "{image}");
-    }
 }
 
 #[tokio::test]

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use atomic_file::at;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-
-use crate::host::files::at;
 
 pub struct Blobs {
     directory: PathBuf,

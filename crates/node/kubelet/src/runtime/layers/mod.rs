@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use cri::{Cri, CriError};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::containerd::Containerd;
-use super::cri::{Cri, CriError};
 use crate::host::files::sync_file_system;
 use crate::host::locks::Locks;
 
@@ -91,7 +91,7 @@ impl Layers {
             record.and_then(|record| record.target.as_ref()).context("the image has been removed")?;
 
         tracing::info!(image = image_id, "unpacking an image again");
-        let mut ctr = tokio::process::Command::from(super::ctr::command(self.cri.socket()));
+        let mut ctr = tokio::process::Command::from(cri::ctr::command(self.cri.socket()));
         ctr.args(["snapshots", "unpack", &manifest.digest]).kill_on_drop(true);
         let output = tokio::time::timeout(UNPACK_TIMEOUT, ctr.output())
             .await

@@ -3,9 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use cri::image_store::{Snapshot, SnapshotKind};
 use erased::Sort;
-
-use crate::runtime::cri::image_store::{Snapshot, SnapshotKind};
 
 /// On a layer whose files have reached the disk.
 pub const SYNCED_LABEL: &str = "isopod.io/synced";

@@ -3,16 +3,15 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
+use cri::api::{ContainerState, PodSandboxState};
+use cri::image_store::{Snapshot, SnapshotKind};
+use cri::{Cri, CriError};
 use mounts::MountTable;
 use serde::{Deserialize, Serialize};
 
 use super::blobs::Blobs;
 use super::plan;
-use crate::host::files;
 use crate::runtime::containerd::Containerd;
-use crate::runtime::cri::api::{ContainerState, PodSandboxState};
-use crate::runtime::cri::image_store::{Snapshot, SnapshotKind};
-use crate::runtime::cri::{Cri, CriError};
 
 /// In containerd's state directory.
 const RECORD: &str = "recovered-layers.json";
@@ -34,7 +33,7 @@ pub async fn once_per_boot(containerd: &Containerd, cri: &Cri) -> Result<BTreeSe
     }
 
     let record = Record { boot_id, doubtful: recover(containerd, cri).await? };
-    files::replace(&path, &serde_json::to_vec(&record)?).map_err(files::at(&path))?;
+    atomic_file::replace(&path, &serde_json::to_vec(&record)?).map_err(atomic_file::at(&path))?;
     Ok(record.doubtful)
 }
 

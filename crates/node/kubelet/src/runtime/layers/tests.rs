@@ -29,7 +29,7 @@ impl Node {
 
     async fn boot(&mut self) -> Layers {
         self.containerd.stop().await.unwrap();
-        crate::host::files::remove_tree(&self.containerd.state).unwrap();
+        mounts::remove_tree(&self.containerd.state).unwrap();
         self.containerd.ensure().await.unwrap();
         self.cri = Cri::new(&self.containerd.endpoint());
         Layers::open(&self.containerd, &self.cri).await
@@ -40,7 +40,7 @@ impl Node {
         let archive = self.directory.path().join("image.tar");
         let mut image = oci_image::Image::new(Default::default());
         image.file("/program", 0o755, PROGRAM).write(IMAGE, fs::File::create(&archive).unwrap()).unwrap();
-        let mut ctr = crate::runtime::ctr::command(self.cri.socket());
+        let mut ctr = cri::ctr::command(self.cri.socket());
         let output = ctr.args(["images", "import"]).arg(archive).output().unwrap();
         assert!(output.status.success(), "{output:?}");
 

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cri::Cri;
 use k8s_openapi::api::core::v1::Pod;
 use volume_copy::HookOutcome;
 
 use crate::model::pods::PodHandle;
-use crate::runtime::cri::Cri;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// One pod must not hold up the backups of all others for ever.

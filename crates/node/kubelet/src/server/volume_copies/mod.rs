@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use ::mounts::{is_same_file, remove_tree};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -18,7 +19,6 @@ use volume_copy::{HookOutcome, Images, PROTOCOL, Reserve};
 
 use self::mounts::LentMount;
 use super::{Answer, Dependencies, failed, full, refuse};
-use crate::host::files::{is_same_file, remove_tree};
 use crate::model::pods::PodHandle;
 use crate::model::thresholds::Signal;
 use crate::volumes::claims::is_holder;
@@ -226,11 +226,11 @@ impl volume_copy::Node for ThisNode {
     }
 
     fn sync_images(&self) -> io::Result<()> {
-        self.runtime.block_on(crate::runtime::ctr::sync_imports(self.deps.cri.socket()))
+        self.runtime.block_on(cri::ctr::sync_imports(self.deps.cri.socket()))
     }
 
     fn ctr(&self) -> std::process::Command {
-        crate::runtime::ctr::command(self.deps.cri.socket())
+        cri::ctr::command(self.deps.cri.socket())
     }
 
     fn users(&self, directories: &[PathBuf]) -> Box<dyn volume_copy::Users + '_> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backoff::Backoff;
+use mounts::entries;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
@@ -14,7 +15,7 @@ use tonic::{Code, Status};
 use super::api::{Empty, NodeStageVolumeRequest, NodeUnstageVolumeRequest};
 use super::volumes::{DATA, records_to_unpublish, write_record};
 use super::{Csi, Error, Plugin};
-use crate::host::files::{entries, is_listed};
+use crate::host::files::is_listed;
 use crate::plugins::grpc::RpcError;
 use crate::plugins::host_view::{self, Scope};
 
@@ -122,7 +123,7 @@ pub(super) fn may_be_staged(directory: &Path) -> bool {
 /// Makes a volume's directory and its record, without which nobody would know later whose it is.
 pub fn record(directory: &Path, volume: &Volume) -> std::io::Result<()> {
     if !is_listed(directory) {
-        crate::host::files::create_directories(directory)?;
+        atomic_file::create_directories(directory)?;
     }
     let record = [("driverName", &volume.driver), ("volumeHandle", &volume.handle)];
     write_record(

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use client::Client;
 use k8s_openapi::api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, Secret};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment, VolumeAttachmentStatus};
+use mounts::entries;
 use sha2::{Digest, Sha256};
 
 use super::api::{
@@ -18,7 +19,7 @@ use super::api::{
 };
 use super::staging::{self, Volume};
 use super::{Capabilities, Csi, Error, limits};
-use crate::host::files::{entries, is_listed};
+use crate::host::files::is_listed;
 use crate::model::api_error::ApiError;
 use crate::model::mounted::Measure;
 use crate::model::spec;
@@ -434,7 +435,7 @@ pub(super) fn write_record(directory: &Path, record: &Strings) -> io::Result<()>
     if read_record(directory).is_ok_and(|old| old.as_ref() == Some(record)) {
         return Ok(());
     }
-    crate::host::files::replace(&directory.join(DATA), &serde_json::to_vec(record)?)
+    atomic_file::replace(&directory.join(DATA), &serde_json::to_vec(record)?)
 }
 
 /// The record of a mounted volume, unless its setup must be repeated.
@@ -451,7 +452,7 @@ pub(super) fn records_to_unpublish(
     let mut records = Vec::new();
     for dir in entries(&directory(root, uid, "")).map_err(|e| Error::Listing("CSI volumes", e))? {
         let file = dir.join(DATA);
-        match read_record(&dir).map_err(crate::host::files::at(&file))? {
+        match read_record(&dir).map_err(atomic_file::at(&file))? {
             Some(record) => records.push((dir, record)),
             None if is_mounted(&dir.join(TARGET))? || is_mounted(&dir.join(BLOCK_TARGET))? => {
                 return Err(Error::RecordLost(file));
@@ -492,7 +493,7 @@ async fn replace_lost_records(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
         if !own.is_dir() || read_record(&own)?.is_some_and(|record| !Volume::of(&record).driver.is_empty()) {
             continue;
         }
-        crate::host::files::remove_tree(&own.join(DATA))?;
+        mounts::remove_tree(&own.join(DATA))?;
 
         for point in [own.join(TARGET), own.join(BLOCK_TARGET)] {
             if !csi.mounter.is_mount_point(&point)? {

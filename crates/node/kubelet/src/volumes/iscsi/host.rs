@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mounts::entries;
 use tokio::time::{Instant, sleep};
 
 use super::{Disk, Error, Initiator, Usage};
-use crate::host::files::entries;
 use crate::host::locks::Locks;
 use crate::volumes::disk::{is_being_prepared, run, succeed};
 use crate::volumes::mounter::Mounter;
@@ -135,7 +135,7 @@ impl Host {
         let scan = self.sys.join("class/scsi_host").join(adapter).join("scan");
         // Any channel and target, but only this LUN.
         let scanned = tokio::fs::write(&scan, format!("- - {}", disk.lun)).await;
-        scanned.map_err(crate::host::files::at(&scan))?;
+        scanned.map_err(atomic_file::at(&scan))?;
         let deadline = Instant::now() + DEVICE_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(device) = self.device(disk, portal).filter(|name| self.dev.join(name).exists()) {

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{
     ISCSIPersistentVolumeSource, ISCSIVolumeSource, Node, PersistentVolume, Pod, SecretReference,
 };
-use mounts::MountTable;
+use mounts::{MountTable, entries};
 use serde::{Deserialize, Serialize};
 
 pub use self::error::Error;
@@ -26,7 +26,6 @@ use super::mounter::Mounter;
 use super::ownership::Ownership;
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
 use super::{Dependencies, csi, disk, pod_dir};
-use crate::host::files::entries;
 use crate::host::locks::Locks;
 use crate::model::mounted::{Measure, Mounted};
 use crate::model::spec;
@@ -326,7 +325,7 @@ fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> io::Result<bool> {
 fn replace_link(target: &Path, link: &Path) -> io::Result<()> {
     let _ = std::fs::remove_file(link);
     let created = link.parent().map_or(Ok(()), std::fs::create_dir_all);
-    created.and_then(|()| std::os::unix::fs::symlink(target, link)).map_err(crate::host::files::at(link))
+    created.and_then(|()| std::os::unix::fs::symlink(target, link)).map_err(atomic_file::at(link))
 }
 
 /// Attaches a disk unless it is attached, and makes it available at `path`. `confirm` runs between recording the disk
@@ -357,7 +356,7 @@ async fn publish(
     if !is_set_up(host, wanted, &place)? {
         // Recorded first, so that a partial attachment is cleaned up too.
         let content = serde_json::to_vec(wanted)?;
-        crate::host::files::replace(&record(&place), &content)?;
+        atomic_file::replace(&record(&place), &content)?;
         confirm.await?;
         let device = host.attach(wanted, usage).await?;
         drop(sessions);

@@ -156,7 +156,7 @@ async fn attach_prefers_the_multipath_device_and_tolerates_failed_portals() {
         let root = tempfile::tempdir().unwrap();
         let host = fake_host(root.path());
         std::fs::create_dir_all(host.sys.join("block/sd2/holders/dm-0")).unwrap();
-        crate::host::files::replace(&host.sys.join("block/dm-0/dm/uuid"), holder.as_bytes()).unwrap();
+        atomic_file::replace(&host.sys.join("block/dm-0/dm/uuid"), holder.as_bytes()).unwrap();
         let wanted = Disk { portals: portals.split(' ').map(|n| format!("192.0.2.{n}")).collect(), ..disk() };
         let device = host.attach(&wanted, &Usage::default()).await.ok();
         assert_eq!(device, expected.map(|name| host.dev.join(name)), "{portals} {holder}");
@@ -213,7 +213,7 @@ async fn a_block_volume_stays_attached_until_its_last_pod_is_gone() {
     let root = temporary.path();
     let (host, wanted) = (fake_host(root), block_disk(""));
     // A link from before a reboot, whose target is another disk now.
-    crate::host::files::replace(&host.dev.join("sd7"), b"").unwrap();
+    atomic_file::replace(&host.dev.join("sd7"), b"").unwrap();
     replace_link(&host.dev.join("sd7"), &global_path(root, &wanted)).unwrap();
     for pod in ["pods/a", "pods/b"] {
         let link = root.join(pod).join(POD_DEVICES).join("data");
@@ -334,7 +334,7 @@ async fn a_disk_whose_record_is_empty_is_still_released() {
         let root = tempfile::tempdir().unwrap();
         let disk = Disk { portals: vec![portal.into()], block, ..disk() };
         let place = global_path(root.path(), &disk);
-        crate::host::files::replace(&record(&place), b"").unwrap();
+        atomic_file::replace(&record(&place), b"").unwrap();
         assert_eq!(recorded(root.path()), [(place, disk)]);
 
         detach_unused(&fake_host(root.path()), root.path()).await.unwrap();

@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
+use cri::CriError;
+use cri::api::ContainerState;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::error::Error;
 use super::location::is_provisioned;
 use crate::model::api_error::api_message;
-use crate::runtime::cri::CriError;
-use crate::runtime::cri::api::ContainerState;
 use crate::volumes::Dependencies;
 
 /// Succeeds if a live read of the PersistentVolume `volume` shows that the directory `name` is to be deleted, and

@@ -5,9 +5,9 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use mounts::mount_points_below;
+use atomic_file::at;
+use mounts::{entries, mount_points_below};
 
-use crate::host::files::{at, entries};
 use crate::volumes::project_quota;
 
 const NAME_BYTES_MAX: usize = 255;
@@ -50,9 +50,9 @@ pub fn exists(path: &Path) -> io::Result<bool> {
 /// where the file system keeps project quotas.
 pub fn create(root: &Path, name: &str, size: Option<u64>) -> io::Result<PathBuf> {
     let path = directory(root, name)?;
-    crate::host::files::create_directories(root)?;
+    atomic_file::create_directories(root)?;
     // Otherwise every user of the machine could, too.
-    crate::host::files::make_private(root)?;
+    atomic_file::make_private(root)?;
     match fs::create_dir(&path) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
@@ -85,7 +85,7 @@ pub fn delete(root: &Path, name: &str) -> io::Result<()> {
     if let Some(Err(error)) = project.map(|project| project_quota::release(root, project)) {
         tracing::warn!(volume = name, %error, "failed to remove the volume's project quota");
     }
-    crate::host::files::remove_tree(&path)?;
+    mounts::remove_tree(&path)?;
 
     // Nothing would delete a directory that a power cut brings back.
     if root.exists() { atomic_file::sync_parent(&path) } else { Ok(()) }

@@ -30,7 +30,7 @@ pub enum Error {
     #[error("the directory is kept, because {0} uses it")]
     InUse(String),
     #[error("failed to find out whether a container uses the volume: {0}")]
-    Runtime(#[from] crate::runtime::cri::CriError),
+    Runtime(#[from] cri::CriError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }

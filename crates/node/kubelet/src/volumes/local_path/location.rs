@@ -4,13 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use atomic_file::at;
 use k8s_openapi::api::core::v1::PersistentVolume;
+use mounts::is_same_file;
 
 use super::directories::{PROVISIONED_PREFIX, directory};
 use super::error::Error;
 use super::roots::Roots;
 use crate::host::bounded;
-use crate::host::files::{at, is_same_file};
 use crate::volumes::claims::annotation;
 
 /// Whether the `local-path` provisioner made the volume.

@@ -11,11 +11,12 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atomic_file::at;
+use mounts::is_same_file;
 use parking_lot::Mutex;
 
 use super::directories::{self, PROVISIONED_PREFIX};
 use super::trash::Trash;
-use crate::host::files::{self, at, is_same_file};
 
 #[derive(Default)]
 pub struct Roots {
@@ -124,7 +125,7 @@ impl Roots {
             );
         }
 
-        files::make_private(root).map_err(at(root))?;
+        atomic_file::make_private(root).map_err(at(root))?;
         self.remember(root)
     }
 
@@ -137,7 +138,7 @@ impl Roots {
         }
 
         paths.push(root);
-        files::replace(&self.record, &serde_json::to_vec(&paths)?).map_err(at(&self.record))?;
+        atomic_file::replace(&self.record, &serde_json::to_vec(&paths)?).map_err(at(&self.record))?;
         others.push(Arc::new(Trash::new(root.to_owned(), self.retention)));
         self.added.notify_one();
         Ok(())
@@ -151,7 +152,7 @@ fn is_shared_with_users(root: &Path) -> io::Result<bool> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.starts_with(PROVISIONED_PREFIX) || [".trash", ".copies", "lost+found"].contains(&&*name)
     };
-    Ok(is_open && !files::entries(root).map_err(at(root))?.iter().all(is_ours))
+    Ok(is_open && !mounts::entries(root).map_err(at(root))?.iter().all(is_ours))
 }
 
 #[cfg(test)]

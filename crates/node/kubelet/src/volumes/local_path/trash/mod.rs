@@ -15,13 +15,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use atomic_file::at;
 use erased::Sort;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{self, directory, exists};
-use crate::host::files::{self, at};
 
 const DIRECTORY: &str = ".trash";
 const RECORD: &str = ".record.json";
@@ -48,7 +48,7 @@ impl Record {
     /// A failure is only logged, because the trash must work on a full disk.
     fn write(&self, slot: &Path) {
         let json = serde_json::to_vec(self).map_err(io::Error::from);
-        if let Err(error) = json.and_then(|json| files::replace(&slot.join(RECORD), &json)) {
+        if let Err(error) = json.and_then(|json| atomic_file::replace(&slot.join(RECORD), &json)) {
             tracing::warn!(directory = %slot.display(), %error, "failed to save the metadata of a deleted local-path volume in the trash");
         }
     }
@@ -140,7 +140,9 @@ impl Trash {
         directories::refuse_mounts(&path)?;
 
         let trash = self.volumes_dir.join(DIRECTORY);
-        files::create_directories(&trash).and_then(|()| files::make_private(&trash)).map_err(at(&trash))?;
+        atomic_file::create_directories(&trash)
+            .and_then(|()| atomic_file::make_private(&trash))
+            .map_err(at(&trash))?;
         self.slots(&mut state)?;
         // The time keeps apart the numbers of nodes that share the directory; their order does not depend on it.
         let time = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);
@@ -248,7 +250,7 @@ impl Trash {
     /// All slots by rising number. Brings `state` up to date with them.
     fn slots(&self, state: &mut State) -> io::Result<Vec<PathBuf>> {
         let trash = self.volumes_dir.join(DIRECTORY);
-        let mut slots = files::entries(&trash).map_err(at(&trash))?;
+        let mut slots = mounts::entries(&trash).map_err(at(&trash))?;
         slots.retain(|slot| number(slot).is_some());
         slots.order_by_key(|slot| number(slot));
 
@@ -288,12 +290,12 @@ fn erase_slot(slot: &Path) -> io::Result<()> {
     for name in directories::list(slot)? {
         directories::delete(slot, &name).map_err(at(slot))?;
     }
-    files::remove_tree(slot).map_err(at(slot))
+    mounts::remove_tree(slot).map_err(at(slot))
 }
 
 /// Deletes no directory's content: another node that shares the trash may be moving a volume into the slot.
 fn remove_vacant_slot(slot: &Path) -> io::Result<()> {
-    for record in files::entries(slot)? {
+    for record in mounts::entries(slot)? {
         fs::remove_file(&record).map_err(at(&record))?;
     }
     fs::remove_dir(slot).map_err(at(slot))

@@ -65,7 +65,7 @@ fn a_volume_ages_by_running_time_across_restarts_whatever_the_date() {
     let second = Duration::from_secs(1);
     assert_eq!(restarted.expire(start + HOUR - second).unwrap(), Some(second));
     assert_eq!(restarted.expire(start + HOUR).unwrap(), None);
-    assert!(files::entries(&dir.path().join(DIRECTORY)).unwrap().is_empty());
+    assert!(mounts::entries(&dir.path().join(DIRECTORY)).unwrap().is_empty());
 }
 
 #[test]
@@ -100,5 +100,5 @@ fn an_erasure_spares_a_volume_that_was_restored_and_deleted_again_meanwhile() {
 fn without_retention_a_volume_is_erased_at_once() {
     let dir = tempfile::tempdir().unwrap();
     delete(&Trash::new(dir.path().to_owned(), Duration::ZERO), "v", "rows");
-    assert!(files::entries(dir.path()).unwrap().is_empty());
+    assert!(mounts::entries(dir.path()).unwrap().is_empty());
 }

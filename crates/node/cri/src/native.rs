@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::api::*;
-use super::{Cri, CriError, Result, SNAPSHOTS};
+use crate::api::*;
+use crate::client::{Cri, CriError, Result, SNAPSHOTS};
 
 const CONTAINERS: &str = "containerd.services.containers.v1.Containers";
 const CONTENT: &str = "containerd.services.content.v1.Content";
@@ -22,20 +22,20 @@ impl Cri {
     }
 
     /// Has the container's snapshotter measure its writable layer now.
-    pub(crate) async fn measure_layer(&self, id: &str) -> Result<SnapshotUsage> {
+    pub async fn measure_layer(&self, id: &str) -> Result<SnapshotUsage> {
         let container = self.stored_container(id).await?;
         let request = SnapshotRequest { snapshotter: container.snapshotter, key: container.snapshot_key };
         self.call(SNAPSHOTS, "Usage", request, Some(MEASURE_TIMEOUT)).await
     }
 
     /// A container's OCI spec, as JSON.
-    pub(crate) async fn oci_spec(&self, id: &str) -> Result<Any> {
+    pub async fn oci_spec(&self, id: &str) -> Result<Any> {
         let spec = self.stored_container(id).await?.spec;
         spec.ok_or_else(|| CriError::NotFound(format!("container {id} has no spec")))
     }
 
     /// Takes effect if the container has not started yet.
-    pub(crate) async fn replace_oci_spec(&self, id: &str, spec: Any) -> Result<()> {
+    pub async fn replace_oci_spec(&self, id: &str, spec: Any) -> Result<()> {
         let request = UpdateContainerRequest {
             container: Some(StoredContainer { id: id.into(), spec: Some(spec), ..Default::default() }),
             update_mask: Some(FieldMask { paths: vec!["spec".into()] }),
@@ -44,27 +44,27 @@ impl Cri {
     }
 
     /// Creates a lease, and returns a connection whose calls add what they create to it.
-    pub(crate) async fn create_lease(&self, id: &str, expires: Timestamp) -> Result<Cri> {
+    pub async fn create_lease(&self, id: &str, expires: Timestamp) -> Result<Cri> {
         let labels = [("containerd.io/gc.expire".to_owned(), expires.to_string())].into();
         let request = CreateLeaseRequest { id: id.into(), labels };
         self.call::<_, Empty>(LEASES, "Create", request, Some(self.timeout)).await?;
-        Ok(Cri { lease: Some(id.into()), ..self.clone() })
+        Ok(self.clone().with_lease(id))
     }
 
-    pub(crate) async fn delete_lease(&self, id: &str) -> Result<()> {
+    pub async fn delete_lease(&self, id: &str) -> Result<()> {
         self.call::<_, Empty>(LEASES, "Delete", IdRequest { id: id.into() }, Some(self.timeout))
             .await
             .map(drop)
     }
 
-    pub(crate) async fn leased_resources(&self, id: &str) -> Result<Vec<LeasedResource>> {
+    pub async fn leased_resources(&self, id: &str) -> Result<Vec<LeasedResource>> {
         let response: LeasedResources =
             self.call(LEASES, "ListResources", IdRequest { id: id.into() }, Some(self.timeout)).await?;
         Ok(response.resources)
     }
 
     /// The unfinished downloads of all pulls.
-    pub(crate) async fn ingests(&self) -> Result<Vec<Ingest>> {
+    pub async fn ingests(&self) -> Result<Vec<Ingest>> {
         let response: Ingests = self.call(CONTENT, "ListStatuses", Empty {}, Some(self.timeout)).await?;
         Ok(response.statuses)
     }

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use apimachinery::config_file;
+use cri::api::AuthConfig;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::host::files;
-use crate::runtime::cri::api::AuthConfig;
-use crate::runtime::images::credentials;
+use crate::logins;
 
 /// Tells the files that are written here from the user's own.
 const HEADER: &str = "# Written by Isopod from registries.yaml; changes are lost at the next start.\n";
@@ -100,7 +99,7 @@ impl Registries {
 
     /// The login for a registry or a mirror.
     pub fn login(&self, host: &str) -> Option<AuthConfig> {
-        self.logins.get(server_of(host)).map(|entry| credentials::login(&entry["auth"]))
+        self.logins.get(server_of(host)).map(|entry| logins::login(&entry["auth"]))
     }
 
     /// Fails if the user has a file of their own for one of these registries.
@@ -118,7 +117,7 @@ impl Registries {
     /// Writes the files, and removes those of registries that are no longer named.
     pub fn write(&self, directory: &Path) -> Result<()> {
         self.check(directory)?;
-        for old in files::entries(directory)? {
+        for old in mounts::entries(directory)? {
             let is_named = self.hosts.keys().any(|name| old.ends_with(name));
             if !is_named && is_written_here(&old.join(HOSTS_FILE)) {
                 fs::remove_file(old.join(HOSTS_FILE))?;
@@ -129,7 +128,7 @@ impl Registries {
         for (name, text) in &self.hosts {
             let path = directory.join(name).join(HOSTS_FILE);
             if fs::read_to_string(&path).ok().as_ref() != Some(text) {
-                files::replace(&path, text.as_bytes()).map_err(files::at(&path))?;
+                atomic_file::replace(&path, text.as_bytes()).map_err(atomic_file::at(&path))?;
             }
         }
         Ok(())
@@ -172,7 +171,7 @@ impl File {
         };
         for path in [&tls.ca_file, &tls.cert_file, &tls.key_file].into_iter().flatten() {
             ensure!(path.is_absolute(), "{} is not an absolute path", path.display());
-            fs::File::open(path).map_err(files::at(path))?;
+            fs::File::open(path).map_err(atomic_file::at(path))?;
         }
         ensure!(
             tls.cert_file.is_some() == tls.key_file.is_some(),
@@ -284,7 +283,7 @@ configs:
     fn the_users_own_files_are_neither_replaced_nor_removed() {
         let directory = tempfile::tempdir().unwrap();
         let own = directory.path().join("own.test").join(HOSTS_FILE);
-        files::replace(&own, b"kept").unwrap();
+        atomic_file::replace(&own, b"kept").unwrap();
         let mirror = |name: &str| {
             Registries::read(format!("mirrors: {{{name}: {{endpoint: [m.test]}}}}").as_bytes()).unwrap()
         };

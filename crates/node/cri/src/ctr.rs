@@ -1,11 +1,10 @@
 //! containerd's own client, for importing and exporting images, which the CRI cannot do.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::cri::Cri;
-use crate::host::files::sync_file_system;
+use crate::client::Cri;
 
 /// The namespace in which the CRI keeps its images.
 const NAMESPACE: &str = "k8s.io";
@@ -32,6 +31,15 @@ pub async fn sync_imports(socket: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Waits until all that was written to the file system of `path` has reached the disk.
+async fn sync_file_system(path: PathBuf) -> std::io::Result<()> {
+    let sync = move || {
+        let synced = std::fs::File::open(&path).and_then(|file| Ok(nix::unistd::syncfs(file)?));
+        synced.map_err(atomic_file::at(&path))
+    };
+    erased::spawn_blocking(sync).await.map_err(std::io::Error::other)?
 }
 
 /// A dead network mount blocks this call for ever, so it runs on a thread that can be left behind.

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cri::api::AuthConfig;
 use serde_json::Value;
 
-use super::credentials::{by_server, field};
-use crate::runtime::cri::api::AuthConfig;
+use crate::logins::{by_server, field};
 
 /// The older format, which has only what the newer has under `auths`.
 const LEGACY: &str = ".dockercfg";

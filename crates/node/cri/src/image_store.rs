@@ -1,7 +1,7 @@
 //! containerd's records of images, blobs and snapshots, which the CRI does not show.
 
-use super::api::{Empty, SnapshotRequest};
-use super::{Cri, CriError, Result, SNAPSHOTS};
+use crate::api::{Empty, SnapshotRequest};
+use crate::client::{Cri, CriError, Result, SNAPSHOTS};
 
 include!(concat!(env!("OUT_DIR"), "/image_store.rs"));
 
@@ -10,7 +10,7 @@ const CONTENT: &str = "containerd.services.content.v1.Content";
 
 impl Cri {
     /// One record for each name of each image. An image's ID is one of its names.
-    pub(crate) async fn image_records(&self) -> Result<Vec<ImageRecord>> {
+    pub async fn image_records(&self) -> Result<Vec<ImageRecord>> {
         let records: ImageRecords = self.call(IMAGES, "List", Empty {}, Some(self.timeout)).await?;
         Ok(records.images)
     }
@@ -34,13 +34,13 @@ impl Cri {
         Ok(Vec::from_iter(parts.into_iter().map(|part| part.data)).concat())
     }
 
-    pub(crate) async fn remove_blob_record(&self, digest: &str) -> Result<()> {
+    pub async fn remove_blob_record(&self, digest: &str) -> Result<()> {
         let request = NameRequest { name: digest.into() };
         self.call::<_, Empty>(CONTENT, "Delete", request, Some(self.timeout)).await.map(drop)
     }
 
     /// Keeps a snapshot from containerd's garbage collector for as long as the blob exists.
-    pub(crate) async fn tie_snapshot_to_blob(&self, key: &str, digest: &str) -> Result<()> {
+    pub async fn tie_snapshot_to_blob(&self, key: &str, digest: &str) -> Result<()> {
         let label = format!("containerd.io/gc.ref.snapshot.{}/{key}", self.snapshotter());
         let request = UpdateBlobRequest {
             update_mask: Some(FieldMask { paths: vec![format!("labels.{label}")] }),
@@ -49,14 +49,14 @@ impl Cri {
         self.call::<_, Empty>(CONTENT, "Update", request, Some(self.timeout)).await.map(drop)
     }
 
-    pub(crate) async fn snapshots(&self) -> Result<Vec<Snapshot>> {
+    pub async fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let request = NameRequest { name: self.snapshotter() };
         let pages: Vec<Snapshots> =
             self.pages("/containerd.services.snapshots.v1.Snapshots/List", request).await?;
         Ok(pages.into_iter().flat_map(|page| page.snapshots).collect())
     }
 
-    pub(crate) async fn snapshot(&self, key: &str) -> Result<Option<Snapshot>> {
+    pub async fn snapshot(&self, key: &str) -> Result<Option<Snapshot>> {
         let request = SnapshotRequest { snapshotter: self.snapshotter(), key: key.into() };
         match self.call::<_, StatSnapshotResponse>(SNAPSHOTS, "Stat", request, Some(self.timeout)).await {
             Err(CriError::NotFound(_)) => Ok(None),
@@ -64,7 +64,7 @@ impl Cri {
         }
     }
 
-    pub(crate) async fn label_snapshot(&self, key: &str, label: &str) -> Result<()> {
+    pub async fn label_snapshot(&self, key: &str, label: &str) -> Result<()> {
         let labels = [(label.to_owned(), "true".to_owned())].into();
         let request = UpdateSnapshotRequest {
             snapshotter: self.snapshotter(),

@@ -11,8 +11,9 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getsid};
 use prost::Message;
 
-use super::api::{Envelope, SubscribeRequest, TaskExit};
-use super::{Cri, events};
+use crate::api::{Envelope, SubscribeRequest, TaskExit};
+use crate::client::{Cri, Result};
+use crate::events;
 
 /// The exit code after SIGKILL.
 const KILLED: u32 = 137;
@@ -28,7 +29,7 @@ pub async fn kill_at_timeout(cri: &Cri, container: &str, timeout: Duration) -> I
     std::future::pending().await
 }
 
-async fn follow_exits(cri: &Cri, container: &str) -> super::Result<()> {
+async fn follow_exits(cri: &Cri, container: &str) -> Result<()> {
     let filters = vec![format!(r#"topic=="/tasks/exit",event.container_id=="{container}""#)];
     let request = SubscribeRequest { filters };
     let mut stream = cri.stream::<_, Envelope>(events::CONTAINERD, request, Some("k8s.io")).await?;

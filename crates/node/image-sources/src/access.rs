@@ -7,13 +7,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use cri::api::{AuthConfig, Image};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::runtime::cri::api::{AuthConfig, Image};
+use crate::names::{full_image_name, repository};
 
 const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
 /// Bounds the secrets added to an image's record by matching a recorded one, since namespaces may churn.
@@ -57,7 +58,7 @@ impl Policy {
                 for pattern in &allowed {
                     let name = pattern.strip_suffix("/*").unwrap_or(pattern);
                     let example = if name == pattern { name.to_owned() } else { format!("{name}/a") };
-                    let is_repository = super::normalize(&example) == Some(format!("{example}:latest"));
+                    let is_repository = full_image_name(&example) == Some(format!("{example}:latest"));
                     // A prefix may consist of only a registry.
                     let is_registry =
                         name != pattern && !name.is_empty() && !name.contains(['*', '/', '@', ' ']);
@@ -208,17 +209,8 @@ fn hash(text: &str) -> String {
     format!("{:x}", Sha256::digest(text))
 }
 
-/// The full name of an image without tag and digest.
-pub(crate) fn repository(image: &str) -> &str {
-    let name = image.split('@').next().unwrap_or(image);
-    match name.rsplit_once(':') {
-        Some((name, tag)) if !tag.contains('/') => name,
-        _ => name,
-    }
-}
-
 fn read_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> {
-    crate::host::files::create_directories(directory)
+    atomic_file::create_directories(directory)
         .with_context(|| format!("creating {}", directory.display()))?;
     let mut all = Vec::new();
     for entry in
@@ -286,9 +278,7 @@ impl ImageAccess {
     /// Returns whether the record is on the disk.
     fn write(&self, kind: &str, name: &str, record: &impl Serialize) -> bool {
         let written = serde_json::to_vec(record).map_err(std::io::Error::from);
-        if let Err(error) =
-            written.and_then(|text| crate::host::files::replace(&self.path(kind, name), &text))
-        {
+        if let Err(error) = written.and_then(|text| atomic_file::replace(&self.path(kind, name), &text)) {
             tracing::warn!(image = name, %error, path = %self.path(kind, name).display(), "failed to record which credentials pulled an image");
             return false;
         }

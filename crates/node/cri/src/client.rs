@@ -1,48 +1,20 @@
 //! The CRI v1 client, over a unix socket.
 
-mod cni_cache;
-pub mod events;
-mod exec_children;
-pub(crate) mod image_store;
-mod native;
-
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Endpoint, Uri};
 
-use self::api::*;
-use crate::metrics::RuntimeCalls;
-pub use crate::model::cri as api;
+use crate::api::*;
+use crate::labels::POD_UID_LABEL;
+use crate::{cni_cache, exec_children};
 
-/// Labels that identify the kubelet's containers; the names match upstream's.
-pub const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
-pub const POD_NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
-pub const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
-pub const CONTAINER_NAME_LABEL: &str = "io.kubernetes.container.name";
-
-pub const RESTART_COUNT_ANNOTATION: &str = "io.kubernetes.container.restartCount";
-pub const HASH_ANNOTATION: &str = "io.kubernetes.container.hash";
-pub const MESSAGE_PATH_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePath";
-pub const MESSAGE_POLICY_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePolicy";
-pub const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
-pub const PORTS_ANNOTATION: &str = "io.kubernetes.container.ports";
-pub const GRACE_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
-/// With the three above, these let a pod be stopped without its spec: a sidecar's position, and `true` in critical pods.
-pub const SIDECAR_ANNOTATION: &str = "isopod.io/sidecar";
-pub const CRITICAL_ANNOTATION: &str = "isopod.io/critical";
-/// The pod's priority, for the order in which pods are stopped without their specs.
-pub const PRIORITY_ANNOTATION: &str = "isopod.io/priority";
-/// For the fields `reset` and `first_resources` of an observed instance, as JSON.
-pub const RESET_ANNOTATION: &str = "isopod.io/reset";
-pub const RESOURCES_ANNOTATION: &str = "isopod.io/resources";
-/// On the sandbox of a pod with `shareProcessNamespace`, which its OCI spec does not show otherwise. Isopod's shim leaves such
-/// a sandbox to the OCI runtime.
-pub const SHARED_PROCESSES_ANNOTATION: &str = "isopod.io/shared-process-namespace";
-
-const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
+pub(crate) const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
+/// The snapshotter that containerd uses unless it is configured otherwise.
+const DEFAULT_SNAPSHOTTER: &str = "overlayfs";
 
 /// Image pulls have no timeout; the caller bounds them.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -71,7 +43,7 @@ impl CriError {
     }
 
     /// For `or_else`, where it is no error that the object is gone.
-    pub(crate) fn unless_not_found(self) -> Result<()> {
+    pub fn unless_not_found(self) -> Result<()> {
         if self.is_not_found() { Ok(()) } else { Err(self) }
     }
 }
@@ -92,7 +64,7 @@ impl From<tonic::Status> for CriError {
 pub type Result<T> = std::result::Result<T, CriError>;
 
 /// Carries gRPC requests to the runtime.
-pub(crate) type Channel = tower::util::BoxCloneSyncService<
+pub type Channel = tower::util::BoxCloneSyncService<
     http::Request<tonic::body::Body>,
     http::Response<tonic::body::Body>,
     tonic::transport::Error,
@@ -112,13 +84,16 @@ fn with_deadline<T>(message: T, timeout: Option<Duration>) -> tonic::Request<T> 
     request
 }
 
+/// Receives a finished CRI call's method, its duration, and whether it failed.
+type CallRecorder = Arc<dyn Fn(&str, Duration, bool) + Send + Sync>;
+
 /// A connection to the runtime. Cheap to clone; reconnects by itself.
 #[derive(Clone)]
 pub struct Cri {
     channel: Channel,
     socket: PathBuf,
-    calls: Option<RuntimeCalls>,
-    timeout: Duration,
+    record_call: Option<CallRecorder>,
+    pub(crate) timeout: Duration,
     /// The containerd lease that holds what the calls create.
     lease: Option<String>,
 }
@@ -137,24 +112,30 @@ impl Cri {
         Cri::over(Channel::new(channel), socket)
     }
 
-    pub(crate) fn over(channel: Channel, socket: PathBuf) -> Cri {
-        Cri { channel, socket, calls: None, timeout: DEFAULT_TIMEOUT, lease: None }
+    pub fn over(channel: Channel, socket: PathBuf) -> Cri {
+        Cri { channel, socket, record_call: None, timeout: DEFAULT_TIMEOUT, lease: None }
     }
 
-    pub(crate) fn with_timeout(self, timeout: Duration) -> Cri {
+    pub fn with_timeout(self, timeout: Duration) -> Cri {
         Cri { timeout, ..self }
     }
 
-    /// Enables metrics for subsequent calls.
-    pub(crate) fn counted(self, calls: RuntimeCalls) -> Cri {
-        Cri { calls: Some(calls), ..self }
+    /// Returns a connection that reports each finished CRI call to `record`, for metrics: its method, such as
+    /// `RunPodSandbox`, its duration, and whether it failed. Calls of containerd's own API are not reported.
+    pub fn counted(self, record: impl Fn(&str, Duration, bool) + Send + Sync + 'static) -> Cri {
+        Cri { record_call: Some(Arc::new(record)), ..self }
+    }
+
+    /// Returns a connection whose calls add what they create to the containerd lease `id`.
+    pub(crate) fn with_lease(self, id: &str) -> Cri {
+        Cri { lease: Some(id.into()), ..self }
     }
 
     pub fn socket(&self) -> &std::path::Path {
         &self.socket
     }
 
-    async fn call<Req, Resp>(
+    pub(crate) async fn call<Req, Resp>(
         &self,
         service: &'static str,
         method: &'static str,
@@ -189,8 +170,8 @@ impl Cri {
                 .await
                 .unwrap_or_else(|_| Err(CriError::Timeout(format!("{method} took longer than {limit:?}")))),
         };
-        if let Some(calls) = self.calls.as_ref().filter(|_| service.starts_with("runtime.")) {
-            calls.ended(method, started_at.elapsed(), answer.is_err());
+        if let Some(record) = self.record_call.as_ref().filter(|_| service.starts_with("runtime.")) {
+            record(method, started_at.elapsed(), answer.is_err());
         }
         answer
     }
@@ -211,7 +192,7 @@ impl Cri {
         self.call("runtime.v1.ImageService", method, request, Some(self.timeout)).await
     }
 
-    async fn stream<Req, Resp>(
+    pub(crate) async fn stream<Req, Resp>(
         &self,
         path: &'static str,
         request: Req,
@@ -493,14 +474,14 @@ impl Cri {
     }
 
     /// Whether this is a containerd that Isopod has configured, for this node or another on the machine.
-    pub(crate) fn is_managed(&self) -> bool {
+    pub fn is_managed(&self) -> bool {
         self.socket.with_file_name("snapshotter").exists()
     }
 
     /// The managed containerd's is named in a file beside its socket.
-    fn snapshotter(&self) -> String {
+    pub(crate) fn snapshotter(&self) -> String {
         let named = std::fs::read_to_string(self.socket.with_file_name("snapshotter"));
-        named.unwrap_or_else(|_| super::snapshotter::OVERLAYFS.into())
+        named.unwrap_or_else(|_| DEFAULT_SNAPSHOTTER.into())
     }
 
     /// Creates a read-only view of a containerd snapshot, or returns the existing one.

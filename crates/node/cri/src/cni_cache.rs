@@ -4,7 +4,8 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::host::files::{at, entries};
+use atomic_file::at;
+use mounts::entries;
 
 pub const DIRECTORY: &str = "/var/lib/cni/results";
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-use super::api::*;
-use super::{Cri, CriError};
+use crate::api::*;
+use crate::client::{Cri, CriError, Result};
 
 /// The source of runtime events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Event {
     Relist,
 }
 
-pub(super) const CONTAINERD: &str = "/containerd.services.events.v1.Events/Subscribe";
+pub(crate) const CONTAINERD: &str = "/containerd.services.events.v1.Events/Subscribe";
 const GET_EVENTS: &str = "/runtime.v1.RuntimeService/GetContainerEvents";
 /// The relist period if the runtime provides no events.
 const LISTING_PERIOD: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ pub async fn follow(cri: Cri, shutdown: CancellationToken, notify: impl Fn(Event
     }
 }
 
-async fn containerd(cri: &Cri, notify: &impl Fn(Event)) -> super::Result<()> {
+async fn containerd(cri: &Cri, notify: &impl Fn(Event)) -> Result<()> {
     let filters = vec![r#"namespace=="k8s.io",topic=="/tasks/exit""#.to_owned()];
     let mut stream =
         cri.stream::<_, Envelope>(CONTAINERD, SubscribeRequest { filters }, Some("k8s.io")).await?;
@@ -92,7 +92,7 @@ async fn containerd(cri: &Cri, notify: &impl Fn(Event)) -> super::Result<()> {
     Err(CriError::Unavailable("event stream ended".into()))
 }
 
-async fn cri_events(cri: &Cri, notify: &impl Fn(Event)) -> super::Result<()> {
+async fn cri_events(cri: &Cri, notify: &impl Fn(Event)) -> Result<()> {
     let mut stream = cri.stream::<_, ContainerEventResponse>(GET_EVENTS, Empty {}, None).await?;
     notify(Event::Relist);
     while let Some(event) = stream.message().await? {
