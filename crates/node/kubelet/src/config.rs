@@ -27,183 +27,231 @@ use k8s_openapi::api::core::v1::Taint;
 use self::eviction::Eviction;
 use self::file_flags::FileFlags;
 
-/// Called with the runtime's endpoint before the first pod starts; the place to import images.
+/// A callback that gets the runtime's endpoint once the runtime answers, before the first pod starts. It is the place
+/// to import images. The kubelet calls it only if the runtime is containerd.
 pub type RuntimeReady = Arc<dyn Fn(String) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
-/// The server's minimum TLS version.
+/// A TLS version, as the minimum that the kubelet API accepts.
 pub use transport::tls::Version as TlsVersion;
 
 /// The authorization mode of the kubelet API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Authorization {
-    /// Delegates to the API server and caches its decisions.
+    /// Asks the API server about each request, and caches an approval for `allowed_ttl` and a denial for `denied_ttl`.
     Webhook { allowed_ttl: Duration, denied_ttl: Duration },
     /// Every authenticated request is allowed.
     AlwaysAllow,
 }
 
-/// The defaults of the first and the longest CrashLoopBackOff delay.
+/// The default of the first CrashLoopBackOff delay.
 pub const CRASH_LOOP_FIRST: SignedDuration = SignedDuration::from_secs(10);
 
+/// The default of the longest CrashLoopBackOff delay.
 pub const CRASH_LOOP_MAX: SignedDuration = SignedDuration::from_mins(5);
 
-/// The priority from which pods are critical.
+/// The lowest priority at which a pod counts as critical.
 const CRITICAL: i32 = 2_000_000_000;
 /// Upstream's default healthz address.
 const HEALTHZ: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::LOCALHOST), 10248);
+/// For how long the API server's authorization decisions are cached by default: approvals, and denials.
 const AUTHORIZATION_TTLS: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(30));
 
+/// All settings of a kubelet. Make it with [`Config::new`], and then assign fields or call [`Flags::apply`].
 #[derive(Clone)]
 pub struct Config {
     pub node_name: String,
-    /// If empty, detected from the default route; `0.0.0.0` and `::` stand for the detected address of their family.
+    /// The node's IP addresses. If the list is empty, they are detected from the default route. `0.0.0.0` and `::`
+    /// stand for the detected address of their family.
     pub node_ips: Vec<IpAddr>,
-    /// The program that runs the kubelet chose `node_ips`, not the user.
+    /// True if `node_ips` were detected by the program that runs the kubelet, and not given by the user. Detected
+    /// addresses are not passed on to an external cloud provider.
     pub node_ips_are_detected: bool,
-    /// Reported as the node's addresses of type `ExternalIP`.
+    /// The addresses that the Node's status reports with the type `ExternalIP`.
     pub external_ips: Vec<IpAddr>,
-    /// Pods' volumes and state.
+    /// The kubelet's own directory, with the pods' volumes and state.
     pub root_dir: PathBuf,
-    /// Directories of persistent volumes of class `local-path`.
+    /// The directory that holds the persistent volumes of the StorageClass `local-path`.
     pub local_volumes_dir: PathBuf,
-    /// Where a restore records the host paths that must not be created empty.
+    /// The directory in which a restore records the host paths that it has yet to fill. The kubelet must not create
+    /// those paths empty, and starts no pod on them.
     pub awaited_paths_dir: PathBuf,
-    /// Records the host paths that backups may read and write.
+    /// The directory with the records of the host paths that backups may read and write.
     pub admitted_paths_dir: PathBuf,
     /// How long a deleted `local-path` volume stays in the trash; zero erases it at once.
     pub trash_retention: Duration,
-    /// Whether a deleted endpoint of a Service gets its stop signal only after the proxies have had time to drop it.
+    /// If true, a deleted pod that is an endpoint of a Service gets its stop signal only after a short delay, in which
+    /// the proxies stop sending it new connections.
     pub drains_endpoints: bool,
     /// The directory of container logs.
     pub pod_logs_dir: PathBuf,
-    /// If `None`, the kubelet starts its own containerd, configured by `containerd`.
+    /// The socket of the CRI runtime, as `unix://PATH`. If `None`, the kubelet starts its own containerd, configured by
+    /// the field `containerd`.
     pub container_runtime_endpoint: Option<String>,
+    /// The settings of the containerd that the kubelet starts if `container_runtime_endpoint` is `None`.
     pub containerd: crate::runtime::containerd::Containerd,
+    /// The addresses of the cluster's DNS servers, for the pods' `resolv.conf`.
     pub cluster_dns: Vec<IpAddr>,
     pub cluster_domain: String,
+    /// The resolver configuration that pods inherit from the node.
     pub resolv_conf: PathBuf,
     pub max_pods: u32,
+    /// True for the cgroup driver `systemd`, false for `cgroupfs`.
     pub systemd_cgroup: bool,
     /// The parent of the pod cgroups; empty for the root cgroup.
     pub cgroup_root: String,
+    /// The HTTPS port of the kubelet API.
     pub port: u16,
-    /// Serves pods, statistics and metrics over plain HTTP, to anybody.
+    /// A port that serves pods, statistics and metrics over plain HTTP, without authentication. `None` disables it.
     pub read_only_port: Option<u16>,
-    /// Ends exec, attach and port-forward sessions that carry nothing for this long.
+    /// How long an exec, attach or port-forward session may carry no data before the kubelet ends it.
     pub streaming_idle_timeout: Duration,
+    /// The IP address that the kubelet API listens on.
     pub address: IpAddr,
+    /// Whether the kubelet creates its Node object.
     pub register_node: bool,
+    /// The taints that the node registers with.
     pub taints: Vec<Taint>,
+    /// The labels that the node registers with.
     pub labels: BTreeMap<String, String>,
+    /// The directory or file with the manifests of static pods.
     pub manifest_path: Option<PathBuf>,
+    /// The URL from which manifests of static pods are fetched.
     pub manifest_url: Option<String>,
     pub provider_id: Option<String>,
-    /// A cloud controller manager initializes the node and sets its addresses.
+    /// True if a cloud controller manager initializes the node and sets its addresses.
     pub external_cloud_provider: bool,
     /// The CA for client certificates; `None` disables certificate authentication.
     pub client_ca_file: Option<PathBuf>,
-    /// The serving certificate and key; generated if absent.
+    /// The files with the kubelet API's certificate and its private key. If `None`, the kubelet generates a pair.
     pub tls: Option<(PathBuf, PathBuf)>,
+    /// Whether the kubelet serves its API over HTTPS.
     pub serve: bool,
     pub tls_min_version: TlsVersion,
-    /// For TLS 1.2, by their IANA names; empty for all.
+    /// The cipher suites that the kubelet API accepts with TLS 1.2, by their IANA names. An empty list allows all.
     pub tls_cipher_suites: Vec<String>,
+    /// Whether the kubelet API treats a request without credentials as anonymous, instead of refusing it.
     pub anonymous_auth: bool,
-    /// Whether bearer tokens are verified with TokenReviews, and how long the results are cached.
+    /// Whether the kubelet API accepts bearer tokens, which it verifies with TokenReviews.
     pub authenticate_tokens: bool,
+    /// How long the result of a TokenReview is cached.
     pub authentication_ttl: Duration,
     pub authorization: Authorization,
-    /// exec, attach, port-forward, run and containers' logs.
+    /// Whether the kubelet API serves exec, attach, port-forward, run and containers' logs.
     pub enable_debugging_handlers: bool,
-    /// The host's /var/log.
+    /// Whether the kubelet API serves the files in the host's `/var/log`.
     pub enable_system_log_handler: bool,
-    /// The logs of the host's services, by `/logs/?query=`.
+    /// Whether the kubelet API serves the logs of the host's services, at `/logs/?query=`.
     pub enable_system_log_query: bool,
-    /// The values of the command line's flags, for `/flagz`.
+    /// The values of the command line's flags, by flag name, which `/flagz` shows.
     pub flag_values: BTreeMap<String, String>,
+    /// The HTTP headers, as name and value, of the requests to `manifest_url`.
     pub manifest_url_header: Vec<(String, String)>,
+    /// How often `manifest_url` is fetched.
     pub http_check_frequency: Duration,
-    /// Zero disables the per-core pod limit.
+    /// The most pods that the node runs per CPU core. Zero disables this limit.
     pub pods_per_core: u32,
-    /// The PID limit per pod.
+    /// The most processes and threads that one pod may have. `None` for no limit.
     pub pod_pids_limit: Option<i64>,
     /// The `oom_score_adj` of the process that the kubelet runs in.
     pub oom_score_adj: i32,
-    /// Fail to start if kernel parameters differ from those a node needs.
+    /// If true, the kubelet fails to start when kernel parameters differ from the values that a node needs.
     pub protect_kernel_defaults: bool,
+    /// If true, the kubelet fails to start on a machine that has swap turned on.
     pub fail_swap_on: bool,
-    /// Sysctl names, or prefixes followed by `*`.
+    /// The sysctls that pods may set besides the safe ones: names, or prefixes followed by `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
+    /// If true, a container without a seccomp profile gets `RuntimeDefault`.
     pub seccomp_default: bool,
     /// Settings of the CPU, memory and topology managers.
     pub alignment: crate::resources::alignment::Settings,
     pub max_parallel_image_pulls: u32,
     pub node_lease_duration_seconds: u32,
-    /// Replaces that while `alone` holds. `None` if the user has set the duration.
+    /// The duration of the node's Lease while `alone` is true, in place of `node_lease_duration_seconds`. `None` if the
+    /// user has set the duration, which then always applies.
     pub lone_node_lease_duration_seconds: Option<u32>,
     /// Whether this is the cluster's only node and its only server, so that nothing could act on a missed heartbeat.
     pub alone: client::Alone,
-    /// Facts about this process for the node's Lease, which then also has an `acquireTime`. Other kubelets remove that
-    /// and leave the annotations, so readers can tell when these are outdated.
+    /// Annotations for the node's Lease, with facts about this process. A Lease with these annotations also gets an
+    /// `acquireTime`. Other kubelets remove the `acquireTime` but leave the annotations, so readers can tell when the
+    /// annotations are outdated.
     pub lease_annotations: BTreeMap<String, String>,
+    /// How often the Node's status is written if it has not changed.
     pub node_status_report_frequency: Duration,
+    /// The most images that the Node's status lists.
     pub node_status_max_images: usize,
+    /// How often container logs are checked for rotation.
     pub container_log_monitor_interval: Duration,
+    /// The size in bytes at which a container's log is rotated.
     pub container_log_max_size: u64,
     pub container_log_max_files: u32,
+    /// The hard eviction thresholds by signal, such as `100Mi` for `memory.available`.
     pub eviction_hard: BTreeMap<String, String>,
     pub eviction: Eviction,
     /// Whether the node offers `ephemeral-storage`, and evicts pods that exceed their storage limits.
     pub local_storage_capacity_isolation: bool,
     /// Whether a container that runs out of memory loses one process instead of all. With cgroup v1 it always does.
     pub single_process_oom_kill: bool,
+    /// The quantities that are reserved for system daemons, by resource name.
     pub system_reserved: BTreeMap<String, String>,
+    /// The quantities that are reserved for Kubernetes' components, by resource name.
     pub kube_reserved: BTreeMap<String, String>,
     pub image_gc_high_percent: u8,
     pub image_gc_low_percent: u8,
     pub image_minimum_gc_age: Duration,
-    /// Images unused for this long are removed regardless of disk usage.
+    /// How long an image may stay unused before it is removed regardless of disk usage. `None` for no limit.
     pub image_maximum_gc_age: Option<Duration>,
-    /// Whether long unused images are removed once newer ones of their repository are unused too.
+    /// If true, an image that has been unused for long is removed once enough newer images of its repository are unused
+    /// too, even if the disk has room.
     pub removes_superseded_images: bool,
-    /// How long the runtime has for a request other than a pull or a stream.
+    /// The timeout of each request to the runtime, except for pulls and streams.
     pub runtime_request_timeout: Duration,
     pub serialize_image_pulls: bool,
-    /// Which images on the node a pod needs credentials for.
+    /// The policy that says for which images a pod needs credentials, although they are already on the node.
     pub image_access: image_sources::access::Policy,
-    /// The configuration of credential provider plugins, and the directory of their programs.
+    /// The configuration file or directory of the credential provider plugins, and the directory of their programs.
+    /// `None` for no plugins.
     pub image_credential_provider: Option<(PathBuf, PathBuf)>,
-    /// How long a shutdown of the machine waits for pods, and how much of that is for critical ones. Zero: not at all.
+    /// How long a shutdown of the machine waits for pods to stop, in total. With zero it does not wait.
     pub shutdown_grace_period: Duration,
+    /// The last part of `shutdown_grace_period`, which is reserved for critical pods.
     pub shutdown_grace_period_critical_pods: Duration,
-    /// Replaces the two settings above: a grace period for each minimum priority, in ascending order of priority.
+    /// Pairs of a minimum pod priority and its grace period at a shutdown of the machine, in ascending order of
+    /// priority. If not empty, it replaces `shutdown_grace_period` and `shutdown_grace_period_critical_pods`.
     pub shutdown_grace_period_by_priority: Vec<(i32, Duration)>,
-    /// Whether the kubelet rotates its client certificate, and requests its serving certificate from the cluster.
+    /// Whether the kubelet's client certificate is renewed before it expires.
     pub rotate_certificates: bool,
+    /// Whether the kubelet's serving certificate is requested from the cluster.
     pub server_tls_bootstrap: bool,
-    /// Where health is served over plain HTTP.
+    /// The address at which `/healthz` is served over plain HTTP. `None` disables it.
     pub healthz: Option<SocketAddr>,
     /// Whether CPU limits are enforced with CFS quotas.
     pub cpu_cfs_quota: bool,
-    /// Whether pods together can use no more memory than is allocatable.
+    /// If true, a cgroup limits the memory of all pods together to the node's allocatable memory.
     pub enforce_pods_allocatable: bool,
-    /// Whether the memory limits of pods' cgroups follow what the machine can spare.
+    /// If true, the kubelet keeps adjusting the memory limit of each pod's cgroup to the memory that the machine can
+    /// spare.
     pub limits_pods_to_spare_memory: bool,
     pub memory_qos: crate::resources::memory_qos::MemoryQos,
     pub swap_behavior: crate::resources::swap::Behavior,
     pub feature_gates: component::feature_gates::FeatureGates,
-    /// The first and the longest CrashLoopBackOff delay.
+    /// The first CrashLoopBackOff delay.
     pub crash_loop_first: SignedDuration,
+    /// The longest CrashLoopBackOff delay.
     pub crash_loop_max: SignedDuration,
     pub on_runtime_ready: Option<RuntimeReady>,
     /// Metrics of the node's other components, which `/metrics` includes.
     pub node_metrics: ::metrics::Families,
+    /// Provides images that are in no registry, and is asked before any pull. With `None`, each pod's pull policy alone
+    /// applies.
     pub image_source: Option<std::sync::Arc<dyn image_sources::ImageSource>>,
-    /// Keeps the last lines of failed containers, and past usage.
+    /// The recorder that keeps failed containers' last log lines and past resource usage. With `None`, they are not
+    /// kept.
     pub evidence: Option<std::sync::Arc<evidence::Recorder>>,
-    /// Whether the node was Ready in the last status that this process reported. Every report counts as a change, and the
-    /// first comes only after the runtime has answered.
+    /// A channel on which the kubelet says whether the node was Ready in the last status that this process reported.
+    /// Every report wakes the receivers, even with the same value. The first report comes only after the runtime has
+    /// answered.
     pub ready: tokio::sync::watch::Sender<bool>,
+    /// Shows whether the kubelet's loop that takes up pods is stuck, for `/healthz` and a service manager's watchdog.
     pub heartbeat: crate::host::heartbeat::Heartbeat,
 }
 
@@ -211,7 +259,8 @@ impl Config {
     /// The default of `trash_retention`.
     pub const TRASH_RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
 
-    /// A node that keeps its state under `data_dir`, and sockets and other short-lived things under `run_dir`.
+    /// Returns the default settings for a node that keeps its state under `data_dir`, and its sockets and other
+    /// short-lived files under `run_dir`.
     pub fn new(
         node_name: impl Into<String>,
         data_dir: impl Into<PathBuf>,
@@ -345,14 +394,15 @@ impl Config {
 }
 
 impl Config {
-    /// Fails, naming the setting, if one cannot be honoured on this machine. Changes nothing.
+    /// Checks that all settings can be honoured on this machine, and otherwise fails with the name of the setting.
+    /// Changes nothing.
     pub fn check(&self) -> Result<()> {
         transport::tls::provider(&self.tls_cipher_suites).context("tlsCipherSuites")?;
         if let Some(pattern) = crate::model::sysctls::not_namespaced(&self.allowed_unsafe_sysctls) {
             bail!("allowedUnsafeSysctls: the sysctls {pattern:?} are not known to be namespaced");
         }
-        let requested = self.tls.iter().filter(|_| !self.server_tls_bootstrap);
-        let pair = requested
+        let given_files = self.tls.iter().filter(|_| !self.server_tls_bootstrap);
+        let pair = given_files
             .flat_map(|(certificate, key)| [("tlsCertFile", certificate), ("tlsPrivateKeyFile", key)]);
         for (setting, path) in pair.chain(self.client_ca_file.iter().map(|path| ("clientCAFile", path))) {
             std::fs::File::open(path).with_context(|| format!("{setting} {}", path.display()))?;
@@ -361,7 +411,8 @@ impl Config {
         kernel::check(self)
     }
 
-    /// The shutdown grace period for each minimum priority, in ascending order of priority.
+    /// Returns pairs of a minimum pod priority and its grace period at a shutdown of the machine, in ascending order of
+    /// priority.
     pub fn shutdown_periods(&self) -> Vec<(i32, Duration)> {
         if !self.shutdown_grace_period_by_priority.is_empty() {
             return self.shutdown_grace_period_by_priority.clone();
@@ -511,9 +562,10 @@ accepted_flags! {
 }
 
 impl Flags {
-    /// The merged configuration files, and their location.
+    /// Reads the configuration file and merges the drop-in files into it. Returns the text, and a description of where
+    /// it came from, for messages.
     fn file(&self, defaults: &Config) -> Result<(Vec<u8>, String)> {
-        let (text, place) = match &self.config {
+        let (text, origin) = match &self.config {
             Some(path) => (
                 std::fs::read(path).with_context(|| format!("reading {}", path.display()))?,
                 path.display().to_string(),
@@ -522,10 +574,10 @@ impl Flags {
         };
         let hard = self.config.is_some().then_some(&defaults.eviction_hard);
         match &self.config_dir {
-            None => Ok((text, place)),
+            None => Ok((text, origin)),
             Some(directory) => Ok((
-                drop_in::merge(&text, hard, directory).with_context(|| format!("in {place}"))?,
-                format!("{place} with {}", directory.display()),
+                drop_in::merge(&text, hard, directory).with_context(|| format!("in {origin}"))?,
+                format!("{origin} with {}", directory.display()),
             )),
         }
     }
@@ -541,17 +593,18 @@ impl Flags {
 
         let has_file = self.config.is_some() || self.config_dir.is_some();
         if has_file || !self.file_settings.0.is_empty() || self.emulated_version.is_some() {
-            let (text, place) = self.file(config)?;
+            let (text, origin) = self.file(config)?;
             let mut settings = self.file_settings.0.clone();
             if let Some(endpoint) = &self.container_runtime_endpoint {
                 // `imageServiceEndpoint` is checked against it.
                 settings.insert("containerRuntimeEndpoint".into(), endpoint.as_str().into());
             }
             let warnings = file::apply(&text, &settings, config);
-            for warning in warnings.with_context(|| format!("in {place}"))? {
-                tracing::warn!("{place}: {warning}");
+            for warning in warnings.with_context(|| format!("in {origin}"))? {
+                tracing::warn!("{origin}: {warning}");
             }
         }
+
         macro_rules! set {
             ($($from:ident => $to:ident),*) => { $(if let Some(v) = &self.$from { config.$to = v.clone().into(); })* };
         }
@@ -565,6 +618,7 @@ impl Flags {
             container_runtime_endpoint => container_runtime_endpoint,
             serialize_image_pulls => serialize_image_pulls, cgroup_root => cgroup_root,
             protect_kernel_defaults => protect_kernel_defaults);
+
         if let Some(version) = &self.tls_min_version {
             config.tls_min_version =
                 version.parse::<TlsVersion>().map_err(|why| anyhow!("--tls-min-version: {why}"))?;
@@ -588,6 +642,7 @@ impl Flags {
             Some("AlwaysAllow") => config.authorization = Authorization::AlwaysAllow,
             Some(other) => bail!("--authorization-mode: {other:?} is neither Webhook nor AlwaysAllow"),
         }
+
         if !self.node_ip.is_empty() {
             config.node_ips = self.node_ip.clone();
             config.node_ips_are_detected = false;
@@ -598,6 +653,7 @@ impl Flags {
         if let Some(driver) = &self.cgroup_driver {
             config.systemd_cgroup = parse_driver(driver)?;
         }
+
         for taint in listed(&self.register_with_taints) {
             let taint = parse_taint(taint)?;
             // The API refuses a Node that has a taint twice.
@@ -610,12 +666,14 @@ impl Flags {
             config.labels.insert(key.into(), value.into());
         }
         registration::check(config)?;
+
         set_tls(self.tls_cert_file.clone(), self.tls_private_key_file.clone(), config)?;
         if let (Some(file), Some(directory)) =
             (&self.image_credential_provider_config, &self.image_credential_provider_bin_dir)
         {
             config.image_credential_provider = Some((file.clone(), directory.clone()));
         }
+
         if !self.eviction_hard.is_empty() {
             config.eviction_hard = pairs(&self.eviction_hard, '<')?;
             config.eviction.has_chosen_memory_threshold = true;
@@ -627,6 +685,7 @@ impl Flags {
         for signal in config.eviction.ignored_signals(&config.eviction_hard) {
             tracing::warn!("eviction settings for {signal} have no effect: set them for nodefs or imagefs");
         }
+
         if !self.system_reserved.is_empty() {
             config.system_reserved = pairs(&self.system_reserved, '=')?;
         }
@@ -639,6 +698,7 @@ impl Flags {
     }
 }
 
+/// Sets the serving certificate and its key in `config`. Fails if only one of the two is given.
 fn set_tls(certificate: Option<PathBuf>, key: Option<PathBuf>, config: &mut Config) -> Result<()> {
     match (certificate, key) {
         (Some(certificate), Some(key)) => config.tls = Some((certificate, key)),
@@ -650,11 +710,13 @@ fn set_tls(certificate: Option<PathBuf>, key: Option<PathBuf>, config: &mut Conf
     Ok(())
 }
 
-/// The items of a flag. Provisioning tools write `--node-labels=` for none.
+/// Returns a list flag's items, trimmed and without empty ones. Provisioning tools write `--node-labels=` for an empty
+/// list.
 fn listed(items: &[String]) -> impl Iterator<Item = &str> {
     items.iter().map(|item| item.trim()).filter(|item| !item.is_empty())
 }
 
+/// Splits each item of a list flag at `separator`, into a key and a value.
 fn pairs(items: &[String], separator: char) -> Result<BTreeMap<String, String>> {
     listed(items)
         .map(|i| {
@@ -664,6 +726,7 @@ fn pairs(items: &[String], separator: char) -> Result<BTreeMap<String, String>> 
         .collect()
 }
 
+/// Parses the name of a cgroup driver. Returns true for `systemd`, and false for `cgroupfs`.
 fn parse_driver(driver: &str) -> Result<bool> {
     match driver {
         "cgroupfs" => Ok(false),
@@ -672,6 +735,7 @@ fn parse_driver(driver: &str) -> Result<bool> {
     }
 }
 
+/// Parses a taint of the form `key=value:Effect` or `key:Effect`.
 fn parse_taint(text: &str) -> Result<Taint> {
     let (rest, effect) = text.rsplit_once(':').with_context(|| format!("taint {text:?} has no effect"))?;
     let (key, value) = rest.split_once('=').map_or((rest, None), |(k, v)| (k, Some(v.to_owned())));

@@ -1,11 +1,12 @@
 //! The kubelet: keeps the pods of one node running through a CRI runtime, and reports their status to the API.
 //!
-//! This file alone knows all parts, and gives each what it uses. A part imports only those before it in this list:
+//! Only this file knows all the modules below, and it hands each one its dependencies. A module imports only the
+//! modules before it in this list:
 //!
 //! - `host`: files, mounts, sockets and tasks
-//! - `model`, `metrics`: what all parts share about pods and the node
+//! - `model`, `metrics`: the types and metrics about pods and the node that all modules share
 //! - `plugins`: registration of CSI, DRA and device plugins
-//! - `runtime`: CRI, containerd, images and logs
+//! - `runtime`: containerd, containers, images and logs
 //! - `resources`: cgroups, CPUs, memory, devices and claims
 //! - `volumes`: volume types and CSI
 //! - `config`: flags and the configuration file
@@ -14,41 +15,48 @@
 //! - `node`: the Node object, eviction, garbage collection and shutdown
 //! - `server`: the kubelet API
 //!
+//! Two parts are crates of their own, because tools use them too: `cri` is the runtime's client, and `image-sources`
+//! has image names, registries and logins.
+//!
 //! # Pods
 //!
-//! A worker's `plan`, `state` and `status` are pure. It acts on the pod with its allocated resources; those of a
-//! resized spec replace them once `pod::resize_admission` accepts them. `pod::starts` completes the calls that must
-//! not be cancelled. No container starts while the pod's cgroup has one that the runtime has lost
-//! (`pod::forgotten`).
+//! A worker's modules `plan`, `state` and `status` are pure. The worker acts on the resources that are allocated to
+//! the pod. After a resize, the spec's new resources replace them once `pod::resize_admission` accepts the resize.
+//! `pod::starts` completes the runtime calls that must not be cancelled. No container starts while the pod's cgroup
+//! holds a container that the runtime has lost track of (`pod::forgotten`).
 //!
-//! On a small machine (`config::small_machine`), `resources::memory_limits` limits each pod to what the machine can spare.
+//! On a small machine (`config::small_machine`), `resources::memory_limits` limits each pod to the memory that the
+//! machine can spare.
 //!
 //! # The runtime
 //!
-//! Unless it is given an endpoint, the kubelet starts its own containerd. `containerd/config` configures it from
-//! the runtimes that it finds, drop-in files and `registries.yaml`, and `containerd/choice` checks the shim and the
-//! OCI runtime by a `trial` pod. `exits` corrects lost exit codes from the shim's records. `runtime/layers` syncs
-//! unpacked image layers and labels them. After a boot it discards those without the label, to be unpacked again.
+//! Unless it is given an endpoint, the kubelet starts its own containerd. `containerd/config` configures containerd
+//! from the installed runtimes, drop-in files and `registries.yaml`. `containerd/choice` checks the shim and the OCI
+//! runtime by running a test pod (`trial`). `exits` corrects lost exit codes from the shim's records. `runtime/layers`
+//! syncs unpacked image layers to the disk, and then labels them as synced. After a boot it discards the layers without
+//! that label, which are then unpacked again.
 //!
 //! # Volumes
 //!
-//! Each kind of volume has a `VolumeType`, listed in `types`, and mounts through the handle `Mounter`. `local_path`
-//! has the directories of the default class, the checks before their deletion, and their `trash`.
+//! Each kind of volume has a `VolumeType`, listed in `types`, and mounts through `Mounter`, which tests replace.
+//! `local_path` manages the directories of the default StorageClass: it checks them before a deletion, and keeps the
+//! deleted directories in a `trash`.
 //!
 //! `host::bounded` makes the calls that a dead mount could block. `plugins::host_view` keeps the links that the
 //! host sees in `/var/lib/kubelet`. `runtime::anonymous_volumes` takes an image's `VOLUME` out of a container's OCI
-//! spec where it would hide a volume, and saves what older containers have there.
+//! spec where it would hide one of the pod's volumes, and saves the files that older containers have written there.
 //!
 //! # Invariants
 //!
 //! - Nothing polls the API, and only `server::route` parses a request.
 //! - A call that creates or starts something in the runtime is never cancelled. A worker observes the runtime again
 //!   before each plan.
-//! - A pod's volumes are refreshed until its containers have ended, but never while one is being created or started.
-//! - The one recursive deletion, `mounts::remove_tree`, stops at mount points.
+//! - A pod's volumes are refreshed until its containers have ended, but never while a container is being created or
+//!   started.
+//! - The only recursive deletion, `mounts::remove_tree`, stops at mount points.
 //! - Every file is synced, discarded at the next boot, or rebuilt. So a power cut cannot keep a pod from starting or
 //!   ending.
-//! - `memory_limits` never sets a limit below what a pod requests or uses.
+//! - `memory_limits` never sets a limit below the memory that a pod requests or uses.
 
 pub mod config;
 mod host;
@@ -104,7 +112,7 @@ use crate::runtime::images::{Images, credentials};
 use crate::volumes::csi::{self, Csi};
 use crate::volumes::local_path::Roots;
 
-/// Runs a kubelet until `shutdown`. Pods keep running, and the next kubelet adopts them.
+/// Runs a kubelet until `shutdown` is cancelled. Its pods keep running afterwards, and the next kubelet adopts them.
 pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
     if config::small_machine::memory().is_some() {
         config::small_machine::adapt(&mut config);
@@ -113,7 +121,8 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     run_with(Handles::default(), config, client, shutdown).await
 }
 
-/// What a simulation puts in the machine's place.
+/// The stand-ins that a simulation supplies for the runtime, the cgroups and the mounts. By default, the kubelet uses
+/// the real machine.
 #[derive(Default)]
 struct Handles {
     cri: Option<cri::Cri>,
@@ -121,6 +130,7 @@ struct Handles {
     mounter: volumes::mounter::Mounter,
 }
 
+/// Prepares the runtime and the machine, starts all of the kubelet's tasks, and stops them at `shutdown`.
 async fn run_with(
     handles: Handles,
     mut config: Config,
@@ -133,6 +143,7 @@ async fn run_with(
     if let Err(error) = config::registration::record(&config) {
         tracing::warn!(%error, "failed to record the node's labels and taints");
     }
+
     let is_simulated = handles.cri.is_some();
     let runs_containerd = config.container_runtime_endpoint.is_none() && !is_simulated;
     let endpoint = match &config.container_runtime_endpoint {
@@ -147,6 +158,7 @@ async fn run_with(
             config.containerd.endpoint()
         }
     };
+
     let metrics = metrics::Metrics::default();
     let cri = handles.cri.unwrap_or_else(|| cri::Cri::new(&endpoint));
     let calls = metrics.runtime.clone();
@@ -154,7 +166,8 @@ async fn run_with(
     let cri = cri.with_timeout(config.runtime_request_timeout);
     let version = wait_for_runtime(&cri, &endpoint, &shutdown).await?;
     if config.container_runtime_endpoint.is_some() {
-        // If the kubelet's and the runtime's cgroup drivers differed, limits would be ignored or containers fail to start.
+        // If the kubelet's and the runtime's cgroup drivers differed, limits would be ignored, or containers would fail
+        // to start.
         if let Some(systemd) = cri.systemd_cgroup().await
             && systemd != config.systemd_cgroup
         {
@@ -163,6 +176,7 @@ async fn run_with(
             config.systemd_cgroup = systemd;
         }
     }
+
     let layers = match runs_containerd {
         true => Some(Arc::new(runtime::layers::Layers::open(&config.containerd, &cri).await)),
         false => None,
@@ -180,8 +194,9 @@ async fn run_with(
             result => result.context("preparing the container runtime")?,
         }
     }
+
     let machine = Machine::detect(&config)?;
-    // Paths below it are compared with the mount table, in which symbolic links are resolved.
+    // Paths below the root directory are compared with the mount table, in which symbolic links are resolved.
     config.root_dir = config.root_dir.canonicalize().context("resolving the root directory")?;
     let cgroups = handles.cgroups.unwrap_or_else(|| prepare_cgroups(&config, &machine));
     if runs_containerd {
@@ -190,6 +205,7 @@ async fn run_with(
         let Some(chosen) = shutdown.run_until_cancelled(choice).await else { return Ok(()) };
         chosen?;
     }
+
     let runtime = RuntimeInfo {
         name: version.runtime_name,
         version: version.runtime_version.clone().into(),
@@ -224,6 +240,7 @@ async fn run_with(
     let (config, metrics, runtime, images) =
         (Arc::new(config), Arc::new(metrics), Arc::new(runtime), Arc::new(images));
     let (pods, outage) = (Arc::new(Pods::default()), Arc::new(Outage::default()));
+
     let paths = PluginPaths { root: config.root_dir.clone() };
     let reserved = Reserved {
         system: &config.system_reserved,
@@ -239,6 +256,7 @@ async fn run_with(
     resources.memory_limits = memory_limits.clone();
     let resources = Arc::new(resources);
     let (devices, dra) = (resources.devices.clone(), resources.dra.clone());
+
     let mounter = handles.mounter;
     let volume_roots =
         Arc::new(Roots::open(config.local_volumes_dir.clone(), config.trash_retention, &config.root_dir));
@@ -253,25 +271,26 @@ async fn run_with(
         tasks.clone(),
     ));
 
-    // A part's dependencies: clones of the variables that it names, and what it alone has.
-    macro_rules! give {
+    // Builds a module's dependencies. The fields before `;` are clones of the local variables with the same names, and
+    // the fields after it belong to that module alone.
+    macro_rules! dependencies {
         ($part:path { $($shared:ident),* $(; $($own:ident: $value:expr),*)? }) => {{
             type Part = $part;
             Arc::new(Part { $($shared: $shared.clone(),)* $($($own: $value),*)? })
         }};
     }
-    let volumes = give!(volumes::Dependencies {
+    let volumes = dependencies!(volumes::Dependencies {
         paths, mounter, client, events, metrics, node, pods, cri, runtime, images, csi, volume_roots;
         objects: volumes::objects::Objects::new(client.clone()), usages: Default::default(),
         sole_users: Default::default(), trust_bundles: Default::default(), pod_certificates: Default::default(),
         awaited_paths_dir: config.awaited_paths_dir.clone()
     });
-    let workers = give!(pod::Dependencies {
+    let workers = dependencies!(pod::Dependencies {
         config, client, outage, events, metrics, node_informer, node, pods, cri, runtime, images, resources, volumes, tasks;
         services: client.informer::<Service>(), mirror_lost: tokio::sync::watch::Sender::new(()),
         leftovers: Arc::default()
     });
-    let status = give!(node::StatusDependencies {
+    let status = dependencies!(node::StatusDependencies {
         config,
         client,
         outage,
@@ -285,16 +304,18 @@ async fn run_with(
         csi,
         tasks
     });
-    let reclaim = give!(node::ReclaimDependencies {
+    let reclaim = dependencies!(node::ReclaimDependencies {
         config, events, metrics, node, machine, pods, cri, runtime, images, cgroups, volume_roots, tasks;
         started_at: host::clock::now(), images_in_use: Default::default(), compressing_logs: Default::default()
     });
-    let api = give!(server::Dependencies {
+    let api = dependencies!(server::Dependencies {
         config, client, metrics, node, machine, pods, cri, runtime, cgroups, volumes, tasks;
         rates: Default::default(), started_at: jiff::Timestamp::now()
     });
-    let device_plugins = give!(devices::registration::Registrar { devices, pods, node, paths, tasks });
-    let dra_drivers = give!(dra::registration::Registrar { dra, client, pods, node, paths, tasks });
+
+    let device_plugins =
+        dependencies!(devices::registration::Registrar { devices, pods, node, paths, tasks });
+    let dra_drivers = dependencies!(dra::registration::Registrar { dra, client, pods, node, paths, tasks });
     let handlers = plugins::Handlers::from([
         ("CSIPlugin", csi.clone() as Arc<dyn Handler>),
         ("DevicePlugin", device_plugins.clone() as Arc<dyn Handler>),
@@ -302,11 +323,12 @@ async fn run_with(
     ]);
 
     let shutdown = || tasks.shutdown.clone();
-    // First, so that a node whose server cannot start does not become Ready.
+    // The kubelet API starts first, so that the node does not become Ready if the API cannot start.
     server::start(&api)?;
     tasks.spawn(node::run(status));
+
     if let Some(address) = config.healthz {
-        own_health(&tasks, address, config.heartbeat.clone()).await;
+        serve_healthz(&tasks, address, config.heartbeat.clone()).await;
     }
     tasks.spawn(plugins::run(paths, handlers, shutdown()));
     if let Some(layers) = layers {
@@ -321,17 +343,19 @@ async fn run_with(
     }
     let (all_pods, own_cri, stop) = (pods.clone(), cri.clone(), shutdown());
     tasks.spawn(async move { alignment::run(&resources.alignment, &all_pods, &own_cri, &stop).await });
-    // Drivers register again and republish their slices.
+    // The node's ResourceSlices can go: DRA drivers register again and republish them.
     tasks.spawn(async move { dra::registration::delete_slices(&dra_drivers, None).await });
     if let Some(limits) = memory_limits.clone() {
         tasks.spawn(limits.run(shutdown()));
     }
-    tasks.spawn(runtime_events(cri, pods, node, memory_limits, shutdown()));
+
+    tasks.spawn(forward_runtime_events(cri, pods, node, memory_limits, shutdown()));
     tasks.spawn(pod::sources::run(workers.clone()));
     tasks.spawn(node::eviction::run(reclaim.clone()));
     tasks.spawn(node::eviction::trash::run(reclaim.clone()));
     tasks.spawn(node::gc::run(reclaim));
     tasks.spawn(node::shutdown::run(workers));
+
     tasks.shutdown.cancelled().await;
     if tokio::time::timeout(Duration::from_secs(5), tasks.ended()).await.is_err() {
         tracing::warn!("timed out waiting for the kubelet's tasks to stop; shutting down anyway");
@@ -339,8 +363,9 @@ async fn run_with(
     Ok(())
 }
 
-/// A directory on the disk that has the images. With one that does not exist, pods would be evicted before any image is
-/// removed, and regardless of their layers.
+/// Finds an existing directory on the disk where the runtime keeps its images, for measuring that disk. If the
+/// directory did not exist, pods would be evicted before any image is removed, and regardless of the size of their
+/// layers.
 async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
     let mut answer = cri.image_fs_info().await;
     for _ in 0..4 {
@@ -349,8 +374,9 @@ async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
             answer = cri.image_fs_info().await;
         }
     }
-    let named = answer.ok().and_then(|info| info.image_filesystems.into_iter().next()?.fs_id);
-    match named.map(|id| std::path::PathBuf::from(id.mountpoint)).filter(|path| path.exists()) {
+
+    let file_system = answer.ok().and_then(|info| info.image_filesystems.into_iter().next()?.fs_id);
+    match file_system.map(|id| std::path::PathBuf::from(id.mountpoint)).filter(|path| path.exists()) {
         Some(path) => path,
         None if config.container_runtime_endpoint.is_none() => config.containerd.root.clone(),
         None => {
@@ -363,6 +389,7 @@ async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
     }
 }
 
+/// Detects the machine's cgroups, applies the settings to them, and prepares the parent cgroup of all pods.
 fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
     let mut cgroups =
         Cgroups::detect(config.systemd_cgroup, &config.cgroup_root, machine.memory_bytes as i64);
@@ -371,6 +398,7 @@ fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
     cgroups.single_process_oom_kill = config.single_process_oom_kill;
     cgroups.static_cpus = config.alignment.static_cpus;
     cgroups.pids_total = node::machine::pids_for_pods(config);
+
     let (cpu, memory) = machine.for_pods(config);
     cgroups.prepare(cpu, Some(memory).filter(|memory| *memory > 0 && config.enforce_pods_allocatable));
     cgroups.hugepage_sizes =
@@ -383,6 +411,7 @@ fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
             "memoryThrottlingFactor and memoryReservationPolicy have no effect: they need cgroup v2"
         );
     }
+
     cgroups.detect_swap(config.swap_behavior);
     for path in [&config.root_dir, &config.containerd.root] {
         if let Err(error) = cgroups.count_disk_io(path) {
@@ -392,6 +421,7 @@ fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
     cgroups
 }
 
+/// Creates the image puller, with the credential provider plugins and the records of earlier pulls.
 async fn open_images(config: &Config, cri: &cri::Cri, events: &client::EventRecorder) -> Result<Images> {
     let plugins = match &config.image_credential_provider {
         Some((file, directory)) => credentials::Plugins::read(file, directory)?,
@@ -407,6 +437,7 @@ async fn open_images(config: &Config, cri: &cri::Cri, events: &client::EventReco
     Ok(Images::new(cri.clone(), events.clone(), plugins, access, pulls_max))
 }
 
+/// Deletes the secret volumes that are on the disk, except for pods with a running container. A failure is only logged.
 async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) {
     let removed = async {
         let containers = cri.list_containers(None).await?;
@@ -419,8 +450,9 @@ async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) 
     }
 }
 
-/// Serves healthz on a separate address, over plain HTTP without authentication. Node provisioning tools wait for it.
-async fn own_health(tasks: &Tasks, address: std::net::SocketAddr, heartbeat: Heartbeat) {
+/// Serves `/healthz` on a separate address, over plain HTTP without authentication. Node provisioning tools wait for
+/// it. A failure to listen is only logged.
+async fn serve_healthz(tasks: &Tasks, address: std::net::SocketAddr, heartbeat: Heartbeat) {
     use component::plain::{self, Answer};
     let listener = match plain::bind(address).await {
         Ok(listener) => listener,
@@ -433,6 +465,7 @@ async fn own_health(tasks: &Tasks, address: std::net::SocketAddr, heartbeat: Hea
             );
         }
     };
+
     let handler: plain::Handler = Arc::new(move |path| match path {
         "/healthz" | "/livez" | "/readyz" | "/healthz/ping" | "/healthz/log" | "/healthz/syncloop" => {
             heartbeat.failure(path).map_or_else(|| Answer::text(200, "ok"), |why| Answer::text(500, why))
@@ -442,6 +475,7 @@ async fn own_health(tasks: &Tasks, address: std::net::SocketAddr, heartbeat: Hea
     tasks.spawn(plain::serve(listener, handler, tasks.shutdown.clone()));
 }
 
+/// Asks the runtime for its version until it answers, and returns the answer. Fails only at `shutdown`.
 async fn wait_for_runtime(
     cri: &cri::Cri,
     endpoint: &str,
@@ -464,8 +498,8 @@ async fn wait_for_runtime(
     }
 }
 
-/// Passes the runtime's events to the workers of their pods.
-async fn runtime_events(
+/// Passes the runtime's events, such as a container's exit, to the workers of the affected pods, until `shutdown`.
+async fn forward_runtime_events(
     cri: cri::Cri,
     pods: Arc<Pods>,
     node: Arc<NodeState>,

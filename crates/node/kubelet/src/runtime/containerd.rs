@@ -1,5 +1,6 @@
-//! The managed containerd process: configured, started in its own session so that it and its shims outlive a crash of
-//! Isopod, found again through its socket and pid file, and stopped on request.
+//! The containerd process that the kubelet manages. The kubelet configures it, and starts it in its own session, so
+//! that containerd and its shims outlive a crash of Isopod. The next kubelet finds it through its socket and pid file.
+//! It is stopped only on request.
 
 mod apparmor;
 mod bundles;
@@ -34,30 +35,36 @@ pub use self::pod_helper::PodHelper;
 pub(crate) use self::program::UpdateWatch;
 use super::snapshotter;
 
+/// How long containerd may take to answer after its start, before the kubelet warns that it is slow.
 const USUAL_START: Duration = Duration::from_secs(30);
-/// A start that is given up begins anew, so with too little time a slow machine would never get a runtime.
+/// How long containerd may take to answer after its start, before the start counts as failed. The next attempt begins
+/// anew, so with too little time a slow machine would never get a runtime.
 const LONGEST_START: Duration = Duration::from_secs(300);
-/// The file that identifies the CNI configuration directory with which containerd was started.
+/// The name of the file, in containerd's state directory, that identifies the CNI configuration directory with which
+/// containerd was started.
 const CNI_CONF_DIR_ID: &str = "cni-conf-dir-id";
-/// By how many percent containerd's heap grows between collections. Isopod's shim does not pass it on.
+/// containerd's `GOGC` with Isopod's shim: by how many percent its heap grows between garbage collections. That shim
+/// does not pass the variable on, so it affects containerd alone.
 const GOGC_ALONE: &str = "50";
-/// containerd's shim passes it on to runc. With less, each of runc's short runs collects garbage.
+/// containerd's `GOGC` with containerd's own shim, which passes the variable on to runc. With a lower value, each of
+/// runc's short runs would collect garbage.
 const GOGC_WITH_RUNC: &str = "200";
 
 /// Paths and settings of Isopod's own containerd.
 #[derive(Clone)]
 pub struct Containerd {
-    /// Images, snapshots and metadata: `<data-dir>/containerd`.
+    /// The directory of containerd's images, snapshots and metadata: `<data-dir>/containerd`.
     pub root: PathBuf,
-    /// Socket, pid file and running state: `/run/isopod/containerd`.
+    /// The directory of containerd's socket, pid file and running state: `/run/isopod/containerd`.
     pub state: PathBuf,
     pub sandbox_image: String,
     pub cni_bin_dir: PathBuf,
     pub cni_conf_dir: PathBuf,
-    /// `hosts.toml` files per registry.
+    /// The directory that has a subdirectory with a `hosts.toml` for each configured registry.
     pub registry_dir: PathBuf,
+    /// True for the cgroup driver `systemd`, false for `cgroupfs`.
     pub systemd_cgroup: bool,
-    /// Gives pods' processes and files SELinux labels.
+    /// Whether containerd gives pods' processes and files SELinux labels.
     pub selinux: bool,
     pub shim: Shim,
     pub pod_helper: Option<PodHelper>,
@@ -69,15 +76,17 @@ impl Containerd {
         self.state.join("containerd.sock")
     }
 
+    /// Returns containerd's socket as a CRI endpoint, `unix://PATH`.
     pub fn endpoint(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
-    /// What containerd's configuration calls its root.
+    /// Returns the directory of containerd's persistent data, which containerd's own configuration calls `root`.
     pub(super) fn store_dir(&self) -> PathBuf {
         self.root.join("root")
     }
 
+    /// Whether any shim process of this containerd is running.
     pub(super) fn has_shims(&self) -> bool {
         !shims::of(&self.socket()).is_empty()
     }
@@ -90,27 +99,29 @@ impl Containerd {
         self.root.join("config.toml")
     }
 
-    /// Fails if containerd would not start with these settings. Changes nothing, so a running one is left as it is.
+    /// Checks that containerd would start with these settings. Changes nothing, so a running containerd is left as it
+    /// is.
     pub fn check(&self) -> Result<()> {
         let text = self.config(self.additions.snapshotter().unwrap_or(snapshotter::OVERLAYFS))?;
         self.additions.registries.check(&self.registry_dir)?;
+
         let Some(program) = find_program("containerd").filter(|_| self.additions.has_drop_ins()) else {
             return Ok(());
         };
         let output = program::config_dump(&program, &text)?.output().context("running containerd")?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success(),
             "containerd refuses its drop-in files: {}",
-            said.trim().lines().last().unwrap_or_default()
+            stderr.trim().lines().last().unwrap_or_default()
         );
         Ok(())
     }
 
-    /// Ensures that containerd runs: adopts a responsive one, or starts one and waits until it responds.
+    /// Ensures that containerd runs: adopts a responsive process, or starts a new one and waits until it responds.
     ///
-    /// Installers add a runtime or a drop-in file and then end containerd, so both are looked for again. Files that do not
-    /// work give way to those that were read at first.
+    /// Installers add a runtime or a drop-in file and then end containerd, so this looks for runtimes and drop-in files
+    /// again. If the changed drop-in files do not work, it uses the versions that were read when Isopod started.
     pub async fn ensure(&self) -> Result<()> {
         let current = self.with_current_runtimes(find_program);
         match current.try_changed_drop_ins().await {
@@ -124,7 +135,8 @@ impl Containerd {
         current.ensure_as_configured().await
     }
 
-    /// Returns whether the files have changed, and containerd now runs with them.
+    /// Runs containerd with the drop-in files as they are now, if they have changed. Returns true in that case, and
+    /// false if they are unchanged.
     async fn try_changed_drop_ins(&self) -> Result<bool> {
         let Some(changed) = self.with_changed_drop_ins()? else { return Ok(false) };
         changed.check()?;
@@ -132,10 +144,12 @@ impl Containerd {
         Ok(true)
     }
 
+    /// Ensures that containerd runs with these settings. A running containerd is restarted if it is outdated or hangs.
     async fn ensure_as_configured(&self) -> Result<()> {
         self.make_private()?;
-        // containerd reads these at each pull.
+        // containerd reads the registries' files at each pull, so a change needs no restart.
         self.additions.registries.write(&self.registry_dir)?;
+
         if let Some(pid) = self.running_pid()
             && self.is_outdated(pid)
             && self.can_start_again().await
@@ -147,24 +161,26 @@ impl Containerd {
             return Ok(());
         }
         if let Some(pid) = self.running_pid() {
-            // It may still be starting; otherwise it is hung and gets replaced. Shims survive that.
+            // The process may still be starting. Otherwise it hangs and is replaced, which its shims survive.
             if self.wait_for_answer(Duration::from_secs(10)).await {
                 return Ok(());
             }
             stop_process(pid, Duration::from_secs(5)).await;
         }
+
         find_program("runc").or_else(|| find_program("crun")).context("runc is not installed")?;
         for dir in [&self.root, &self.state, &self.cni_bin_dir, &self.cni_conf_dir, &self.registry_dir] {
             fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
         let snapshotter = self.additions.snapshotter().map_or_else(|| snapshotter::choose(&self.root), Ok)?;
         atomic_file::replace(&self.config_file(), self.config(snapshotter)?.as_bytes())?;
-        // For image imports that bypass CRI.
+        // Image imports bypass the CRI, and read the snapshotter's name from this file.
         fs::write(self.state.join("snapshotter"), snapshotter)?;
         self.start().await
     }
 
-    /// Whether the installed program works with these settings. If not, the running containerd is better than none.
+    /// Whether the installed containerd program works with these settings. If it does not, the running containerd is
+    /// kept, since an outdated runtime is better than none.
     async fn can_start_again(&self) -> bool {
         let testing = async {
             let program = find_program("containerd").context("it is missing")?;
@@ -179,6 +195,7 @@ impl Containerd {
         false
     }
 
+    /// Starts containerd with the configuration file that is on the disk, and waits until it answers.
     async fn start(&self) -> Result<()> {
         netns::remove_lost(&self.pid_file()).await;
 
@@ -187,6 +204,7 @@ impl Containerd {
              or name a runtime with --container-runtime-endpoint",
         )?;
         leftovers::remove(&self.store_dir()).context("removing containerd's unfinished files")?;
+
         let log = fs::OpenOptions::new().create(true).append(true).open(self.root.join("containerd.log"))?;
         let mut command = std::process::Command::new(&program);
         command
@@ -204,6 +222,7 @@ impl Containerd {
                 nix::unistd::setsid().map(drop).map_err(std::io::Error::from)
             });
         }
+
         self.record_cni_conf_dir().context("recording containerd's CNI directory")?;
         self.record_program(&program).context("recording containerd's program")?;
         self.restore_pod_helper();
@@ -216,11 +235,13 @@ impl Containerd {
                 tracing::warn!(pid, %status, "containerd exited");
             }
         })?;
+
         self.wait_for_start().await?;
         tracing::info!(pid, socket = %self.socket().display(), "containerd started");
         Ok(())
     }
 
+    /// Waits until the containerd that was just started answers. Fails if it exits or takes too long.
     async fn wait_for_start(&self) -> Result<()> {
         let log = self.root.join("containerd.log");
         if self.wait_for_answer(USUAL_START).await {
@@ -247,6 +268,7 @@ impl Containerd {
         else {
             return false;
         };
+
         let wanted = self.config(self.additions.snapshotter().unwrap_or(&snapshotter));
         self.new_program(pid).is_some()
             || self.is_cni_conf_dir_replaced()
@@ -254,7 +276,8 @@ impl Containerd {
             || proxy_differs(&environment, |name| std::env::var(name).ok())
     }
 
-    /// containerd goes on watching a directory that was deleted, and never finds the files of a new one.
+    /// Whether the CNI configuration directory has been deleted or replaced since containerd started. containerd goes
+    /// on watching the old directory, and never finds the files in the new one.
     fn is_cni_conf_dir_replaced(&self) -> bool {
         fs::read_to_string(self.state.join(CNI_CONF_DIR_ID)).is_ok_and(|id| id != self.cni_conf_dir_id())
     }
@@ -263,7 +286,8 @@ impl Containerd {
         fs::write(self.state.join(CNI_CONF_DIR_ID), self.cni_conf_dir_id())
     }
 
-    /// Includes the time of creation, as file systems reuse inode numbers. Empty if the directory is missing.
+    /// Returns a text that identifies the CNI configuration directory: its inode number and its time of creation, as
+    /// file systems reuse inode numbers. The text is empty if the directory is missing.
     fn cni_conf_dir_id(&self) -> String {
         let Ok(metadata) = self.cni_conf_dir.metadata() else { return String::new() };
         let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -278,8 +302,9 @@ impl Containerd {
         self.start().await
     }
 
-    /// containerd's database has the containers' environment, secrets included, and its CRI plugin keeps their shared
-    /// memory; some versions let every user read both. Pods with user namespaces must traverse the rest of `state`.
+    /// Creates containerd's sensitive directories, and closes them to other users. containerd's database has the
+    /// containers' environment, secrets included, and its CRI plugin keeps their shared memory; some versions let every
+    /// user read both. The rest of `state` stays open, because pods with user namespaces must traverse it.
     fn make_private(&self) -> Result<()> {
         let of_plugin = |name: &str| self.state.join("state").join(name);
         let plugins = ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"];
@@ -290,6 +315,7 @@ impl Containerd {
         Ok(())
     }
 
+    /// Waits for at most `limit` until containerd answers. Returns false if it does not, or if its process ends first.
     async fn wait_for_answer(&self, limit: Duration) -> bool {
         let deadline = tokio::time::Instant::now() + limit;
         let mut delays = Backoff::new(Duration::from_millis(5), Duration::from_millis(100)).delays();
@@ -305,7 +331,7 @@ impl Containerd {
         false
     }
 
-    /// The process named in the pid file, if that still is a containerd.
+    /// Returns the process ID in the pid file, if that process is still a running containerd.
     pub fn running_pid(&self) -> Option<Pid> {
         let pid: i32 = fs::read_to_string(self.pid_file()).ok()?.trim().parse().ok()?;
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
@@ -324,7 +350,8 @@ impl Containerd {
         if let Some(pid) = self.running_pid() {
             stop_process(pid, Duration::from_secs(10)).await;
         }
-        // Nothing else tracks the shims whose sandbox creation failed or was cancelled.
+
+        // A shim stays behind if the creation of its sandbox failed or was cancelled, and nothing else tracks it.
         for shim in shims::of(&self.socket()) {
             let _ = kill(shim, Signal::SIGKILL);
         }
@@ -334,6 +361,7 @@ impl Containerd {
     }
 }
 
+/// Returns the last line of a log file, from its last kilobyte. `None` if the file is empty or unreadable.
 fn last_line(log: &Path) -> Option<String> {
     let mut tail = [0; 1024];
     let file = fs::File::open(log).ok()?;
@@ -351,8 +379,8 @@ pub async fn answers(endpoint: &str) -> bool {
     Cri::new(endpoint).version().await.is_ok()
 }
 
-/// Without this capability a process cannot lower an `oom_score_adj`, and containerd must not try. In a user namespace
-/// the capability is shown, but does not count.
+/// Whether this process has the capability `CAP_SYS_RESOURCE`. Without it a process cannot lower an `oom_score_adj`,
+/// and containerd must not try. In a user namespace the capability is shown, but does not count.
 fn has_sys_resource() -> bool {
     const CAP_SYS_RESOURCE: u64 = 24;
     if crate::host::machine::in_user_namespace() {
@@ -368,7 +396,7 @@ fn has_sys_resource() -> bool {
         .is_some_and(|caps| caps >> CAP_SYS_RESOURCE & 1 == 1)
 }
 
-/// The search path, with the directories where distributions put runtimes.
+/// Returns the `PATH` for containerd: this process's own, and the directories where distributions put runtimes.
 fn search_path() -> String {
     let own = std::env::var("PATH").unwrap_or_default();
     let mut dirs: Vec<&str> = own.split(':').filter(|d| !d.is_empty()).collect();
@@ -384,6 +412,7 @@ fn find_program(name: &str) -> Option<PathBuf> {
     search_path::find_in(name, search_path().split(':'))
 }
 
+/// Sends SIGTERM to a process, and SIGKILL if it has not ended after `max_wait`.
 async fn stop_process(pid: Pid, max_wait: Duration) {
     let _ = kill(pid, Signal::SIGTERM);
     let deadline = tokio::time::Instant::now() + max_wait;
@@ -399,7 +428,8 @@ async fn stop_process(pid: Pid, max_wait: Duration) {
     let _ = kill(pid, Signal::SIGKILL);
 }
 
-/// Whether a NUL-separated environment has other proxy settings than `own`.
+/// Whether the proxy variables in a NUL-separated `environment` differ from the values that `own` returns for their
+/// names.
 fn proxy_differs(environment: &str, own: impl Fn(&str) -> Option<String>) -> bool {
     ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"].into_iter().any(
         |name| {
