@@ -1,4 +1,4 @@
-//! Gathers what to ask about each tag, with the logins that its pods would use.
+//! Builds the registry query for each image tag, with the logins that the pods of that tag would pull with.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,8 @@ use crate::reference::Tag;
 use crate::registry::{Query, add_logins};
 use crate::survey::Survey;
 
+/// Returns a query for each tag that the applications use and that is worth asking a registry about. Its logins come
+/// from the workloads' pull Secrets, and for Compose projects also from `user`.
 pub async fn queries(
     api: &JsonApi,
     user: &impl UserLogins,
@@ -33,9 +35,9 @@ pub async fn queries(
                 secrets.insert(image.workload.object.clone(), pull_secrets(api, image.workload).await);
             }
 
-            let own = secrets[&image.workload.object].iter();
+            let secret_data = secrets[&image.workload.object].iter();
             let mut logins =
-                Vec::from_iter(own.flat_map(|data| image_sources::logins::in_secret(data, &name)));
+                Vec::from_iter(secret_data.flat_map(|data| image_sources::logins::in_secret(data, &name)));
             if application.project.is_some() {
                 logins.extend(user.find(&name).await);
             }
@@ -53,7 +55,8 @@ pub async fn queries(
     queries
 }
 
-/// The values of a workload's pull secrets. Admission adds those of the ServiceAccount to a pod that names none.
+/// Returns the data of each of a workload's pull Secrets. If its pod template names none, the Secrets of its
+/// ServiceAccount count, because admission adds them to such a pod.
 async fn pull_secrets(api: &JsonApi, workload: &Workload) -> Vec<BTreeMap<String, Vec<u8>>> {
     let spec = workload.template.spec.clone().unwrap_or_default();
     let namespace = &workload.object.namespace;
@@ -73,7 +76,8 @@ async fn pull_secrets(api: &JsonApi, workload: &Workload) -> Vec<BTreeMap<String
     all
 }
 
-/// Without the object, a private image stays unknown, and a public one can still be checked.
+/// Reads an object from the API. Returns `None` if it does not exist, or, with a warning, if it cannot be read. Without
+/// a Secret or ServiceAccount, a private image stays unchecked, but a public image can still be checked.
 async fn read<K>(api: &JsonApi, namespace: &str, name: &str) -> Option<K>
 where
     K: kube::Resource<DynamicType = ()> + DeserializeOwned,

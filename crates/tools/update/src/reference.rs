@@ -4,10 +4,10 @@ use application::Application;
 use application::compose::Settings;
 use application::image_names::{has_tag, without_digest};
 
-/// Compose's tags for images that no registry has, and Isopod's own images.
+/// The made-up registry in the names of images that no registry has: Compose's local images, and Isopod's own.
 const LOCAL_REGISTRY: &str = "isopod.local";
 
-/// A tag in a registry, with the defaults filled in.
+/// An image's tag in a registry, with the defaults filled in: `nginx` becomes `docker.io/library/nginx:latest`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tag {
     pub registry: String,
@@ -22,28 +22,33 @@ impl std::fmt::Display for Tag {
 }
 
 impl Tag {
-    /// Such as `docker.io/library/nginx`.
+    /// Returns the registry and the repository without the tag, such as `docker.io/library/nginx`.
     pub fn repository_name(&self) -> String {
         format!("{}/{}", self.registry, self.repository)
     }
 }
 
-/// `nginx` for `nginx:1`. The name has no digest.
+/// Removes the tag from an image's name, which must have no digest: `nginx:1` becomes `nginx`.
 pub fn without_tag(name: &str) -> &str {
     name.rsplit_once(':').filter(|_| has_tag(name)).map_or(name, |(repository, _)| repository)
 }
 
-/// What an image's name follows.
+/// Classifies an image's name by whether it has a registry's tag, at which newer images may appear.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reference {
+    /// The name follows this tag, even if it also has a digest.
     Tag(Tag),
+    /// The name is fixed by a digest and follows no tag, so the image gets no updates.
     DigestOnly,
+    /// The image is in no registry: its name begins with `isopod.local`.
     Local,
+    /// The text is not a valid name of an image.
     Invalid,
 }
 
 impl Reference {
-    /// What one of an application's images follows.
+    /// Classifies the name of one of an application's images, by Compose's rules if the application is a Compose
+    /// project.
     pub fn of(application: &Application, image: &str) -> Reference {
         match &application.project {
             Some(project) => Reference::in_project(image, project),
@@ -51,7 +56,9 @@ impl Reference {
         }
     }
 
-    /// Compose appends a digest to the name in its file, which may lack a tag. A digest in that file is the owner's.
+    /// Classifies the name of an image in a Compose project. Compose pins an image by appending a digest to the name
+    /// from the Compose file, and the name still follows its tag, or `latest` if it has none. But a digest that the
+    /// owner wrote into the Compose file fixes the image.
     fn in_project(image: &str, project: &Settings) -> Reference {
         let name = without_digest(image);
         if project.pins.contains_key(name) {
@@ -63,6 +70,7 @@ impl Reference {
         }
     }
 
+    /// Classifies an image's name by its text alone.
     pub fn parse(image: &str) -> Reference {
         let name = without_digest(image);
         if name != image && !has_tag(name) {

@@ -1,5 +1,5 @@
-//! Where a node asks for a registry's images: the mirrors and TLS settings in containerd's `hosts.toml` files, which
-//! the node writes from `registries.yaml`.
+//! Finds the endpoints at which a node asks for a registry's images. The mirrors and TLS settings come from
+//! containerd's `hosts.toml` files, which the node writes from `registries.yaml`.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -12,29 +12,32 @@ use serde::Deserialize;
 use toml::Spanned;
 use url::Url;
 
-/// The directory for the registries that have none of their own.
+/// The name of the settings directory that applies to every registry without a directory of its own.
 const DEFAULT_DIRECTORY: &str = "_default";
 
-/// A registry, or one of its mirrors.
+/// A server that answers for a registry, with its TLS settings: the registry itself, or one of its mirrors.
 #[derive(Debug)]
 pub struct Endpoint {
-    /// What precedes the repository in a request, such as `https://example.org/v2`.
+    /// The base URL that precedes the repository in a request, such as `https://example.org/v2`.
     pub api: String,
-    /// With its port, if it has one.
+    /// The server's host name, with its port if the URL has one.
     pub host: String,
+    /// The files of the CAs that are trusted for this endpoint, besides the system's.
     authorities: Vec<PathBuf>,
-    /// A certificate and its key, or one file with both.
+    /// The files of the client certificate and its key, or one file with both. Empty for no client certificate.
     identity: Vec<PathBuf>,
     skips_verification: bool,
 }
 
+/// The mirrors in a `hosts.toml`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Mirrors {
+    /// Each mirror's settings by its URL. The URL's position in the file gives the order of the mirrors.
     host: BTreeMap<Spanned<String>, Host>,
 }
 
-/// A mirror's table. The top of the file has the same keys for the registry itself.
+/// A mirror's settings in a `hosts.toml`. The top level of the file has the same keys for the registry itself.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 struct Host {
@@ -46,6 +49,7 @@ struct Host {
     override_path: bool,
 }
 
+/// The value of `ca` or `client` in a `hosts.toml`: a path, or a list that may be nested.
 #[derive(Clone, Deserialize)]
 #[serde(untagged)]
 enum Files {
@@ -54,6 +58,8 @@ enum Files {
 }
 
 impl Files {
+    /// Returns all the paths as a flat list. Relative paths are resolved against `directory`, and empty ones are left
+    /// out.
     fn within(&self, directory: &Path) -> Vec<PathBuf> {
         match self {
             Files::One(path) if path.as_os_str().is_empty() => Vec::new(),
@@ -63,7 +69,8 @@ impl Files {
     }
 }
 
-/// The endpoints of a registry, in the order in which a pull tries them. `settings` is containerd's `config_path`.
+/// Returns the endpoints of a registry, in the order in which a pull tries them. `settings` is the directory that
+/// containerd calls `config_path`; with `None` there are no mirrors.
 pub fn of_registry(settings: Option<&Path>, registry: &str) -> Result<Vec<Endpoint>> {
     let escaped = registry.rsplit_once(':').map(|(host, port)| format!("{host}_{port}_"));
     let names = escaped.as_deref().into_iter().chain([registry, DEFAULT_DIRECTORY]);
@@ -85,8 +92,10 @@ pub fn of_registry(settings: Option<&Path>, registry: &str) -> Result<Vec<Endpoi
     }
 }
 
+/// Returns the endpoints in the text of a `hosts.toml` that may resolve tags: first the mirrors, then the registry
+/// itself.
 fn parse(text: &str, directory: &Path, registry: &str) -> Result<Vec<Endpoint>> {
-    // The parser's own text quotes the line, which may have a header with a token.
+    // The parser's full error quotes the line, which may have a header with a token. So only the message is used.
     let unreadable = |error: toml::de::Error| anyhow::anyhow!("{}", error.message());
     let own: Host = toml::from_str(text).map_err(unreadable)?;
     let mut mirrors = Vec::from_iter(toml::from_str::<Mirrors>(text).map_err(unreadable)?.host);
@@ -103,7 +112,8 @@ fn parse(text: &str, directory: &Path, registry: &str) -> Result<Vec<Endpoint>> 
     resolving.map(|(url, host)| Endpoint::new(url, host, directory)).collect()
 }
 
-/// A registry on this machine may speak plain HTTP.
+/// Returns the URLs of a registry that has no `server` in its settings. A registry on this machine is tried over plain
+/// HTTP first.
 fn usual_urls(registry: &str) -> Vec<String> {
     let name = registry.rsplit_once(':').map_or(registry, |(name, _)| name);
     match name {
@@ -134,7 +144,8 @@ impl Endpoint {
         })
     }
 
-    /// A client for each set of CAs that the endpoint trusts: its own, and the system's.
+    /// Returns an HTTP client for each set of CAs that the endpoint trusts: first its own CAs if it has any, then the
+    /// system's.
     pub fn clients(&self) -> Result<Vec<Client>> {
         let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("read {}", path.display()));
         let mut trusted = vec![if self.skips_verification { Trust::Anybody } else { Trust::System }];

@@ -2,7 +2,7 @@
 //!
 //! A tag that has not moved costs one HEAD request, which Docker Hub does not count as a pull. An index also gets a new
 //! digest when only another platform's image changes, so indexes whose digests differ are read and compared.
-//! Only if the tag has moved are the version labels of the images read, each once.
+//! The images' version labels are read only if the tag has moved, and only once for each image.
 
 mod endpoints;
 mod session;
@@ -35,10 +35,11 @@ use crate::reference::Tag;
 /// How many tags of one registry are asked about at once.
 const TAGS_AT_ONCE: usize = 4;
 const REGISTRIES_AT_ONCE: usize = 32;
-/// After this, an image is shown by its digest.
+/// The time limit for reading one image's version label. An image whose label was not read is shown by its digest.
 const LABEL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the node on this machine knows about registries. The default is for a machine without one.
+/// The mirrors, TLS settings and logins with which this machine's node reaches registries. The default is empty, for a
+/// machine without a node.
 #[derive(Default)]
 pub struct NodeSettings {
     /// containerd's directory with a `hosts.toml` for each registry.
@@ -63,52 +64,54 @@ impl NodeSettings {
     }
 }
 
-/// An image that runs.
+/// An image that a pod runs, on a node of one architecture.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Running {
     pub digest: String,
-    /// That of its node. `None` if it is not known.
+    /// The CPU architecture of the node that runs the image, such as `amd64`. `None` if it is not known.
     pub architecture: Option<String>,
 }
 
-/// All that the cluster wants to know about one tag.
+/// Everything that is needed to ask a registry about one tag, gathered from all workloads that use the tag.
 #[derive(Default)]
 pub struct Query {
     /// The logins of each namespace that uses the tag. A namespace without logins has an empty entry.
     pub logins: BTreeMap<String, Vec<Login>>,
-    /// Empty if only the repository's other tags are wanted.
+    /// The images that pods run under this tag, to be compared with the tag's present image. Empty if only the
+    /// repository's other tags are wanted.
     pub running: BTreeSet<Running>,
-    /// The digests whose labels are known already.
+    /// The digests of the images whose version labels are known already, and need not be downloaded.
     pub labelled: BTreeSet<String>,
 }
 
-/// Where a tag points now.
+/// A registry's answer about a tag: the image that the tag points to now, and which running images differ from it.
 #[derive(Clone, Debug)]
 pub struct Answer {
+    /// The digest that the tag points to now.
     pub digest: String,
-    /// Those of the running images that differ from it.
+    /// The running images that differ from the tag's present image for their architecture.
     pub outdated: BTreeSet<Running>,
-    /// The labels that were read, of its image and of the outdated ones.
+    /// The version labels that were read: of the tag's present image, and of the outdated images.
     pub labels: Vec<Label>,
 }
 
-/// For each tag, the answer or why there is none.
+/// For each tag, the registry's answer, or the reason why there is none.
 pub type Answers = BTreeMap<Tag, Result<Answer, String>>;
 
-/// The tags of each repository, as each namespace may see them.
+/// The list of tags for each repository and namespace, as the namespace's logins may see it.
 pub type TagLists = BTreeMap<ListKey, Arc<TagList>>;
 
-/// A repository, and a namespace that uses it.
+/// The key of a list of tags: a repository, and a namespace that uses it.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListKey {
     pub namespace: String,
-    /// Such as `docker.io/library/nginx`.
+    /// The repository with its registry, such as `docker.io/library/nginx`.
     pub repository: String,
 }
 
-/// Asks where the tags point of which images run.
+/// Asks the registries where each tag points now. Skips the queries that have no running images.
 pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Answers {
-    // A rate limit that only the requests for labels meet must leave no image unchecked.
+    // Requests for labels record their failures separately, so that a rate limit on them leaves no image unchecked.
     let (hosts, label_hosts) = (&FailingHosts::default(), &FailingHosts::default());
 
     let wanted = queries.iter().filter(|(_, query)| !query.running.is_empty());
@@ -125,11 +128,12 @@ pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Ans
             async move { (tag.clone(), ask_endpoints(settings, hosts, tag, &logins, question).await) };
         (tag, answer)
     });
-    by_registry(asking).await.into_iter().collect()
+    run_queued_by_registry(asking).await.into_iter().collect()
 }
 
-/// Lists the repositories of which a tag is a version. A namespace gets only a list that its own logins have opened,
-/// because its users can read the result. Namespaces with the same logins share one request.
+/// Lists all tags of each repository from which a tag that names a version is in use. A namespace gets only a list that
+/// its own logins have opened, because its users can read the result. Namespaces with the same logins share one
+/// request.
 pub async fn list_tags(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> TagLists {
     let hosts = &FailingHosts::default();
     let listing = list_requests(queries).into_iter().map(|ListRequest { tag, logins, keys }| {
@@ -143,10 +147,10 @@ pub async fn list_tags(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) 
         };
         (tag, lists)
     });
-    by_registry(listing).await.into_iter().flatten().collect()
+    run_queued_by_registry(listing).await.into_iter().flatten().collect()
 }
 
-/// One listing of a repository, for the namespaces that have exactly these logins.
+/// One request for a repository's tags, shared by the namespaces that have exactly these logins.
 struct ListRequest<'a> {
     /// Any tag of the repository.
     tag: &'a Tag,
@@ -154,6 +158,7 @@ struct ListRequest<'a> {
     keys: Vec<ListKey>,
 }
 
+/// Groups the queries into one request for each repository and set of logins.
 fn list_requests(queries: &BTreeMap<Tag, Query>) -> Vec<ListRequest<'_>> {
     let mut wanted: BTreeMap<ListKey, (&Tag, Vec<Login>)> = BTreeMap::new();
     for (tag, query) in queries.iter().filter(|(tag, _)| is_version(&tag.tag)) {
@@ -185,8 +190,11 @@ pub fn add_logins<'a>(known: &mut Vec<Login>, new: impl IntoIterator<Item = &'a 
     }
 }
 
-/// Runs the requests about each tag. Each registry has its own queue, so that one that fails delays no other.
-async fn by_registry<'a, F: Future>(requests: impl Iterator<Item = (&'a Tag, F)>) -> Vec<F::Output> {
+/// Runs the requests concurrently, and returns their results in any order. Each request comes with the tag that it is
+/// about. Each registry has its own queue, so that a failing registry delays no other.
+async fn run_queued_by_registry<'a, F: Future>(
+    requests: impl Iterator<Item = (&'a Tag, F)>,
+) -> Vec<F::Output> {
     let mut queues: BTreeMap<&str, Vec<F>> = BTreeMap::new();
     for (tag, request) in requests {
         queues.entry(&tag.registry).or_default().push(request);
@@ -198,8 +206,8 @@ async fn by_registry<'a, F: Future>(requests: impl Iterator<Item = (&'a Tag, F)>
     stream::iter(queues).buffer_unordered(REGISTRIES_AT_ONCE).concat().await
 }
 
-/// Puts a question to a registry's endpoints until one answers it. The error is that of the first endpoint, which is the
-/// one that the administrator has chosen.
+/// Runs `question` against each endpoint of the tag's registry in turn, until one succeeds. The node's logins are tried
+/// after `own_logins`. If all fail, returns the error of the first endpoint, which is the administrator's first choice.
 async fn ask_endpoints<'a, T>(
     settings: &NodeSettings,
     hosts: &'a FailingHosts,
@@ -224,17 +232,18 @@ async fn ask_endpoints<'a, T>(
     Err(first_error.unwrap_or_else(|| format!("no endpoint of {} may resolve tags", tag.registry)))
 }
 
-/// An outdated image, or the image that would replace one.
+/// An image whose version label is wanted: an outdated image, or the image that would replace it.
 struct ComparedImage {
-    /// Of its index, if it has one.
+    /// The digest of the image's index, or of its manifest if it has no index.
     digest: String,
-    /// The digest of its manifest for the node's architecture.
+    /// The digest of the image's manifest for the node's architecture.
     manifest: String,
-    /// What its index says about that manifest.
+    /// The annotations that the image's index has for that manifest. Null if there are none.
     annotations: Value,
 }
 
-/// Returns the answer without its labels, and the images that differ.
+/// Compares the `running` images with the image that the tag points to, whose HEAD response is `head`. Returns the
+/// answer, still without labels, and the outdated images together with their replacements.
 async fn compare(
     session: &Session<'_>,
     tag: &Tag,
@@ -242,7 +251,7 @@ async fn compare(
     running: &BTreeSet<Running>,
 ) -> Result<(Answer, Vec<ComparedImage>)> {
     let digest = match header(head, "docker-content-digest") {
-        "" => format!("sha256:{:x}", Sha256::digest(read(session, &tag.tag).await?)),
+        "" => format!("sha256:{:x}", Sha256::digest(download_manifest(session, &tag.tag).await?)),
         digest => digest.to_owned(),
     };
     ensure!(is_digest(&digest), "its answer has no SHA-256 digest");
@@ -266,7 +275,7 @@ async fn compare(
         let architecture = image.architecture.as_deref();
         let offered = newest.images_for(architecture);
         ensure!(!offered.is_empty(), "the tag has no image for {}", architecture.unwrap_or("Linux"));
-        if !is_same(&offered, &present.images_for(architecture)) {
+        if !is_same_image(&offered, &present.images_for(architecture)) {
             answer.outdated.insert(image.clone());
             differing.extend(present.image_for(&image.digest, architecture));
             differing.extend(newest.image_for(&answer.digest, architecture));
@@ -275,12 +284,14 @@ async fn compare(
     Ok((answer, differing))
 }
 
+/// Whether `text` is `sha256:` and 64 hexadecimal digits.
 fn is_digest(text: &str) -> bool {
     let is_hash = |hash: &str| hash.len() == 64 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
     text.strip_prefix("sha256:").is_some_and(is_hash)
 }
 
-/// Leaves out the labels that cannot be read. An annotation in an index costs no further request.
+/// Reads the version label of each image. A version among an index's annotations is preferred, because it costs no
+/// further request. Leaves out the labels that cannot be read, and downloads none that the query knows already.
 async fn read_labels(
     session: &Session<'_>,
     tag: &Tag,
@@ -306,9 +317,10 @@ async fn read_labels(
     labels
 }
 
+/// Downloads the configuration of the image whose manifest has the digest `manifest`.
 async fn read_configuration(session: &Session<'_>, manifest: &str) -> Result<Value> {
     ensure!(is_digest(manifest), "its index has an invalid digest");
-    let manifest: Value = serde_json::from_slice(&read(session, manifest).await?)?;
+    let manifest: Value = serde_json::from_slice(&download_manifest(session, manifest).await?)?;
     let digest = manifest["config"]["digest"].as_str().filter(|digest| is_digest(digest));
     let digest = digest.context("the manifest names no configuration")?;
 
@@ -317,20 +329,25 @@ async fn read_configuration(session: &Session<'_>, manifest: &str) -> Result<Val
     Ok(serde_json::from_slice(response.body())?)
 }
 
-/// One side may be an index with several variants of an architecture, and the other one of those images.
-fn is_same(offered: &BTreeSet<&str>, present: &BTreeSet<&str>) -> bool {
+/// Whether the registry's (`offered`) and the running (`present`) manifest digests stand for the same image. A subset
+/// counts as the same: one side may be an index with several variants of an architecture, and the other side one of
+/// those variants.
+fn is_same_image(offered: &BTreeSet<&str>, present: &BTreeSet<&str>) -> bool {
     !present.is_empty() && (present.is_subset(offered) || offered.is_subset(present))
 }
 
-async fn read(session: &Session<'_>, reference: &str) -> Result<Bytes> {
+/// Downloads a manifest or an index. `reference` is a tag or a digest.
+async fn download_manifest(session: &Session<'_>, reference: &str) -> Result<Bytes> {
     let response = session.manifest(Method::GET, reference).await?;
     ensure!(response.status().is_success(), "it answers {} for a manifest", response.status());
     Ok(response.into_body())
 }
 
+/// What a digest or a tag points to in a registry.
 enum Manifest {
-    /// Its digest.
+    /// A single image, with the digest of its manifest.
     Image(String),
+    /// An index, with an entry for each platform's image.
     Index(Vec<IndexEntry>),
 }
 
@@ -349,7 +366,8 @@ struct Platform {
 }
 
 impl Manifest {
-    /// Downloads only an index.
+    /// Finds out from the HEAD response `head` whether `digest` is a single image or an index. Only an index is
+    /// downloaded.
     async fn read(session: &Session<'_>, digest: &str, head: &Response<Bytes>) -> Result<Manifest> {
         let media_type = header(head, "content-type");
         if !media_type.contains("image.index") && !media_type.contains("manifest.list") {
@@ -360,11 +378,13 @@ impl Manifest {
         struct Index {
             manifests: Vec<IndexEntry>,
         }
-        let index: Index = serde_json::from_slice(&read(session, digest).await?).context("read an index")?;
+        let index: Index =
+            serde_json::from_slice(&download_manifest(session, digest).await?).context("read an index")?;
         Ok(Manifest::Index(index.manifests))
     }
 
-    /// The first image that a node of this architecture could run. `digest` is this manifest's own.
+    /// Returns the first image that a node of this architecture could run, or `None` if there is no such image.
+    /// `digest` is the digest of `self`.
     fn image_for(&self, digest: &str, architecture: Option<&str>) -> Option<ComparedImage> {
         let manifest = self.images_for(architecture).pop_first()?;
         let annotations = match self {
@@ -376,7 +396,8 @@ impl Manifest {
         Some(ComparedImage { digest: digest.to_owned(), manifest: manifest.to_owned(), annotations })
     }
 
-    /// The digests of the images that a node of this architecture could run.
+    /// Returns the manifest digests of the Linux images that a node of this architecture could run. `None` stands for
+    /// any architecture. A single image always counts.
     fn images_for(&self, architecture: Option<&str>) -> BTreeSet<&str> {
         let fits = |platform: &Platform| {
             platform.os == "linux" && architecture.is_none_or(|wanted| wanted == platform.architecture)

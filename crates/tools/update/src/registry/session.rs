@@ -28,24 +28,27 @@ const ACCEPTED_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const BODY_BYTES_MAX: usize = 4 << 20;
 const REDIRECTS_MAX: usize = 5;
-/// For how long a request is repeated. If a registry asks for a longer pause, its other images stay unchecked.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The least time for which a registry is left alone after it has limited every repetition of a request.
-const LIMITED_FOR: Duration = Duration::from_secs(60);
+/// For how long a failed request is retried. If a registry asks for a longer pause, its other images stay unchecked.
+const RETRY_PERIOD: Duration = Duration::from_secs(30);
+/// The shortest time for which a registry gets no requests, after it has answered every retry of a request with 429 Too
+/// Many Requests.
+const RATE_LIMIT_PAUSE_MIN: Duration = Duration::from_secs(60);
 
-/// What the sessions of one command have learned about the hosts that fail.
+/// The hosts that are rate-limited or unreachable. The sessions of one command share this, so that each host's failure
+/// is waited for only once.
 #[derive(Default)]
 pub struct FailingHosts {
     rate_limits: RateLimits,
-    /// The origins that have answered no repetition of their last request. They get one attempt for each further request,
-    /// so that a dead mirror does not delay every image.
+    /// The origins that did not answer their last request, nor any of its retries. They get only one attempt for each
+    /// further request, so that a dead mirror does not delay every image.
     unreachable: Mutex<HashSet<Origin>>,
 }
 
-/// The hosts whose rate limit is reached.
+/// The pause of each host that has reported a rate limit, by host name.
 #[derive(Default)]
 struct RateLimits(Mutex<BTreeMap<String, Limit>>);
 
+/// A pause in the requests to a host that has reported a rate limit.
 #[derive(Clone, Copy)]
 struct Limit {
     /// When the host may be asked again.
@@ -55,6 +58,7 @@ struct Limit {
 }
 
 impl RateLimits {
+    /// Fails if the host's rate limit still forbids requests.
     fn check(&self, host: &str) -> Result<()> {
         let Some(limit) = self.0.lock().get(host).copied() else { return Ok(()) };
         let pause = limit.until.saturating_duration_since(Instant::now());
@@ -66,23 +70,25 @@ impl RateLimits {
         bail!("its rate limit is reached; try again in {} min", pause.as_secs().div_ceil(60).max(1))
     }
 
+    /// Starts a pause for the host, after its `refusal` with 429 Too Many Requests.
     fn record(&self, host: &str, refusal: &Response<Bytes>) {
         let requested = retry::requested_pause(refusal, Timestamp::now());
-        let until = Instant::now() + requested.unwrap_or_default().max(LIMITED_FOR);
+        let until = Instant::now() + requested.unwrap_or_default().max(RATE_LIMIT_PAUSE_MIN);
         self.0.lock().insert(host.to_owned(), Limit { until, has_named_a_time: requested.is_some() });
     }
 }
 
-/// The header `Authorization` for each origin that has asked for one. No other origin gets it.
+/// The value of the header `Authorization` for each origin that has demanded a login. Each value is sent only to its
+/// own origin.
 type Authorizations = HashMap<Origin, String>;
 
-/// The response at the end of a request's redirects.
+/// The final response to a request, after all redirects, and the URL that gave it.
 pub struct Reply {
     pub url: Url,
     pub response: Response<Bytes>,
 }
 
-/// Whether a request has failed on its way, and may succeed a moment later.
+/// Whether the error is a network failure or a timeout, after which a retry may succeed.
 fn is_transient(error: &anyhow::Error) -> bool {
     use outbound::Error::{
         Dial, HandshakeTimeout, Http, Http2, Invalid, Lookup, NoAddress, NotTls, Proxy, Tls,
@@ -98,7 +104,7 @@ fn is_transient(error: &anyhow::Error) -> bool {
     }
 }
 
-/// The status 408, by which a host asks for the request again.
+/// The error for the status 408 Request Timeout, by which a host asks for the request again.
 #[derive(Debug)]
 struct RequestTimeout;
 
@@ -108,10 +114,12 @@ impl std::fmt::Display for RequestTimeout {
     }
 }
 
+/// Returns the value of a response's header. It is empty if the header is missing or is not text.
 pub fn header<'a>(response: &'a Response<Bytes>, name: &str) -> &'a str {
     response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
+/// A series of requests about one tag's repository at one endpoint. It keeps the tokens that its logins have earned.
 pub struct Session<'a> {
     endpoint: Endpoint,
     tag: &'a Tag,
@@ -122,7 +130,7 @@ pub struct Session<'a> {
 
 impl<'a> Session<'a> {
     pub fn new(endpoint: Endpoint, tag: &'a Tag, hosts: &'a FailingHosts) -> Result<Session<'a>> {
-        // Making the clients takes a while, and would be in vain.
+        // Making the clients takes a while, which would be wasted on a rate-limited host.
         hosts.rate_limits.check(&endpoint.host)?;
         Ok(Session {
             clients: endpoint.clients()?,
@@ -133,7 +141,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Asks for the head of the tag's manifest, with the logins that this needs.
+    /// Logs in if the endpoint demands that, and returns its response to a HEAD request for the tag's manifest. Fails
+    /// unless the tag exists.
     pub async fn open(&mut self, logins: &[Login]) -> Result<Response<Bytes>> {
         let url = self.url(&format!("manifests/{}", self.tag.tag))?;
         let Reply { response, .. } = self.authenticate(Method::HEAD, url, logins).await?;
@@ -144,9 +153,11 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Makes the session's first request, and answers the challenge of each host on the way. Fails if access is refused.
+    /// Makes the session's first request, and answers the login challenge of each host on the way. Fails if access is
+    /// refused.
     ///
-    /// The endpoint gets each login, and then none. The logins are not meant for a host to which it redirects.
+    /// The endpoint is tried with each of the `logins`, and then anonymously. A host to which the endpoint redirects is
+    /// only tried anonymously, because the logins are not meant for it.
     pub async fn authenticate(&mut self, method: Method, url: Url, logins: &[Login]) -> Result<Reply> {
         let own = url.origin();
         let mut reply = self.send(method.clone(), url.clone(), &self.authorizations, "").await?;
@@ -161,7 +172,7 @@ impl<'a> Session<'a> {
             let offered = if challenger == own { logins } else { &[] };
 
             for login in offered.iter().map(Some).chain([None]) {
-                let Some(authorization) = self.answer(&challenge, login).await? else { continue };
+                let Some(authorization) = self.answer_challenge(&challenge, login).await? else { continue };
                 self.authorizations.insert(challenger.clone(), authorization);
                 reply = self.send(method.clone(), url.clone(), &self.authorizations, "").await?;
                 if reply.response.status().is_success() || reply.url.origin() != challenger {
@@ -182,17 +193,18 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// `reference` is a tag or a digest.
+    /// Requests a manifest of the repository with HEAD or GET. `reference` is a tag or a digest.
     pub async fn manifest(&self, method: Method, reference: &str) -> Result<Response<Bytes>> {
         let url = self.url(&format!("manifests/{reference}"))?;
         Ok(self.send(method, url, &self.authorizations, "").await?.response)
     }
 
+    /// Sends a GET request with the session's authorizations, and follows redirects.
     pub async fn get(&self, url: Url) -> Result<Reply> {
         self.send(Method::GET, url, &self.authorizations, "").await
     }
 
-    /// The same session, whose failures are noted in `hosts` from now on.
+    /// Returns the same session, which from now on records and looks up failing hosts in `hosts`.
     pub fn noting_failures_in(self, hosts: &'a FailingHosts) -> Session<'a> {
         Session { hosts, ..self }
     }
@@ -202,7 +214,8 @@ impl<'a> Session<'a> {
         Ok(self.for_registry(Url::parse(&format!("{}/{}/{path}", self.endpoint.api, self.tag.repository))?))
     }
 
-    /// Adds the parameter from which a mirror of several registries learns which one is meant.
+    /// Adds the query parameter `ns` to `url` if the endpoint is a mirror. From it, a mirror of several registries
+    /// learns which registry is meant.
     pub fn for_registry(&self, mut url: Url) -> Url {
         let registry = &self.tag.registry;
         let is_mirror = self.endpoint.host.trim_start_matches("registry-1.") != registry;
@@ -212,8 +225,10 @@ impl<'a> Session<'a> {
         url
     }
 
-    /// The header `Authorization` for a challenge. `None` if this login does not get one.
-    async fn answer(&self, challenge: &str, login: Option<&Login>) -> Result<Option<String>> {
+    /// Returns the value of the header `Authorization` that answers a `WWW-Authenticate` challenge with `login`, or
+    /// anonymously for `None`. For a bearer challenge, it fetches a token. Returns `None` if the token service refuses,
+    /// or if a basic challenge has no login with a user name.
+    async fn answer_challenge(&self, challenge: &str, login: Option<&Login>) -> Result<Option<String>> {
         let basic = login.filter(|login| !login.username.is_empty()).map(|login| {
             format!("Basic {}", BASE64_STANDARD.encode(format!("{}:{}", login.username, login.password)))
         });
@@ -258,7 +273,8 @@ impl<'a> Session<'a> {
         Ok(Some(format!("Bearer {token}")))
     }
 
-    /// Follows redirects, and asks with GET where HEAD is not allowed.
+    /// Sends a request and follows its redirects, using GET where HEAD is not allowed. `form` is the URL-encoded body,
+    /// or empty. A request with a body is not redirected.
     async fn send(
         &self,
         method: Method,
@@ -280,6 +296,7 @@ impl<'a> Session<'a> {
                 self.hosts.rate_limits.record(host, &response);
                 self.hosts.rate_limits.check(host)?;
             }
+
             if !response.status().is_redirection() || !form.is_empty() {
                 return Ok(Reply { url, response });
             }
@@ -288,7 +305,8 @@ impl<'a> Session<'a> {
         bail!("it keeps redirecting the request")
     }
 
-    /// Repeats a request whose failure may pass.
+    /// Sends one request, and retries it after transient failures. An origin that was unreachable before gets no
+    /// retries after a network failure.
     async fn exchange_with_retries(
         &self,
         method: &Method,
@@ -304,8 +322,10 @@ impl<'a> Session<'a> {
             ensure!(response.status() != StatusCode::REQUEST_TIMEOUT, RequestTimeout);
             Ok(response)
         };
+
         let was_unreachable = self.hosts.unreachable.lock().contains(&url.origin());
-        let outcome = retry::send(PATIENCE, |error| !was_unreachable && is_transient(error), attempt).await;
+        let outcome =
+            retry::send(RETRY_PERIOD, |error| !was_unreachable && is_transient(error), attempt).await;
 
         let mut unreachable = self.hosts.unreachable.lock();
         if outcome.as_ref().is_err_and(is_transient) {
@@ -316,6 +336,8 @@ impl<'a> Session<'a> {
         outcome
     }
 
+    /// Sends one request, and reads the whole response. Tries each of the endpoint's clients until one trusts the
+    /// server's certificate.
     async fn exchange(
         &self,
         method: &Method,
@@ -350,7 +372,8 @@ impl<'a> Session<'a> {
     }
 }
 
-/// The scheme in lower case, and the parameters. A quoted value may have commas.
+/// Splits a `WWW-Authenticate` header into its scheme and its parameters by name. The scheme and the names are in lower
+/// case. A quoted value may have commas.
 fn parse_challenge(text: &str) -> (String, BTreeMap<String, String>) {
     let (scheme, mut rest) = text.trim().split_once(' ').unwrap_or((text, ""));
     let mut parameters = BTreeMap::new();
@@ -388,7 +411,8 @@ mod tests {
         assert!(!is_transient(&outbound::Error::Tls(ErrorKind::InvalidData.into()).into()));
     }
 
-    /// Asks a port that accepts connections and never answers, or else refuses them. Returns the seconds of two requests.
+    /// Asks a port that accepts connections and never answers, or else refuses them. Returns the seconds of two
+    /// requests.
     async fn durations_of_failures(is_listening: bool) -> Vec<u64> {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();

@@ -12,14 +12,16 @@ use tokio::time::{Instant, timeout_at};
 use super::Login;
 use super::session::{Reply, Session};
 
-/// The most that Amazon's registry accepts. Others return fewer if they like.
+/// How many tags are requested per page. This is the most that Amazon's registry accepts; other registries may return
+/// fewer.
 const TAGS_PER_PAGE: usize = 1000;
-/// Some registries list the oldest tags first, and have one for every commit, so the bounds are wide.
+/// The most pages that are read of one repository's tags. The limit is high, because some registries list the oldest
+/// tags first, and have a tag for every commit.
 pub const PAGES_MAX: usize = 200;
 const TAGS_MAX: usize = PAGES_MAX * TAGS_PER_PAGE;
-/// For all pages after the first.
+/// The time limit for reading all pages after the first, together.
 const PAGING_TIMEOUT: Duration = Duration::from_secs(60);
-/// The OCI's limit.
+/// The longest tag that the OCI specification allows. Longer tags in a list are ignored.
 const TAG_LENGTH_MAX: usize = 128;
 
 /// The tags of a repository.
@@ -30,7 +32,8 @@ pub struct TagList {
     pub problem: Option<String>,
 }
 
-/// Fails only if not even the first page can be read.
+/// Lists the tags of the session's repository. Fails only if not even the first page can be read; a later failure
+/// becomes the list's `problem`.
 pub async fn list(session: &mut Session<'_>, logins: &[Login]) -> Result<TagList> {
     let first = session.url(&format!("tags/list?n={TAGS_PER_PAGE}"))?;
     let reply = session.authenticate(Method::GET, first, logins).await?;
@@ -42,7 +45,7 @@ pub async fn list(session: &mut Session<'_>, logins: &[Login]) -> Result<TagList
     Ok(TagList { tags, problem })
 }
 
-/// Adds the tags of the pages after `reply`.
+/// Appends the tags of all pages after `reply` to `tags`.
 async fn follow_pages(session: &Session<'_>, mut reply: Reply, tags: &mut Vec<String>) -> Result<()> {
     let deadline = Instant::now() + PAGING_TIMEOUT;
     let mut pages = 1;
@@ -60,10 +63,11 @@ async fn follow_pages(session: &Session<'_>, mut reply: Reply, tags: &mut Vec<St
     Ok(())
 }
 
+/// Returns the tags in one page of a registry's list.
 fn read_page(response: &Response<Bytes>) -> Result<Vec<String>> {
     #[derive(Deserialize)]
     struct Page {
-        /// It is null if the repository has no tags.
+        /// The page's tags. A registry sends null if the repository has no tags.
         #[serde(deserialize_with = "Option::deserialize")]
         tags: Option<Vec<String>>,
     }
@@ -73,7 +77,8 @@ fn read_page(response: &Response<Bytes>) -> Result<Vec<String>> {
     Ok(page.tags.into_iter().flatten().filter(|tag| tag.len() <= TAG_LENGTH_MAX).collect())
 }
 
-/// The target in a header such as `Link: </v2/app/tags/list?last=7>; rel="next"`.
+/// Returns the URL of the next page, from a header such as `Link: </v2/app/tags/list?last=7>; rel="next"`. `None` on
+/// the last page.
 fn next_link(response: &Response<Bytes>) -> Option<&str> {
     let headers = response.headers().get_all(LINK).into_iter().filter_map(|value| value.to_str().ok());
     headers.flat_map(|header| header.split('<')).find_map(|link| {
