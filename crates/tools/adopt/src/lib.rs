@@ -1,7 +1,10 @@
-//! `isopod adopt`: takes over the k3s or kubeadm cluster of this machine, and gives it back.
+//! `isopod adopt`: takes over the k3s or kubeadm cluster of this machine. `isopod adopt --revert` undoes that.
 //!
-//! `old` reads the installation and translates its settings. `plan` checks them and lists the steps; neither changes
-//! anything. `journal` records which of the `steps` have run, so that a killed command can go on or back.
+//! The module `old` reads the existing installation, and translates its settings into Isopod's. `plan` checks those
+//! settings, and lists the steps of the takeover. Neither of the two changes anything. `steps` runs or undoes each
+//! step, and `journal` records which steps have run, so that a killed command can be continued or undone.
+//!
+//! The binary implements [`Host`], through which this crate reaches Isopod's flags, processes and kubelet.
 //!
 //! # Invariants
 //!
