@@ -1,8 +1,8 @@
-//! The built-in groups, a module each: defaults, create and update strategy, validation, printer columns and
-//! conversions between versions. Objects are JSON values in the version they are stored in. Pure: nothing here does
-//! I/O or reads a clock.
+//! The rules of Kubernetes' built-in resources, with a module for each API group: defaults, create and update strategy,
+//! validation, printer columns and conversions between versions. The API server applies these rules. Objects are JSON
+//! values in the version they are stored in. The crate is pure: nothing here does I/O or reads a clock.
 //!
-//! `value::Read` reads the fields of JSON objects. Their names are strings, so `path_tests` checks every field that
+//! `value::Read` reads the fields of JSON objects. Field names are strings, so `path_tests` checks every field that
 //! this crate, the API server, `why` or `undo` names against the schema tables.
 //!
 //! # Add a built-in resource
@@ -17,8 +17,8 @@
 //! 4. Add its printer columns in `table`, as an arm of `find` in the file of its group.
 //! 5. Test it with a table of cases in the group's module.
 //!
-//! The API server serves it without further code: discovery, OpenAPI, storage, watch, patches and server-side apply
-//! read the tables.
+//! The API server serves the new resource without further code: discovery, OpenAPI, storage, watch, patches and
+//! server-side apply read the tables.
 //!
 //! # Invariants
 //!
@@ -69,6 +69,6 @@ pub mod warnings;
 mod well_known;
 
 pub use groups::strategy;
-/// The former name of what [`strategy()`] returns, kept for compatibility.
+/// The former name of `Rules`, the type that [`strategy()`] returns. It is kept for compatibility.
 #[doc(hidden)]
 pub use strategy::Rules as Strategy;

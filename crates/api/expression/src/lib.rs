@@ -1,8 +1,8 @@
-//! The Common Expression Language as used by Kubernetes (cel.dev; KEP-2876): parsing, type checking, cost estimation,
-//! evaluation within a budget, Kubernetes' function libraries, and CRD validation rules.
+//! An implementation of the Common Expression Language (CEL) as Kubernetes uses it (cel.dev; KEP-2876): parsing, type
+//! checking, cost estimation, evaluation within a budget, Kubernetes' function libraries, and CRD validation rules.
 //!
-//! Pure: no I/O, no clock. JSON data is accessed in place. Expressions are bounded in length and depth, evaluation in
-//! cost, and in the depth and size of the values that it builds.
+//! The crate is pure: it does no I/O and reads no clock. JSON data is accessed in place. An expression is limited in
+//! length and depth. An evaluation is limited in cost, and in the depth and size of the values that it builds.
 //!
 //! An expression passes `parser`, `checker` (types, with cel-go's messages), `cost` (the estimate before
 //! evaluation) and `eval`. `library` has Kubernetes' functions, and `rules` runs `x-kubernetes-validations`.
@@ -37,14 +37,14 @@ pub use types::{Decl, DeclKind, ListType, Object, ObjectField, Type, escape, is_
 pub use value::semver::SemverError;
 pub use value::{Error, List, Map, Opaque, Text, Value, fail};
 
-/// The most one evaluation may cost (upstream's PerCallLimit).
+/// The CEL cost limit for one evaluation of one expression (upstream's PerCallLimit).
 pub const CALL_COST_MAX: u64 = 1_000_000;
-/// The most all evaluations for one object or one policy binding may cost.
+/// The CEL cost limit for all evaluations for one object or one policy binding, taken together.
 pub const TOTAL_COST_MAX: u64 = 10_000_000;
-/// The most that the match conditions of one webhook or policy may cost.
+/// The CEL cost limit for all match conditions of one webhook or policy, taken together.
 pub const CONDITIONS_COST_MAX: u64 = 2_500_000;
 
-/// The declarations available to an expression.
+/// The variables and the optional syntax that an expression may use.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     variables: Vec<(String, Type)>,
@@ -53,6 +53,7 @@ pub struct Environment {
 }
 
 impl Environment {
+    /// Declares a variable of the type `ty`. It replaces an earlier variable of the same name.
     pub fn variable(mut self, name: &str, ty: Type) -> Environment {
         self.variables.retain(|(n, _)| n != name);
         self.variables.push((name.to_owned(), ty));
@@ -72,7 +73,7 @@ impl Environment {
     }
 }
 
-/// A checked expression.
+/// A parsed and type-checked expression, ready to be evaluated.
 #[derive(Debug)]
 pub struct Program {
     root: syntax::Expr,
@@ -94,39 +95,41 @@ impl Program {
         Ok(Program { root, facts })
     }
 
-    /// The height of its tree, which is how deep its evaluation recurses.
+    /// The height of the expression's syntax tree, which is how deep its evaluation recurses.
     pub fn height(&self) -> usize {
         self.root.depth.into()
     }
 
-    /// The result type.
+    /// The type of the expression's result.
     pub fn output(&self) -> &Type {
         &self.facts.types[self.root.id]
     }
 
-    /// Whether it refers to a variable.
+    /// Whether the expression refers to `variable`.
     pub fn uses(&self, variable: &str) -> bool {
         self.facts.variables.iter().any(|v| v == variable)
     }
 
-    /// Whether it selects a field of a variable, as `variable.field` or `variable.?field`.
+    /// Whether the expression selects `field` of `variable`, as `variable.field` or `variable.?field`.
     pub fn selects(&self, variable: &str, field: &str) -> bool {
         self.root.selects(variable, field)
     }
 
-    /// Estimates the cost for variables of the declared shape.
+    /// Estimates the expression's lowest and highest cost without evaluating it. `data` describes the shape and size
+    /// limits of the variables; with `None` they are unknown.
     pub fn estimate(&self, data: Option<&Arc<Decl>>) -> Cost {
         cost::estimate(&self.root, &self.facts, data)
     }
 
-    /// Evaluates it, up to a cost of `limit`.
+    /// Evaluates the expression. The evaluation fails once its cost exceeds `limit`.
     pub fn evaluate<'a>(&'a self, variables: &Variables<'a>, limit: u64) -> Evaluated<'a> {
         let mut evaluation = eval::Evaluation::new(&self.facts, variables, None, limit);
         let value = evaluation.eval(&self.root);
         Evaluated { value, cost: evaluation.cost }
     }
 
-    /// As [`Program::evaluate`], with a variable whose members are computed when they are requested.
+    /// Like [`Program::evaluate`], with one more variable, `name`. `members` computes each member of that variable only
+    /// when the expression reads it.
     pub fn evaluate_lazily<'a>(
         &'a self,
         variables: &Variables<'a>,

@@ -1,10 +1,10 @@
-//! A pod's node requirements, as shared by scheduler, kubelet and controllers: resources, host ports, quality of
-//! service, tolerations, node selectors, affinity and ResourceClaims. Also how fast pods may be taken
-//! from unready nodes. Pure.
+//! Computes what a pod requires of a node: resources, host ports, quality of service, tolerations, node selectors,
+//! affinity and ResourceClaims. The scheduler, the kubelet and the controllers share these rules. The crate also says
+//! how fast pods may be evicted from unready nodes. It does no I/O.
 //!
-//! `tests/rules.rs` has the table tests. The sum over containers and sidecars (`peak`) and what a container counts
-//! during a resize (`during_resize`) are in `apimachinery::pod_resources`, because quotas and defaults use them
-//! too.
+//! `tests/rules.rs` has the table tests. The sum of resources over containers and sidecars (`peak`) and the resources
+//! that a container is charged during a resize (`during_resize`) are in `apimachinery::pod_resources`, because quotas
+//! and defaults use them too.
 
 #![forbid(unsafe_code)]
 

@@ -1,11 +1,13 @@
-//! Lets an administrator run a server's commands through its API server, which authorizes and audits each request.
+//! Lets an administrator run a server's `isopod` commands, such as saving a snapshot, from another machine. The
+//! requests go through the API server, which authorizes and audits each one.
 //!
-//! A [`Call`] posts a [`Request`]. The server's [`Service`] starts the [`Work`] for it, and answers with a line of JSON
-//! for each event: its own name, what the work prints, and the outcome. An answer without an outcome is a failure.
+//! A [`Call`] posts a [`Request`]. The server's [`Service`] starts the [`Work`] for the request, and answers with a
+//! line of JSON for each event: the server's name, the output of the work, and the outcome. An answer without an
+//! outcome is a failure.
 //!
-//! The work is `isopod admin-worker`, which calls the same functions as the local commands. The binary's
-//! `cli/remote.rs` chooses between the two ways. A request is all in its URL, and a change does not depend on its
-//! caller.
+//! The work is done by `isopod admin-worker`, which calls the same functions as the local commands. The binary's
+//! `cli/remote.rs` chooses between running a command locally and through this API. A request is encoded entirely in its
+//! URL, and a command that changes something goes on if its caller disconnects.
 //!
 //! # Invariants
 //!

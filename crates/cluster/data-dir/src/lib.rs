@@ -1,4 +1,5 @@
-//! The data directory: its marker, which of its entries are Isopod's, and how they are moved aside.
+//! The layout of Isopod's data directory (`--data-dir`): which of its files and directories are Isopod's, the
+//! [`Marker`] file that identifies it, and how old state is moved aside when a restore or a rejoin replaces it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -10,36 +11,40 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// Marks a data directory, and stores the flags that are immutable after the first start and the server's stage.
+/// The name of the marker file, which identifies a data directory and holds a [`Marker`]: among other things, the flags
+/// that are immutable after the first start and the server's life-cycle stage.
 pub const MARKER: &str = "isopod.json";
+/// The file that is locked while the marker is being updated.
 const MARKER_LOCK: &str = "marker.lock";
-/// Where a snapshot is unpacked and verified before it replaces anything.
+/// The subdirectory in which a snapshot is unpacked and verified before it replaces anything.
 pub const RESTORING: &str = "restoring";
-/// The name prefixes of directories that hold replaced state.
+/// The name prefix of the directories that keep the state that a restore has replaced.
 pub const BEFORE_RESTORE: &str = "before-restore";
+/// The name prefix of the directories that keep a server's old store after the server has rejoined its cluster.
 pub const BEFORE_REJOIN: &str = "before-rejoin";
 
-/// The files of `isopod history`.
+/// The subdirectory with the recorded changes that `isopod history` shows.
 pub const HISTORY: &str = "history";
 
-/// The lock and cache of `isopod backup`, and the files of a configuration that it has restored.
+/// The subdirectory with the lock and cache of `isopod backup`, and with the configuration files that it has restored.
 pub const BACKUP_STATE: &str = "backup-state";
 
-/// The ID that the external datastore had when the server first used it.
+/// The file with the ID that the external datastore had when the server first used it.
 pub const DATASTORE_ID: &str = "datastore-id";
 
-/// What the server or agent assumes of its machine.
+/// The file that records what the server or agent assumes of its machine, such as its addresses and host name.
 pub const MACHINE: &str = "machine.json";
 
-/// The flags that `up` was given, where no unit keeps them.
+/// The file that keeps the flags given to `isopod up`, for a cluster that has no systemd unit to keep them.
 pub const UP_FLAGS: &str = "up.yaml";
-/// The images of a restored backup, which the node imports.
+/// The archive with the container images of a restored backup, which the node imports.
 pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
 
-/// What a server remembers of its own settings, and its copies of the files that other servers share.
+/// The subdirectory in which a server remembers its own settings, and keeps its copies of the files that other servers
+/// share.
 pub const CLUSTER_SETTINGS: &str = "cluster-settings";
 
-/// What Isopod writes into a data directory.
+/// The names of the files and directories that Isopod writes at the top of a data directory.
 pub const ENTRIES: &[&str] = &[
     UP_FLAGS,
     MACHINE,
@@ -64,34 +69,37 @@ pub const ENTRIES: &[&str] = &[
     MARKER_LOCK,
     MARKER,
 ];
-/// Entries that get a number or date suffix when they are rotated or backed up.
+/// The name prefixes of files and directories that get a number or date as a suffix when they are rotated or set aside.
 pub const SET_ASIDE: &[&str] = &["isopod.log", BEFORE_RESTORE, BEFORE_REJOIN];
 /// Directories that Isopod creates for the user's files, which it never deletes.
 pub const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
 
+/// The contents of the marker file ([`MARKER`]): the state that a server keeps outside its store.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Marker {
-    /// Values of the immutable flags by name.
+    /// The values of the flags that cannot change after the first start, by flag name.
     pub flags: BTreeMap<String, String>,
+    /// The server's life-cycle stage; `None` for a server that runs alone and is not joining or being restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stage: Option<Stage>,
-    /// The URLs of the other servers, for when the store cannot tell.
+    /// The API URLs of the cluster's other servers. They are kept here for when the store is lost or cannot be read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<String>,
     /// The version of Isopod that last ran the server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// A random text in the names of this server's snapshots, which tells them from those of others with its name.
+    /// A random ID in the file names of this server's snapshots. It distinguishes them from the snapshots of other
+    /// servers that have the same name. `None` until an ID is first needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_id: Option<String>,
-    /// Why the latest snapshot was not saved or uploaded.
+    /// Why the latest snapshot was not saved or uploaded; `None` if there is no such failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_failure: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub snapshots: SnapshotRecords,
-    /// The directory holds a copy of a cluster that may still be running. Nothing that runs on the copy may reach that
-    /// cluster's nodes, volumes, snapshots, backups or accounts.
+    /// True if the directory holds a rehearsal: a restored copy of a cluster that may still be running. Nothing that
+    /// runs on the copy may reach the original cluster's nodes, volumes, snapshots, backups or accounts.
     #[serde(skip_serializing_if = "is_default")]
     pub rehearsal: bool,
 }
@@ -100,34 +108,39 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// What a server remembers about its snapshots, each of which is given by its file name.
+/// A server's records about its snapshots, for scheduling, uploads and retention. Snapshots are identified by file
+/// name.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SnapshotRecords {
-    /// The snapshots that have not reached the bucket, oldest first.
+    /// The snapshots that have not been uploaded to the S3 bucket yet, oldest first.
     pub pending_uploads: Vec<String>,
-    /// The snapshot whose upload clears [`Marker::snapshot_failure`].
+    /// The snapshot whose upload has failed, if any. Uploading it clears [`Marker::snapshot_failure`].
     pub failed_upload: Option<String>,
-    /// When the cluster was created, in Unix seconds. Retention spares older snapshots.
+    /// When the cluster was created, in Unix seconds. Retention does not delete snapshots from before this time,
+    /// because they are of a store that was lost.
     pub cluster_created: Option<i64>,
     /// When the last scheduled snapshot was attempted, or else when the schedule began, in Unix seconds.
     #[serde(skip_serializing_if = "is_default")]
     pub scheduled_until: Option<i64>,
     /// The latest scheduled snapshots, oldest first.
     pub recent: Vec<ScheduledSnapshot>,
-    /// The snapshots from just before most objects were deleted, oldest first. Retention spares them.
+    /// The snapshots that were taken just before most of the cluster's objects were deleted, oldest first. Retention
+    /// does not delete them.
     pub held: Vec<String>,
-    /// By held snapshot, the namespaces that lost most of their objects after it.
+    /// Maps the file name of each snapshot in `held` to the namespaces that lost most of their objects after that
+    /// snapshot.
     #[serde(skip_serializing_if = "is_default")]
     pub held_for: BTreeMap<String, Vec<String>>,
 }
 
+/// A scheduled snapshot's file name and object counts. Comparing the counts shows when a cluster was emptied.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ScheduledSnapshot {
     pub file: String,
-    /// How many of the users' objects it has.
+    /// How many of the users' objects the snapshot contains.
     pub objects: usize,
-    /// How many of those are in each of the largest namespaces.
+    /// The number of users' objects by namespace, for the largest namespaces only.
     #[serde(default, skip_serializing_if = "is_default")]
     pub namespaces: BTreeMap<String, usize>,
 }
@@ -136,24 +149,24 @@ pub struct ScheduledSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Stage {
-    /// Admitted by a cluster, but not a voter yet.
+    /// A cluster has admitted the server, but the server is not a Raft voter yet.
     Joining,
+    /// The server is a full member of its cluster.
     Member,
+    /// The server was removed from its cluster, and refuses to start.
     Removed,
-    /// To ask `server` for a new membership. The old store stays in place until that is granted.
-    Rejoining {
-        server: String,
-    },
-    /// The old state is being moved to the entry `aside`; once it is `cleared`, a restored one is moved in.
-    Replacing {
-        aside: String,
-        restore: bool,
-        cleared: bool,
-    },
-    /// Has a store from a snapshot, and joins nobody, whatever its flags say.
+    /// The server must ask the server at the URL `server` for a new membership. Its old store stays in place until the
+    /// membership is granted.
+    Rejoining { server: String },
+    /// The old state is being moved to the subdirectory `aside`. If `restore` is true, the state of a snapshot is moved
+    /// in afterwards, and `cleared` becomes true once the old state is out of the way. Otherwise only the store is
+    /// moved, and the server then joins a cluster.
+    Replacing { aside: String, restore: bool, cleared: bool },
+    /// The server's store was restored from a snapshot. The server joins no other server, whatever its flags say.
     Restored,
 }
 
+/// The error for a marker file that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{} is damaged ({why}). On one of several servers, run isopod server rejoin --server URL. Otherwise delete the file, and \
@@ -166,6 +179,7 @@ pub struct DamagedMarker {
 }
 
 impl Marker {
+    /// Reads the marker file of `data_dir`; `None` if there is no such file.
     pub fn read(data_dir: &Path) -> Result<Option<Marker>> {
         let path = data_dir.join(MARKER);
         match std::fs::read(&path) {
@@ -175,19 +189,21 @@ impl Marker {
         }
     }
 
-    /// Atomic and durable.
+    /// Writes the marker file of `data_dir`, atomically and durably.
     pub fn write(&self, data_dir: &Path) -> Result<()> {
         let path = data_dir.join(MARKER);
         atomic_file::write(&path, serde_json::to_vec_pretty(self)?, 0o644)
             .with_context(|| format!("write {}", path.display()))
     }
 
-    /// Changes the marker, or creates it. A server and a command may do so at the same time.
+    /// Applies `change` to the marker file, and creates the file if necessary. Takes a lock, so a server and a command
+    /// may call this at the same time.
     pub fn update(data_dir: &Path, change: impl FnOnce(&mut Marker)) -> Result<()> {
-        // Not the directory itself, which every user could lock.
+        // Lock a private file and not the directory itself, which every user could lock.
         let lock = File::options().append(true).create(true).mode(0o600).open(data_dir.join(MARKER_LOCK));
         let lock = lock.and_then(|file| file.lock().map(|()| file));
         let _lock = lock.with_context(|| format!("lock {}", data_dir.display()))?;
+
         let stored = Marker::read(data_dir)?;
         let mut marker = stored.clone().unwrap_or_default();
         change(&mut marker);
@@ -213,7 +229,8 @@ pub fn claim(data_dir: &Path, flags: &BTreeMap<String, String>) -> Result<()> {
     Marker::update(data_dir, |marker| marker.flags.extend(flags.clone()))
 }
 
-/// Describes each immutable flag that differs from the stored value, with both values.
+/// Returns a message for each immutable flag whose value in `flags` differs from its `stored` value. The message names
+/// both values.
 pub fn changes(stored: &BTreeMap<String, String>, flags: &BTreeMap<String, String>) -> Vec<String> {
     flags
         .iter()
@@ -222,24 +239,25 @@ pub fn changes(stored: &BTreeMap<String, String>, flags: &BTreeMap<String, Strin
         .collect()
 }
 
-/// Makes a file, or the names in a directory, durable.
+/// Calls fsync on a file or directory, which makes the file's contents or the directory's entries durable.
 pub fn sync(path: &Path) -> Result<()> {
     File::open(path).and_then(|file| file.sync_all()).with_context(|| format!("sync {}", path.display()))
 }
 
-/// A name for an entry that holds replaced state: the prefix and the time.
+/// Returns a name that does not exist in `data_dir` yet, for a directory of replaced state: `PREFIX-UNIX_SECONDS`.
 pub fn unused_name(data_dir: &Path, prefix: &str) -> String {
     let names = (jiff::Timestamp::now().as_second()..).map(|seconds| format!("{prefix}-{seconds}"));
     names.into_iter().find(|name| !data_dir.join(name).exists()).unwrap_or_default()
 }
 
-/// Whether an entry belongs to its directory or disk rather than to the state in it.
+/// Whether a directory entry must stay in place when state is moved. `LOCK` and `lost+found` belong to their directory
+/// or disk, and not to the state in it.
 pub fn stays(name: &OsStr) -> bool {
     name == "LOCK" || name == "lost+found"
 }
 
-/// Moves a file, or the files below a directory; nothing if `from` is missing. The directory itself stays, because it
-/// may be a mount point or a link to another disk.
+/// Durably moves a file, or all files below a directory, from `from` to `to`. Does nothing if `from` is missing. The
+/// directory itself stays, because it may be a mount point or a link to another disk.
 pub fn move_contents(from: &Path, to: &Path) -> Result<()> {
     let failed = || format!("move {} to {}", from.display(), to.display());
     if from.is_dir() {

@@ -1,10 +1,12 @@
-//! Installs the charts that k3s' `HelmChart` and `HelmChartConfig` objects describe, with the server's `helm` program.
+//! The controller that installs the Helm charts that k3s' `HelmChart` and `HelmChartConfig` objects describe. It runs
+//! the server's `helm` program.
 //!
 //! [`guard`] reserves these objects for administrators. [`inputs`] collects what a chart is installed from, [`release`]
-//! reads Helm's records, and [`plan`] decides (pure). [`reconcile`] acts through [`helm`], which runs in a [`workspace`].
-//! [`records`] keeps the users of a namespace from steering Helm, and [`claims`] keeps an upgrade from deleting data.
+//! reads Helm's release records, and [`plan`] decides what a release needs (pure). [`reconcile`] acts through [`helm`],
+//! which runs in a temporary [`workspace`]. [`records`] keeps the users of a namespace from steering Helm by forged
+//! release records, and [`claims`] keeps an upgrade from deleting PersistentVolumeClaims.
 //!
-//! Helm runs unprivileged. Until the kind exists, the controller is one watch.
+//! Helm runs unprivileged. Until the CRD of `HelmChart` exists, the controller only watches for that CRD.
 //!
 //! # Invariants
 //!
@@ -46,12 +48,14 @@ use crate::definitions::{CHARTS, CONFIGS};
 pub use crate::guard::enable;
 use crate::reconcile::Reconciler;
 
-/// A chart whose hook waits for another chart must not block that chart. More workers would cost small servers too much memory.
+/// How many charts are reconciled at once. With one worker, a chart whose hook waits for another chart would block that
+/// chart. More workers would cost small servers too much memory.
 const WORKERS: usize = 2;
-/// A chart, its configuration and its Secrets are usually applied together.
+/// How long a chart's sync is delayed after a change, because a chart, its configuration and its Secrets are usually
+/// applied together.
 const DEBOUNCE: Duration = Duration::from_secs(1);
 
-/// Reconciles charts until `shutdown`. While the cluster lacks the kind `HelmChart`, it only waits for that definition.
+/// Reconciles charts until `shutdown`. While the cluster lacks the CRD of `HelmChart`, only waits for that CRD.
 pub async fn run(config: Config, admin: Client, shutdown: CancellationToken) -> Result<()> {
     let definition = Watch::start(
         &admin,
@@ -82,6 +86,8 @@ pub async fn run(config: Config, admin: Client, shutdown: CancellationToken) -> 
     shutdown.run_until_cancelled(follow).await.unwrap_or(Ok(()))
 }
 
+/// Sets up the CRDs and the admission policy, then watches and reconciles charts until `shutdown`. First waits until
+/// the cluster has no other Helm controller.
 async fn reconcile_charts(config: &Config, admin: &Client, shutdown: &CancellationToken) -> Result<()> {
     other_controller::wait_until_absent(admin).await?;
 
@@ -96,7 +102,8 @@ async fn reconcile_charts(config: &Config, admin: &Client, shutdown: &Cancellati
     }
     workspace::remove_leftovers(config);
 
-    // Selects everything, but does not share the garbage collector's informer, which must not be stopped.
+    // This selector matches every object. It differs from `Selection::all()` so that the informer is not shared with
+    // the garbage collector, whose informer must not be stopped.
     let everything = Selection::all().with_fields("metadata.namespace!=");
     let queue = WorkQueue::<(String, String)>::new();
     let [charts, _configs] = [CHARTS, CONFIGS].map(|kind| {

@@ -1,12 +1,14 @@
-//! Carries the store and the keys of a k3s or kubeadm cluster over to Isopod.
+//! Converts the store and the keys of a k3s or kubeadm cluster into an Isopod store and key directory, for `isopod
+//! adopt`.
 //!
 //! [`Cluster::read`] loads the old store into memory and decodes each object as the API server will.
-//! [`Cluster::survey`] describes it, [`Cluster::edit`] retires the add-ons that Isopod replaces, and [`Cluster::write`]
-//! makes Isopod's store of it. An object that is neither edited nor converted keeps its bytes, and no file of the old
-//! cluster is changed.
+//! [`Cluster::survey`] describes the cluster, [`Cluster::edit`] retires the add-ons that Isopod replaces, and
+//! [`Cluster::write`] writes Isopod's store. An object that is neither edited nor converted keeps its bytes, and no
+//! file of the old cluster is changed.
 //!
-//! `source` reads k3s' SQLite store or etcd, and `decode` and `unknown_fields` try every object. `keys` makes
-//! Isopod's key directory, and `later_writes` lists what a revert would lose.
+//! `source` reads k3s' SQLite store or etcd, and `decode` and `unknown_fields` check that every object can be decoded
+//! without loss. `keys` makes Isopod's key directory, and `later_writes` lists the writes that undoing the import would
+//! lose.
 
 #![forbid(unsafe_code)]
 

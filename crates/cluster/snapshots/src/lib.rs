@@ -1,15 +1,16 @@
-//! Snapshots of a server's store and keys.
+//! Saves and restores snapshots: archives of a server's store, which holds all API objects, and of its keys.
 //!
-//! A running server's [`Saver`] writes them to a directory, on a schedule and on request, and copies them to a
-//! [`Bucket`]. A [`Series`] decides which old ones are deleted. [`restore()`] makes one the state of a stopped server.
+//! A running server's [`Saver`] writes snapshots to a directory, on a schedule and on request, and copies them to an S3
+//! [`Bucket`]. A [`Series`] decides which old snapshots are deleted. [`restore()`] replaces the state of a stopped
+//! server with a snapshot.
 //!
-//! Retention spares old snapshots if `inventory` shows that the cluster was emptied. `s3` sends and retries the
+//! Retention keeps old snapshots if `inventory` shows that the cluster was emptied since. `s3` sends and retries the
 //! requests that `rusty-s3` signs.
 //!
 //! # Invariants
 //!
 //! - A restore replaces nothing before the snapshot is unpacked and checked.
-//! - A restored store has no login of the console.
+//! - A restored store contains none of the console's logins.
 
 #![forbid(unsafe_code)]
 

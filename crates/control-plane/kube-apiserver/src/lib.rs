@@ -1,4 +1,5 @@
-//! The API server: HTTP, authentication, authorization, admission, registry, watch cache, discovery, OpenAPI.
+//! Isopod's Kubernetes API server: HTTP, authentication, authorization, admission, the resource registry, the watch
+//! cache, discovery and OpenAPI.
 //!
 //! A request passes through these modules in order: `http` (socket, filters), `authentication`, `authorization`,
 //! `registry` (with `admission` and `allocators` for writes), `resource`, `cache`, and the store beneath.
@@ -7,19 +8,21 @@
 //!
 //! # Modules
 //!
-//! - `resource` defines the served resources. The trait `Resource` has one implementation for built-in resources
-//!   and one for custom ones, so the registry knows no resource by name. `resource/stored` converts and defaults
-//!   what upstream or an earlier release stored. `resource/origin.rs` detects that a CRD has changed: its watches
-//!   then end, and other requests start over.
-//! - `registry/compaction.rs` expires the history of the store and the watch caches, and `discovery/leftovers.rs`
-//!   the metric series of what was deleted.
+//! - `resource` defines the served resources. The trait `Resource` has one implementation for built-in resources and
+//!   one for custom resources, so the registry knows no resource by name. `resource/stored` converts and defaults the
+//!   objects that upstream Kubernetes or any previous release of Isopod has stored. `resource/origin.rs` detects that a
+//!   CRD has changed: the CRD's watches then end, and other requests start over.
+//! - `registry/compaction.rs` expires the history of the store and the watch caches. `discovery/leftovers.rs` drops the
+//!   metric series of deleted CRDs, webhooks and the like.
 //! - `allocators` reserves cluster IPs and node ports in the store, because other servers also write to it.
-//! - `bootstrap` creates the default objects, and `bootstrap/keep.rs` restores them.
+//! - `bootstrap` creates the default objects, and `bootstrap/keep.rs` keeps them in place while the server runs.
 //! - `security` builds authentication, authorization and admission from the configuration, and `reload` takes new
 //!   certificates and CAs while the server runs.
-//! - `flow_control` is API Priority and Fairness, and its `bulk` makes lists and new watches give way to other requests.
+//! - `flow_control` is API Priority and Fairness, and its `bulk` makes lists and new watches give way to other
+//!   requests.
 //! - `audit` records requests, and `encryption` wraps the store.
-//! - `census` follows which values the objects of a resource hold, without scanning them again.
+//! - `census` counts which values the objects of a resource hold, such as the cluster IPs of Services, without scanning
+//!   all objects again.
 //! - `proxy` forwards to kubelets, through a node's tunnel if it has one. `resource_metrics` serves
 //!   `metrics.k8s.io` from their statistics.
 //! - `outbound` calls token issuers and the webhooks that kubeconfigs configure. `service_reference` finds the
@@ -28,14 +31,14 @@
 //! # Shortcuts
 //!
 //! A subresource may declare fields that its updates do not read (`Rules::partial_updates`).
-//! `registry/partial_update.rs` copies them as text, and in debug builds a lookup of one panics. The other
-//! shortcuts are in `apimachinery`: `patch/plain.rs`, and `created.rs` and `status.rs` in `managed_fields`. A
+//! `registry/partial_update.rs` copies these fields as text, and in debug builds a lookup of such a field panics. The
+//! other shortcuts are in `apimachinery`: `patch/plain.rs`, and `created.rs` and `status.rs` in `managed_fields`. A
 //! webhook or policy whose rules may match the request always gets whole objects.
 //!
 //! # Add an admission plugin
 //!
 //! 1. Write a function `fn(&Context, &mut AdmissionRequest) -> Result<(), Status>` in `admission`. It reads a
-//!    namespace only through `namespaces::of`, for which a missing one is an error.
+//!    namespace only through `namespaces::of`, which fails if the namespace is missing.
 //! 2. Add its row to `MUTATING` or `VALIDATING` in `admission/mod.rs`, in upstream's order, its name to
 //!    `admission/plugins.rs`, and any settings to `configuration_file.rs`.
 //!
@@ -129,7 +132,7 @@ pub mod wire {
 pub mod server_certificates {
     use ::outbound::Trust;
 
-    /// TLS settings that trust the CAs of a PEM bundle or, without one, any server.
+    /// Returns TLS client settings that trust the CAs in the PEM `bundle`. With `None`, they trust any server.
     pub fn checked_by(bundle: Option<&[u8]>) -> anyhow::Result<rustls::ClientConfig> {
         Ok(bundle.map_or(Trust::Anybody, |pem| Trust::Bundle(pem.to_vec())).tls_config()?)
     }
@@ -158,7 +161,8 @@ use crate::security::keys::Keys;
 use crate::server::Server;
 use crate::tasks::Tasks;
 
-/// In-process access to the server: no TLS, no HTTP framing.
+/// A handle to the API server for the program that embeds it. Requests through the handle need no TLS and no HTTP
+/// framing.
 #[derive(Clone)]
 pub struct Handle {
     server: Arc<Server>,
@@ -166,17 +170,18 @@ pub struct Handle {
     serving: Arc<Renewable>,
     keys: Keys,
     admitting: watch::Sender<Admitting>,
-    /// What a deleted `extension-apiserver-authentication` is restored with.
+    /// The data with which the ConfigMap `extension-apiserver-authentication` is recreated if it is deleted.
     extension_data: Arc<arc_swap::ArcSwap<serde_json::Map<String, serde_json::Value>>>,
 }
 
 impl Handle {
-    /// Handles a request from an authenticated component.
+    /// Handles an in-process request as `user`, who counts as authenticated already.
     pub async fn call(&self, request: Request<Body>, user: UserInfo) -> Response<Body> {
         self.call_boxed(request, user).await
     }
 
-    /// Boxed for the reason given at [`spawn_request_tasks`].
+    /// The body of [`Handle::call`]. The future is boxed so that it is compiled in this crate; see
+    /// [`spawn_request_tasks`].
     #[inline(never)]
     fn call_boxed(&self, request: Request<Body>, user: UserInfo) -> BoxFuture<'_, Response<Body>> {
         Box::pin(filters::handle(&self.server, request, Caller::Known(user)))
@@ -187,7 +192,7 @@ impl Handle {
         self.server.registry.list_watch(wanted)
     }
 
-    /// Whether `/readyz` would succeed, if the store is healthy.
+    /// Whether `/readyz` would succeed, assuming that the store is healthy.
     pub fn is_ready(&self) -> bool {
         discovery::health::ready(&self.server)
     }
@@ -200,12 +205,12 @@ impl Handle {
         self.server.registry.cache.wait_for(1, Duration::MAX).await;
     }
 
-    /// Notified after large deallocations, so that the allocator can return memory to the kernel.
+    /// Returns a `Notify` that fires after large deallocations, so that the allocator can return memory to the kernel.
     pub fn freed(&self) -> Arc<tokio::sync::Notify> {
         self.server.registry.cache.freed()
     }
 
-    /// Replaces one of the server's certificates, PEM with its key, for new connections.
+    /// Replaces one of the server's certificates for new connections. `chain` and `key` are PEM.
     pub fn renew(&self, certificate: Certificate, chain: &[u8], key: &[u8]) -> anyhow::Result<()> {
         let renewable = match certificate {
             Certificate::Serving => Some(&self.serving),
@@ -222,8 +227,8 @@ impl Handle {
             .send_modify(|admitting| Arc::make_mut(&mut admitting.tls).cert_resolver = certificates);
     }
 
-    /// Takes the certificates, CAs, service account keys and static tokens from `config`, and ignores the rest of it.
-    /// Closes the connections of clients that may no longer be trusted.
+    /// Reloads the certificates, CAs, service account keys and static tokens from `config`, and ignores its other
+    /// fields. Closes the connections of clients that may no longer be trusted.
     pub async fn reload_keys(&self, config: &Config) -> anyhow::Result<()> {
         let security = &security::Config { clock: config.clock.clone(), ..config.security.clone() };
         self.keys.replace(&Keys::new(security, &self.server.metrics.families)?);
@@ -232,6 +237,7 @@ impl Handle {
             Arc::make_mut(&mut admitting.tls).alpn_protocols.clone_from(&current.tls.alpn_protocols);
             *current = admitting;
         });
+
         self.renew(Certificate::Serving, &config.tls_certificate, &config.tls_key)?;
         if let (Some(chain), Some(key)) = (&config.kubelet.certificate, &config.kubelet.key) {
             self.renew(Certificate::KubeletClient, chain, key)?;
@@ -240,11 +246,13 @@ impl Handle {
         if let (Some(chain), Some(key)) = (&security.proxy_client_certificate, &security.proxy_client_key) {
             self.renew(Certificate::ProxyClient, chain, key)?;
         }
+
         self.extension_data.store(Arc::new(security::extension_authentication(security)));
         reload::publish_cas(&self.server.registry, security).await
     }
 
-    /// Tells which administrators' certificates are in use. Unlike the handle, a route may own it.
+    /// Returns a view of which administrators' certificates are in use. Unlike a `Handle`, the view does not keep the
+    /// server alive, so a route handler may own it.
     pub fn seen_administrators(&self) -> authentication::trust::SeenAdministrators {
         authentication::trust::SeenAdministrators(self.keys.trust.clone())
     }
@@ -254,17 +262,18 @@ impl Handle {
         self.server.encrypted.as_ref()
     }
 
-    /// Serves an additional path, subject to authorization.
+    /// Serves the non-Kubernetes `path` with the handler `extension`. Requests for the path are authorized as usual.
     pub fn extend(&self, path: &'static str, extension: server::Extension) {
         self.server.extensions.write().insert(path, Arc::new(extension));
     }
 
-    /// As [`Handle::extend`], for a handler that needs the query or the user.
+    /// Like [`Handle::extend`], for a handler that needs the request's query or user.
     pub fn add_reader(&self, path: &'static str, reader: server::Reader) {
         self.server.readers.write().insert(path, Arc::new(reader));
     }
 
-    /// As [`Handle::extend`], for long-running requests to `root` and all paths below it, with streamed bodies.
+    /// Like [`Handle::extend`], for long-running requests with streamed bodies. `handler` serves `root` and all paths
+    /// below it.
     pub fn add_streaming(&self, root: &'static str, handler: StreamingHandler) {
         self.server.streaming_handlers.write().insert(root, Arc::new(handler));
     }
@@ -276,13 +285,15 @@ impl Handle {
             .send_modify(|admitting| Arc::make_mut(&mut admitting.tls).alpn_protocols.push(name.into()));
     }
 
-    /// Acts for the holder of a chain that [`server::Asked::identifying_certificates`] has returned.
+    /// Returns a client that calls this server as the holder of a client certificate. `certificates` must be a chain
+    /// that [`server::Asked::identifying_certificates`] has returned.
     pub fn delegate(&self, certificates: Arc<[Vec<u8>]>) -> Delegate {
         Delegate::new(self.server.clone(), certificates)
     }
 
-    /// Tells `observer` of each write that this server stores. It must not wait, and must not put on a disk in the
-    /// clear what [`Committed::is_encrypted`] marks. Only the first observer is taken.
+    /// Calls `observer` for each write that this server stores. The observer must not block. If a write has
+    /// [`Committed::is_encrypted`] set, the observer must not put its data on a disk unencrypted. Only the first
+    /// observer is registered; later calls do nothing.
     pub fn observe_writes(&self, observer: impl Fn(Committed) + Send + Sync + 'static) {
         let encrypted = self.server.encrypted.clone();
         let _ = self.server.registry.observer.set(Arc::new(move |write: Committed| {
@@ -291,7 +302,7 @@ impl Handle {
         }));
     }
 
-    /// A function that counts the clients' open connections. It does not keep the server alive.
+    /// Returns a function that counts the clients' open connections. The function does not keep the server alive.
     pub fn connection_counter(&self) -> impl Fn() -> u64 + Send + Sync + use<> {
         let server = Arc::downgrade(&self.server);
         move || server.upgrade().map_or(0, |server| server.metrics.connections())
@@ -302,17 +313,19 @@ impl Handle {
         self.server.metric_sources.write().push(source);
     }
 
-    /// Lets nobody post to a path but the user of one of the server's own tokens, whatever the authorizers allow.
+    /// Allows a POST to `path` only with the server's own token for `user`. Everybody else is refused, whatever the
+    /// authorizers allow.
     pub fn reserve(&self, path: &'static str, user: &'static str) {
         self.server.reserved.write().insert(path, user);
     }
 
-    /// Lets nodes open tunnels at [`tunnel::PATH`], subject to authorization, and reaches their kubelets through them.
+    /// Lets nodes open tunnels at [`tunnel::PATH`], subject to authorization. The server then reaches a node's kubelet
+    /// through that node's tunnel.
     pub fn accept_tunnels(&self) {
         self.server.kubelets.tunnels.get_or_init(Arc::default);
     }
 
-    /// Where the server listens.
+    /// The address on which the server listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -323,18 +336,21 @@ impl Handle {
     }
 }
 
-/// A server that listens but does not serve yet.
+/// An API server that has bound its port but serves no requests until [`Prepared::run`].
 pub struct Prepared {
     server: Arc<Server>,
     listener: TcpListener,
     tls: watch::Receiver<Admitting>,
     bootstrap: bootstrap::Bootstrap,
     live_servers: LiveServers,
+    /// How long a shutdown waits for each of open requests, streams to kubelets and audit events.
     grace: Duration,
+    /// How long the server goes on serving after its shutdown has begun and its readiness check fails.
     delay: Duration,
 }
 
-/// Sets up a server. All configuration errors are reported here.
+/// Builds a server and binds its port, without serving yet. Returns a handle to the server, and the server to run. All
+/// configuration errors are reported here.
 pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let serving = Renewable::new(&config.tls_certificate, &config.tls_key)
         .context("the serving certificate and key")?;
@@ -344,6 +360,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
         &metrics.families,
     )?;
     let (admitting, tls) = watch::channel(reload::admitting(&config, &serving, &keys)?);
+
     let wanted = SocketAddr::new(config.bind_address, config.secure_port);
     let listener = listen(wanted).with_context(|| format!("cannot listen on {wanted}"))?;
     let address = listener.local_addr()?;
@@ -369,6 +386,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
         Some(encrypted) => encrypted.clone(),
         None => config.store.clone(),
     };
+
     config
         .security
         .feature_gates
@@ -377,6 +395,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let (clock, event_ttl) = (config.clock.clone(), config.event_ttl);
     let registry = Registry::with_group_features(store, clock, served, group_features, event_ttl);
     registry.cache.read_past_from(config.store.clone());
+
     let kubelets = proxy::Kubelets::new(&config.kubelet)?;
     let proxy_client = &config.security;
     let identity =
@@ -388,6 +407,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
         None => None,
     };
     let server = Server::new(registry.clone(), metrics, kubelets, aggregator, &config, audit, encrypted);
+
     let access = Arc::new(Access(registry.clone()));
     let mut security = config.security.clone();
     security.group_features = group_features;
@@ -398,11 +418,13 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let (policy, bootstrap) =
         security::build_with_keys(security, keys.clone(), access.clone(), access, families, &tasks).await?;
     registry.policy.store(Some(Arc::new(policy)));
+
     let live_servers = LiveServers::new(config.store.clone(), config.security.advertise_address);
     let bootstrap = bootstrap
         .with_servers(live_servers.subscribe())
         .with_pod_groups(served.has_any_version("podgroups"))
         .with_device_taint_rules(served.has_any_version("devicetaintrules"));
+
     let extension_data = bootstrap.extension_data.clone();
     let handle = Handle { server: server.clone(), address, serving, keys, admitting, extension_data };
     let (grace, delay) = (config.shutdown_grace, config.shutdown_delay);
@@ -416,8 +438,8 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 
 /// Starts the watch cache and the listener.
 ///
-/// Not part of an `async fn`: those are compiled in the crate that awaits them, with all that they await. The whole path
-/// of a request would end up in the binary's crate, which is optimized for size.
+/// This is not an `async fn`, because an `async fn` is compiled in the crate that awaits it, together with everything
+/// that it awaits. The whole path of a request would end up in the binary's crate, which is optimized for size.
 #[inline(never)]
 fn spawn_request_tasks(
     server: &Arc<Server>,
@@ -440,6 +462,7 @@ impl Prepared {
         let ending = registry.ending.clone();
         let registry_after = registry.clone();
         let [caches, accepting] = spawn_request_tasks(&server, listener, tls, grace);
+
         let mut ready = bootstrap.ready();
         let starting = {
             let (registry, ending, server) = (registry.clone(), ending.clone(), server.clone());
@@ -449,7 +472,8 @@ impl Prepared {
                     () = ending.cancelled() => return,
                     _ = registry.cache.wait_for(1, Duration::MAX) => {}
                 }
-                let watching = {
+
+                let marking_started = {
                     let registry = registry.clone();
                     async move {
                         if ready.wait_for(|ready| *ready).await.is_ok() {
@@ -459,17 +483,19 @@ impl Prepared {
                 };
                 let access = Arc::new(Access(registry.clone()));
                 let clock = registry.clock.clone();
-                let mut local = registry.table.load().group_versions();
+
+                let mut local_versions = registry.table.load().group_versions();
                 if server.serves_resource_metrics {
                     let emulated = registry.table.load().emulated;
                     for version in resource_metrics::versions(emulated) {
-                        local.push((resource_metrics::GROUP.to_owned(), version.to_owned()));
+                        local_versions.push((resource_metrics::GROUP.to_owned(), version.to_owned()));
                     }
                 } else {
                     aggregation::withdraw_resource_metrics(&*access, &*access).await;
                 }
+
                 let aggregating =
-                    server.aggregator.keep(access.clone(), access, clock, local, ending.clone());
+                    server.aggregator.keep(access.clone(), access, clock, local_versions, ending.clone());
                 let clean_up = || discovery::leftovers::forget(&server);
                 let compacting = registry::compaction::run(registry.clone(), clean_up, ending.clone());
                 let type_checking = admission::policies::type_checking::run(registry.clone(), ending.clone());
@@ -479,18 +505,20 @@ impl Prepared {
                     bootstrap.run(ending.clone()),
                     definitions,
                     type_checking,
-                    watching,
+                    marking_started,
                     aggregating,
                     compacting
                 );
             })
         };
+
         shutdown.cancelled().await;
         // Fail readiness first, so that load balancers send requests to other servers.
         registry_after.begin_to_end();
         tokio::time::sleep(delay).await;
         ending.cancel();
-        let (a, b, c) = tokio::join!(accepting, starting, caches);
+
+        let (accepting, starting, caches) = tokio::join!(accepting, starting, caches);
         server.kubelets.tasks.close();
         if tokio::time::timeout(grace, server.kubelets.tasks.wait()).await.is_err() {
             tracing::info!("streams to kubelets are still open");
@@ -505,7 +533,8 @@ impl Prepared {
         if let Some(encrypted) = &server.encrypted {
             encrypted.end();
         }
-        a.and(b).and(c).context("a task of the API server crashed")?;
+
+        accepting.and(starting).and(caches).context("a task of the API server crashed")?;
         Ok(())
     }
 }

@@ -1,10 +1,10 @@
-//! kube-controller-manager: one module per controller. Each computes a plan from the informer caches; a thin layer
-//! around it reads keys from a work queue and executes the plan.
+//! Isopod's kube-controller-manager: Kubernetes' built-in controllers, with one module for each. A controller computes
+//! a plan from the informer caches. A thin layer around it reads keys from a work queue and executes the plan.
 //!
-//! The layers are `config`, `context` (what a controller is given), `support`, the controllers, and `manager`,
-//! which supervises them. `support::deletion` gives deletions their preconditions, and `support::pacing` spaces the
-//! syncs that visit many objects by their number. `podautoscaler::replicas` and `behavior` are the autoscaler's
-//! arithmetic, and `local_path` is the provisioner of the default storage class.
+//! The layers are `config`, `context` (what a controller is given), `support`, the controllers, and `manager`, which
+//! supervises them. `support::deletion` gives deletions their preconditions. `support::pacing` sets the pause between
+//! two syncs of an object by the number of objects that a sync visits. `podautoscaler::replicas` and `behavior` are the
+//! autoscaler's arithmetic, and `local_path` is the provisioner of the default storage class.
 //!
 //! # Add a controller
 //!
@@ -12,11 +12,11 @@
 //!    with `ctx.subscribe`, which ends with the controller, add keys to a `WorkQueue`, and let
 //!    `support::workers::run_workers` reconcile each key. `ttlafterfinished.rs` is a short example.
 //! 2. Keep the decision in a function from the informer caches to a plan, and test that. Kinds come from
-//!    `k8s-openapi`; one that it lacks is a struct with serde's traits and `kube::Resource`.
+//!    `k8s-openapi`; a kind that it lacks is a struct with serde's traits and `kube::Resource`.
 //! 3. Add a line to `CONTROLLERS` in `manager.rs`, by upstream's name. After an error or a panic `run` is called
 //!    again; after `Ok` it is not.
-//! 4. Send only requests that upstream's role for it allows, as the API server's `bootstrap/rbac.txt` has it. Many
-//!    roles allow updates but no patches. A controller of Isopod's own gets a role of its own.
+//! 4. Send only requests that upstream's RBAC role for the controller allows; the API server's `bootstrap/rbac.txt` has
+//!    the roles. Many roles allow updates but no patches. A controller that upstream lacks gets a new role.
 //!
 //! # Invariants
 //!

@@ -1,11 +1,11 @@
-//! The scheduler: finds a node for every pod that has none.
+//! Isopod's kube-scheduler: chooses a node for every pod that has none.
 //!
 //! [`schedule::schedule`] selects a node, and [`preemption::preempt`] selects victims if no node is feasible; both are
 //! pure. [`queue`] orders the pending pods; [`scheduler`] does the I/O.
 //!
-//! `pod` is what the scheduler reads of a pod, `cache` is what it knows of the cluster, and `plugins` filter and
-//! score. `groups` decides the outcome for a pod group (pure), and `scheduler/group_attempt` applies it. The writes
-//! for one pending pod are sent in order (`scheduler/writes`).
+//! `pod` has the fields that the scheduler reads of a pod, `cache` has the scheduler's view of the cluster, and
+//! `plugins` filter and score nodes. `groups` decides the outcome for a pod group (pure), and `scheduler/group_attempt`
+//! applies that outcome. The writes for one pending pod are sent in order (`scheduler/writes`).
 //!
 //! # Cached results
 //!
@@ -15,11 +15,12 @@
 //! `plugins/ranking` orders the nodes, so that a pod without inter-pod constraints is scheduled without visiting
 //! all of them, and required constraints are checked on the best nodes first.
 //!
-//! In `tests/integration`, `decisions` compares cached results with fresh ones, and `upstream` with upstream's.
+//! In `tests/integration`, `decisions` compares cached results with freshly computed results, and `upstream` compares
+//! them with the results of upstream's scheduler.
 //!
 //! # Invariants
 //!
-//! - A cached result equals a fresh one, and upstream's.
+//! - A cached result equals a freshly computed result, and the result of upstream's scheduler.
 //! - After a wait for extenders, volumes or devices, the node is checked again.
 
 #![forbid(unsafe_code)]
@@ -53,6 +54,7 @@ pub use scheduler::watch::{followed_resources, snapshot_of};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+/// The settings for [`run`]: a scheduler with one default profile. [`Configuration`] has all other settings.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The scheduler handles pods with this `spec.schedulerName`.
@@ -72,8 +74,8 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         .await
 }
 
-/// Schedules pods as configured until `shutdown`; with leader election, while holding the lease. Losing the lease is an
-/// error: the caller decides whether to start over.
+/// Schedules pods as `configuration` says until `shutdown`. With leader election, schedules only while it holds the
+/// lease. Losing the lease is an error: the caller decides whether to start over.
 pub async fn run_configured(
     mut configuration: Configuration,
     client: Client,
@@ -84,6 +86,7 @@ pub async fn run_configured(
         .feature_gates
         .activate(component::feature_gates::Component::Scheduler, &metrics.families)?;
     configuration.apply_feature_gates();
+
     let (serving, election) = (configuration.serving.take(), configuration.leader_election.take());
     let diagnostics = Diagnostics {
         families: metrics.families.clone(),
@@ -99,10 +102,12 @@ pub async fn run_configured(
             [("/metrics/resources", page)].into()
         },
     };
+
     let work = async {
         let Some(election) = election else {
             return scheduler::run(configuration, client.clone(), metrics.clone(), shutdown.clone()).await;
         };
+
         let lease = format!("{}/{}", election.namespace, election.name);
         metrics.leads(&election.name, false);
         let name = election.name.clone();
@@ -114,15 +119,18 @@ pub async fn run_configured(
                 *ended = scheduler::run(configuration, running, measured, leading).await;
             })
             .await;
+
         outcome?;
         anyhow::ensure!(!lost, "lost the lease {lease}");
         Ok(())
     };
+
     component::serve_beside("kube-scheduler", serving, client.clone(), diagnostics, shutdown.clone(), work)
         .await
 }
 
-/// The body of `/configz`.
+/// Returns the body of `/configz`: the configuration without the extenders' private keys. Takes the file out of
+/// `configuration`.
 fn configz(configuration: &mut Configuration, leader_elect: bool) -> Value {
     let profiles: Value = configuration.profiles.iter().map(|p| json!({"SchedulerName": p.name})).collect();
     let summary = json!({"LeaderElection": {"LeaderElect": leader_elect}, "Profiles": profiles});

@@ -1,4 +1,5 @@
-//! Programs that load one part of the system and print figures, and what they share. `scripts/bench/run` runs them.
+//! Benchmarks: programs that put one part of Isopod under load and print figures. This library has the code that they
+//! share. `scripts/bench/run` runs them.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]
@@ -13,6 +14,8 @@ use std::path::{Path, PathBuf};
 pub struct Scratch(PathBuf);
 
 impl Scratch {
+    /// Creates the directory, which is named after this process.
+    ///
     /// # Errors
     /// When the directory cannot be made.
     pub fn new() -> io::Result<Self> {

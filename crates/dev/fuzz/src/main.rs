@@ -1,6 +1,6 @@
-//! Feeds mutated inputs to every decoder to find panics, stack overflows, runaway time or memory, and values that do
-//! not round-trip. `cargo run --profile fuzz -p fuzz -- --seconds 600` runs each target for that long. Findings are
-//! saved in `target/fuzz`, and `--target NAME --input FILE` replays one.
+//! Isopod's fuzzer. It feeds mutated inputs to every decoder to find panics, stack overflows, runaway time or memory,
+//! and values that do not round-trip. `cargo run --profile fuzz -p fuzz -- --seconds 600` runs each target for that
+//! long. Findings are saved in `target/fuzz`, and `--target NAME --input FILE` replays a finding.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]
@@ -25,10 +25,12 @@ use nix::sys::resource::{Resource, setrlimit};
 use mutate::{Choices, mutate};
 use targets::{TARGETS, Target};
 
-/// Resource limits per input.
+/// The address space limit of the child process that runs the inputs, in bytes.
 const MEMORY_MAX: u64 = 4 << 30;
-const SLOW: Duration = Duration::from_secs(if cfg!(debug_assertions) { 10 } else { 2 });
-const HANGS: Duration = Duration::from_secs(30);
+/// An input that takes longer than this is a finding.
+const INPUT_TIME_MAX: Duration = Duration::from_secs(if cfg!(debug_assertions) { 10 } else { 2 });
+/// The child process counts as hung, and is killed, if it begins no new input for this long.
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of inputs kept for mutation.
 const CORPUS_MAX: usize = 2000;
 
@@ -63,6 +65,7 @@ fn main() -> Result<()> {
         let names: Vec<&str> = TARGETS.iter().map(|t| t.name).collect();
         bail!("no such target; there are {}", names.join(", "));
     }
+
     let seed =
         flags.seed.unwrap_or_else(|| SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |d| d.as_secs()));
     if let Some(input) = &flags.input {
@@ -73,12 +76,13 @@ fn main() -> Result<()> {
         return Ok(());
     }
     if let Some(record) = &flags.record {
-        return work(chosen[0], seed, Duration::from_secs(flags.seconds), record);
+        return run_inputs(chosen[0], seed, Duration::from_secs(flags.seconds), record);
     }
+
     std::fs::create_dir_all(&flags.out)?;
     let mut found = 0;
     for target in chosen {
-        found += watch(target, seed, Duration::from_secs(flags.seconds), &flags.out)?;
+        found += supervise(target, seed, Duration::from_secs(flags.seconds), &flags.out)?;
     }
     if found > 0 {
         bail!("{found} findings in {}", flags.out.display());
@@ -86,16 +90,19 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Runs inputs until the deadline or the first finding, which it prints to standard error.
-fn work(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()> {
+/// Runs mutated inputs in the child process until `time` is up. At the first finding, prints it to standard error and
+/// exits with 1. Each input is written to the file `record` before it runs.
+fn run_inputs(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()> {
     setrlimit(Resource::RLIMIT_AS, MEMORY_MAX, MEMORY_MAX)?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     let record = OpenOptions::new().write(true).open(record)?;
+
     let mut choices = Choices(seed);
     let mut corpus: Vec<Vec<u8>> =
         target.seeds.iter().map(|s| s.as_bytes().to_vec()).chain((target.more)()).collect();
     let mut seen = HashSet::new();
     let (since, mut runs) = (Instant::now(), 0u64);
+
     while since.elapsed() < time {
         let one = &corpus[choices.below(corpus.len())];
         let other = &corpus[choices.below(corpus.len())];
@@ -103,18 +110,20 @@ fn work(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()>
             Ok(run) if run < target.seeds.len() => target.seeds[run].as_bytes().to_vec(),
             _ => mutate(one, other, target.dictionary, &mut choices),
         };
-        note(&record, &input)?;
+
+        record_input(&record, &input)?;
         let start = Instant::now();
         let outcome = targets::run(target, &input);
         runs += 1;
         let outcome = match outcome {
-            Ok(_) if start.elapsed() > SLOW => Err(format!("takes {:?}", start.elapsed())),
+            Ok(_) if start.elapsed() > INPUT_TIME_MAX => Err(format!("takes {:?}", start.elapsed())),
             outcome => outcome,
         };
+
         match outcome {
             Ok(outcome) => {
                 // An input with a new outcome is a better seed.
-                if seen.insert(shape(&outcome)) {
+                if seen.insert(outcome_class(&outcome)) {
                     if corpus.len() < CORPUS_MAX {
                         corpus.push(input);
                     } else {
@@ -129,12 +138,13 @@ fn work(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()>
             }
         }
     }
+
     println!("{}: {runs} inputs, {} outcomes, none bad", target.name, seen.len());
     Ok(())
 }
 
-/// An outcome without input-specific details.
-fn shape(outcome: &str) -> u64 {
+/// Hashes an outcome without the details of its input (quoted text and digits), so that similar outcomes get one hash.
+fn outcome_class(outcome: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     let mut quoted = false;
     for c in outcome.chars().take(400) {
@@ -147,14 +157,15 @@ fn shape(outcome: &str) -> u64 {
     hasher.finish()
 }
 
-/// Records the input, so that the parent process can recover it after a crash.
-fn note(record: &File, input: &[u8]) -> Result<()> {
+/// Writes the input to the file `record`, so that the parent process can recover it after a crash.
+fn record_input(record: &File, input: &[u8]) -> Result<()> {
     let mut bytes = u32::try_from(input.len())?.to_le_bytes().to_vec();
     bytes.extend_from_slice(input);
     Ok(record.write_all_at(&bytes, 0)?)
 }
 
-fn noted(record: &Path) -> Result<Vec<u8>> {
+/// Reads the input that was last written to the file `record`.
+fn recorded_input(record: &Path) -> Result<Vec<u8>> {
     let bytes = std::fs::read(record)?;
     let Some((len, rest)) = bytes.split_first_chunk() else { return Ok(Vec::new()) };
     Ok(rest.get(..u32::from_le_bytes(*len) as usize).unwrap_or_default().to_vec())
@@ -162,7 +173,7 @@ fn noted(record: &Path) -> Result<Vec<u8>> {
 
 /// Runs a target in a child process, restarting it after each finding until the deadline. Returns the number of
 /// findings.
-fn watch(target: &Target, seed: u64, time: Duration, out: &Path) -> Result<u32> {
+fn supervise(target: &Target, seed: u64, time: Duration, out: &Path) -> Result<u32> {
     let (since, mut found) = (Instant::now(), 0);
     let record = out.join(format!(".{}", target.name));
     while found < 20 {
@@ -178,7 +189,8 @@ fn watch(target: &Target, seed: u64, time: Duration, out: &Path) -> Result<u32> 
         if ended.is_some_and(|status| status.success()) {
             break;
         }
-        let input = noted(&record)?;
+
+        let input = recorded_input(&record)?;
         let mut hasher = DefaultHasher::new();
         input.hash(&mut hasher);
         let path = out.join(format!("{}-{:016x}", target.name, hasher.finish()));
@@ -188,16 +200,18 @@ fn watch(target: &Target, seed: u64, time: Duration, out: &Path) -> Result<u32> 
             Some(status) => status.signal().map_or("fails".to_owned(), |n| format!("dies of signal {n}")),
         };
         eprintln!("{}: {how}: {}", target.name, path.display());
+
         found += 1;
         if since.elapsed() >= time {
             break;
         }
     }
+
     std::fs::remove_file(&record)?;
     Ok(found)
 }
 
-/// The exit status; `None` if an input timed out.
+/// Waits for the child process, and returns its exit status; `None` if the child hung on an input and was killed.
 fn wait(child: &mut std::process::Child, record: &Path) -> Result<Option<ExitStatus>> {
     loop {
         if let Some(status) = child.try_wait()? {
@@ -205,7 +219,7 @@ fn wait(child: &mut std::process::Child, record: &Path) -> Result<Option<ExitSta
         }
         std::thread::sleep(Duration::from_millis(50));
         let idle = std::fs::metadata(record)?.modified()?.elapsed().unwrap_or_default();
-        if idle > HANGS {
+        if idle > HANG_TIMEOUT {
             child.kill()?;
             child.wait()?;
             return Ok(None);
@@ -241,8 +255,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("record");
         let file = File::create(&path).unwrap();
-        note(&file, b"longer").unwrap();
-        note(&file, b"ab").unwrap();
-        assert_eq!(noted(&path).unwrap(), b"ab");
+        record_input(&file, b"longer").unwrap();
+        record_input(&file, b"ab").unwrap();
+        assert_eq!(recorded_input(&path).unwrap(), b"ab");
     }
 }

@@ -1,5 +1,6 @@
-//! What a test needs of its machine. A test whose prerequisite is missing is skipped with a notice, which
-//! `scripts/test/report` counts. With `ISOPOD_SYSTEM_TESTS=required`, as in CI, it fails instead.
+//! Checks whether the machine has what a test needs, such as root or a program. A test whose prerequisite is missing is
+//! skipped with a notice, which `scripts/test/report` counts. With `ISOPOD_SYSTEM_TESTS=required`, as in CI, the test
+//! fails instead.
 //!
 //! ```no_run
 //! if !(prerequisites::root() && prerequisites::program("nft")) {
@@ -15,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 const CAP_NET_ADMIN: u64 = 1 << 12;
 const CAP_SYS_ADMIN: u64 = 1 << 21;
 
-/// Whether the developer has opted out of the tests with real containers.
+/// Whether the developer has opted out of the tests with real containers, by `ISOPOD_SYSTEM_TESTS=off`.
 pub fn opted_out() -> bool {
     mode_is("off")
 }
@@ -24,13 +25,15 @@ fn mode_is(mode: &str) -> bool {
     std::env::var("ISOPOD_SYSTEM_TESTS").is_ok_and(|value| value == mode)
 }
 
-/// Whether the test runs as a root user who may make mounts, namespaces and networks.
+/// Whether the test runs as a root user who may make mounts, namespaces and networks. If not, also reports the test as
+/// skipped, as [`missing`] does.
 #[must_use]
 #[track_caller]
 pub fn root() -> bool {
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    // Capabilities do not show every restriction, so `scripts/test/run-tests` tries the operations, once for all tests.
+    // Capabilities do not show every restriction, so `scripts/test/run-tests` tries the operations once for all tests,
+    // and names the failed ones in this variable.
     let tried = std::env::var("ISOPOD_MACHINE_LACKS").unwrap_or_default();
 
     let lack = if !is_root {
@@ -47,7 +50,8 @@ pub fn root() -> bool {
     false
 }
 
-/// Judges the text of `/proc/PID/status`.
+/// Whether `status`, the text of `/proc/PID/status`, shows the effective capabilities `CAP_NET_ADMIN` and
+/// `CAP_SYS_ADMIN`.
 fn is_privileged(status: &str) -> bool {
     let needed = CAP_NET_ADMIN | CAP_SYS_ADMIN;
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
@@ -56,7 +60,7 @@ fn is_privileged(status: &str) -> bool {
         .is_some_and(|mask| mask & needed == needed)
 }
 
-/// Whether a program is installed.
+/// Whether the program `name` is installed. If not, also reports the test as skipped, as [`missing`] does.
 #[must_use]
 #[track_caller]
 pub fn program(name: &str) -> bool {
@@ -71,7 +75,8 @@ fn is_installed(name: &str) -> bool {
     search_path::find(name).or_else(|| search_path::find_in(name, ["/usr/sbin", "/sbin"])).is_some()
 }
 
-/// Reports that the test is skipped for the lack of something; the test must then end. Panics if all tests are required.
+/// Reports that the test is skipped because the machine lacks `what`; the test must then return. Panics instead with
+/// `ISOPOD_SYSTEM_TESTS=required`.
 #[track_caller]
 pub fn missing(what: &str) {
     fail_or_skip(what, !mode_is("required"));
@@ -83,12 +88,14 @@ fn fail_or_skip(what: &str, may_skip: bool) {
     report(&format!("it needs {what}"));
 }
 
-/// Reports that a test leaves out what this kernel cannot do. That is never a failure, since no package would help.
+/// Reports that a test skips some checks because this kernel lacks `feature`. This never fails the test, since no
+/// package would help.
 pub fn kernel_lacks(feature: &str) {
     report(&format!("this kernel lacks {feature}"));
 }
 
-/// Unlike `eprintln!`, this is shown for a test that passes.
+/// Prints the notice that the current test is skipped. It writes to standard error directly, because the test harness
+/// hides the `eprintln!` of a test that passes.
 fn report(why: &str) {
     let thread = std::thread::current();
     let _ = writeln!(std::io::stderr(), "SKIPPED in {}: {why}", thread.name().unwrap_or("a test"));

@@ -1,11 +1,13 @@
-//! One seed of the control plane's simulation: the real API servers, controllers and scheduler in one thread, with
-//! simulated time, randomness, store, network, kubelets and users.
+//! A deterministic simulation of the control plane under faults. Each run follows from one seed. The real API servers,
+//! controllers and scheduler run in one thread, with simulated time, randomness, store, network, kubelets and users.
 //!
-//! `scenario` is the course of a run. `users`, `kubelet`, `operator` and `provisioner` act through `network`, which injects the
-//! `faults`, as `informers` and `store` do. The store shows every write to the `world`, which checks the `invariants`;
-//! `desired` says what must hold in the end. `os` makes it all follow from the seed.
+//! `scenario` is the course of a run. `users`, `kubelet`, `operator` and `provisioner` act through `network`.
+//! `network`, `informers` and `store` inject the `faults`. The store shows every write to the `world`, which checks the
+//! `invariants`; `desired` says what must hold in the end. `os` replaces the process's clock and randomness, so that
+//! everything follows from the seed.
 //!
-//! It does not cover leader election, autoscaling, quotas or preemption. It counts Events, but does not store them.
+//! The simulation does not cover leader election, autoscaling, quotas or preemption. It counts Events, but does not
+//! store them.
 //!
 //! # Invariants
 //!
@@ -50,7 +52,7 @@ fn main() -> anyhow::Result<()> {
     let Arguments { seed, trace, without } = Arguments::parse();
     os::seed(seed);
     os::limit_cpu()?;
-    // Components survive their panics, which would hide them.
+    // Components survive their own panics, so without this hook a panic would go unnoticed.
     std::panic::set_hook(Box::new(|panic| trace::fail(panic)));
     if trace {
         trace::enable()?;

@@ -1,4 +1,5 @@
-//! The one table of server certificates that every TLS client is tested against.
+//! A shared test for Isopod's TLS clients: one table of valid and invalid server certificates, against which [`check`]
+//! tests a client.
 
 // A failure here is the failure of the calling test.
 #![allow(clippy::unwrap_used)]
@@ -10,8 +11,9 @@ pub use certificates::SERVICE_NAME;
 use certificates::{CA, CASES, chain};
 pub use server::Server;
 
-/// Has `call` send a request to a server with each certificate, trusting [`Server::bundle`]. Panics unless exactly the
-/// servers with a valid certificate get the request. What the caller makes of the response does not matter.
+/// Tests a TLS client against a server with each certificate of the table. `call` must send one request to the server,
+/// trusting [`Server::bundle`]. Panics unless exactly the servers with a valid certificate get the request. The result
+/// of `call` is ignored.
 pub async fn check<T>(call: impl AsyncFn(&Server) -> T) {
     for (name, links, is_valid) in CASES {
         let server = Server::start(&chain(links));

@@ -1,1 +1,3 @@
-//! Gives the libraries the same features in the tests of every crate. `scripts/lint/unify-features` explains why.
+//! A crate without code, on which the tests of every crate depend. Its manifest turns on all library features that the
+//! workspace uses, so that the tests share one build of each library. `scripts/lint/unify-features` writes the
+//! manifest.

@@ -1,8 +1,8 @@
-//! cluster-dns: resolves the names of services and pods, and forwards all other queries.
+//! The cluster's DNS server: resolves the names of Services and pods, and forwards all other queries.
 //!
-//! [`index`] caches services and endpoints, [`zone`] answers from it (pure), [`server`] implements the protocol,
-//! [`forward`] queries the node's resolvers, [`clients`] decides who gets answers. [`following`] watches the nodes and the
-//! ConfigMaps, from which [`hosts`] and [`settings`] are made (both pure).
+//! [`index`] caches services and endpoints, [`zone`] answers from the index (pure), [`server`] implements the protocol,
+//! [`forward`] queries the node's resolvers, and [`clients`] decides who gets answers. [`following`] watches the nodes
+//! and the ConfigMaps, from which [`hosts`] and [`settings`] are made (both pure).
 //!
 //! `relayed` keeps the records of forwarded answers intact. `outage` reports when no resolver answers.
 
@@ -56,17 +56,21 @@ use crate::server::{Counts, Shared};
 pub use crate::settings::{CONFIG_MAP, CUSTOM_CONFIG_MAP, coredns_custom_problems};
 use crate::zone::Zone;
 
+/// The settings of the DNS server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Config {
-    /// UDP and TCP on each. Unspecified addresses answer from the address that the query was sent to.
+    /// The addresses to listen on, each for UDP and TCP. On an unspecified address such as `0.0.0.0`, a reply is sent
+    /// from the address that the query was sent to.
     pub listen: Vec<SocketAddr>,
     pub cluster_domain: String,
-    /// The resolvers for all other names; none: those of `resolv_conf`.
+    /// The resolvers for names outside the cluster. If the list is empty, the resolvers in the file `resolv_conf` are
+    /// used.
     pub upstreams: Vec<SocketAddr>,
     pub resolv_conf: PathBuf,
-    /// `/health`, `/ready` and `/metrics`.
+    /// The address at which `/health`, `/ready` and `/metrics` are served; `None` turns them off.
     pub http: Option<SocketAddr>,
-    /// If there are any, only clients in these ranges, the nodes and this machine get answers.
+    /// The address ranges whose clients get answers, besides the nodes and this machine. If the list is empty,
+    /// everybody gets answers.
     pub allow_from: Vec<IpNet>,
 }
 
@@ -120,20 +124,21 @@ impl Flags {
     }
 }
 
-/// Runs until `shutdown`. Names of the cluster are answered once the informers have synced; until then nothing is
-/// bound, so that no client gets NXDOMAIN for a name that exists.
+/// Serves DNS until `shutdown`. The DNS ports are bound only once the informers have synced, so that no client gets
+/// NXDOMAIN for a name that exists.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let index = Arc::new(RwLock::new(Index::avoiding(privsep::silent_nodes().into())));
     let services: Informer<Service> = client.informer();
     let slices: Informer<EndpointSlice> = client.informer();
     let namespaces: Informer<Namespace> = client.informer();
+
     let exists = |delta: &Delta| !matches!(delta, Delta::Deleted(_));
-    let to = index.clone();
-    services.subscribe(move |delta| to.write().apply_service(delta.object(), exists(delta)));
-    let to = index.clone();
-    slices.subscribe(move |delta| to.write().apply_slice(delta.object(), exists(delta)));
-    let to = index.clone();
-    namespaces.subscribe(move |delta| to.write().apply_namespace(delta.object(), exists(delta)));
+    let target = index.clone();
+    services.subscribe(move |delta| target.write().apply_service(delta.object(), exists(delta)));
+    let target = index.clone();
+    slices.subscribe(move |delta| target.write().apply_slice(delta.object(), exists(delta)));
+    let target = index.clone();
+    namespaces.subscribe(move |delta| target.write().apply_namespace(delta.object(), exists(delta)));
 
     let shared = Arc::new(shared(&config, index)?);
     let ready = Arc::new(AtomicBool::new(false));
@@ -143,6 +148,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         let handler = http::handler(shared.clone(), ready.clone());
         tasks.spawn(plain::serve(plain::bind(address).await?, handler, shutdown.clone()));
     }
+
     let synced = async {
         tokio::join!(services.synced(), slices.synced(), namespaces.synced());
         following.begin().await;
@@ -150,6 +156,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     if shutdown.run_until_cancelled(synced).await.is_none() {
         return Ok(());
     }
+
     let followed = shutdown.clone().run_until_cancelled_owned(following.run());
     tasks.spawn(async move { followed.await.unwrap_or_default() });
 
@@ -160,12 +167,14 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     serve(&config.listen, shared, &mut tasks, &shutdown).await?;
     privsep::serving();
     ready.store(true, Ordering::Relaxed);
+
     while let Some(ended) = tasks.join_next().await {
         ended.context("a task of cluster-dns panicked")?;
     }
     Ok(())
 }
 
+/// Builds the state that all of the server's tasks share.
 fn shared(config: &Config, index: Arc<RwLock<Index>>) -> anyhow::Result<Shared> {
     let domain = &config.cluster_domain;
     let upstreams = match config.upstreams.is_empty() {
@@ -184,7 +193,7 @@ fn shared(config: &Config, index: Arc<RwLock<Index>>) -> anyhow::Result<Shared> 
     })
 }
 
-/// Binds one port for both UDP and TCP.
+/// Binds the same port for UDP and TCP. Returns the bound address and both sockets.
 async fn bind(wanted: SocketAddr) -> anyhow::Result<(SocketAddr, udp::Socket, TcpListener)> {
     // The port that the kernel chooses for UDP may be in use for TCP.
     let mut retries = if wanted.port() == 0 { 20 } else { 0 };
@@ -201,7 +210,7 @@ async fn bind(wanted: SocketAddr) -> anyhow::Result<(SocketAddr, udp::Socket, Tc
     }
 }
 
-/// Binds and serves; returns the bound addresses.
+/// Binds each address in `listen`, and spawns its UDP and TCP servers on `tasks`. Returns the bound addresses.
 async fn serve(
     listen: &[SocketAddr],
     shared: Arc<Shared>,

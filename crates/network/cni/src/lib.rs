@@ -1,7 +1,8 @@
-//! The CNI plugins: the pod helper or `isopod`, started under a plugin's name with `CNI_COMMAND` set.
+//! Isopod's CNI plugins, which connect a pod to the pod network. They are not separate programs: the pod helper or
+//! `isopod` acts as a plugin when it is started under that plugin's name with `CNI_COMMAND` set.
 //!
-//! Each plugin is a module. `flannel` calls the others in its own process, `portmap` and `bandwidth` through
-//! `capabilities`. `leaks` frees the addresses of lost pods.
+//! Each plugin is a module. `flannel` calls the other plugins within its own process; it calls `portmap` and
+//! `bandwidth` through `capabilities`. `leaks` frees the addresses of lost pods.
 //!
 //! # Invariants
 //!
@@ -28,9 +29,10 @@ pub use protocol::{main, plugin_of_this_process};
 
 /// The plugin names that this binary implements.
 pub const PLUGINS: &[&str] = &["flannel", "bridge", "host-local", "portmap", "bandwidth", "loopback"];
-/// The first argument of this program when a plugin's script has started it. The second is the plugin's path.
+/// The first argument that this program gets when a plugin's launcher script starts it. The second argument is the
+/// plugin's path.
 pub const LAUNCHER_FLAG: &str = "--cni-plugin";
-/// A link in the plugins' directory to the `dataDir` of `flannel`.
+/// The path, within the CNI plugin directory, of a symbolic link to the `dataDir` of the plugin `flannel`.
 pub const STATE_LINK: &str = ".isopod/state";
 /// The name of the pod network.
 pub const NETWORK: &str = "cbr0";

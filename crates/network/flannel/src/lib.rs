@@ -1,13 +1,15 @@
-//! Flannel: a subnet lease per node through the Kubernetes API, VXLAN and host-gw between nodes, and the
-//! installation of the CNI plugins that connect pods.
+//! The pod network between nodes: Isopod's implementation of Flannel. It leases a subnet for each node through the
+//! Kubernetes API, routes between nodes by VXLAN or host-gw, and installs the CNI plugins that connect pods.
 //!
-//! `wireguard` is the encrypted backend, and `sites` chooses the way to nodes behind NAT (pure). `launchers` and
-//! `conflist` install the plugins in directories that other programs share, which `usual_paths` in the crate `node`
-//! chooses. `forwarding` polls, because its sysctls have no events.
+//! `wireguard` is the encrypted backend, and `sites` chooses how to reach nodes behind NAT (pure). `launchers` and
+//! `conflist` install the plugins in directories that other programs share; `usual_paths` in the crate `node` chooses
+//! these directories. `forwarding` polls the sysctls that forwarding depends on, because the kernel sends no events for
+//! them.
 //!
 //! # Invariants
 //!
-//! - A node's own network depends on no other node. The route to each node fails alone, in each IP family, and is retried.
+//! - A node's own network depends on no other node. If the route to one node fails in one IP family, that route is
+//!   retried, and no other route is affected.
 //! - Only `host_firewall` writes into other programs' firewall tables. It does so just before a chain's default action,
 //!   so the administrator's rules win.
 

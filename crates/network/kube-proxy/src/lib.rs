@@ -1,4 +1,5 @@
-//! kube-proxy: services and endpoints become nftables rules.
+//! Isopod's kube-proxy: turns Services and their endpoints into nftables rules on each node, so that the kernel
+//! forwards a Service's traffic to its pods.
 //!
 //! [`ruleset`] computes the rules (pure), [`table`] holds them, and [`proxier`] watches the API and applies them.
 

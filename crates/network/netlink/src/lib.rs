@@ -1,5 +1,5 @@
-//! Synchronous netlink: the sockets and message framing that the network components and the CNI plugins share, and
-//! clients for links, routes, connection tracking and nftables' sets.
+//! A synchronous client for the kernel's netlink interface: the sockets and message framing that the network components
+//! and the CNI plugins share, and clients for links, routes, connection tracking and nftables' sets.
 
 #![forbid(unsafe_code)]
 

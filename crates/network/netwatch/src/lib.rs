@@ -1,5 +1,5 @@
-//! Reports when another program changes the host's firewall, links or routes, so that a component can restore its
-//! state promptly. The kernel sends these events; nothing polls.
+//! Reports when another program changes the host's firewall, links or routes, so that a component can repair its
+//! own rules and routes promptly. The kernel sends these events; nothing polls.
 
 mod events;
 mod firewall;

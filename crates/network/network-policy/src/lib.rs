@@ -1,4 +1,4 @@
-//! NetworkPolicies become nftables rules on the node whose pods they select.
+//! Enforces NetworkPolicies: turns them into nftables rules on each node whose pods they select.
 //!
 //! [`model`] decodes policies, pods and namespaces; [`ruleset`] derives rules as data, object by object (both
 //! pure), using [`tiers`] for cluster-wide policies; [`controller`] watches and applies; [`explain`] reports which
@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! - A pod that the node cannot identify yet is treated as if a policy selected it.
-//! - While other nodes' pods are not loaded, a new connection whose verdict depends on them is denied.
+//! - While other nodes' pods are not loaded, a new connection is denied if allowing it would depend on those pods.
 
 #![forbid(unsafe_code)]
 

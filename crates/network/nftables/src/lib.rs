@@ -1,7 +1,8 @@
-//! nftables for components that derive rules from objects: each object's desired rules are data, and only
-//! differences are sent to the kernel. A [`Driver`] sends them, and restores a table that another program changes.
+//! Keeps an nftables table in sync for components that derive rules from API objects, such as kube-proxy. Each object's
+//! desired rules are data, and only differences are sent to the kernel. A [`Driver`] sends the differences, and repairs
+//! the table if another program changes it.
 //!
-//! It replaces the whole table at first, after a failure, and after such a change.
+//! The driver replaces the whole table on its first sync, after a failure, and after a change by another program.
 
 #![forbid(unsafe_code)]
 

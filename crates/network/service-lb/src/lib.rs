@@ -1,12 +1,14 @@
-//! Assigns node addresses, or addresses from pools, to services of type LoadBalancer. On each node,
-//! kube-proxy forwards traffic for such an address and port to the service.
+//! The built-in load balancer: assigns node addresses, or addresses from pools, to Services of type LoadBalancer. On
+//! each node, kube-proxy forwards traffic for such an address and port to the Service.
 //!
-//! [`plan`] and [`allocation`] decide (pure) from each service's [`request`], and [`ports`] knows who has which port.
-//! [`controller`] watches and writes. On the nodes, [`announce`] advertises the pool addresses, and [`spread`] applies the
-//! [`rules`] (pure) that pass their connections to other nodes. Which node answers for an address is decided by [`claim`]
-//! from a [`survey`] of its [`backends`] (all pure), in the thread of [`responder`].
-//! [`other_controller`] tells which services MetalLB or the like provides for (pure).
-//! [`Floating`] uses the same announcements for an address that the machine serves itself.
+//! [`plan`] and [`allocation`] assign the addresses (pure) from each Service's [`request`], and [`ports`] knows which
+//! Service has which port. [`controller`] watches and writes the Services. [`other_controller`] recognizes the Services
+//! that MetalLB or a similar controller provides for (pure).
+//!
+//! On the nodes, [`announce`] advertises the pool addresses, and [`spread`] applies the [`rules`] (pure) that pass
+//! connections to these addresses on to other nodes. [`claim`] decides which node answers for an address, from a
+//! [`survey`] of the address' [`backends`] (all pure), in the thread of [`responder`]. [`Floating`] uses the same
+//! announcements for an address that the machine serves itself.
 //!
 //! # Invariants
 //!
