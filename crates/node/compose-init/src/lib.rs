@@ -1,7 +1,8 @@
-//! Does inside the pods of `isopod compose` what Docker's engine does from outside. It brings its own loader and C
-//! library, so it runs in any image, also one without a shell.
+//! A helper program that runs inside the pods of `isopod compose`, and does there what Docker's engine does from
+//! outside a container, such as filling a new volume. It brings its own loader and C library, so it runs in any image,
+//! even an image without a shell.
 //!
-//! Stored pod templates hold its command lines. Each is a list of these steps:
+//! Stored pod templates hold the program's command lines. Each command line is a list of these steps:
 //!
 //! | step | effect |
 //! | --- | --- |
@@ -13,11 +14,11 @@
 //! | `idle` | waits for SIGTERM |
 //! | `gate PRELOAD PROGRAM ARGUMENT…` | waits for one byte of input, and becomes the program, with that `LD_PRELOAD` |
 //!
-//! It is a part of the pod helper. A node imports its image when a pod first needs it.
+//! The program is a part of the pod helper. A node imports the program's image when a pod first needs it.
 //!
 //! # Invariants
 //!
-//! - It deletes nothing but its own unfinished copy.
+//! - The program deletes nothing but its own unfinished copy.
 
 #![forbid(unsafe_code)]
 
@@ -34,29 +35,35 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 
-/// Nodes import the image only if they lack this name, so a change of the program needs a new tag.
+/// The name of the image that contains this program. Nodes import the image only if they lack this name, so a change of
+/// the program needs a new tag.
 pub const IMAGE: &str = "isopod.local/compose-init:1";
-/// The first image with the step `gate`. Services keep [`IMAGE`], because another name would restart them.
+/// The name of the first image whose program has the step `gate`. The pods of Compose services keep [`IMAGE`], because
+/// another image name would restart them.
 pub const GATE_IMAGE: &str = "isopod.local/compose-init:2";
-/// Where [`IMAGE`] has [`PROGRAM`], [`LOADER`] and the libraries.
+/// The directory in [`IMAGE`] that holds [`PROGRAM`], [`LOADER`] and the libraries.
 pub const DIRECTORY: &str = "/helper";
+/// The file name of this program in [`DIRECTORY`].
 pub const PROGRAM: &str = "compose-init";
+/// The file name of the dynamic loader in [`DIRECTORY`].
 pub const LOADER: &str = "ld.so";
 
-/// How long `gate` waits for its client.
+/// How long the step `gate` waits for a client to attach and send its first byte.
 const GATE_TIMEOUT_MILLISECONDS: u16 = 60_000;
 
-/// The command line for [`DIRECTORY`] or a copy of it.
+/// Returns the command line that runs this program with `steps`. `directory` is [`DIRECTORY`] or a copy of it.
 pub fn command(directory: &str, steps: &[&str]) -> Vec<String> {
     let start =
         [&format!("{directory}/{LOADER}"), "--library-path", directory, &format!("{directory}/{PROGRAM}")];
     start.iter().chain(steps).map(|word| (*word).to_owned()).collect()
 }
 
+/// Whether this process was started under the name [`PROGRAM`].
 pub fn is_this_process() -> bool {
     std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with(PROGRAM))
 }
 
+/// Runs the steps in the process's arguments in order, and stops at the first step that fails.
 pub fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -74,7 +81,7 @@ pub fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs the first step, and returns the others.
+/// Runs the first step in `steps`, and returns the remaining arguments.
 fn run_step<'a>(steps: &'a [&'a str]) -> io::Result<&'a [&'a str]> {
     let number = |text: &str| text.parse::<u32>().map_err(io::Error::other);
     match steps {
@@ -99,11 +106,12 @@ fn run_step<'a>(steps: &'a [&'a str]) -> io::Result<&'a [&'a str]> {
     }
 }
 
+/// Waits for one byte on standard input, by which a client shows that it has attached.
 fn wait_for_client() -> io::Result<()> {
     let input = io::stdin();
     let is_readable =
         poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], GATE_TIMEOUT_MILLISECONDS)? > 0;
-    // Without a buffer, because the rest of the input is the program's.
+    // Read without a buffer, because the rest of the input belongs to the program that runs next.
     if !is_readable || nix::unistd::read(&input, &mut [0])? == 0 {
         return Err(io::Error::other("no client has attached"));
     }
@@ -113,7 +121,8 @@ fn wait_for_client() -> io::Result<()> {
     Ok(())
 }
 
-/// Fails with a shell's exit codes.
+/// Replaces this process with `program`, setting `LD_PRELOAD` unless `preload` is empty. If that fails, exits as a
+/// shell would: with 127 if the program is missing, and otherwise with 126.
 fn run_in_place(program: &str, arguments: &[&str], preload: &str) -> ! {
     let variables = (!preload.is_empty()).then_some(("LD_PRELOAD", preload));
     let error = Command::new(program).args(arguments).envs(variables).exec();
@@ -121,7 +130,9 @@ fn run_in_place(program: &str, arguments: &[&str], preload: &str) -> ! {
     std::process::exit(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }
 
-/// The main process is the first whose parent is outside the namespace. A shared namespace has the sandbox before it.
+/// Sends `signal` to the container's main process, and waits until that process ends. The main process is the first
+/// one, from `lowest_pid` on, whose parent is outside the PID namespace. `lowest_pid` serves to skip the sandbox
+/// process, which comes first in a shared namespace.
 fn stop(signal: Signal, lowest_pid: u32) -> io::Result<()> {
     let has_outside_parent = |pid: &u32| {
         fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("\nPPid:\t0\n"))

@@ -1,4 +1,5 @@
-//! Carries the program `pod-helper` inside Isopod's binary, and installs it on a node.
+//! Embeds the program `pod-helper` (containerd's shim and the CNI plugins) in Isopod's binary, and installs it on a
+//! node.
 
 #![forbid(unsafe_code)]
 
@@ -17,15 +18,16 @@ use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-/// The executable file. Like Isopod, it needs the C library of the host.
+/// The bytes of the `pod-helper` executable. Like Isopod, it needs the C library of the host.
 pub static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pod-helper"));
 const MODE: u32 = 0o755;
-/// How long to wait for a new file to become executable.
+/// How long to retry running a newly written file while that fails with "text file busy".
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Installs the program in the first of `directories` where it runs, and returns its path.
+/// Installs `pod-helper` in the first of `directories` in which it can run, and returns the program's path.
 ///
-/// An identical file is left alone. Any other is replaced atomically, and its running processes are not disturbed.
+/// An identical file is left alone. A different file is replaced atomically, and its running processes are not
+/// disturbed.
 pub fn install(directories: &[PathBuf]) -> io::Result<PathBuf> {
     let mut failures = Vec::new();
     for directory in directories {
@@ -51,12 +53,14 @@ fn install_in(directory: &Path) -> io::Result<PathBuf> {
     Ok(program)
 }
 
+/// Whether the file at `program` already has the embedded program's bytes and mode.
 fn is_current(program: &Path) -> bool {
     program.symlink_metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o7777 == MODE)
         && fs::read(program).is_ok_and(|present| present == PROGRAM)
 }
 
-/// Runs the program once, since a security policy may forbid programs that no package has installed.
+/// Checks that the installed program can run, by running it once. A security policy may forbid programs that no package
+/// has installed.
 fn check_runs(program: &Path) -> io::Result<()> {
     let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {

@@ -1,8 +1,9 @@
-//! Takes images that are in no registry to every node, through the API.
+//! Distributes container images that are in no registry to every node, through the API server, for `isopod images`.
 //!
 //! A command reads an [`Archive`], sends each node the blobs that it lacks, and then binds the image's name to its
-//! digests in the servers' [`Catalog`]. Before a container is created, its [`Node`] looks the name up there. If it has
-//! another image by that name, or none, it fetches the blobs of the right one from another node, through a server.
+//! digests in the servers' [`Catalog`]. Before a container is created, its [`Node`] looks the image's name up in the
+//! catalog. If the node has a different image by that name, or none, it fetches the blobs of the right image from
+//! another node, through a server.
 //!
 //! Only administrators may write the catalog, and servers pass on only the blobs that it lists. Nodes check each blob
 //! against its digest, so they need not trust each other.

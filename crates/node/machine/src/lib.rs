@@ -1,7 +1,9 @@
-//! What a server or an agent assumes of its machine, and what it does when that stops being true.
+//! Records what a server or an agent assumes of its machine, such as its addresses, MTU and host name, and handles
+//! changes of these assumptions.
 //!
-//! [`assume`] compares the machine with the stored [`Assumptions`] and returns those to run with. [`prepare`] makes the
-//! machine fit them, and [`changed`] completes when the components have to start again with others.
+//! [`assume`] compares the machine with the stored [`Assumptions`] and returns the assumptions to run with. [`prepare`]
+//! makes the machine fit them, and [`changed`] completes when the components have to restart with different
+//! assumptions.
 //!
 //! `facts` reads the kernel, and `choice` and `decision` make the comparison (both pure). `preparation` adds a
 //! stand-in address where there is no network, and `watch` repeats the comparison on the kernel's events. After a
@@ -27,20 +29,22 @@ use facts::{Facts, Family};
 pub use preparation::{cleanup, has_stand_in_interface, prepare};
 pub use watch::changed;
 
-/// The assumptions for a start. Changes nothing. An error says why there can be no start, and what to do.
+/// Returns the assumptions with which a server or agent should start, from the stored assumptions and the machine's
+/// present state. Changes nothing. An error says why a start is impossible, and what to do.
 pub fn assume(config: &Config) -> Result<Assumptions> {
     let earlier = Assumptions::load(&config.file)?.unwrap_or_default();
     decision::decide(config, &Facts::read()?, &earlier)
 }
 
-/// The machine's address for a program that keeps no record, preferring IPv4.
+/// Chooses the machine's IP address, preferring IPv4. This is for programs that store no [`Assumptions`].
 pub fn default_address() -> Result<IpAddr> {
     let facts = Facts::read()?;
     let found = Family::ALL.into_iter().find_map(|family| choice::first_choice(&facts, family));
     Ok(found.context("no interface has an address")?.ip())
 }
 
-/// Whether the node's primary address is on an interface whose link is up now. It is not while the switch reboots.
+/// Whether the node's primary address is on an interface whose link is up now. False, for example, while the network
+/// switch reboots.
 pub fn has_link(assumed: &Assumptions) -> Result<bool> {
     Ok(decision::has_link(&Facts::read()?, assumed))
 }

@@ -28,13 +28,16 @@ pub struct RunConfig {
 enum Content {
     Directory,
     Bytes(Vec<u8>),
+    /// A file of this machine, which is read when the image is written.
     Host(PathBuf),
     Link(PathBuf),
 }
 
+/// A file, directory or symbolic link in the image.
 #[derive(Clone, Debug)]
 struct Entry {
     mode: u32,
+    /// The user ID and the group ID.
     owner: (u32, u32),
     content: Content,
 }
@@ -51,6 +54,7 @@ impl Image {
         Image { config, entries: BTreeMap::new() }
     }
 
+    /// Adds an entry to the image, and any parent directories that the image lacks.
     fn put(&mut self, path: &Path, mode: u32, owner: (u32, u32), content: Content) {
         let path = path.strip_prefix("/").unwrap_or(path).to_owned();
         let mut parent = path.parent();
@@ -65,22 +69,25 @@ impl Image {
         self.entries.insert(path, Entry { mode, owner, content });
     }
 
+    /// Adds a directory to the image. `owner` is its user ID and group ID.
     pub fn directory(&mut self, path: impl AsRef<Path>, mode: u32, owner: (u32, u32)) -> &mut Image {
         self.put(path.as_ref(), mode, owner, Content::Directory);
         self
     }
 
+    /// Adds a file with the contents `bytes` to the image. Root owns the file.
     pub fn file(&mut self, path: impl AsRef<Path>, mode: u32, bytes: impl Into<Vec<u8>>) -> &mut Image {
         self.put(path.as_ref(), mode, (0, 0), Content::Bytes(bytes.into()));
         self
     }
 
+    /// Adds a symbolic link from `path` to `target` to the image.
     pub fn link(&mut self, path: impl AsRef<Path>, target: impl Into<PathBuf>) -> &mut Image {
         self.put(path.as_ref(), 0o777, (0, 0), Content::Link(target.into()));
         self
     }
 
-    /// Copies a file of this machine to `to`.
+    /// Copies the file `from` of this machine to the path `to` in the image.
     pub fn copy(&mut self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<&mut Image> {
         let from = from.as_ref();
         let mode =
@@ -94,7 +101,8 @@ impl Image {
         Ok(self)
     }
 
-    /// Copies a directory of this machine, links as links.
+    /// Copies the directory tree `from` of this machine to the path `to` in the image. Symbolic links are copied as
+    /// links.
     pub fn copy_tree(&mut self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<&mut Image> {
         let (from, to) = (from.as_ref(), to.as_ref());
         let meta = std::fs::symlink_metadata(from).with_context(|| format!("read {}", from.display()))?;
@@ -112,7 +120,7 @@ impl Image {
         Ok(self)
     }
 
-    /// Copies a program of this machine to the same path, with every shared library it loads.
+    /// Copies a program of this machine to the same path in the image, with every shared library that it loads.
     pub fn program(&mut self, path: impl AsRef<Path>) -> Result<&mut Image> {
         let path = path.as_ref();
         self.copy(path, path)?;
@@ -122,29 +130,33 @@ impl Image {
         Ok(self)
     }
 
-    /// Writes the archive. `name` is the full reference, such as `isopod.local/nginx:1`.
+    /// Writes the image to `out` as a `docker save` archive. `name` is the full reference, such as
+    /// `isopod.local/nginx:1`.
     pub fn write(&self, name: &str, out: impl Write) -> Result<()> {
         let layer = self.layer()?;
         let diff_id = format!("{:x}", Sha256::digest(&layer));
-        let c = &self.config;
+
+        let run = &self.config;
         let ports: BTreeMap<&str, serde_json::Value> =
-            c.exposed_ports.iter().map(|p| (p.as_str(), json!({}))).collect();
+            run.exposed_ports.iter().map(|p| (p.as_str(), json!({}))).collect();
         let config = serde_json::to_vec(&json!({
             "architecture": architecture(),
             "os": "linux",
             "created": "1970-01-01T00:00:00Z",
             "config": {
-                "Entrypoint": c.entrypoint, "Cmd": c.command, "Env": c.env, "WorkingDir": c.working_dir,
-                "User": c.user, "ExposedPorts": ports,
+                "Entrypoint": run.entrypoint, "Cmd": run.command, "Env": run.env, "WorkingDir": run.working_dir,
+                "User": run.user, "ExposedPorts": ports,
             },
             "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{diff_id}")]},
             "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "isopod"}],
         }))?;
+
         let config_name = format!("{:x}.json", Sha256::digest(&config));
         let layer_name = format!("{diff_id}/layer.tar");
         let manifest = serde_json::to_vec(
             &json!([{"Config": config_name, "RepoTags": [name], "Layers": [layer_name]}]),
         )?;
+
         let mut archive = tar::Builder::new(out);
         for (name, bytes) in
             [(&layer_name, &layer), (&config_name, &config), (&"manifest.json".into(), &manifest)]
@@ -158,6 +170,7 @@ impl Image {
         Ok(())
     }
 
+    /// Returns the image's only layer, as an uncompressed tar archive.
     fn layer(&self) -> Result<Vec<u8>> {
         let mut layer = tar::Builder::new(Vec::new());
         for (path, entry) in &self.entries {
@@ -166,6 +179,7 @@ impl Image {
             header.set_uid(entry.owner.0.into());
             header.set_gid(entry.owner.1.into());
             header.set_size(0);
+
             match &entry.content {
                 Content::Directory => {
                     header.set_entry_type(tar::EntryType::Directory);
@@ -199,7 +213,8 @@ pub fn architecture() -> &'static str {
     }
 }
 
-/// The libraries the dynamic loader would load for `program`, and the loader; none for static programs.
+/// Returns the paths of the shared libraries that `program` needs, including the dynamic loader. The set is empty for a
+/// static program.
 pub fn shared_libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
     let output = Command::new("ldd").arg(program).output().context("run ldd")?;
     let text = String::from_utf8_lossy(&output.stdout);

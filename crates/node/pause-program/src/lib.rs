@@ -1,10 +1,12 @@
-//! A program that only waits, holding a pod's namespaces. Isopod puts it in the sandbox image. The shim recognizes it
-//! by its bytes, and confines it to the system calls that it makes.
+//! The `pause` program of pod sandboxes, as machine code. The program only waits, and so keeps a pod's namespaces
+//! alive. Isopod puts it in the sandbox image. The shim recognizes it by its bytes, and confines it to the system calls
+//! that it makes.
 
 #![forbid(unsafe_code)]
 
-/// x86-64: ignore SIGCHLD, so that the kernel reaps what is re-parented to process 1 of a shared namespace; then
-/// pause for ever. As process 1 it is stopped by SIGKILL, which is what runtimes send to sandboxes.
+/// The program's machine code for x86-64. It ignores SIGCHLD, so that the kernel reaps the orphans that are re-parented
+/// to process 1 of a shared namespace, and then pauses for ever. As process 1 it is stopped by SIGKILL, which runtimes
+/// send to sandboxes.
 #[rustfmt::skip]
 const X86_64: [u8; 68] = [
     0xb8, 0x0d, 0x00, 0x00, 0x00,             // mov  eax, 13 (rt_sigaction)
@@ -20,7 +22,8 @@ const X86_64: [u8; 68] = [
     1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
 ];
 
-/// ARM, 64 bits: the same; there is no pause(2), so it polls nothing for ever.
+/// The program's machine code for 64-bit ARM. It ignores SIGCHLD, and then waits for ever in ppoll(2) without
+/// descriptors, because this architecture has no pause(2).
 #[rustfmt::skip]
 const AARCH64: [u32; 21] = [
     0xd280_10c8, // mov  x8, 134 (rt_sigaction)
@@ -45,21 +48,25 @@ pub fn program() -> Option<Vec<u8>> {
     executable(std::env::consts::ARCH)
 }
 
+/// Wraps the machine code for `architecture` in a minimal ELF file; `None` if there is no code for that architecture.
 fn executable(architecture: &str) -> Option<Vec<u8>> {
     let (machine, code) = match architecture {
         "x86_64" => (62, X86_64.to_vec()),
         "aarch64" => (183, AARCH64.iter().flat_map(|word| word.to_le_bytes()).collect()),
         _ => return None,
     };
+
     const HEADERS: u64 = 64 + 56;
     const BASE: u64 = 0x40_0000;
-    /// The largest pages that Linux has on these machines.
+    /// The segment's alignment: the largest page size that Linux has on these architectures.
     const PAGE: u64 = 0x1_0000;
     let size = HEADERS + code.len() as u64;
+
     let mut elf = vec![0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let half = |elf: &mut Vec<u8>, n: u16| elf.extend_from_slice(&n.to_le_bytes());
     let word = |elf: &mut Vec<u8>, n: u32| elf.extend_from_slice(&n.to_le_bytes());
     let long = |elf: &mut Vec<u8>, n: u64| elf.extend_from_slice(&n.to_le_bytes());
+
     half(&mut elf, 2); // executable
     half(&mut elf, machine);
     word(&mut elf, 1);
@@ -70,11 +77,13 @@ fn executable(architecture: &str) -> Option<Vec<u8>> {
     for n in [64, 56, 1, 0, 0, 0] {
         half(&mut elf, n);
     }
+
     word(&mut elf, 1); // loadable segment
     word(&mut elf, 5); // read, execute
     for n in [0, BASE, BASE, size, size, PAGE] {
         long(&mut elf, n);
     }
+
     elf.extend_from_slice(&code);
     Some(elf)
 }

@@ -1,9 +1,11 @@
-//! What a pod may ask of the kubelet and of cluster DNS beyond Kubernetes' API. Pure.
+//! The annotations and labels by which a pod asks the kubelet and cluster DNS for features that Kubernetes' API lacks.
+//! `isopod compose` uses them. The crate only defines names and formats, and does no I/O.
 //!
 //! - [`Options`] are in the annotation [`ANNOTATION`]: devices, limits, or another pod's network. The API server keeps
-//!   the annotation immutable, and those options that reach beyond the pod need the volume [`HOST_ACCESS`].
-//! - A *group* is a namespace with [`GROUP_LABEL`], and a *member* is one of its workloads. Members of all groups meet on
-//!   named [`Networks`], and can mount each other's claims by a [`claim_path`].
+//!   the annotation immutable, and options that reach beyond the pod need the volume [`HOST_ACCESS`].
+//! - A *group* is a namespace with [`GROUP_LABEL`], such as a Compose project, and a *member* is one of the group's
+//!   workloads. Members of all groups meet on named [`Networks`], and can mount each other's claims by a
+//!   [`claim_path`].
 //!
 //! Stored objects hold these names and formats, so they must never change.
 
@@ -25,34 +27,36 @@ pub use crate::stored::{
     MEMBER_LABEL, NETWORKS,
 };
 
-/// On a pod: its [`Options`] as JSON.
+/// The pod annotation that holds the pod's [`Options`] as JSON.
 pub const ANNOTATION: &str = "isopod.io/pod-options";
-/// On a member's Service: a JSON list of the [`Nameserver`]s that answer its pods for names outside the cluster.
+/// The annotation on the Service of a member (a workload of a Compose project) that lists its [`Nameserver`]s as JSON.
+/// They resolve names outside the cluster for the member's pods.
 pub const NAMESERVERS: &str = "isopod.io/nameservers";
-/// The driver of a `flexVolume` that mounts its option `device`, with the key `options` of its Secret.
+/// The name of the `flexVolume` driver that mounts the device given in the volume's option `device`. The mount options
+/// come from the key `options` of the volume's Secret.
 pub const MOUNT_DRIVER: &str = "isopod.io/mount";
 
-/// The names of a member on each of its networks, in lower case.
+/// Maps each network of a member (a workload of a Compose project) to the member's DNS names on that network, in lower
+/// case.
 pub type Networks = BTreeMap<String, BTreeSet<String>>;
 
 /// A DNS server on port 53.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Nameserver {
+    /// A DNS server at this IP address.
     Address(IpAddr),
-    /// A member of a group, by its Service. Its fixed addresses exist only inside pods.
-    Member {
-        namespace: String,
-        service: String,
-    },
+    /// A DNS server that runs as a member (a workload of a Compose project). It is identified by its Service, because a
+    /// member's fixed addresses exist only inside pods.
+    Member { namespace: String, service: String },
 }
 
-/// The `hostPath` by which other groups mount a claim.
+/// Returns the special `hostPath` by which the pods of other groups (Compose projects) mount a PersistentVolumeClaim.
 pub fn claim_path(namespace: &str, claim: &str) -> String {
     format!("{CLAIMS}{namespace}/{claim}")
 }
 
-/// The namespace and the claim in a [`claim_path`].
+/// Parses a [`claim_path`] into its namespace and claim name; `None` for any other path.
 pub fn claim_at(path: &str) -> Option<(&str, &str)> {
     let is_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')

@@ -1,14 +1,16 @@
-//! What a node sees of one container and its pod: the [`Report`] that a kubelet sends, and how it is collected.
+//! Collects a diagnostic [`Report`] of what a node sees of one container and its pod. The kubelet sends the report to
+//! `isopod why`.
 //!
-//! Whoever may read the pod's log may ask, so a report holds no value of a variable, no command line and no content of
-//! a volume. Apart from the worker's [`Progress`], everything is read when it is asked for.
+//! Whoever may read the pod's log may ask for a report, so a report holds no value of an environment variable, no
+//! command line and no content of a volume. Apart from the pod worker's [`Progress`], everything is read when the
+//! report is requested.
 //!
-//! The kubelet sends it through `pods/log`. `files` resolves every path inside the container, on a thread that
-//! `bounded` can leave behind.
+//! The kubelet sends the report through `pods/log`. `files` resolves every path inside the container. It runs on a
+//! thread that `bounded` can abandon if a file system hangs.
 //!
 //! # Invariants
 //!
-//! - What was not observed is `None`, never empty.
+//! - A field that was not observed is `None`, never an empty value.
 
 #![forbid(unsafe_code)]
 

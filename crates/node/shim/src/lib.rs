@@ -4,12 +4,12 @@
 //! (`bootstrap`). The server (`server`) answers the task API (`task`) by running an OCI runtime (`runtime`).
 //! When a container's connection to the server ends, containerd runs the program with `delete` (`cleanup`).
 //!
-//! Options, socket names and bundle files are those of containerd's shim. `stdio` copies the containers' streams,
-//! `cgroup` reads statistics and OOM kills, and `pause` starts a sandbox without the OCI runtime. The tests with
-//! containerd are in `pod-helper/tests/shim`.
+//! Options, socket names and bundle files are the same as in containerd's own shim. `stdio` copies the containers'
+//! streams, `cgroup` reads statistics and OOM kills, and `pause` starts a sandbox without the OCI runtime. The tests
+//! with containerd are in `pod-helper/tests/shim`.
 //!
-//! A container's exit is announced after its start, its OOM kills and the exits of its other processes. It waits up
-//! to five seconds for the output to be read.
+//! A container's exit is announced after its start, its OOM kills and the exits of its other processes. The
+//! announcement waits up to five seconds for the container's output to be read.
 //!
 //! The shim does not use containerd's Rust crates. With a pod's two connections, an empty shim on `containerd-shim`
 //! 0.12 (synchronous, unoptimized) has 20 threads and 0.49 MB of private memory. This one has one thread and 0.12

@@ -1,18 +1,24 @@
-//! Copies volumes, host paths and imported images out of a node and into it: file by file, or as tar archives.
+//! Copies volumes, host paths and imported images out of a node and into it, for backups, restores and volume moves. It
+//! copies file by file, or as tar archives.
 //!
 //! A kubelet calls [`serve`] for each connection, and a server uses [`source`], [`target`] or [`client`] at the other
 //! end. Everything here blocks, and knows nothing of Kubernetes: the kubelet supplies that through [`Node`] and
 //! [`Users`]. Files are read and written by a [`worker`] process.
 //!
-//! Pods control what is in a volume, and another node may have written an archive. So every path is resolved by
+//! Pods control the contents of a volume, and another node may have written an archive. So every path is resolved by
 //! `tree::Tree`, which follows no symbolic link and crosses no mount point.
 //!
-//! A connection is an upgraded request for the kubelet's `/volumeCopies`, which `service` checks. A source holds
-//! the `listing`, which `capture` brings to one instant under the `freezer`, while `watch` finds the changes and
-//! `staging` copies them. Two files of the same version have the same content, within the limits that `stamp`
-//! explains. A target writes by a `plan` (pure).
-//! A server without FUSE saves tar archives. `awaited` shows the kubelet which paths wait for a restore.
-//! `occupant` decides whether the files in a place may stay, and `aside` keeps those that may not.
+//! A connection is an upgraded request for the kubelet's `/volumeCopies`, which `service` checks.
+//!
+//! A *source* reads files from a node. It holds their `listing`, which `capture` makes consistent at one instant while
+//! the `freezer` stops the pods. `watch` finds the files that may have changed, and `staging` copies the files that may
+//! change before the server has fetched them. Two files of the same version have the same content, within the limits
+//! that `stamp` explains. A server without FUSE saves tar archives.
+//!
+//! A *target* writes files to a node by a `plan` (pure). `awaited` shows the kubelet which paths wait for a restore.
+//! `occupant` decides whether the files already in a place (a volume or host path) may stay, and `aside` keeps the
+//! files that are replaced.
+//!
 //! [`background`] makes workers and other programs yield their memory to applications.
 //!
 //! # Invariants

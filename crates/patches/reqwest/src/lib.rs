@@ -1,9 +1,10 @@
 //! Takes the place of the HTTP client `reqwest` in the library `dns-update`, through `[patch]` in the workspace's
 //! manifest.
 //!
-//! That library links either OpenSSL or aws-lc for the real client, and lets no caller supply another. This crate has
-//! the few types that it uses, and no network code: requests go to the [`Transport`] of the current task. So they pass
-//! through `outbound` like all others, and tests can answer them. The tests are those of `dns-challenge`.
+//! `dns-update` links either OpenSSL or aws-lc for the real client, and lets no caller supply another client. This
+//! crate has the few types that `dns-update` uses, and no network code: requests go to the [`Transport`] of the current
+//! task. So they pass through `outbound` like all other requests, and tests can answer them. The tests of
+//! `dns-challenge` cover this crate.
 
 #![forbid(unsafe_code)]
 
@@ -17,17 +18,17 @@ pub use http::{Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 pub use url::Url;
 
-/// A request under way. An error is a message for the user.
+/// The future of a request that is being sent. It yields the response, or an error message for the user.
 pub type Sending = Pin<Box<dyn Future<Output = Result<http::Response<Bytes>, String>> + Send>>;
 
-/// Sends one request, and follows no redirect.
+/// A function that sends one HTTP request. It follows no redirect.
 pub type Transport = Arc<dyn Fn(http::Request<Bytes>) -> Sending + Send + Sync>;
 
 tokio::task_local! {
     static TRANSPORT: Transport;
 }
 
-/// Runs `work`, whose requests go to `transport`.
+/// Runs `work`, and sends all HTTP requests that it makes through `transport`.
 pub async fn with_transport<T>(transport: Transport, work: impl Future<Output = T>) -> T {
     TRANSPORT.scope(transport, work).await
 }
@@ -52,13 +53,14 @@ pub mod redirect {
     pub struct Policy(());
 
     impl Policy {
-        /// Returns the redirect to the caller, which is the only choice.
+        /// The policy of not following redirects, but returning them to the caller. It is the only policy.
         pub fn none() -> Policy {
             Policy(())
         }
     }
 }
 
+/// A stand-in for `reqwest::Client`, which hands its requests to the [`Transport`] of the current task.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
     timeout: Option<Duration>,

@@ -1,28 +1,29 @@
-//! The key-value store that holds a cluster's state: etcd's v3 model on an append-only log with group commit, with a
-//! multi-version index in memory and the values on disk; leases, history for watchers, checkpoints, cleaning of files
-//! and crash recovery.
+//! The key-value store that holds a cluster's state: Isopod's implementation of etcd's v3 model. It writes to an
+//! append-only log with group commit, and keeps a multi-version index in memory and the values on disk. It has leases,
+//! history for watchers, checkpoints, cleaning of files and crash recovery.
 //!
-//! The engine is a state machine ([`state::State`], pure) fed by a log of [`command::Command`]s; [`engine::Engine`]
-//! puts a log between proposing and applying, which Raft replicates where there is more than one member ([`cluster`]).
+//! The engine is a state machine ([`state::State`], pure) fed by a log of [`command::Command`]s. [`engine::Engine`]
+//! logs each command before it applies the command. With more than one member, Raft replicates that log ([`cluster`]).
 //!
 //! # Resource usage
 //!
-//! Memory: about 200 B and the key for each version; of values, only a bounded cache of those written or read last (8
-//! MiB), which shares its bytes with writers and watchers. Disk: a put is written once, in the log, with about 25 B in
-//! addition to key and value, and its value stays there; files that are half dead have their live values copied out, so
-//! disk usage is at most about twice the live data plus 200 MB. All waiting writers share one sync. A start reads the
-//! newest checkpoint (the index without values, about 25 B and the key for each version) and the log after it (16 to 64
-//! MiB, or the size of the checkpoint); a million keys take about half a second. Nothing is done under the state's lock
-//! for longer than a few milliseconds: checkpoints, cleaning, sweeping after compaction and backups all run in small
-//! steps.
+//! - Memory: about 200 B and the key for each version. Of the values, only the most recently written or read are cached
+//!   (8 MiB), and the cache shares its bytes with writers and watchers.
+//! - Disk: a put is written once, in the log, with about 25 B in addition to key and value, and its value stays there.
+//!   Live values are copied out of files that are half dead, so disk usage is at most about twice the live data plus
+//!   200 MB. All waiting writers share one sync.
+//! - Startup: reads the newest checkpoint (the index without values, about 25 B and the key for each version) and the
+//!   log after it (16 to 64 MiB, or the size of the checkpoint). A million keys take about half a second.
+//! - Locking: the state's lock is never held for longer than a few milliseconds. Checkpoints, cleaning, sweeping after
+//!   compaction and backups all run in small steps.
 //!
 //! # Data directory, version 2
 //!
-//! - `VERSION` holds `2`, or `3` and the ids of member and cluster once the member has been part of one. A directory of
-//!   another version is refused.
+//! - `VERSION` holds `2`. Once the member has been part of a cluster, it holds `3` and the IDs of the member and the
+//!   cluster. A directory of another version is refused.
 //! - `LOCK` keeps a second process out.
-//! - `log-<file>-<first index>`: [`frame`]s of commands, in the order of the log. Also where their values stay.
-//!   The last one may end in zeros (`log/zeros`).
+//! - `log-<file>-<first index>`: [`frame`]s of commands, in the order of the log. The commands' values stay in these
+//!   files. The last file may end in zeros (`log/zeros`).
 //! - `data-<file>`: frames of puts, whose values the cleaner copied out of other files.
 //! - `checkpoint-<index>`: the state after the log entry with that index, without the values ([`checkpoint`]).
 //!

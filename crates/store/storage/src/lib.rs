@@ -1,5 +1,6 @@
-//! The key-value store as the API server sees it: one trait, two implementations (the embedded engine of crate
-//! `etcd`, called directly, and a v3 gRPC client for any etcd). No I/O happens here.
+//! The interface between the API server and its key-value store: the trait [`Store`], with its requests and responses.
+//! The crate `etcd` implements the trait twice: as an embedded engine that is called directly, and as a v3 gRPC client
+//! for any etcd. No I/O happens here.
 //!
 //! The model is etcd's: a single, ever-growing revision orders all writes; each key carries the revision that
 //! created it and the one that last changed it; a watch resumes from any revision that is not compacted.
@@ -15,10 +16,10 @@ use bytes::Bytes;
 /// Position in the store's total order of writes. The first write has revision 2, as in etcd.
 pub type Revision = i64;
 
-/// Identifies a lease; 0 means none.
+/// The ID of a lease; 0 means no lease.
 pub type LeaseId = i64;
 
-/// One key at one revision. `value` is shared, never copied, between store, caches and responses.
+/// A key and its value at one revision. The store, caches and responses share `value`, and never copy it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyValue {
     pub key: Bytes,
@@ -34,12 +35,12 @@ pub struct KeyValue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     pub start: Bytes,
-    /// Exclusive. `None` means "to the end of the key space".
+    /// The end of the range, exclusive. `None` means "to the end of the key space".
     pub end: Option<Bytes>,
 }
 
 impl KeyRange {
-    /// The one key.
+    /// The range that contains only `key`.
     pub fn key(key: impl Into<Bytes>) -> KeyRange {
         let start = key.into();
         let mut end = Vec::with_capacity(start.len() + 1);
@@ -48,7 +49,7 @@ impl KeyRange {
         KeyRange { start, end: Some(end.into()) }
     }
 
-    /// Every key that begins with `prefix`.
+    /// The range of all keys that begin with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> KeyRange {
         let start = prefix.into();
         let mut end = start.to_vec();
@@ -70,7 +71,7 @@ impl KeyRange {
 #[derive(Clone, Debug)]
 pub struct RangeRequest {
     pub range: KeyRange,
-    /// 0 means no limit.
+    /// The maximum number of keys to return; 0 means no limit.
     pub limit: usize,
     /// Read the state as of this revision; `None` reads the present state (linearizable).
     pub revision: Option<Revision>,
@@ -84,19 +85,19 @@ impl RangeRequest {
     }
 }
 
-/// The result of a range, in key order.
+/// The result of a range read, with the key-values in key order.
 #[derive(Clone, Debug, Default)]
 pub struct RangeResponse {
     pub kvs: Vec<Arc<KeyValue>>,
     /// Whether `limit` truncated the result.
     pub more: bool,
-    /// Keys in the range, whatever the limit.
+    /// The number of keys in the range, including the keys that the request's `limit` has cut off.
     pub count: usize,
     /// The store's revision when the read was served.
     pub revision: Revision,
 }
 
-/// The state of the key that a write requires.
+/// The precondition of a write: the state that the key must be in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
     Anything,
@@ -112,7 +113,7 @@ pub enum Change {
     Delete,
 }
 
-/// A compare-and-change of one key.
+/// A conditional write of one key: `change` is applied only if `expect` holds.
 #[derive(Clone, Debug)]
 pub struct WriteRequest {
     pub key: Bytes,
@@ -126,14 +127,15 @@ pub enum WriteOutcome {
     Written {
         revision: Revision,
     },
-    /// The expectation did not hold (or a delete found nothing); nothing was changed.
+    /// The precondition did not hold, or a delete found no key, so nothing was changed. `current` is the key's present
+    /// value, or `None` if the key does not exist.
     Unmet {
         current: Option<Arc<KeyValue>>,
         revision: Revision,
     },
 }
 
-/// One change of one key, in revision order.
+/// A change of one key. A watch delivers events in revision order.
 #[derive(Clone, Debug)]
 pub enum Event {
     Put {
@@ -172,18 +174,18 @@ pub struct EventBatch {
     pub revision: Revision,
 }
 
-/// A watch ends with one error, or when the store stops.
+/// The stream of a watch's events. It ends after its first error, or when the store stops.
 pub type WatchStream = Pin<Box<dyn futures::Stream<Item = Result<EventBatch, Error>> + Send>>;
 
 /// Store errors; the variant determines how the caller can recover.
 #[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
 pub enum Error {
-    /// Read or watch again from the present state.
+    /// The requested revision has been compacted away. The caller must read or watch again from the present state.
     #[error("required revision has been compacted (compacted at {compacted})")]
     Compacted { compacted: Revision },
     #[error("required revision {requested} is a future revision (current {current})")]
     FutureRevision { requested: Revision, current: Revision },
-    /// The watcher was too slow and was cut off; list again.
+    /// The watcher was too slow and was cut off. The caller must list again.
     #[error("the watcher fell too far behind and was cut off")]
     TooSlow,
     #[error("requested lease not found")]
@@ -192,26 +194,27 @@ pub enum Error {
     LeaseExists,
     #[error("too large lease TTL")]
     LeaseTtlTooLarge,
-    /// A put was to keep the value or the lease of a key that does not exist.
+    /// A put asked to keep the key's current value or lease, but the key does not exist.
     #[error("key not found")]
     KeyNotFound,
-    /// Delete or compact something, or raise the quota.
+    /// The store has exceeded its space quota. Delete or compact something, or raise the quota.
     #[error("database space exceeded")]
     NoSpace,
-    /// Whether a write took place is unknown; read before trying again.
+    /// The store could not complete the request. A write may or may not have taken place, so read before trying again.
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
-    /// The files are damaged; replace the member, or restore from a snapshot.
+    /// The store's files are damaged. Replace the member, or restore from a snapshot.
     #[error("the store's data is corrupt: {0}")]
     Corrupt(String),
 }
 
-/// A store of keys. Cheap to call from many tasks; implementations batch concurrent writes.
+/// A key-value store with revisions, watches and leases. It is cheap to call from many tasks, because implementations
+/// batch concurrent writes.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error>;
 
-    /// Compares and changes one key; returns when the change is durable.
+    /// Changes one key if the request's precondition holds. Returns when the change is durable.
     async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Error>;
 
     /// Streams every change in `range` with a revision of at least `from`, without previous values.
@@ -228,10 +231,11 @@ pub trait Store: Send + Sync + 'static {
     async fn lease_keep_alive(&self, lease: LeaseId) -> Result<(), Error>;
     async fn lease_revoke(&self, lease: LeaseId) -> Result<(), Error>;
 
-    /// Bytes on disk, for metrics and quotas.
+    /// The store's size on disk in bytes, for metrics and quotas.
     async fn size_bytes(&self) -> Result<u64, Error>;
 
-    /// Fails if the store may still answer reads but should not be given work: its disk is full, its files are damaged.
+    /// Fails if the store should not be given work, although it may still answer reads: for example, if its disk is
+    /// full or its files are damaged.
     async fn check_health(&self) -> Result<(), Error> {
         Ok(())
     }

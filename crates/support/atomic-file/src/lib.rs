@@ -1,7 +1,7 @@
 //! Replaces files so that a reader, or the next start after a crash, finds either the old or the new contents.
 //!
-//! The new contents go to `.NAME.tmp` beside the file. That name is fixed, so that the next write removes what a
-//! killed one left, and hidden, so that programs that watch the directory ignore it.
+//! The new contents are first written to `.NAME.tmp` beside the file. That name is fixed, so that the next write
+//! removes the leftover of a killed writer. It is hidden, so that programs that watch the directory ignore it.
 //!
 //! The store's engine does not use this crate, because it reaches its disk through a handle.
 
@@ -18,18 +18,19 @@ pub fn write(path: &Path, contents: impl AsRef<[u8]>, mode: u32) -> io::Result<(
     replacement.commit()
 }
 
-/// Makes the creation, renaming or deletion of `path` durable.
+/// Syncs the parent directory of `path`, which makes the creation, renaming or deletion of `path` durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// The name of the file that a temporary file called `name` was to replace; `None` for other names.
+/// Returns `NAME` for the name of a temporary file, `.NAME.tmp`; `None` for any other name.
 pub fn target_name(name: &str) -> Option<&str> {
     name.strip_prefix('.')?.strip_suffix(".tmp")
 }
 
-/// The new contents of a file while they are written. Dropping it without a commit leaves the old file as it is.
+/// A temporary file that receives the new contents of a file, and replaces that file on commit. Dropping it without a
+/// commit leaves the old file as it is.
 pub struct Replacement {
     file: File,
     temporary: PathBuf,
@@ -39,7 +40,8 @@ pub struct Replacement {
 }
 
 impl Replacement {
-    /// Blocks while another thread or process is replacing the same file.
+    /// Starts replacing the file at `path`, which will get the permissions `mode`. Blocks while another thread or
+    /// process is replacing the same file.
     pub fn begin(path: &Path, mode: u32) -> io::Result<Replacement> {
         let mut name = OsString::from(".");
         name.push(path.file_name().ok_or(ErrorKind::IsADirectory)?);
@@ -55,7 +57,7 @@ impl Replacement {
         &self.file
     }
 
-    /// Where the new contents are until the commit, for verifying them.
+    /// The path of the temporary file that holds the new contents until the commit, for verifying them.
     pub fn temporary_path(&self) -> &Path {
         &self.temporary
     }
@@ -99,7 +101,7 @@ impl Drop for Replacement {
     }
 }
 
-/// Creates the temporary file. Its lock distinguishes it from one that a killed writer left.
+/// Creates and locks the temporary file. The lock distinguishes it from a file that a killed writer has left.
 fn create_locked(temporary: &Path) -> io::Result<File> {
     loop {
         let attempt = match File::options().write(true).create_new(true).mode(0o600).open(temporary) {
@@ -120,7 +122,8 @@ fn create_locked(temporary: &Path) -> io::Result<File> {
     }
 }
 
-/// Waits for the writer of a temporary file, if it has one, and removes the file if it is still there.
+/// Removes a temporary file that a killed writer has left. If a live writer holds the file, waits for that writer
+/// first, and removes the file only if it is still there.
 fn remove_abandoned(temporary: &Path) -> io::Result<()> {
     if !temporary.symlink_metadata()?.is_file() {
         return fs::remove_file(temporary);

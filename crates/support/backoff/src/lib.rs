@@ -1,4 +1,4 @@
-//! The delays between attempts at something that keeps failing: they grow exponentially up to a cap.
+//! Computes the delays between retries of something that keeps failing. The delays grow exponentially up to a cap.
 //!
 //! # Invariants
 //!
@@ -8,14 +8,15 @@
 
 use std::time::Duration;
 
-/// Enough to spread the clients that failed together.
+/// The default fraction by which a delay is lengthened at random. It is enough to spread out clients that failed
+/// together.
 const JITTER: f64 = 0.2;
 
-/// How delays grow.
+/// An exponential back-off policy: the first delay, the longest delay, the growth factor and the jitter.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     pub first: Duration,
-    /// No delay is longer, with its jitter.
+    /// The longest delay, including jitter.
     pub max: Duration,
     factor: f64,
     jitter: f64,
@@ -32,32 +33,34 @@ impl Backoff {
         Backoff::new(first, max).with_jitter(0.0)
     }
 
-    /// Each delay is `factor` times the one before; at least 1.
+    /// Sets the growth factor: each delay is `factor` times the previous delay. `factor` must be at least 1.
     pub const fn with_factor(self, factor: f64) -> Backoff {
         Backoff { factor, ..self }
     }
 
-    /// Delays are lengthened at random by up to this fraction.
+    /// Sets the jitter: delays are lengthened at random by up to this fraction.
     pub const fn with_jitter(self, jitter: f64) -> Backoff {
         Backoff { jitter, ..self }
     }
 
-    /// The delay after so many failures in a row; after none, as after the first.
+    /// Returns the delay after `failures` failures in a row. 0 failures give the same delay as 1.
     pub fn after(self, failures: u32) -> Duration {
         self.delay(failures, if self.jitter > 0.0 { rand::random() } else { 0.0 })
     }
 
-    /// The delay that follows `previous`, for callers that store delays. It has no jitter, which would add up.
+    /// Returns the delay that follows `previous`, for callers that store the last delay and not a count. It adds no
+    /// jitter, because jitter would accumulate.
     pub fn following(self, previous: Duration) -> Duration {
         scaled(previous, self.factor).max(self.first).min(self.max)
     }
 
-    /// The delays of one retry loop.
+    /// Returns a failure counter that gives the successive delays of one retry loop.
     pub const fn delays(self) -> Delays {
         Delays { backoff: self, failures: 0 }
     }
 
-    /// `chance` is between 0 and 1.
+    /// Computes the delay after `failures` failures in a row. `chance`, between 0 and 1, says how much of the jitter is
+    /// added.
     fn delay(self, failures: u32, chance: f64) -> Duration {
         let growth = self.factor.powi(i32::try_from(failures.saturating_sub(1)).unwrap_or(i32::MAX));
         // Growth ends below the cap, so that the longest delays are spread too.
@@ -66,12 +69,12 @@ impl Backoff {
     }
 }
 
-/// Saturates.
+/// Multiplies `time` by `factor`, and saturates instead of overflowing.
 fn scaled(time: Duration, factor: f64) -> Duration {
     Duration::from_nanos((time.as_nanos() as f64 * factor) as u64)
 }
 
-/// Counts the failures in a row of one retry loop.
+/// The successive delays of one retry loop. It counts the loop's consecutive failures.
 #[derive(Clone, Debug)]
 pub struct Delays {
     backoff: Backoff,

@@ -1,12 +1,12 @@
-//! How components reach the API: a typed client (in-process or HTTPS), shared informers with indexes, work queues,
-//! leader election, event recording.
+//! The Kubernetes client library of Isopod's components, the counterpart of client-go: a typed client (in-process or
+//! HTTPS), shared informers with indexes, work queues, leader election and event recording.
 //!
-//! Components know nothing of the transport: in one process the informers are fed the API server's own bytes, over
-//! the network the same informers run on list and watch.
+//! Components know nothing of the transport. In the API server's process, the informers are fed the API server's own
+//! bytes. Over the network, the same informers run on list and watch.
 //!
-//! Informers hold encoded bytes. A consumer that needs a few fields of many objects at each change keeps a
-//! *projection* of them, which is its own, or reads a `view`, which is decoded once for each revision and shared.
-//! Subscribers that need the typed object can share one copy for each change (`decode_shared`). `select` finds
+//! Informers hold encoded bytes. A consumer that needs a few fields of many objects at each change has two choices. It
+//! keeps its own *projection* of these fields, or it reads a `view`, which is decoded once for each revision and
+//! shared. Subscribers that need the typed object can share one copy for each change (`decode_shared`). `select` finds
 //! objects by a label selector, and `SelectorIndex` finds selectors by labels, both without a scan.
 //!
 //! `run_workers` runs each reconciliation in a span and logs its writes, Events and retries, so a controller logs

@@ -1,9 +1,9 @@
 //! Code shared by control plane and node components: TLS with certificate reloading, delegated authentication and
 //! authorization, health and metrics endpoints, their flags, feature gates, file watching, and the supervisor.
 //!
-//! `feature_gates` is the one table of upstream's gates, from which the flags, the metric and
-//! docs/reference/feature-gates.md follow. `accepted` is about upstream's flags that have no effect, and `inotify`
-//! has the process's one instance.
+//! `feature_gates` is the only table of upstream's feature gates, from which the flags, the metric and
+//! docs/reference/feature-gates.md follow. `accepted` handles upstream's flags that Isopod accepts without effect, and
+//! `inotify` lets all file watchers of the process share one inotify instance.
 
 pub mod accepted;
 mod boolean;

@@ -1,8 +1,8 @@
-//! The TXT records by which ACME's challenge DNS-01 proves control of a domain.
+//! Adds and removes the TXT records by which ACME's challenge DNS-01 proves control of a domain.
 //!
-//! A [`Solver`] is made from the entries of a Secret, which `credentials` reads. `authorities` finds the [`Place`]
-//! where the CA will look, and sees when the zone's servers have a [`Record`]. `provider` changes records through the
-//! library `dns-update`, so a further provider is one line there.
+//! A [`Solver`] is made from the entries of a Secret, which `credentials` reads. `authorities` finds the [`Place`] in
+//! DNS where the CA will look for a [`Record`], and checks whether the zone's name servers have that record yet.
+//! `provider` changes records through the library `dns-update`, so adding a DNS provider takes one line there.
 //!
 //! The crate stores nothing, and knows neither ACME nor Kubernetes.
 //!

@@ -1,4 +1,5 @@
-//! Sorts and tasks whose code is compiled once, because the caller's types are erased.
+//! Variants of sorting and of spawning tasks that keep the binary small. They erase the caller's types, so their code
+//! is compiled only once.
 //!
 //! The compiler copies all of `sort_by` for each closure, and all of `tokio::spawn` for each future. Hundreds of such
 //! copies would add megabytes to the program. The functions here cost an allocation and indirect calls instead, so

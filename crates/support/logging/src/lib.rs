@@ -1,4 +1,4 @@
-//! The log of a process: which lines are written, and how they look.
+//! Sets up the logging of an Isopod process: which lines are written, and how they look.
 //!
 //! `components` gives Rust's modules the names that users know, and a [`Filter`] gives each component a level. The
 //! filter can change while the process runs, through [`set`] or the socket of [`control`].
@@ -28,10 +28,12 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::{self, Context};
 use tracing_subscriber::{Layer, Registry};
 
+/// The log filter that this process started with.
 static INITIAL: OnceLock<Filter> = OnceLock::new();
+/// The log filter that is in effect now.
 static CURRENT: LazyLock<watch::Sender<Filter>> = LazyLock::new(|| watch::Sender::new(Filter::default()));
 
-/// The layer that writes the log to standard error, with `filter` as the initial filter.
+/// Returns the `tracing` layer that writes the log to standard error, with `filter` as the initial filter.
 pub fn layer(filter: Filter) -> impl Layer<Registry> {
     set(INITIAL.get_or_init(|| filter).clone());
 
@@ -52,23 +54,25 @@ pub fn initial() -> Filter {
     INITIAL.get().cloned().unwrap_or_default()
 }
 
-/// The current filter and its changes.
+/// Returns a receiver that has the current log filter, and is notified when the filter changes.
 pub fn subscribe() -> watch::Receiver<Filter> {
     CURRENT.subscribe()
 }
 
-/// Replaces the filter of this process.
+/// Replaces the log filter of this process.
 pub fn set(filter: Filter) {
     CURRENT.send_replace(filter);
     // Each log statement caches whether it is enabled, so a disabled statement never consults the filter.
     tracing::callsite::rebuild_interest_cache();
 }
 
+/// A `tracing` filter that applies whichever log filter is in effect at the time.
 struct CurrentFilter;
 
 impl CurrentFilter {
     fn allows(metadata: &Metadata<'_>) -> bool {
-        // A span names the object for the lines of every component, and may be older than the filter.
+        // Spans up to info level are always enabled: a span names the object in the lines of every component, and may
+        // have been opened before the filter changed.
         let is_context = metadata.is_span() && *metadata.level() <= Level::INFO;
         is_context || CURRENT.borrow().allows(metadata.target(), *metadata.level())
     }

@@ -1,4 +1,5 @@
-//! Metrics for Prometheus: families of counters, gauges and histograms, and those of the process itself.
+//! Collects metrics and encodes them for Prometheus: families of counters, gauges and histograms, and the metrics of
+//! the process itself.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,8 @@
-//! The machine's mounts: the [`MountTable`], their [`Space`], a deletion that stops at them ([`remove_tree`]), and calls
-//! into those that may never answer ([`bounded`]).
+//! Helpers for the machine's mounted file systems: the [`MountTable`], a file system's [`Space`], a recursive deletion
+//! that stops at mount points ([`remove_tree`]), and time-limited calls into file systems that may never answer
+//! ([`bounded`]).
 //!
-//! All of it is synchronous, so that the pod helper can use it.
+//! The whole crate is synchronous, so that the pod helper can use it.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,8 @@
 //! The HTTP client for everything that Isopod calls: API servers, webhooks, kubelets, S3 and the rest.
 //!
-//! A [`Client`] has one immutable [`Config`] and its own pool, so a connection is never used under another CA bundle or
-//! client certificate than it was made with. Redirects are not followed. The caller limits the time of a whole call.
+//! A [`Client`] has one immutable [`Config`] and its own connection pool, so a connection is only used with the CA
+//! bundle and client certificate that it was made with. Redirects are not followed. The caller limits the time of a
+//! whole call.
 //!
 //! A [`Client`] speaks HTTP/1.1. A [`Multiplexer`] speaks HTTP/2 to one API server, so that watches share a connection.
 //!

@@ -1,4 +1,4 @@
-//! Reads private keys in PKCS #8, PKCS #1 (as kubeadm writes them) or SEC 1 (as k3s does).
+//! Parses PEM private keys in the formats PKCS #8, PKCS #1 (as kubeadm writes them) and SEC 1 (as k3s does).
 //!
 //! [`parse`] reads the keys that sign certificates and tokens. [`tls`] loads a TLS certificate with its key.
 
@@ -17,10 +17,12 @@ const ELLIPTIC: &[u64] = &[1, 2, 840, 10045, 2, 1];
 const NULL: &[u8] = &[0x05, 0];
 const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
 const P384: &[u64] = &[1, 3, 132, 0, 34];
-/// The tags of the curve and of the public key within an elliptic private key (RFC 5915).
+/// The DER tag of the curve within an elliptic-curve private key (RFC 5915).
 const EC_CURVE: u8 = 0xa0;
+/// The DER tag of the public key within an elliptic-curve private key (RFC 5915).
 const EC_PUBLIC_KEY: u8 = 0xa1;
 
+/// Why no private key could be read from a PEM text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("it holds no private key in PEM, or a damaged one")]
@@ -31,12 +33,12 @@ pub enum Error {
     Unusable,
 }
 
-/// The first private key of a PEM text.
+/// Parses the first private key in a PEM text.
 pub fn parse(pem: impl AsRef<[u8]>) -> Result<KeyPair, Error> {
     convert(key_blocks(pem.as_ref()).first().ok_or(Error::Missing)?)
 }
 
-/// All private keys of a PEM text, which must have at least one.
+/// Parses all private keys in a PEM text. Fails if there is none.
 pub fn parse_all(pem: impl AsRef<[u8]>) -> Result<Vec<KeyPair>, Error> {
     let blocks = key_blocks(pem.as_ref());
     if blocks.is_empty() {
@@ -45,7 +47,8 @@ pub fn parse_all(pem: impl AsRef<[u8]>) -> Result<Vec<KeyPair>, Error> {
     blocks.iter().map(convert).collect()
 }
 
-/// An elliptic key in SEC 1, as client-go writes it. Any other text is returned unchanged.
+/// Converts an elliptic-curve key in PEM to SEC 1, the form that client-go writes. Any other text is returned
+/// unchanged.
 ///
 /// Kubeconfigs need this form: Java's fabric8 client takes every key for RSA unless its label is `EC PRIVATE KEY`.
 pub fn for_kubeconfig(pem: &str) -> String {
@@ -53,6 +56,7 @@ pub fn for_kubeconfig(pem: &str) -> String {
     sec1.map_or_else(|| pem.to_owned(), |der| x509::pem::encode("EC PRIVATE KEY", &der))
 }
 
+/// Encodes a P-256 or P-384 key as SEC 1 in DER; `None` for other keys.
 fn to_sec1(key: &KeyPair) -> Option<Vec<u8>> {
     let curves = [(&rcgen::PKCS_ECDSA_P256_SHA256, P256), (&rcgen::PKCS_ECDSA_P384_SHA384, P384)];
     let (_, curve) = curves.into_iter().find(|(algorithm, _)| *algorithm == key.algorithm())?;
@@ -68,12 +72,12 @@ fn to_sec1(key: &KeyPair) -> Option<Vec<u8>> {
     ]))
 }
 
-/// The secret number of an elliptic key in PKCS #8 or SEC 1.
+/// Extracts the private scalar from an elliptic-curve key in DER, either PKCS #8 or SEC 1.
 fn elliptic_secret(key: &[u8]) -> Option<&[u8]> {
     octets_at(octets_at(key, 2).unwrap_or(key), 1)
 }
 
-/// The content of a member of a DER sequence, if that member is an octet string.
+/// Returns the content of the member at `index` of a DER sequence; `None` if that member is missing or no octet string.
 fn octets_at(sequence: &[u8], index: usize) -> Option<&[u8]> {
     let mut rest = Any::from_der(sequence).ok()?.1.data;
     for _ in 0..index {
@@ -84,6 +88,7 @@ fn octets_at(sequence: &[u8], index: usize) -> Option<&[u8]> {
     (rest.first() == Some(&der::OCTET_STRING)).then_some(member.data)
 }
 
+/// Returns the PEM blocks that hold private keys. Tolerates a byte order mark, indentation and Windows line endings.
 fn key_blocks(pem: &[u8]) -> Vec<Block> {
     let text = String::from_utf8_lossy(pem);
     let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().map(str::trim).collect();
@@ -92,6 +97,7 @@ fn key_blocks(pem: &[u8]) -> Vec<Block> {
     blocks
 }
 
+/// Parses the private key in one PEM block, in any of the three formats.
 fn convert(block: &Block) -> Result<KeyPair, Error> {
     if block.has_headers || block.label == "ENCRYPTED PRIVATE KEY" {
         return Err(Error::Encrypted);
@@ -103,7 +109,7 @@ fn convert(block: &Block) -> Result<KeyPair, Error> {
     };
     let read = |pkcs8: &[u8]| KeyPair::try_from(pkcs8).ok();
 
-    // Like Go, go by the content: some tools put one form under the label of another.
+    // Like Go, detect the format from the content: some tools put one format under the label of another.
     read(&block.der)
         .or_else(|| read(&wrapped(RSA, NULL)))
         .or_else(|| [P256, P384].into_iter().find_map(|curve| read(&wrapped(ELLIPTIC, &oid(curve)))))

@@ -65,7 +65,8 @@ unsafe fn close_inherited() -> io::Result<()> {
     let entries = fs::read_dir("/proc/self/fd")?.flatten();
     let open: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     for number in open.into_iter().filter(|number| *number > libc::STDERR_FILENO) {
-        // SAFETY: by the caller's promise. That of the listing is closed already, which does no harm.
+        // SAFETY: the caller promises that nothing uses these descriptors. The descriptor of `read_dir` is already
+        // closed, and closing it again does no harm.
         unsafe { libc::close(number) };
     }
     Ok(())

@@ -1,15 +1,17 @@
 //! Privilege separation: runs a component that faces the network in a confined child process.
 //!
-//! The child has no credentials and no files but `scratch`. Over a Unix socket its parent binds ports for it, records its events, and
-//! feeds its informers with what a [`Gate`] lets through. The child listens on that socket, so it outlives its parent,
-//! keeps its informers' last state, and is found by the next one.
+//! The child has no credentials, and no files except a `scratch` file. Over a Unix socket, the parent binds ports for
+//! the child, records the child's events, and feeds the child's informers with the objects that a [`Gate`] lets
+//! through. The child is the listening end of that socket. So the child outlives its parent, keeps its informers' last
+//! state, and is found by the next parent.
 //!
-//! In the parent, `keeper` adopts, starts and replaces the child, and `session` answers it. In the child, `confine` drops
-//! the privileges, `seccomp` limits the system calls, and `child` is the other end of the session.
-//! `directory` is what both see of the file system. The parent's `watchdog` checks that the child's `roll_call` answers.
+//! In the parent, `keeper` adopts, starts and replaces the child, and `session` answers the child's requests. In the
+//! child, `confine` drops the privileges, `seccomp` limits the system calls, and `child` is the other end of the
+//! session. `directory` holds the children's sockets and their root directory. The parent's `watchdog` checks that the
+//! child's `roll_call` answers.
 //!
-//! A child of another release is only asked for its sockets. A system call that is new to a child needs a line in
-//! `seccomp.rs`.
+//! If the running child belongs to another release of Isopod, the parent only asks it to hand over its sockets. A
+//! system call that children have not made before needs a line in `seccomp.rs`.
 //!
 //! # Invariants
 //!

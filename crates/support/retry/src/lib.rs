@@ -1,7 +1,7 @@
-//! Repeats a request that an outside service has failed, because a single failure says little about the service.
+//! Retries HTTP requests to outside services, because a single failure says little about a service.
 //!
-//! Registries, DNS providers, CAs and the receivers of notifications all refuse a request now and then, and take the
-//! same one a moment later. This crate bridges a few seconds. Longer outages are left to the caller.
+//! Registries, DNS providers, CAs and the receivers of notifications all refuse a request now and then, and accept the
+//! same request a moment later. This crate bridges a few seconds. Longer outages are left to the caller.
 
 #![forbid(unsafe_code)]
 
@@ -19,9 +19,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Calls `attempt` until its outcome is final, five times at most, and returns the last outcome.
 ///
-/// It repeats after the statuses 429, 500, 502, 503 and 504, and after the errors for which `is_transient` holds. No
-/// attempt begins later than `patience` after the first. The service may have acted on a request that has failed, so
-/// a repetition must do no harm.
+/// It retries after the statuses 429, 500, 502, 503 and 504, and after the errors for which `is_transient` holds. No
+/// attempt begins later than `patience` after the first attempt. The service may have acted on a request that has
+/// failed, so repeating the request must do no harm.
 pub async fn send<B, E, F>(
     patience: Duration,
     is_transient: impl Fn(&E) -> bool,
@@ -51,11 +51,12 @@ where
     attempt().await
 }
 
-/// How long a response's `Retry-After` asks to wait, which it gives in seconds or as a date.
+/// Returns how long a response's `Retry-After` header asks the client to wait. The header may give seconds or a date.
+/// `None` if the header is missing or invalid.
 pub fn requested_pause<B>(response: &Response<B>, now: Timestamp) -> Option<Duration> {
     let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
     if let Ok(seconds) = text.parse::<u64>() {
-        // Callers add it to a time, which must not overflow.
+        // Capped, because callers add the pause to a time, which must not overflow.
         return Some(Duration::from_secs(seconds.min(u32::MAX.into())));
     }
 

@@ -1,8 +1,9 @@
-//! Finds external programs.
+//! Finds external programs in the directories of `PATH`, or in given directories.
 
 use std::path::{Path, PathBuf};
 
-/// Where distributions install programs. A caller's `PATH` may lack some, as it does after `su` on Debian.
+/// The directories in which distributions install programs. A user's `PATH` may lack some of them, as it does after
+/// `su` on Debian.
 pub const SYSTEM_DIRECTORIES: [&str; 6] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 

@@ -1,11 +1,13 @@
 //! Serves the WebSocket protocols of exec, attach and port-forward from a backend that speaks only SPDY.
 //!
-//! The kubelet does this in front of the container runtime. The API server does it in front of a kubelet that does not.
+//! The kubelet does this in front of the container runtime. The API server does it in front of a kubelet that does not
+//! translate.
 //!
 //! If [`Session::needs_translation`], upgrade a connection to the backend with [`Session::backend_headers`], answer the
 //! client with [`Session::accept`], and pass both connections to [`Session::run`].
 //!
-//! [`websocket`] has the limits of these sessions. The API server's watches and logs use it too.
+//! [`websocket`] is the server's end of a WebSocket, with limits on its memory. The API server's watches and logs use
+//! it too.
 
 #![forbid(unsafe_code)]
 
@@ -24,9 +26,10 @@ use transport::relay::{BACKEND_DRAIN_TIMEOUT, drain_and_close};
 pub use command::Streams;
 use websocket::Socket;
 
+/// The kind of streaming session to translate between WebSocket and SPDY.
 #[derive(Clone, Copy, Debug)]
 pub enum Session {
-    /// Exec or attach.
+    /// An exec or attach session, with the standard streams that the client has asked for.
     Command(Streams),
     PortForward,
 }
@@ -36,7 +39,8 @@ pub enum Session {
 pub struct MissingKey;
 
 impl Session {
-    /// Whether a request asks for a WebSocket protocol that runtimes lack. They understand the older ones themselves.
+    /// Whether a request asks for a WebSocket protocol that container runtimes lack. Runtimes understand the older
+    /// WebSocket protocols themselves.
     pub fn needs_translation(self, request: &HeaderMap) -> bool {
         let upgrade = request.get(header::UPGRADE);
         let lists =
@@ -69,7 +73,8 @@ impl Session {
         Ok(headers)
     }
 
-    /// Translates between two upgraded connections, and closes each once its peer has read what was sent to it.
+    /// Translates between the client's WebSocket and the backend's SPDY, both on upgraded connections, until the
+    /// session ends. Closes each connection once its peer has read everything that was sent to it.
     pub async fn run(
         self,
         client: impl AsyncRead + AsyncWrite + Unpin,

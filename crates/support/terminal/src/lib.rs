@@ -1,11 +1,12 @@
-//! What all commands share to talk to their user: output, tables, progress, JSON, durations, advised commands, and
-//! the one path that every command takes before it deletes or replaces something ([`Consent`]).
+//! The terminal input and output that all `isopod` commands share: messages, tables, progress, JSON, durations and
+//! suggested command lines. It also has the confirmation ([`Consent`]) that every command asks for before it deletes or
+//! replaces something.
 //!
 //! # Invariants
 //!
-//! - Control characters are escaped in all output except that of `write_bytes`, and a value's later lines are indented.
-//!   So text from the cluster cannot pose as the command's own.
-//! - An advised command is built by `command!`, which quotes every argument that is not a literal.
+//! - Control characters are escaped in all output, except by `write_bytes`, and a value's later lines are indented. So
+//!   text from the cluster cannot pose as the command's own output.
+//! - A suggested command line is built by `command!`, which quotes every argument that is not a literal.
 
 #![forbid(unsafe_code)]
 

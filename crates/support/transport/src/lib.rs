@@ -1,9 +1,9 @@
-//! Connection handling around hyper, shared by the servers.
+//! The connection handling around hyper that Isopod's HTTP and gRPC servers share.
 //!
-//! A server takes its connections from [`accept`], and speaks [`http1`] on them, or HTTP/2 with [`gather`] to coalesce
-//! writes, [`calls`] to run calls on their connection's task, and [`inbound`] to drain request bodies. [`reload`] follows
-//! the files of its certificate. [`relay`] joins upgraded connections and TCP streams, and drains them before it closes
-//! them.
+//! A server takes its connections from [`accept`], and speaks [`http1`] or HTTP/2 on them. For HTTP/2, [`gather`]
+//! coalesces writes, [`calls`] runs calls on their connection's task, and [`inbound`] drains request bodies. [`reload`]
+//! reloads a server's certificate when its files change. [`relay`] joins upgraded connections and TCP streams, and
+//! drains them before it closes them.
 
 #![forbid(unsafe_code)]
 

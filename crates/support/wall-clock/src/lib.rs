@@ -1,4 +1,4 @@
-//! Waits for dates.
+//! A timer that waits for a wall-clock time, and notices when the system clock jumps.
 //!
 //! Tokio's timers measure durations. They know nothing of a clock that is set, as NTP does on a machine without a
 //! battery, and they stand still while the machine is suspended. A [`Timer`] also wakes in both cases.
@@ -14,8 +14,9 @@ use tokio::sync::watch;
 
 /// A timer that wakes early when the clock is set, in either direction, or the machine resumes.
 ///
-/// Create it before the loop that reads the clock, and read the clock again after each wait. A step between two waits
-/// ends the second at once, so none is missed. All waits are cancel-safe, and follow tokio's paused time.
+/// Create the timer before the loop that reads the clock, and read the clock again after each wait. If the clock jumps
+/// between two waits, the second wait ends at once, so no jump is missed. All waits are cancel-safe, and follow tokio's
+/// paused time.
 pub struct Timer {
     steps: watch::Receiver<()>,
 }
@@ -27,24 +28,25 @@ impl Default for Timer {
 }
 
 impl Timer {
-    /// A timer that notices all steps from now on.
+    /// Creates a timer that notices every jump of the clock from now on.
     pub fn new() -> Timer {
         Timer { steps: steps::subscribe() }
     }
 
-    /// Waits until the clock is set.
+    /// Waits until the system clock is set, or the machine resumes from suspend.
     pub async fn clock_set(&mut self) {
         if self.steps.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Waits for a delay that was computed from the date, or until the clock is set.
+    /// Waits for `delay`, but returns early if the clock is set. Use it for a delay that was computed from the wall
+    /// clock.
     pub async fn sleep(&mut self, delay: Duration) {
         let _ = tokio::time::timeout(delay, self.clock_set()).await;
     }
 
-    /// Waits until `date`, or until the clock is set. Without a date, it waits only for the latter.
+    /// Waits until `date`, but returns early if the clock is set. With `None`, waits only for the clock to be set.
     pub async fn sleep_until(&mut self, date: Option<Timestamp>) {
         let Some(date) = date else { return self.clock_set().await };
         let delay = Duration::try_from(date.duration_since(Timestamp::now())).unwrap_or_default();

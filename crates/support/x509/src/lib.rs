@@ -1,7 +1,8 @@
-//! Certificates and certificate requests as Go reads them: whom they name, and whether to trust them.
+//! Parses and verifies X.509 certificates and certificate requests by the rules of Go's library: whom they name, and
+//! whether to trust them.
 //!
-//! Whatever approves, signs, admits or authenticates reads identities here, so that no two of them can disagree. Pure: no
-//! I/O, no clock.
+//! All code that approves, signs, admits or authenticates reads identities through this crate, so that no two parts can
+//! disagree. The crate is pure: it does no I/O and reads no clock.
 //!
 //! `keys` generates the keys of pod certificates.
 
@@ -29,10 +30,11 @@ pub use server_verifier::ServerVerifier;
 pub use subject::Subject;
 pub use tls::ClientVerifier;
 
-/// The prefix of the group by which a revocable certificate identifies itself.
+/// The prefix of a special group name in a client certificate. That group identifies the certificate, so that it can be
+/// revoked.
 pub const CREDENTIAL_GROUP: &str = "isopod:credential:";
 
-/// Why a certificate or request is refused. The messages that API clients see are Go's.
+/// Why a certificate or certificate request is refused. The messages that API clients see are the same as Go's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("PEM block type must be CERTIFICATE REQUEST")]

@@ -1,11 +1,13 @@
-//! `isopod compose`: runs a Compose project as a namespace of ordinary objects.
+//! `isopod compose`: runs a Docker Compose project as a namespace of ordinary Kubernetes objects.
 //!
 //! `source` has Compose itself resolve the files into a `file::Project`. `images` and `cluster::survey` collect the
-//! other `model::Facts`. `convert` makes objects of both (pure), and `cluster` checks, applies, awaits and removes them.
+//! other `model::Facts`. `convert` turns the project and the facts into objects (pure), and `cluster` checks, applies,
+//! awaits and removes these objects.
 //!
-//! `convert/keys.rs` reports the keys that have no effect, and `command/unsupported.rs` such commands and flags.
-//! `pins` names images by their content, so that only `up` changes them, and `cluster/collection.rs` removes
-//! replaced ones. `container` does on the node what the API cannot, such as `exec -u`.
+//! `convert/keys.rs` reports the keys of a Compose file that have no effect, and `command/unsupported.rs` reports the
+//! commands and flags that have no effect. `pins` names images by their content, so that only `up` changes a service's
+//! image, and `cluster/collection.rs` removes replaced images. `container` does on the node what the API cannot, such
+//! as `exec -u`.
 //!
 //! # Invariants
 //!
@@ -13,7 +15,7 @@
 //! - The same file gives the same revision in every release, so an upgrade restarts nothing.
 //! - Only objects with the project's label are deleted. Services' claims are deleted only by `down --volumes`, `rm -v`
 //!   and `up -V`.
-//! - A site's only record is its Ingress.
+//! - A published site is recorded only in its Ingress.
 
 #![forbid(unsafe_code)]
 

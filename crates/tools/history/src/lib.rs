@@ -1,14 +1,16 @@
-//! Who changed what and when, merged with events, restarts and node conditions.
+//! Records who changed which API object and when, and merges these changes with events, restarts and node conditions
+//! into the timeline that `isopod history` shows.
 //!
-//! In a server, [`History`] takes each stored write: `select` decides what of it is kept, `writer` packs `record`s into
-//! `block`s, and `log` keeps those in files. `copying` fetches the blocks of the other servers, so that each has all.
-//! `search` answers a [`Query`] with what the caller may read. [`Client`] asks for that, and `command` prints it.
+//! In a server, [`History`] receives each stored write: `select` decides which parts of the write are kept, `writer`
+//! packs `record`s into `block`s, and `log` keeps the blocks in files. `copying` fetches the blocks of the other
+//! servers, so that each server has the whole history. `search` answers a [`Query`] with the entries that the caller
+//! may read. [`Client`] sends such queries, and `command` prints the answers.
 //!
 //! The API server reports the writes in `registry/committed.rs`.
 //!
 //! # Invariants
 //!
-//! - The history is not in the store.
+//! - The history is not kept in the cluster's key-value store.
 //! - A request never waits for the history, and never fails because of it.
 
 #![forbid(unsafe_code)]

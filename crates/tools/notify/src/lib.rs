@@ -1,8 +1,10 @@
-//! Posts the lasting problems that the crate `health` finds, and their end, to a URL.
+//! Sends notifications to a webhook (`--notify-url`) when a problem that the crate `health` finds has lasted for a
+//! while, and when the problem ends.
 //!
-//! One server posts the cluster's `problems`, and every server its `start`, `outages` and `heartbeat`. A `ledger` decides
-//! what is news, an `outbox` when to try, and the `channel` delivers the `message` to the `webhook`. Commands leave
-//! `announcements` for the server that posts the problems.
+//! One server posts the cluster's `problems`. Every server itself posts a slow `start` and `outages` of the store, and
+//! sends its `heartbeat`. A `ledger` tracks which problems have been posted, an `outbox` decides when to try posting,
+//! and the `channel` delivers the `message` to the `webhook`. Commands leave `announcements` for the server that posts
+//! the problems.
 //!
 //! # Invariants
 //!
@@ -38,22 +40,28 @@ use crate::channel::Channel;
 use crate::heartbeat::Heartbeat;
 use crate::message::Message;
 
-/// A server answers a POST to this path with [`Notifier::test`].
+/// The API path at which a POST makes the server send test notifications, by [`Notifier::test`].
 pub const TEST_PATH: &str = "/isopod/v1/notifications/test";
+/// The name under which sending notifications appears in a server's list of background tasks.
 const NOTIFICATIONS: &str = "notifications";
+/// The name under which sending heartbeats appears in a server's list of background tasks.
 const HEARTBEAT: &str = "heartbeat";
 
 #[derive(Clone)]
 pub struct Config {
+    /// The URL that problems are posted to (`--notify-url`); `None` turns notifications off.
     pub webhook: Option<Webhook>,
+    /// The URL that is requested regularly while the cluster works (`--notify-heartbeat-url`); `None` turns heartbeats
+    /// off.
     pub heartbeat: Option<Webhook>,
-    /// How long a problem lasts before it is posted.
+    /// How long a problem must last before it is posted.
     pub delay: Duration,
-    /// Names the sender in each message.
+    /// This server's name, which each message gives as its sender.
     pub server_name: String,
 }
 
-/// Whether the cluster is known to have no `--notify-url`. The flag is cluster-wide, so any server can tell.
+/// Whether the cluster is known to have no `--notify-url`; false if the server cannot be asked. The flag is
+/// cluster-wide, so any server can tell.
 pub async fn is_off(api: &JsonApi) -> bool {
     api.get_as::<Vec<Task>>(membership::tasks::PATH).await.is_ok_and(|tasks| !posts_messages(&tasks))
 }
@@ -62,7 +70,8 @@ fn posts_messages(tasks: &[Task]) -> bool {
     tasks.iter().any(|task| task.name == NOTIFICATIONS)
 }
 
-/// One server's part in notifications. Its tasks are listed for as long as it exists.
+/// Sends one server's notifications and heartbeats. While it exists, they appear in the server's list of background
+/// tasks.
 pub struct Notifier {
     channel: Option<Channel>,
     heartbeat: Option<Heartbeat>,
@@ -81,7 +90,8 @@ impl Notifier {
         }
     }
 
-    /// Runs until `shutdown`. A cluster with a single server needs no `election`.
+    /// Posts problems and outages, and sends heartbeats, until `shutdown`. `election` chooses the one server that posts
+    /// the cluster's problems; it is `None` in a cluster with a single server.
     pub async fn run(&self, client: &Client, election: Option<LeaderElection>, shutdown: CancellationToken) {
         let kube = client.kube();
         let channel = self.channel.as_ref();
@@ -96,7 +106,8 @@ impl Notifier {
         );
     }
 
-    /// Sends a message and a heartbeat, as far as they are turned on, and returns the outcomes.
+    /// Sends a test message and a heartbeat, each if it is configured. Returns the statuses of their background tasks,
+    /// which hold the outcomes.
     pub async fn test(&self) -> Vec<Task> {
         // Both report their outcomes as tasks.
         if let Some(channel) = &self.channel {

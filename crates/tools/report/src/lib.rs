@@ -1,8 +1,9 @@
-//! Writes an archive for a bug report, without secrets.
+//! `isopod report`: collects logs, settings and API objects into an archive for a bug report, without secrets.
 //!
 //! Structured data enters the archive only through allow-lists: `fields` for API objects and `settings` for flags. Both
-//! pass the values that they leave out to `scrub`, which removes them from all free text, such as logs and messages.
-//! `host` and `cluster` read the sources. A source that fails is listed, and does not fail the report.
+//! pass the values that they leave out to `scrub`, which removes these values from all free text, such as logs and
+//! messages. `host` and `cluster` read the sources. A source that fails is listed in the archive, and does not fail the
+//! report.
 
 mod cluster;
 mod config;
@@ -27,7 +28,8 @@ pub use settings::Setting;
 use crate::part::{Content, Part};
 use crate::scrub::{Scrubber, Secrets};
 
-/// Creates a `.tar.gz` archive with mode 0600 at `path`, which must not exist. Returns what could not be collected.
+/// Writes the bug report as a `.tar.gz` archive with mode 0600 at `path`, which must not exist. Returns a line for each
+/// source that could not be collected, with the reason.
 pub async fn write(config: &Config, path: &Path) -> Result<Vec<String>> {
     anyhow::ensure!(
         path.symlink_metadata().is_err(),
@@ -56,6 +58,7 @@ pub async fn write(config: &Config, path: &Path) -> Result<Vec<String>> {
     Ok(missing)
 }
 
+/// Reads all parts of the report. Adds the secret values that it meets to `secrets`; the parts are not scrubbed yet.
 async fn collect(config: &Config, secrets: &mut Secrets) -> Vec<Part> {
     let settings = Content::Text(settings::describe(&config.settings, secrets));
     for path in &config.credential_files {
@@ -70,6 +73,7 @@ async fn collect(config: &Config, secrets: &mut Secrets) -> Vec<Part> {
     parts
 }
 
+/// Returns a part's content as text, with secrets removed.
 fn render(content: Content, scrubber: &Scrubber) -> String {
     match content {
         Content::Text(text) => scrubber.text(&text),
@@ -80,6 +84,7 @@ fn render(content: Content, scrubber: &Scrubber) -> String {
     }
 }
 
+/// Writes `files`, each a name and its text, to `file` as a `.tar.gz` archive.
 fn pack(file: File, files: &[(String, String)]) -> std::io::Result<()> {
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     for (name, text) in files {

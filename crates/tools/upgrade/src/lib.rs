@@ -1,14 +1,17 @@
-//! `isopod upgrade`: brings all machines of a cluster to another release of Isopod.
+//! `isopod upgrade`: upgrades all machines of a cluster to another release of Isopod.
 //!
-//! The `survey` reaches each machine through a privileged pod, unpacks its `package` there, and checks it. After the
-//! `plan` is approved, the `rollout` has the machines run the new program, while the old one stays installed: servers
-//! one by one, and agents in growing `batches`. Each must pass the `gate`. Only then is the release installed, again in
-//! batches. After a failure, the `way_back` ends the trials.
+//! The `survey` reaches each machine through a privileged pod, unpacks the machine's `package` there, and checks it.
+//! After the `plan` is approved, the `rollout` starts a *trial* on each machine: the machine runs the new program,
+//! while the old program stays installed. Servers start one by one, and agents in growing `batches`. Each machine must
+//! pass the checks of the `gate`. Only then is the release installed, again in batches. After a failure, `way_back`
+//! undoes the trials.
 //!
-//! A machine's part is the script `machine.sh`, which the host's shell runs. It ends a trial by itself when the new
-//! program exits or the command falls silent, so going back needs neither the API, the new program nor the command.
+//! A machine's part is the script `machine.sh`, which the host's shell runs. The script ends a trial by itself when the
+//! new program exits or the command falls silent. So undoing a trial needs neither the API, the new program nor the
+//! command.
 //!
-//! No progress is stored: a repetition asks the machines what they have. The cluster needs nothing that 0.4.0 lacks.
+//! No progress is stored: a repeated command asks the machines what they have. The command needs nothing of the cluster
+//! that Isopod 0.4.0 lacks.
 
 #![forbid(unsafe_code)]
 
@@ -54,11 +57,13 @@ use crate::plan::Plan;
 use crate::rollout::Rollout;
 use crate::session::Session;
 
-/// A machine must hear from the command several times within its timeout, and has to settle.
+/// The shortest `--timeout` that is accepted. Within the timeout, a machine must hear from the command several times,
+/// and has to settle.
 const TIMEOUT_MIN: Duration = Duration::from_secs(30);
+/// The longest `--timeout` that is accepted.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// Upgrades the cluster. Handles SIGINT, SIGTERM and SIGHUP from when it has taken its lock.
+/// Upgrades the cluster. Once it has taken the upgrade lock, it handles SIGINT, SIGTERM and SIGHUP itself.
 pub async fn run(config: &Config, arguments: &Arguments) -> Result<()> {
     ensure!((TIMEOUT_MIN..=TIMEOUT_MAX).contains(&arguments.timeout), "--timeout must be between 30s and 1h");
     let files = arguments.files.clone();
@@ -79,7 +84,8 @@ pub async fn run(config: &Config, arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns the plan if it was carried out.
+/// Checks the machines, asks for approval, saves a snapshot and rolls the release out. Returns the plan that was
+/// carried out; `None` if the plan was not approved or there was nothing to do.
 async fn upgrade(
     session: &Session,
     config: &Config,
@@ -99,7 +105,7 @@ async fn upgrade(
         if !arguments.no_snapshot {
             let failure =
                 "nothing was changed, as no snapshot was saved. To do without one, pass --no-snapshot";
-            // Otherwise a restore would bring their Jobs back, without the image.
+            // Keep the helper pods' Jobs out of the snapshot. A restore would recreate them without their image.
             session.without_helpers(async { save_snapshot(session, &plan).await.context(failure) }).await?;
         }
         anyhow::Ok(Some((plan, known)))
@@ -115,6 +121,8 @@ async fn upgrade(
     Ok(Some(plan))
 }
 
+/// Returns the problems that the cluster has before the upgrade, and adds them to the plan's notes. These problems do
+/// not stop the upgrade.
 async fn record_problems(session: &Session, plan: &mut Plan, ignored: &[String]) -> Result<KnownProblems> {
     if plan.is_empty() || plan.refusal().is_some() {
         return Ok(KnownProblems::default());
@@ -129,7 +137,8 @@ async fn record_problems(session: &Session, plan: &mut Plan, ignored: &[String])
     Ok(known)
 }
 
-/// Asks in a thread of its own, so that an interrupt at the question still cleans up.
+/// Asks the user to approve `plan`, and returns whether to go ahead. Asks on a separate thread, so that an interrupt at
+/// the question still cleans up.
 async fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     let (cluster, plan) = (cluster.to_owned(), plan.clone());
     let (sender, answer) = tokio::sync::oneshot::channel();
@@ -137,7 +146,8 @@ async fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     answer.await?
 }
 
-/// Its name has the release that wrote it, as an earlier one may be unable to restore it.
+/// Has a server save a snapshot before the upgrade. The snapshot's name includes the installed release, because an
+/// older release may be unable to restore it.
 async fn save_snapshot(session: &Session, plan: &Plan) -> Result<()> {
     let name = format!("before-upgrade-from-{}", plan.servers_version().unwrap_or("unknown"));
     let call = Call::start(session.api.kube(), &Request::CreateSnapshot { name }).await?;

@@ -59,7 +59,7 @@ struct Bucket {
     used: Timestamp,
 }
 
-/// By the hash of their key, whose length is the client's choice.
+/// Token buckets by the hash of their key. Keys are hashed, because clients choose their length.
 type Buckets = HashMap<[u8; 32], Bucket>;
 
 impl Limit {

@@ -52,7 +52,7 @@ const INHERITED_LABEL: &str = "ingress.isopod.local/requested-by";
 const SERVER_NAMES_FOR_0_5_0: &str = "ingress.isopod.local/server-names";
 /// For what has failed at the DNS provider.
 const RETRIES: Backoff = Backoff::exact(Duration::from_secs(15), Duration::from_secs(15 * 60));
-/// A token that has been revoked shows this soon, and not only at the next renewal.
+/// How often the DNS provider's credentials are tested, so that a revoked token is noticed before the next renewal.
 const TRIAL_EVERY_SECONDS: i64 = 24 * 3600;
 /// A longer wait for the rate limits is a problem.
 const TOLERATED_DELAY_SECONDS: i64 = 5 * 60;
