@@ -1,30 +1,32 @@
-//! Explains why something in a cluster does not work.
+//! `isopod why`: explains why something in a cluster does not work. It follows a *chain* of objects, such as Ingress,
+//! Service and pod, to the first broken link, and names the cause and a fix.
 //!
-//! The `checks` are pure: they follow a `chain` of objects through the `facts` known so far, and note what else they
-//! need. `fetch` gets that with the caller's credentials, and they run again until nothing is missing. So RBAC alone
-//! decides what an answer can hold. `overview` checks every object and groups the results, `changes` adds who last
-//! changed what is broken, and `text` prints it.
+//! The `checks` are pure: they follow a `chain` through the `facts` (the API responses fetched so far), and note which
+//! facts they still need. `fetch` gets the missing facts with the caller's credentials, and the checks run again until
+//! nothing is missing. So RBAC alone decides what an answer can hold. `overview` checks every object and groups the
+//! results, `changes` adds who last changed the broken object, and `text` prints the answer.
 //!
-//! The crate `application` says what belongs together and who deploys it: see `checks/applications` and
+//! The crate `application` says which objects belong together and who deploys them: see `checks/applications` and
 //! `checks/deployers`. `secrets` decides which values no answer shows.
 //!
 //! The checks call the components' own decisions, such as the scheduler's filters. Only the `browser` goes past the
 //! API server: it requests URLs, without credentials.
 //!
-//! `checks/causes` holds the rules about a container's `inputs` and its node's `reports`. They name only confirmed
-//! causes, and a log never makes a problem. `changes` names the latest changes since the last healthy pod.
-//! `tests/cases.txt` is the table of broken clusters and their healthy twins.
+//! `checks/causes` holds the rules about a container's `inputs` (variables and mounts) and its node's `reports`. The
+//! rules name only confirmed causes, and a log alone never counts as a problem. `changes` names the latest changes
+//! since the last healthy pod. `tests/cases.txt` is the table of broken clusters and their healthy counterparts.
 //!
 //! # Cost
 //!
-//! An overview reads the text of each pod, workload, Service and node once. It decodes and checks the objects that are
-//! not `settled`, and a bounded number of the others, which take `turns`. A `table` finds their relatives by owner and
-//! label. Events are read only for the objects whose checks ask for them.
+//! An overview reads the text of each pod, workload, Service and node once. An object is `settled` if a few fields show
+//! that it has reached its goal. The overview decodes and checks all objects that are not settled, and a bounded number
+//! of the settled objects, which take `turns`. A `table` finds related objects by owner and label. Events are read only
+//! for the objects whose checks ask for them.
 //!
 //! # Invariants
 //!
-//! - It changes nothing.
-//! - What it could not read is unknown, never absent.
+//! - The crate changes nothing in the cluster.
+//! - An object that could not be read counts as unknown, never as absent.
 
 #![forbid(unsafe_code)]
 
@@ -71,12 +73,12 @@ use crate::chain::{Chain, needed};
 use crate::facts::{Facts, Flow, Stop};
 use crate::names::Meanings;
 
-/// Follows the chain from the subject of the question to its first broken link.
+/// Answers `question`: follows the chain of objects from the question's subject to the first broken link.
 pub async fn ask(client: &kube::Client, question: &Question, options: Options) -> Result<Answer, Error> {
     answer(client, question, Facts::new(options)).await
 }
 
-/// As [`ask`], but a request to a pod on one of the `down` nodes fails at once.
+/// Like [`ask`], but a request to a pod on one of the nodes named in `down` fails at once, without being sent.
 pub async fn ask_avoiding(
     client: &kube::Client,
     question: &Question,
@@ -97,7 +99,7 @@ async fn answer(client: &kube::Client, question: &Question, mut facts: Facts) ->
     Ok(answer)
 }
 
-/// `None` while facts are missing.
+/// Runs the checks for `question` on the facts fetched so far. Returns `None` if more facts must be fetched first.
 fn follow(
     facts: &Facts,
     question: &Question,
@@ -109,6 +111,7 @@ fn follow(
         Question::Url { url, .. } => Object::new("URL", None, url),
         Question::Name { name, .. } => Object::new("Name", None, name),
     };
+
     let flow = match question {
         Question::Object(object) => {
             checks::find(facts, object).and_then(|found| match checks::is_active_namespace(found) {
@@ -139,7 +142,7 @@ fn follow(
     }
 }
 
-/// Joins the answers about everything that one name stands for.
+/// Checks every object, application and namespace that one name may mean, and merges the results into `chain`.
 fn follow_all(chain: &mut Chain<'_>, meanings: &Meanings<'_>, survey: &mut overview::Survey) -> Flow {
     let mut ask = |chain: &mut Chain<'_>, question: &Question| -> Flow {
         let answer = follow(chain.facts, question, survey).map_err(|error| Stop::Error(Box::new(error)))?;
@@ -158,17 +161,18 @@ fn follow_all(chain: &mut Chain<'_>, meanings: &Meanings<'_>, survey: &mut overv
         checks::applications::check_presence(chain, names::namespace_of(question).unwrap_or_default())?;
     }
 
-    // The check of an application looks closer than that of its namespace, which may have found nothing.
+    // The check of an application looks closer than the check of its namespace, so drop the namespace's "ok" step.
     if !meanings.applications.is_empty() {
         chain.steps.retain(|step| step.verdict != Verdict::Ok || step.object.kind != kinds::NAMESPACE.name);
     }
     Ok(())
 }
 
-/// Everything that is broken in one namespace, or in the whole cluster, grouped by cause. A caller who may not list the
-/// pods of all namespaces gets the client's default namespace instead of the cluster.
+/// Returns everything that is broken in `namespace`, or with `None` in the whole cluster, grouped by cause. A caller
+/// who may not list the pods of all namespaces gets the client's default namespace instead of the cluster.
 ///
-/// It lists every kind that it needs once: call it every few seconds at most. It sends no request to the `down` nodes.
+/// Each call lists every kind that it needs once, so call it every few seconds at most. It sends no request to the
+/// nodes named in `down`.
 pub async fn broken(
     client: &kube::Client,
     namespace: Option<&str>,
@@ -180,11 +184,12 @@ pub async fn broken(
     survey(client, namespace, &mut facts, &mut Turns::default()).await
 }
 
-/// The objects of the whole cluster, which are read once for any number of overviews.
+/// A cache of the whole cluster's objects, so that several overviews can be made from one reading.
 pub struct Cluster(Facts);
 
 impl Cluster {
-    /// `absent` has the nodes whose kubelets the caller has found not to answer. No overview waits for them.
+    /// Creates an empty cache. `absent` has the nodes whose kubelets the caller has found not to answer; no overview
+    /// waits for these nodes.
     pub fn new(absent: &AbsentNodes) -> Cluster {
         let mut facts = Facts::for_overview(Options::default());
         facts.absent.clone_from(absent);
@@ -193,7 +198,8 @@ impl Cluster {
         Cluster(facts)
     }
 
-    /// As [`broken`] of the whole cluster. It lists what follows from the loss of a machine under that machine.
+    /// Like [`broken`] for the whole cluster. Problems that follow from the loss of a machine are listed under that
+    /// machine. `turns` remembers which healthy-looking objects are checked closely next.
     pub async fn overview(
         &mut self,
         client: &kube::Client,
@@ -206,6 +212,8 @@ impl Cluster {
     }
 }
 
+/// Makes the overview of `namespace`, or with `None` of the whole cluster, and adds the suspected changes to its
+/// problems.
 async fn survey(
     client: &kube::Client,
     namespace: Option<&str>,

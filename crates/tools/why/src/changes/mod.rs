@@ -1,4 +1,4 @@
-//! Who made the change that a failure follows, from the history.
+//! Finds in the history the change that probably caused a failure, says who made it, and suggests how to undo it.
 
 mod files;
 mod healthy;
@@ -25,12 +25,16 @@ use crate::kinds::{CONFIG_MAP, POD, REPLICA_SET, SECRET, SERVICE};
 use crate::secrets::is_sensitive;
 use crate::words::{has_word, line, span};
 
+/// How many failing steps of one answer or overview are traced back to a change.
 const STEPS_MAX: usize = 20;
+/// How many changes are named for one step.
 const CHANGES_MAX: usize = 2;
+/// How many fields are named for one change.
 const FIELDS_MAX: usize = 2;
 
-/// Causes that anything the pod reads can bring about.
-const OF_ANY_INPUT: [&str; 16] = [
+/// The causes of failure that may come from a change of anything that a pod reads, such as its spec, a ConfigMap or a
+/// Secret.
+const INPUT_CAUSES: [&str; 16] = [
     "crash",
     "exits",
     "readiness-probe",
@@ -49,13 +53,14 @@ const OF_ANY_INPUT: [&str; 16] = [
     "unreachable",
 ];
 
-/// Causes that a wrong address in the settings of another workload can bring about.
-const OF_ADDRESSES: [&str; 3] = ["missing-service", "wrong-service-port", "dns-name"];
-/// How far back a change is suspected if nothing tells when the failure began.
+/// The causes of failure that may come from a wrong address in the settings of the workload that connects.
+const ADDRESS_CAUSES: [&str; 3] = ["missing-service", "wrong-service-port", "dns-name"];
+/// The age up to which a change is suspected if nothing tells when the failure began.
 const RECENT: SignedDuration = SignedDuration::from_mins(30);
 
-/// Parts of the paths of the fields that can bring a cause about. Other changes of the object are beside the point.
-fn fields(cause: &str) -> &'static [&'static str] {
+/// Returns substrings of the paths of the fields whose change can lead to `cause`. Changes of the object's other fields
+/// are irrelevant.
+fn relevant_fields(cause: &str) -> &'static [&'static str] {
     match cause {
         "wrong-target-port" | "wrong-protocol" | "wrong-port-name" => &["targetPort", "protocol"],
         "wrong-selector" | "no-endpoints" => &["spec.selector"],
@@ -87,7 +92,7 @@ fn fields(cause: &str) -> &'static [&'static str] {
         "read-only-volume" | "file-mode" | "wrong-mount-path" | "mount-is-directory" => &[".volume"],
         "start-failed" | "wrong-architecture" | "no-shell" => &["ontainers["],
 
-        _ if OF_ANY_INPUT.contains(&cause) => &["ontainers", "spec.template.spec."],
+        _ if INPUT_CAUSES.contains(&cause) => &["ontainers", "spec.template.spec."],
         "quota" | "disruption-budget" | "ingress-policy" | "egress-policy" | "pod-security" | "listener" => {
             &["spec."]
         }
@@ -96,12 +101,14 @@ fn fields(cause: &str) -> &'static [&'static str] {
     }
 }
 
-/// Gives the findings their line. Without a history, or the right to read it, they have none.
+/// Adds to each failing step the changes that may have caused it (`Step::changed`), and a command that undoes them.
+/// Adds nothing if there is no history, or the caller may not read it.
 pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut Step>) {
     let unfinished = steps.iter().filter(|step| step.is_unfinished_work());
     let busy_namespaces: Vec<_> = unfinished.map(|step| step.object.namespace.clone()).collect();
     steps.retain(|step| step.cause.is_some() && step.verdict >= Verdict::Stopped);
     steps.truncate(STEPS_MAX);
+
     let blame_all = |facts: &Facts| {
         let mut is_complete = true;
         for step in &mut steps {
@@ -112,10 +119,11 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
         }
         is_complete.then_some(())
     };
-    // The answer holds without these lines.
+    // Ignore errors: the answer is valid without the changes.
     let _ = fetch::until_known(client, facts, blame_all).await;
 
-    // An update or a restore has to end first, and has its own way back.
+    // Offer no undo in a namespace with an unfinished update or restore. That work has to end first, and has its own
+    // command for undoing it.
     steps.retain(|step| !busy_namespaces.contains(&step.object.namespace));
     for step in steps {
         let _ = fetch::until_known(client, facts, |facts| match advise(facts, step) {
@@ -127,9 +135,9 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
     }
 }
 
-/// Names the mounted files that were edited after the last good start of the step's workload.
+/// Adds to `step.changed` the mounted host files that were edited after the last good start of the step's workload.
 pub async fn add_edited_files(client: &kube::Client, facts: &mut Facts, step: &mut Step) {
-    if step.verdict < Verdict::Unknown || !OF_ANY_INPUT.contains(&step.cause.unwrap_or_default()) {
+    if step.verdict < Verdict::Unknown || !INPUT_CAUSES.contains(&step.cause.unwrap_or_default()) {
         return;
     }
 
@@ -144,6 +152,8 @@ pub async fn add_edited_files(client: &kube::Client, facts: &mut Facts, step: &m
     }
 }
 
+/// Returns a sentence for each of the newest files in the failing pod's host paths that were edited after its
+/// workload's last good start.
 fn edited_files(facts: &Facts, step: &Step) -> Flow<Vec<String>> {
     let Some(pod) = failing_pod(&pods_of(facts, &step.object)?) else { return Ok(Vec::new()) };
     if !pod.list("spec.volumes").iter().any(|volume| volume.has("hostPath")) {
@@ -157,35 +167,39 @@ fn edited_files(facts: &Facts, step: &Step) -> Flow<Vec<String>> {
     }
 }
 
+/// The first application that contains `object`; `None` if there is none.
 fn application_of<'a>(facts: &'a Facts, object: &Object) -> Flow<Option<&'a Application>> {
     let Object { kind, namespace: Some(namespace), name } = object else { return Ok(None) };
     Ok(facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name)).first().copied())
 }
 
-/// The last time at which the step's workload is known to have started well. That clears all earlier changes.
+/// The last time at which the step's workload is known to have started well; `None` if no such time is known. Changes
+/// before that time are not suspected.
 fn last_good_start(facts: &Facts, application: &Application, step: &Step) -> Flow<Option<Timestamp>> {
-    let happenings = |object: &Object| facts.history(object, &[Category::Events, Category::Restarts]);
-    // Collected first, so that all are asked for at once.
+    let events_of = |object: &Object| facts.history(object, &[Category::Events, Category::Restarts]);
+    // Collect before using `?`, so that all histories are fetched in one round.
     let histories: Vec<_> =
-        application.workloads.iter().map(|own| happenings(&Object::from(&own.object))).collect();
+        application.workloads.iter().map(|own| events_of(&Object::from(&own.object))).collect();
     let events = histories.into_iter().collect::<Flow<Vec<_>>>()?.concat();
     let answers = events.iter().filter(|event| event.message.split(':').next() == Some(answered::REASON));
     let answers = answers.map(|event| event.time);
 
-    // That a pod has run proves nothing if the fault is in what ready pods answer.
+    // If the fault is in the responses of ready pods, a pod's successful start proves nothing.
     let pods = pods_of(facts, &step.object)?;
     let Some(pod) = failing_pod(&pods).filter(|pod| step.cause == Some("crash") || !pod::is_ready(pod))
     else {
         return Ok(answers.max());
     };
 
-    // A program may answer a command's check, and exit soon afterwards.
+    // A program may pass a command's check and exit soon afterwards, so only answers from before the failing pod count.
     let created = pod.time("metadata.creationTimestamp").map(|time| time + healthy::ROUNDING);
     let of_earlier_pod = answers.filter(|time| Some(*time) < created).max();
-    Ok(of_earlier_pod.max(healthy::last_start(&happenings(&step.object)?, &pods)))
+    Ok(of_earlier_pod.max(healthy::last_start(&events_of(&step.object)?, &pods)))
 }
 
-/// Names the way back. After a rollback, that is the backup of the update. Without one, only the newer image fits the data.
+/// Adds to `step` how to recover. Normally that is the command that undoes the suspected change. If the failure follows
+/// the undoing of an image update, it is to restore the update's backup. Without such a backup, only the newer image
+/// fits the data.
 fn advise(facts: &Facts, step: &mut Step) -> Flow {
     let Some(update) = reverted_update(facts, step).optional()?.flatten() else {
         return offer_undo(facts, step);
@@ -204,10 +218,11 @@ fn advise(facts: &Facts, step: &mut Step) -> Flow {
     Ok(())
 }
 
-/// The update whose reversal is the last change before the failure.
+/// If the last suspected change before the failure has undone an image update, returns the history entry of that
+/// update.
 fn reverted_update(facts: &Facts, step: &Step) -> Flow<Option<Entry>> {
     let cause = step.cause.unwrap_or_default();
-    if step.changed.is_none() || !OF_ANY_INPUT.contains(&cause) {
+    if step.changed.is_none() || !INPUT_CAUSES.contains(&cause) {
         return Ok(None);
     }
 
@@ -217,6 +232,7 @@ fn reverted_update(facts: &Facts, step: &Step) -> Flow<Option<Entry>> {
     Ok(found.and_then(|(suspect, pod)| rollback::reverted_update(&entries, suspect, pod)).cloned())
 }
 
+/// The pods whose spec comes from `workload`, sorted by name. `workload` may itself be a pod.
 fn pods_of<'a>(facts: &'a Facts, workload: &Object) -> Flow<Vec<&'a Value>> {
     let (namespace, name) = (workload.namespace.as_deref().unwrap_or_default(), workload.name.as_str());
     let mut candidates = facts.controlled_by(POD, namespace, name)?;
@@ -236,13 +252,16 @@ fn pods_of<'a>(facts: &'a Facts, workload: &Object) -> Flow<Vec<&'a Value>> {
     Ok(pods)
 }
 
+/// Picks the pod that best shows a failure: preferably one that is not being deleted, then one that is not ready, then
+/// the newest.
 fn failing_pod<'a>(pods: &[&'a Value]) -> Option<&'a Value> {
     let rank =
         |pod: &&Value| (!pod.is_deleting(), !pod::is_ready(pod), pod.time("metadata.creationTimestamp"));
     pods.iter().copied().max_by_key(rank)
 }
 
-/// Adds the command that takes back a change after which the application has not answered.
+/// Sets `step.way_back` to the command that undoes the suspected change, if the application has not answered a health
+/// check since that change.
 fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     if step.verdict < Verdict::Unknown || facts.is_for_others {
         return Ok(());
@@ -252,7 +271,7 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
 
     // A Service's port is also wrong if a new release listens on another one.
     let cause = step.cause.unwrap_or_default();
-    let may_follow_others = OF_ANY_INPUT.contains(&cause) || cause == "wrong-target-port";
+    let may_follow_others = INPUT_CAUSES.contains(&cause) || cause == "wrong-target-port";
     let restore =
         if may_follow_others { recent_restore(facts, namespace).optional()?.flatten() } else { None };
     if restore.is_none()
@@ -288,7 +307,8 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     Ok(())
 }
 
-/// The namespace's last restore, if it has a way back. A site can fail by the files of its database.
+/// The last restore in `namespace` within [`RECENT`], as a change that can be undone; `None` if there is no such
+/// restore. The whole namespace counts, because a site can fail when its database's files are restored.
 fn recent_restore(facts: &Facts, namespace: &str) -> Flow<Option<Change>> {
     let journal = facts.get(CONFIG_MAP, "kube-system", jobs::CONFIG_MAP)?;
     let journal = journal.and_then(|stored| client::view(stored).ok()).unwrap_or_default();
@@ -301,7 +321,8 @@ fn recent_restore(facts: &Facts, namespace: &str) -> Flow<Option<Change>> {
     Ok(jobs.iter().rfind(is_recent).and_then(|job| undo::changes::of_job(&jobs, job)))
 }
 
-/// The writes of a change to the application's present objects, the oldest first.
+/// The history entries by which `change` wrote to the application's present objects, oldest first. Creations and
+/// restarts are left out.
 fn writes_of(facts: &Facts, application: &Application, change: &Change) -> Flow<Vec<Entry>> {
     let objects = application.workloads.iter().map(|workload| &workload.object).chain(&application.parts);
     let histories = Vec::from_iter(objects.map(|object| facts.history(&object.into(), &[Category::Changes])));
@@ -320,10 +341,11 @@ fn is_restart(entry: &Entry) -> bool {
     !entry.changes.is_empty() && entry.changes.iter().all(is_mark)
 }
 
-/// An update of one workload can break another, which has no change of its own.
+/// Whether the pod template of any of the application's workloads has changed within [`RECENT`]. An update of one
+/// workload can break another workload that has not changed itself.
 fn has_recent_update(facts: &Facts, application: &Application) -> Flow<bool> {
     let workloads = application.workloads.iter().map(|workload| Object::from(&workload.object));
-    // Collected first, so that all are asked for at once.
+    // Collect before using `?`, so that all histories are fetched in one round.
     let histories = Vec::from_iter(workloads.map(|workload| facts.history(&workload, &[Category::Changes])));
     let is_update = |entry: &Entry| {
         entry.action == Action::Changed
@@ -340,12 +362,14 @@ fn has_recent_update(facts: &Facts, application: &Application) -> Flow<bool> {
     Ok(false)
 }
 
+/// Describes the newest changes that may have caused the step's failure, with their authors; `None` if no change is
+/// suspected.
 fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
     let cause = step.cause.unwrap_or_default();
     let mut entries = suspects(facts, step, &step.object, cause)?;
     if let Some(dependent) = &step.dependent
         && entries.is_empty()
-        && OF_ADDRESSES.contains(&cause)
+        && ADDRESS_CAUSES.contains(&cause)
     {
         entries = suspects(facts, step, dependent, "unreachable")?;
     }
@@ -373,25 +397,27 @@ fn label_images(facts: &Facts, entry: &mut Entry) -> Flow {
     Ok(())
 }
 
-/// The changes of an object, and of what it reads, that may have brought a cause about. The newest come first.
+/// Returns the history entries that may have led to `cause`, newest first. They are changes of `object` itself, and of
+/// the ConfigMaps and Secrets that its pods read.
 fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Vec<Entry>> {
-    if fields(cause).is_empty() && !cause.starts_with("missing-") && cause != "invalid-certificate" {
+    if relevant_fields(cause).is_empty() && !cause.starts_with("missing-") && cause != "invalid-certificate" {
         return Ok(Vec::new());
     }
 
-    let mut suspects = bearing(facts.history(object, &[Category::Changes])?, cause, |change| {
-        fields(cause).iter().any(|part| change.path.contains(part))
+    let mut suspects = relevant_entries(facts.history(object, &[Category::Changes])?, cause, |change| {
+        relevant_fields(cause).iter().any(|part| change.path.contains(part))
             && (cause == "access-not-enforceable"
                 || cause.contains("ingress-c")
                 || !change.path.starts_with("metadata."))
             && data_key(&change.path).is_none_or(|key| has_word(&step.text, key))
     });
+
     let namespace = object.namespace.as_deref().unwrap_or_default();
     let is_switch = matches!(cause, "scaled-to-zero" | "paused" | "suspended");
     match object.kind.as_str() {
         "Pod" | "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet" | "Job" if !is_switch => {
             let pods = pods_of(facts, object)?;
-            if let Some(pod) = failing_pod(&pods).filter(|_| OF_ANY_INPUT.contains(&cause)) {
+            if let Some(pod) = failing_pod(&pods).filter(|_| INPUT_CAUSES.contains(&cause)) {
                 // Another name for the same image changes nothing.
                 suspects.retain_mut(|entry| {
                     entry.changes.retain(|change| rollback::has_changed_image(change, pod) != Some(false));
@@ -402,7 +428,7 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
 
             let healthy =
                 healthy::last_start(&facts.history(object, &[Category::Events, Category::Restarts])?, &pods);
-            // What was changed before there was a workload has not broken it.
+            // A change from before the workload was created cannot have broken it.
             let created = facts
                 .history(object, &[Category::Changes])?
                 .into_iter()
@@ -418,10 +444,11 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
             suspects.retain(|entry| Some(entry.time) > since);
         }
         "Service" if !cause.starts_with("missing-") => {
-            // If the pods are newer than the change, it may as well be they that changed.
+            // If the pods are newer than the Service's change, the fault may as well come from a change of the pods.
             let own = facts.get(SERVICE, namespace, &object.name).optional()?.flatten();
             let selected = own.map_or(Ok(Vec::new()), |own| service::selected_pods(facts, own))?;
             suspects.truncate(1);
+
             let is_about_selector = matches!(cause, "wrong-selector" | "no-endpoints");
             let all =
                 if is_about_selector && !suspects.is_empty() { facts.list(POD, namespace)? } else { &[] };
@@ -457,7 +484,8 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
     Ok(suspects)
 }
 
-/// The recent changes of a pod's settings to one of the ports that the step names.
+/// The recent changes that have set a value in the pod's spec, ConfigMaps or Secrets to a port number that the step's
+/// text mentions.
 fn changes_of_port(facts: &Facts, pod: &Value, step: &Step) -> Flow<Vec<Entry>> {
     let mut entries = changes_of_inputs(facts, pod)?;
     entries.extend(facts.history(&pod::source(facts, pod)?, &[Category::Changes])?);
@@ -472,7 +500,7 @@ fn changes_of_port(facts: &Facts, pod: &Value, step: &Step) -> Flow<Vec<Entry>> 
     Ok(entries)
 }
 
-/// The changes to those keys of ConfigMaps and Secrets that a pod has read.
+/// The changes of the ConfigMap and Secret keys that `pod` has read.
 fn changes_of_inputs(facts: &Facts, pod: &Value) -> Flow<Vec<Entry>> {
     let mut all = vec![];
     for container in inputs::containers(pod) {
@@ -481,7 +509,7 @@ fn changes_of_inputs(facts: &Facts, pod: &Value) -> Flow<Vec<Entry>> {
             let entries = facts.history(&pod.beside(used.kind.name, used.name), &[Category::Changes])?;
             let replaced =
                 entries.windows(2).find(|pair| pair[0].action == Action::Created).map(|pair| pair[0].clone());
-            let changed = bearing(entries, "", |change| {
+            let changed = relevant_entries(entries, "", |change| {
                 change.path == "data" || data_key(&change.path).is_some_and(|key| used.reads(key))
             });
             let is_read = |entry: &Entry| {
@@ -494,11 +522,16 @@ fn changes_of_inputs(facts: &Facts, pod: &Value) -> Flow<Vec<Entry>> {
     Ok(all)
 }
 
-/// Those of one object's entries, the newest first, that bear on a cause, each with only the fields that do.
-fn bearing(entries: Vec<Entry>, cause: &str, bears: impl Fn(&FieldChange) -> bool) -> Vec<Entry> {
+/// Filters one object's history `entries` (newest first) down to the entries that are relevant to `cause`. Each kept
+/// entry retains only the field changes for which `is_relevant` is true.
+fn relevant_entries(
+    entries: Vec<Entry>,
+    cause: &str,
+    is_relevant: impl Fn(&FieldChange) -> bool,
+) -> Vec<Entry> {
     let mut kept = vec![];
     for mut entry in entries {
-        entry.changes.retain(&bears);
+        entry.changes.retain(&is_relevant);
         let action = entry.action;
         let counts = match action {
             Action::Deleted => true,
@@ -507,7 +540,7 @@ fn bearing(entries: Vec<Entry>, cause: &str, bears: impl Fn(&FieldChange) -> boo
             _ => !entry.changes.is_empty(),
         };
         kept.extend(counts.then_some(entry));
-        // What is older was another object of the same name.
+        // Older entries belong to another object of the same name.
         if matches!(action, Action::Created | Action::Deleted) {
             break;
         }
@@ -515,12 +548,14 @@ fn bearing(entries: Vec<Entry>, cause: &str, bears: impl Fn(&FieldChange) -> boo
     kept
 }
 
-/// Names the entry's object unless it is of `own_kind`, that of the step.
+/// Describes a history entry in one sentence: what was changed, when and by whom. The sentence names the entry's object
+/// unless its kind is `own_kind`, the kind of the step's object.
 fn describe(entry: &Entry, own_kind: &str, now: Timestamp) -> String {
     let by = format!("{} ago by {}", span(now.duration_since(entry.time)), entry.author());
     let object =
         if entry.kind == own_kind { String::new() } else { format!(" {} {}", entry.kind, entry.name) };
-    let mut fields: Vec<String> = entry.changes.iter().map(|change| field(&entry.kind, change)).collect();
+    let mut fields: Vec<String> =
+        entry.changes.iter().map(|change| describe_field(&entry.kind, change)).collect();
     // Several containers may have got the same image.
     fields.dedup();
     if let more @ 1.. = fields.len().saturating_sub(FIELDS_MAX) {
@@ -535,8 +570,9 @@ fn describe(entry: &Entry, own_kind: &str, now: Timestamp) -> String {
     }
 }
 
-/// `targetPort 3000 -> 8080`: the field by its path after the last list.
-fn field(kind: &str, change: &FieldChange) -> String {
+/// Describes one field's change, such as `targetPort 3000 -> 8080`. The field is named by the part of its path after
+/// the last list. Values that may be secret are left out.
+fn describe_field(kind: &str, change: &FieldChange) -> String {
     const VALUE_MAX: usize = 60;
     let name = change.path.rsplit_once("].").map_or(change.path.as_str(), |(_, name)| name);
     let name = name.trim_start_matches("spec.template.").trim_start_matches("spec.");
@@ -551,7 +587,7 @@ fn field(kind: &str, change: &FieldChange) -> String {
         return if change.after.is_some() { name.to_owned() } else { format!("{name} removed") };
     }
 
-    let text = |value: &Value, other: &Value| {
+    let display = |value: &Value, other: &Value| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         if text.contains("@sha256:") {
             short_name(&text, other.as_str().unwrap_or_default())
@@ -562,8 +598,10 @@ fn field(kind: &str, change: &FieldChange) -> String {
         }
     };
     match (&change.before, &change.after) {
-        (Some(before), Some(after)) => format!("{name} {} -> {}", text(before, after), text(after, before)),
-        (None, Some(after)) => format!("{name} set to {}", text(after, &Value::Null)),
+        (Some(before), Some(after)) => {
+            format!("{name} {} -> {}", display(before, after), display(after, before))
+        }
+        (None, Some(after)) => format!("{name} set to {}", display(after, &Value::Null)),
         (_, None) => format!("{name} removed"),
     }
 }
@@ -602,8 +640,9 @@ mod tests {
             (vec![entry(Action::Created, ""), port], "wrong-target-port", None),
             (vec![entry(Action::Deleted, "")], "missing-service", Some(format!("Deleted {by}"))),
         ] {
-            let kept =
-                bearing(entries, cause, |change| fields(cause).iter().any(|part| change.path.contains(part)));
+            let kept = relevant_entries(entries, cause, |change| {
+                relevant_fields(cause).iter().any(|part| change.path.contains(part))
+            });
             assert_eq!(kept.first().map(|entry| describe(entry, "", now)), want, "{cause}");
         }
     }
@@ -654,7 +693,10 @@ mod tests {
             ("Pod", "spec.containers[a].env[DB_PASSWORD].value", "abc", "env[DB_PASSWORD].value"),
         ] {
             assert_eq!(
-                field(kind, &FieldChange { path: path.into(), before: None, after: Some(value.into()) }),
+                describe_field(
+                    kind,
+                    &FieldChange { path: path.into(), before: None, after: Some(value.into()) }
+                ),
                 want
             );
         }

@@ -1,4 +1,4 @@
-//! An Ingress: its class, its certificates, its rules and their backends.
+//! Checks an Ingress: its class, its certificates, its rules and their backends.
 
 use ingress::HttpsOverview;
 use ingress::explain::{
@@ -23,27 +23,31 @@ use crate::words::{count, list, span};
 const AUTOMATIC_HTTPS: &str = "For automatic HTTPS, list the host in spec.tls and read docs/guides/https.md: see \
     wildcard-domains for a domain that you own, --acme-email for public sites, and isopod private-ca for private names.";
 
+/// The object's `NAMESPACE/NAME`.
 pub fn key(object: &Value) -> String {
     format!("{}/{}", object.namespace(), object.name())
 }
 
-/// The IngressClasses; for a caller who may not read them, the one that every cluster starts with.
+/// The cluster's IngressClasses. If the caller may not read them, returns the default class that every cluster starts
+/// with.
 pub fn classes(facts: &Facts) -> Flow<Vec<Value>> {
-    let own = || {
+    let default_class = || {
         vec![
             json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "spec": {"controller": ingress::CONTROLLER},
             "metadata": {"name": ingress::CLASS, "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}}}),
         ]
     };
-    Ok(facts.list(INGRESS_CLASS, "").optional()?.map_or_else(own, <[Value]>::to_vec))
+    Ok(facts.list(INGRESS_CLASS, "").optional()?.map_or_else(default_class, <[Value]>::to_vec))
 }
 
-/// The record of which namespace claimed each host first, if there is one and the caller may read it.
+/// The ConfigMap that records which namespace claimed each host first; `None` if it is missing or the caller may not
+/// read it.
 pub fn host_record(facts: &Facts) -> Flow<Option<Value>> {
     Ok(facts.get(CONFIG_MAP, "kube-system", HOST_RECORD).optional()?.flatten().cloned())
 }
 
-/// What a server has published about the cluster's certificates, which every user may read.
+/// The ConfigMap in which a server describes the cluster's certificates, and which every user may read; `None` if it is
+/// missing or unreadable.
 fn https_overview(facts: &Facts) -> Flow<Option<Value>> {
     Ok(facts
         .get(CONFIG_MAP, HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP)
@@ -52,19 +56,23 @@ fn https_overview(facts: &Facts) -> Flow<Option<Value>> {
         .cloned())
 }
 
+/// The objects of `kind` that the caller may list: in all namespaces, or else in `namespace`, or else none.
 pub fn readable<'a>(facts: &'a Facts, kind: Kind<'_>, namespace: &str) -> Flow<&'a [Value]> {
     Ok(facts.list_widely(kind, namespace).optional()?.unwrap_or_default())
 }
 
-/// What the proxies make of all that the caller may read.
+/// Computes how the proxies route requests, from all Ingresses, Gateways and routes that the caller may read. `all`
+/// lists the objects of a kind. The result is cached in `facts`.
 pub fn routing<'a>(facts: &'a Facts, all: &impl Fn(Kind<'_>) -> Flow<&'a [Value]>) -> Flow<&'a Explanation> {
     if let Some(routing) = facts.routing.get() {
         return Ok(routing);
     }
+
     let mut objects = classes(facts)?;
     objects.extend(host_record(facts)?);
     objects.extend(https_overview(facts)?);
     objects.extend(nginx_config_maps(facts)?.unwrap_or_default());
+
     let gateways = all(GATEWAY)?;
     objects.extend_from_slice(all(INGRESS)?);
     if !gateways.is_empty() {
@@ -75,6 +83,7 @@ pub fn routing<'a>(facts: &'a Facts, all: &impl Fn(Kind<'_>) -> Flow<&'a [Value]
             objects.extend_from_slice(all(kind)?);
         }
     }
+
     let of_ingresses = all(INGRESS)?
         .iter()
         .flat_map(|i| i.list("spec.tls").iter().map(move |tls| (i.namespace(), tls.text("secretName"))));
@@ -83,7 +92,7 @@ pub fn routing<'a>(facts: &'a Facts, all: &impl Fn(Kind<'_>) -> Flow<&'a [Value]
             gateway.list("spec.listeners").iter().flat_map(|listener| listener.list("tls.certificateRefs"));
         references.map(move |r| (r["namespace"].as_str().unwrap_or(gateway.namespace()), r.text("name")))
     });
-    // Collected first, so that all are asked for at once.
+    // Collect before using `?`, so that all Secrets are fetched in one round.
     let secrets: Vec<_> =
         of_ingresses.chain(of_gateways).map(|(namespace, name)| facts.get(SECRET, namespace, name)).collect();
     for secret in secrets {
@@ -91,15 +100,19 @@ pub fn routing<'a>(facts: &'a Facts, all: &impl Fn(Kind<'_>) -> Flow<&'a [Value]
             secret.optional()?.flatten().filter(|secret| secret["type"] == "kubernetes.io/tls").cloned(),
         );
     }
+
     Ok(facts.routing.get_or_init(|| Explanation::of(objects)))
 }
 
-/// The hosts, paths and backends of its rules.
+/// Returns a pair for each HTTP path of the Ingress' rules: the rule's host, and the path object, which includes the
+/// backend.
 pub fn rules(ingress: &Value) -> Vec<(&str, &Value)> {
     let rules = ingress.list("spec.rules").iter();
     rules.flat_map(|rule| rule.list("http.paths").iter().map(move |path| (rule.text("host"), path))).collect()
 }
 
+/// Checks an Ingress: that it is served, that its certificates are valid, that its rules get requests, and that its
+/// backends work.
 pub fn check(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
     let id = ingress.id();
     let Some(own) = served(chain, ingress)? else { return Ok(()) };
@@ -116,6 +129,7 @@ pub fn check(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
             }
         }
     }
+
     let rules = rules(ingress);
     if ends_tls && !ingress.has("spec.tls") {
         note_plain_http(chain, ingress, &own)?;
@@ -150,10 +164,11 @@ pub fn check(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
             .into_iter()
             .try_for_each(|(namespace, name)| certificates::check(chain.facts, namespace, name))?;
     }
-    has_proxy(chain.facts, ingress)
+    check_proxy_runs(chain.facts, ingress)
 }
 
-/// Points an Ingress without `tls` to automatic HTTPS, unless its hosts have certificates from elsewhere.
+/// Adds a note about automatic HTTPS for an Ingress without `spec.tls`, unless its hosts have certificates from
+/// elsewhere.
 fn note_plain_http(chain: &mut Chain<'_>, ingress: &Value, own: &Explanation) -> Flow {
     let facts = chain.facts;
     let all = |kind: Kind<'_>| readable(facts, kind, ingress.namespace());
@@ -167,7 +182,8 @@ fn note_plain_http(chain: &mut Chain<'_>, ingress: &Value, own: &Explanation) ->
     Ok(())
 }
 
-/// What stands between a host and a certificate, and how to get one without files.
+/// Returns lines of advice for a host without a certificate: what prevents a certificate, and how to get one
+/// automatically.
 fn ways_to_certificate(facts: &Facts, own: &Explanation, host: &str) -> Vec<String> {
     let https = own.https();
     let problem = https.and_then(|https| https.cluster_certificates.default_problem.as_ref());
@@ -178,7 +194,7 @@ fn ways_to_certificate(facts: &Facts, own: &Explanation, host: &str) -> Vec<Stri
 }
 
 /// Ends the chain if the Ingress is for Isopod's proxy, and no ready node runs one.
-fn has_proxy(facts: &Facts, ingress: &Value) -> Flow {
+fn check_proxy_runs(facts: &Facts, ingress: &Value) -> Flow {
     if !service::addresses(ingress).is_empty() {
         return Ok(());
     }
@@ -198,29 +214,30 @@ fn has_proxy(facts: &Facts, ingress: &Value) -> Flow {
         .end()
 }
 
-/// ` at 192.0.2.1`, or nothing.
+/// The Ingress' external addresses as the end of a sentence, such as ` at 192.0.2.1`; empty if it has no address.
 pub fn at(ingress: &Value) -> String {
     let addresses = service::addresses(ingress);
     if addresses.is_empty() { String::new() } else { format!(" at {}", list(addresses)) }
 }
 
-/// The names in those of its annotations whose keys have this end.
-fn named_in_annotations<'a>(ingress: &'a Value, end: &str) -> Vec<&'a str> {
+/// Returns the object names in the Ingress' annotations whose keys end with `suffix`, without any `NAMESPACE/` prefix.
+fn named_in_annotations<'a>(ingress: &'a Value, suffix: &str) -> Vec<&'a str> {
     let annotations = ingress.at("metadata.annotations").as_object().into_iter().flatten();
     annotations
-        .filter(|(key, _)| key.ends_with(end))
+        .filter(|(key, _)| key.ends_with(suffix))
         .filter_map(|(_, name)| name.as_str()?.rsplit('/').next())
         .collect()
 }
 
-/// The ConfigMaps whose restrictions may apply to all Ingresses; `None` if the caller may not read one of them.
+/// The ConfigMaps of ingress-nginx, whose restrictions may apply to all Ingresses; `None` if the caller may not read
+/// one of them.
 fn nginx_config_maps(facts: &Facts) -> Flow<Option<Vec<Value>>> {
     let classes = classes(facts)?;
     let named = classes.iter().filter_map(|class| {
         class["metadata"]["annotations"]["ingress.isopod.local/nginx-config-map"].as_str()
     });
     let mut names: Vec<(&str, &str)> = named.filter_map(|key| key.trim().split_once('/')).collect();
-    // Collected first, so that all are asked for at once.
+    // Build the whole array before using `?`, so that all lists are fetched in one round.
     for listed in NGINX_NAMESPACES.map(|namespace| facts.list(CONFIG_MAP, namespace)) {
         for map in listed.optional()?.unwrap_or_default() {
             if is_of_nginx(map.namespace(), map.name(), map["metadata"]["labels"][NGINX_LABEL].as_str()) {
@@ -237,25 +254,28 @@ fn nginx_config_maps(facts: &Facts) -> Flow<Option<Vec<Value>>> {
     Ok(Some(maps))
 }
 
-/// What the proxies make of this Ingress alone; `None` if it is another controller's.
+/// Checks that a proxy serves the Ingress, and returns how Isopod's proxies interpret this Ingress alone; `None` if it
+/// belongs to another controller.
 pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation>> {
     deployers::is_service_up(chain.facts, ingress)?;
 
     let (facts, id, key) = (chain.facts, ingress.id(), key(ingress));
     let mut objects = classes(facts)?;
     objects.extend(https_overview(facts)?);
+
     let (mut has_all, namespace) = (true, ingress.namespace());
     for tls in ingress.list("spec.tls") {
         let secret = facts.get(SECRET, namespace, tls.text("secretName")).optional()?.flatten();
         objects.extend(secret.filter(|secret| secret["type"] == "kubernetes.io/tls").cloned());
     }
-    for (kind, end) in [(SECRET, "secret"), (CONFIG_MAP, "-set-headers"), (CONFIG_MAP, "custom-headers")] {
-        for name in named_in_annotations(ingress, end) {
+    for (kind, suffix) in [(SECRET, "secret"), (CONFIG_MAP, "-set-headers"), (CONFIG_MAP, "custom-headers")] {
+        for name in named_in_annotations(ingress, suffix) {
             let found = facts.get(kind, namespace, name).optional()?;
             has_all &= found.is_some();
             objects.extend(found.flatten().cloned());
         }
     }
+
     let global = nginx_config_maps(facts)?;
     has_all &= global.is_some();
     let has_global_login = global.iter().flatten().any(|map| map["data"].get("global-auth-url").is_some());
@@ -265,12 +285,14 @@ pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation
         has_all &= services.is_some();
         objects.extend_from_slice(services.unwrap_or_default());
     }
+
     objects.push(ingress.clone());
     let own = Explanation::of(objects);
     if !own.serves(&key) {
-        return other_class(chain, ingress).map(|()| None);
+        return check_other_class(chain, ingress).map(|()| None);
     }
-    // What could not be read would seem to be missing.
+
+    // An object that could not be read would seem to be missing, so trust this warning only if all objects were read.
     if let Some((_, message)) =
         own.warnings(&key).find(|(reason, _)| has_all && *reason == "AccessNotEnforceable")
     {
@@ -299,6 +321,7 @@ pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation
             .with([message])
             .end();
     }
+
     if service::addresses(ingress).is_empty() {
         if let Some(event) = facts.event(ingress, &["PortUnavailable"])? {
             return broken("ingress-port-taken", id.clone(), format!("No node serves {id}."))
@@ -309,9 +332,10 @@ pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation
         chain.skip(id.clone(), format!("{id} has no address: no node has reported a proxy yet"));
         return Ok(Some(own));
     }
+
     let addresses: Vec<_> =
         service::addresses(ingress).iter().filter_map(|address| address.parse().ok()).collect();
-    // No Service with an external address counts as settled.
+    // A Service with an external address never counts as settled, so this list has all such Services.
     let services = facts.unsettled(SERVICE).optional()?.unwrap_or_default().into_iter();
     for rival in services
         .filter(|service| service.has("status.loadBalancer.ingress") || service.has("spec.externalIPs"))
@@ -330,14 +354,18 @@ pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation
     Ok(Some(own))
 }
 
-fn other_class(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
+/// Checks an Ingress that Isopod's proxy does not serve: that its class exists, that its controller has given it an
+/// address, and that its backends work.
+fn check_other_class(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
     let (id, classes) = (ingress.id(), chain.facts.list(INGRESS_CLASS, "")?);
     let name = match ingress.text("spec.ingressClassName") {
         "" => ingress.annotation("kubernetes.io/ingress.class"),
         name => name,
     };
     let class = classes.iter().find(|class| class.name() == name);
-    // An address outlasts the controller that wrote it. Only the old annotation works without an IngressClass.
+
+    // An address in the status outlasts the controller that wrote it, so it does not prove that a missing class is
+    // harmless. Only the old annotation works without an IngressClass.
     let needs_class = ingress.has("spec.ingressClassName");
     if class.is_none() && (needs_class || service::addresses(ingress).is_empty()) {
         let fix = match classes.iter().find(|class| class.name() == ingress::CLASS).or(classes.first()) {
@@ -356,6 +384,7 @@ fn other_class(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
             .fix(fix)
             .end();
     }
+
     let controller = class.map_or(name, |class| class.text("spec.controller"));
     if service::addresses(ingress).is_empty() {
         return broken(
@@ -367,6 +396,7 @@ fn other_class(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
         .after(chain.facts.since(ingress, "metadata.creationTimestamp"))
         .end();
     }
+
     chain.skip(id.clone(), format!("{id} is served by {controller}, whose rules are not known here"));
     for (_, path) in rules(ingress) {
         backend(chain, ingress, &path["backend"])?;
@@ -374,7 +404,8 @@ fn other_class(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
     Ok(())
 }
 
-/// How long the certificate that clients get for `host` stays valid; `None` if that is not known, or there is no host.
+/// Checks the certificate that clients get for `host`, and returns how long it stays valid, in words. `None` if that is
+/// not known, or if `host` is empty. `own` is the result of [`served`].
 pub fn certificate(
     chain: &mut Chain<'_>,
     ingress: &Value,
@@ -387,7 +418,8 @@ pub fn certificate(
     let secret = ingress.beside(SECRET.name, name);
     let requested = host.replace('*', "any");
 
-    // A host with one of the cluster's certificates needs no Secret. One that exists must be usable all the same.
+    // A host with one of the cluster's certificates needs no Secret. If the Secret exists, it must be usable all the
+    // same.
     let found =
         if name.is_empty() { Some(None) } else { facts.get(SECRET, ingress.namespace(), name).optional()? };
     let of_cluster = own
@@ -407,6 +439,7 @@ pub fn certificate(
         ));
         return Ok(None);
     }
+
     let named = format!("secret {}/{name}: ", ingress.namespace());
     let key = key(ingress);
     if let Some(why) = own.warnings(&key).find_map(|(_, message)| Some(message.split_once(&named)?.1)) {
@@ -444,6 +477,7 @@ pub fn certificate(
         .fix(command!("kubectl create secret tls", name, "-n", ingress.namespace(), "--cert=FILE --key=FILE"))
         .end();
     }
+
     if host.is_empty() {
         return Ok(None);
     }
@@ -473,7 +507,8 @@ pub fn certificate(
     }
 }
 
-/// Says if a TLS Secret has the wrong type, or is in another namespace.
+/// Returns a hint if the Secret `name` has the wrong type for TLS, or exists only in another namespace; otherwise
+/// `None`.
 fn misplaced(facts: &Facts, namespace: &str, name: &str) -> Flow<Option<String>> {
     if let Some(secret) = facts.get(SECRET, namespace, name)? {
         let kind = secret.text("type");
@@ -491,17 +526,20 @@ fn misplaced(facts: &Facts, namespace: &str, name: &str) -> Flow<Option<String>>
     }))
 }
 
+/// Whether the certificate name `name`, which may be a wildcard such as `*.example.com`, matches `host`.
 pub fn covers(name: &str, host: &str) -> bool {
     let parent = host.split_once('.').map(|(_, parent)| parent);
     name.eq_ignore_ascii_case(host) || parent.is_some() && name.strip_prefix("*.") == parent
 }
 
-/// Checks a certificate as a client does, but for its issuer, and returns how long it stays valid.
+/// Checks the dates and names of the certificate `der` for `host` as a client does, but not its issuer. Returns how
+/// long it stays valid, in words. `holder` is the object to blame for a fault.
 pub fn validity(facts: &Facts, der: &[u8], host: &str, holder: Object) -> Flow<String> {
     let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) else {
         return broken("invalid-certificate", holder, format!("The certificate for {host} is malformed."))
             .end();
     };
+
     let until = |time: x509_parser::time::ASN1Time| {
         jiff::SignedDuration::from_secs(time.timestamp() - facts.now.as_second())
     };
@@ -516,6 +554,7 @@ pub fn validity(facts: &Facts, der: &[u8], host: &str, holder: Object) -> Flow<S
             .fix("Renew it.")
             .end();
     }
+
     let alternatives = certificate.subject_alternative_name().ok().flatten();
     let names = alternatives.iter().flat_map(|extension| &extension.value.general_names);
     let names: Vec<&str> = names
@@ -546,7 +585,8 @@ pub fn console_host(ingress: &Value) -> Option<String> {
     ingress::console::host(&apimachinery::object::typed(candidate).ok()?).map(str::to_owned)
 }
 
-/// Ends the chain if another Ingress gets all requests of a rule.
+/// Ends the chain if the Ingress' rule for `host` and `path` gets no requests, because another Ingress or the console
+/// takes them all.
 pub fn shadowed(facts: &Facts, ingress: &Value, host: &str, path: &Value) -> Flow {
     let all = facts.list_widely(INGRESS, ingress.namespace()).optional()?.unwrap_or_default();
     if all.iter().find_map(console_host).is_some_and(|own| own == host) && console_host(ingress).is_none() {
@@ -566,6 +606,7 @@ pub fn shadowed(facts: &Facts, ingress: &Value, host: &str, path: &Value) -> Flo
         path.text("path")
     );
     let (true, Ok(url)) = (rivals.len() > 1 && !is_canary(ingress), url.parse()) else { return Ok(()) };
+
     let objects = classes(facts)?
         .into_iter()
         .chain(host_record(facts)?)
@@ -587,7 +628,8 @@ pub fn shadowed(facts: &Facts, ingress: &Value, host: &str, path: &Value) -> Flo
     }
 }
 
-/// The Service's port, and its endpoints.
+/// Checks one backend of an Ingress. Returns the Service port that it leads to, if there is such a port, and that
+/// port's ready endpoints.
 pub fn backend<'a>(
     chain: &mut Chain<'a>,
     ingress: &Value,
@@ -606,6 +648,7 @@ pub fn backend<'a>(
         )
         .end();
     }
+
     let port = if reference.text("port.name").is_empty() {
         reference.at("port.number")
     } else {
@@ -613,7 +656,9 @@ pub fn backend<'a>(
     };
     let (service, port) =
         service::find(chain, (ingress.namespace(), reference.text("name")), port, id.clone())?;
-    // Which names a proxy may follow depends on the nodes' addresses and on other namespaces.
+
+    // Which external names a proxy may follow depends on the nodes' addresses and on other namespaces, so rely on the
+    // proxy's events.
     if service["spec"]["type"] == "ExternalName" {
         let events = chain.facts.events(ingress).optional()?.unwrap_or_default();
         let about = format!("Service {} ", service.name());

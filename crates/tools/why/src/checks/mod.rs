@@ -1,4 +1,6 @@
-//! A module for each kind of link. A check adds the steps that hold to its chain, and returns the one that does not.
+//! The checks, with a module for each kind of link in a chain of objects, such as a Service or a pod. A check adds a
+//! step to the chain for each link that is fine. At the first link that is not, it ends the chain by returning that
+//! link's step as the error of its `Flow`.
 
 mod add_ons;
 mod admission;
@@ -48,18 +50,20 @@ use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::json::{Json, Read};
 use crate::kinds::Kind;
 
+/// Fails the whole question as invalid, with the message `text`.
 fn refuse<T>(text: String) -> Flow<T> {
     Err(Stop::Error(Box::new(Error::Question(text))))
 }
 
-/// The kind that kubectl takes `text` for, such as `deploy` or `certificates.cert-manager.io`, and whether its objects
-/// are in namespaces.
+/// Resolves `text`, such as `deploy` or `certificates.cert-manager.io`, to a kind as kubectl does. Returns the kind and
+/// whether it is namespaced; `None` if the cluster has no such kind.
 fn kind<'a>(facts: &'a Facts, text: &str) -> Flow<Option<(Kind<'a>, bool)>> {
     let text = text.to_lowercase();
     let (name, group) =
         text.split_once('.').map_or((text.as_str(), None), |(name, group)| (name, Some(group)));
     let name = if name == "claim" { "pvc" } else { name };
     let is_group = |other: &str| group.is_none_or(|group| group == other);
+
     let builtin = Kind::builtin(|info| {
         is_group(info.group)
             && (name == info.resource || name == info.singular || info.short_names.contains(&name))
@@ -68,13 +72,15 @@ fn kind<'a>(facts: &'a Facts, text: &str) -> Flow<Option<(Kind<'a>, bool)>> {
         let info = apimachinery::resources::find(kind.group, kind.version, kind.plural);
         return Ok(Some((kind, info.is_some_and(|info| info.namespaced))));
     }
+
     let groups = facts.path("/apis")?.map(|all| all.list("groups")).unwrap_or_default();
     let versions = groups.iter().filter(|group| is_group(group.text("name"))).flat_map(|group| {
         let versions = std::iter::once(group.at("preferredVersion")).chain(group.list("versions"));
         versions.map(move |version| (group.text("name"), version.text("version")))
     });
-    // Collected first, so that all are asked for at once.
+    // Collect before using `?`, so that all discovery documents are fetched in one round.
     let lists: Vec<_> = versions.map(|(g, v)| (g, v, facts.path(&format!("/apis/{g}/{v}")))).collect();
+
     let mut found = None;
     for (group, version, list) in lists {
         let resources = list.optional()?.flatten().map(|list| list.list("resources")).unwrap_or_default();
@@ -93,7 +99,7 @@ fn kind<'a>(facts: &'a Facts, text: &str) -> Flow<Option<(Kind<'a>, bool)>> {
     Ok(found)
 }
 
-/// The object that a question names.
+/// Looks up the object that a question names. An unknown kind or a missing object fails the question.
 pub fn find<'a>(facts: &'a Facts, object: &Object) -> Flow<&'a Value> {
     let Some((kind, is_namespaced)) = kind(facts, &object.kind)? else {
         return refuse(format!("the cluster has no kind {:?}", object.kind));
@@ -105,11 +111,13 @@ pub fn find<'a>(facts: &'a Facts, object: &Object) -> Flow<&'a Value> {
     })
 }
 
+/// Whether `object` is a Namespace that is not being deleted.
 pub fn is_active_namespace(object: &Value) -> bool {
     object["apiVersion"] == "v1" && object.kind() == "Namespace" && !object.is_deleting()
 }
 
-/// Checks an object that is asked about, as opposed to one that a chain passes through.
+/// Checks the object that the user has asked about. Unlike an object that a chain only passes through, it also gets the
+/// checks of its related objects, its deployer and its past.
 pub fn subject(chain: &mut Chain<'_>, subject: &Value) -> Flow {
     let flow = object(chain, subject).and_then(|()| related::check(chain, subject));
     let flow = deployers::add_failure(chain, subject, flow);
@@ -118,10 +126,12 @@ pub fn subject(chain: &mut Chain<'_>, subject: &Value) -> Flow {
     past::add(chain, subject, flow)
 }
 
+/// Runs the check for the object's kind, or explains its pending deletion.
 fn object(chain: &mut Chain<'_>, object: &Value) -> Flow {
     if object.is_deleting() {
         return deletion::check(chain, object);
     }
+
     let group = object.text("apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
     match (group, object.kind()) {
         ("", "Pod") => pod::check(chain, object),
@@ -155,6 +165,7 @@ fn object(chain: &mut Chain<'_>, object: &Value) -> Flow {
     }
 }
 
+/// Checks an APIService. If it is unavailable, looks for the cause in the Service behind it.
 fn api_service(chain: &mut Chain<'_>, api: &Value) -> Flow {
     let id = api.id();
     let Some(condition) = api.condition("Available", "False") else {
@@ -173,10 +184,10 @@ fn api_service(chain: &mut Chain<'_>, api: &Value) -> Flow {
         .end()
 }
 
-/// For kinds whose rules are not known here.
+/// Judges an object by its `status.conditions` alone. This is the check for kinds that have no check of their own.
 fn by_conditions(chain: &mut Chain<'_>, object: &Value) -> Flow {
     let id = object.id();
-    // A condition without a status holds while it is listed.
+    // A condition without a status counts as true while it is listed.
     let is_error = |condition: &&Value| {
         condition.text("type").ends_with("Error") && matches!(condition.text("status"), "" | "True")
     };
@@ -206,7 +217,7 @@ fn by_conditions(chain: &mut Chain<'_>, object: &Value) -> Flow {
     .end()
 }
 
-/// A line for each of the object's conditions, except those whose message is `shown` already.
+/// Returns a line of text for each of the object's conditions, except for conditions whose message equals `shown`.
 fn conditions<'a>(object: &'a Value, shown: Option<&'a str>) -> impl Iterator<Item = String> + 'a {
     let all = object.list("status.conditions").iter();
     all.filter(move |condition| Some(condition.text("message")) != shown).map(|condition| {

@@ -1,4 +1,4 @@
-//! A Service: its selector, its endpoints, and whether they listen.
+//! Checks a Service: its selector, its endpoints, and whether its pods listen on the target ports.
 
 use std::net::IpAddr;
 
@@ -15,20 +15,23 @@ use crate::json::{Json, Read};
 use crate::kinds::{CRON_JOB, JOB, POD, SERVICE, SERVICE_NAME_LABEL, SLICE, WORKLOADS};
 use crate::words::{count, list};
 
-/// Pods of this many different controllers are probed.
+/// How many of a Service's pods are probed at most. Each probed pod has a different controller.
 const PROBED_MAX: usize = 3;
-/// Begins the fix for a closed port of a Service that also lists all the open ones.
+/// The first words of the fix for a Service that has one closed port but also lists all ports that its pods have open.
+/// [`check`] recognizes that case by these words.
 const ONLY_PORT: &str = "Only port";
 
-/// A ready endpoint of one port.
+/// A ready endpoint of one Service port.
 pub struct Endpoint<'a> {
     pub address: IpAddr,
     pub port: u16,
     pub hostname: &'a str,
     pub node: &'a str,
+    /// The pod behind the endpoint; `None` if the endpoint is no pod, or if the pod is not among the fetched objects.
     pub pod: Option<&'a Value>,
 }
 
+/// Whether the selector of `service` matches `pod`. A Service without a selector selects no pod.
 pub fn selects(service: &Value, pod: &Value) -> bool {
     let selector = LabelSelector::from_map(service.at("spec.selector"));
     service.namespace() == pod.namespace()
@@ -36,21 +39,25 @@ pub fn selects(service: &Value, pod: &Value) -> bool {
         && selector.matches_map(pod.labels())
 }
 
-/// The pods that a Service selects, even those that have ended.
+/// The pods that a Service selects, including pods that have ended.
 pub fn selected_pods<'a>(facts: &'a Facts, service: &Value) -> Flow<Vec<&'a Value>> {
     facts.labelled(POD, service.namespace(), service.at("spec.selector"))
 }
 
+/// The EndpointSlices of a Service.
 fn slices<'a>(facts: &'a Facts, service: &Value) -> Flow<Vec<&'a Value>> {
     facts.labelled(SLICE, service.namespace(), &json!({SERVICE_NAME_LABEL: service.name()}))
 }
 
+/// Checks a Service: its endpoints for all ports, and the external address of a load balancer. Adds notes on settings
+/// that restrict its traffic.
 pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     check_requested_address(chain, service)?;
 
     let ports: Vec<&Value> = service.list("spec.ports").iter().collect();
     let endpoints = match reach(chain, service, &ports) {
-        // A Service for standbys is rightly empty. An Ingress, route or webhook that leads to one reports it itself.
+        // A Service for standby pods is rightly empty. If an Ingress, route or webhook leads to an empty Service, the
+        // check of that object reports it.
         Err(Stop::End(step))
             if chain.is_brief
                 && !is_exposed(service)
@@ -66,7 +73,7 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
                 .with(["That is harmless if this headless Service only gives the pods their names."])
                 .end();
         }
-        // Charts list ports for debuggers and metrics that are turned off. A route to one is checked by itself.
+        // Charts list ports for debuggers and metrics that are turned off. A route to such a port has its own check.
         Err(Stop::End(step))
             if chain.is_brief
                 && step.fix.as_ref().is_some_and(|fix| fix.starts_with(ONLY_PORT))
@@ -76,6 +83,7 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
         }
         other => other?,
     };
+
     if let (Some(endpoint), Some(port), false) = (endpoints.first(), ports.last(), chain.is_brief) {
         policy::mention(chain, (endpoint.address, endpoint.pod), (port.text("protocol"), endpoint.port))?;
     }
@@ -84,6 +92,7 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     {
         verdicts::check_page(chain, endpoint.pod, endpoint.port)?;
     }
+
     for field in ["externalTrafficPolicy", "internalTrafficPolicy"]
         .into_iter()
         .filter(|field| service["spec"][*field] == "Local")
@@ -103,11 +112,13 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     if service["spec"]["type"] != "LoadBalancer" {
         return Ok(());
     }
+
     let (id, addresses) = (service.id(), addresses(service));
     if !addresses.is_empty() {
         chain.ok(id, format!("Its load balancer is at {}", list(addresses)));
         return super::add_ons::mention_load_balancers(chain, service);
     }
+
     let event = chain.facts.event(service, &["SyncLoadBalancerFailed", "UnAvailableLoadBalancer"])?;
     let step = broken("no-load-balancer", id.clone(), format!("{id} has no external address."));
     let step = match (event, service.text("spec.loadBalancerClass")) {
@@ -120,7 +131,8 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     step.after(chain.facts.since(service, "metadata.creationTimestamp")).end()
 }
 
-/// Passes on why the built-in load balancer has not given the Service what it asks for. That does not depend on its pods.
+/// Reports why the built-in load balancer has not given the Service the address that it asks for. This does not depend
+/// on the Service's pods.
 fn check_requested_address(chain: &mut Chain<'_>, service: &Value) -> Flow {
     let unmet = service.list("status.conditions").iter().find(|condition| {
         condition["type"] == "isopod.io/AddressAsRequested" && condition["status"] == "False"
@@ -142,12 +154,14 @@ fn is_exposed(service: &Value) -> bool {
     matches!(service.text("spec.type"), "LoadBalancer" | "NodePort") || service.has("spec.externalIPs")
 }
 
-/// Whether kube-proxy forwards undeclared ports, too. Nothing needs to listen on this one.
+/// Whether this Service port is the placeholder that makes kube-proxy forward undeclared ports too. Nothing needs to
+/// listen on the placeholder itself.
 pub fn stands_for_all_ports(port: &Value) -> bool {
     port["appProtocol"] == "isopod.io/all-ports"
 }
 
-/// Whether it is the headless Service under which pods have their names. Its port may be a placeholder.
+/// Whether `service` is a headless Service that gives pods their DNS names, as their `spec.subdomain`. The port of such
+/// a Service may be a placeholder.
 fn names_pods(chain: &Chain<'_>, service: &Value) -> Flow<bool> {
     Ok(service["spec"]["clusterIP"] == "None"
         && chain
@@ -157,7 +171,8 @@ fn names_pods(chain: &Chain<'_>, service: &Value) -> Flow<bool> {
             .any(|pod| pod.text("spec.subdomain") == service.name()))
 }
 
-/// As [`reach`], for a client of a headless Service. It connects to `dialled`, whatever the Service's `port` says.
+/// Like [`reach`], for a client of a headless Service. Such a client connects straight to the pods' port `dialled`,
+/// whatever the Service's `port` says.
 pub fn reach_directly<'a>(
     chain: &mut Chain<'a>,
     service: &Value,
@@ -192,7 +207,9 @@ pub fn addresses(object: &Value) -> Vec<&str> {
     all.filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str())).collect()
 }
 
-/// The Service and its port, by number or name, that `user` refers to.
+/// Looks up the Service that the object `user` refers to, and the Service's port with the number or name `port`. Ends
+/// the chain if either is missing. The returned port is `None` if `port` is null, or if an ExternalName Service does
+/// not list it.
 pub fn find<'a>(
     chain: &Chain<'a>,
     (namespace, name): (&str, &str),
@@ -211,6 +228,7 @@ pub fn find<'a>(
             (_, false) => Some(format!("The namespace has {}.", list(beside))),
             _ => None,
         };
+
         let pods = chain.facts.list(POD, namespace).optional()?.unwrap_or_default();
         let is_container = pods.iter().any(|pod| {
             pod.name() == name
@@ -221,13 +239,15 @@ pub fn find<'a>(
             .fix(format!("Create it, or correct the name that {user} uses."))
             .end();
     };
+
     let ports = service.list("spec.ports");
     let matching = || ports.iter().filter(|own| own["port"] == *port || own["name"] == *port);
     let found = matching().find(|own| own["protocol"] == "TCP").or(matching().next());
     if found.is_some() || port.is_null() || service["spec"]["type"] == "ExternalName" {
         return Ok((service, found));
     }
-    let text = |own: &Value| match own.text("name") {
+
+    let describe_port = |own: &Value| match own.text("name") {
         "" => own.plain("port"),
         name => format!("{} ({name})", own.int("port")),
     };
@@ -239,13 +259,14 @@ pub fn find<'a>(
     broken(
         "wrong-service-port",
         user,
-        format!("{id} has no port {wanted}. It has {}.", list(ports.iter().map(text))),
+        format!("{id} has no port {wanted}. It has {}.", list(ports.iter().map(describe_port))),
     )
     .fix(fix)
     .end()
 }
 
-/// Checks what a webhook or an APIService refers to; nothing if that is no Service.
+/// Checks the Service that `user`, a webhook or an APIService, names in `reference`. Does nothing if `reference` is
+/// null.
 pub fn by_reference(chain: &mut Chain<'_>, reference: &Value, user: Object) -> Flow {
     if reference.is_null() {
         return Ok(());
@@ -255,16 +276,19 @@ pub fn by_reference(chain: &mut Chain<'_>, reference: &Value, user: Object) -> F
     needed(reach(chain, service, port.as_slice()).map(drop))
 }
 
-/// Checks some ports of a Service, and returns the endpoints of the last.
+/// Checks that each of the Service's `ports` leads to ready endpoints that listen. Returns the endpoints of the last
+/// port.
 pub fn reach<'a>(chain: &mut Chain<'a>, service: &Value, ports: &[&Value]) -> Flow<Vec<Endpoint<'a>>> {
     let (facts, id) = (chain.facts, service.id());
     if service["spec"]["type"] == "ExternalName" {
-        external_name(chain, service)?;
+        check_external_name(chain, service)?;
         return Ok(vec![]);
     }
+
     facts.prefetch([POD, SLICE], service.namespace())?;
     let has_selector = service.at("spec.selector").as_object().is_some_and(|selector| !selector.is_empty());
-    let ready = if has_selector { selection(chain, service)? } else { vec![] };
+    let ready = if has_selector { check_selector(chain, service)? } else { vec![] };
+
     let mut endpoints = vec![];
     for port in ports {
         endpoints = endpoints_of(chain, service, port)?;
@@ -285,7 +309,7 @@ pub fn reach<'a>(chain: &mut Chain<'a>, service: &Value, ports: &[&Value]) -> Fl
                     .end();
             }
             (false, true) if stands_for_all_ports(port) => {}
-            (false, true) => listen(chain, service, port, &endpoints)?,
+            (false, true) => check_listening(chain, service, port, &endpoints)?,
             (false, false) => {
                 let addresses = list(
                     endpoints
@@ -304,7 +328,8 @@ pub fn reach<'a>(chain: &mut Chain<'a>, service: &Value, ports: &[&Value]) -> Fl
     Ok(endpoints)
 }
 
-fn external_name(chain: &mut Chain<'_>, service: &Value) -> Flow {
+/// Checks the target of an ExternalName Service, and follows it if it is another Service of the cluster.
+fn check_external_name(chain: &mut Chain<'_>, service: &Value) -> Flow {
     let id = service.id();
     let target = service.text("spec.externalName");
     let flaw = |why: &str, fix: &str| {
@@ -338,8 +363,9 @@ fn external_name(chain: &mut Chain<'_>, service: &Value) -> Flow {
     Ok(())
 }
 
-/// The selected pods that take traffic.
-fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>> {
+/// Checks the Service's selector, and returns the selected pods that take traffic. If there are none, ends the chain
+/// with the reason.
+fn check_selector<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>> {
     let (id, selector) = (service.id(), LabelSelector::from_map(service.at("spec.selector")));
     let (ended, mut selected): (Vec<_>, Vec<_>) =
         selected_pods(chain.facts, service)?.into_iter().partition(|pod| pod::has_ended(pod));
@@ -347,6 +373,7 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
     let is_published = |pod: &Value| service.flag("spec.publishNotReadyAddresses") && pod.has("status.podIP");
     let ready: Vec<&Value> =
         selected.iter().copied().filter(|pod| pod::is_ready(pod) || is_published(pod)).collect();
+
     if !ready.is_empty() {
         let working = selected.iter().filter(|pod| pod::is_ready(pod)).count();
         let text = match selected.len() - working {
@@ -363,11 +390,13 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
         }
         return Ok(ready);
     }
+
     if selected.first().is_some_and(|pod| !pod.is_deleting()) {
         chain.ok(id.clone(), format!("{id} selects {}, but none is ready", count(selected.len(), "pod")));
         chain.worst(selected, pod::check)?;
         return waiting(id, "Its pods are starting.").end();
     }
+
     chain.facts.prefetch(WORKLOADS, service.namespace())?;
     for kind in WORKLOADS {
         let workloads = chain.facts.labelled(kind, service.namespace(), service.at("spec.selector"));
@@ -384,6 +413,7 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
         workload::check(&mut chain.branch(), workload)?;
         return waiting(owner.clone(), format!("{owner} has no such pod yet.")).end();
     }
+
     chain.worst(selected, deletion::check)?;
     if let Some(ended) = ended.first() {
         pod::check(chain, ended)?;
@@ -420,7 +450,8 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
         .end()
 }
 
-/// A line about the pod whose labels come nearest to a selector.
+/// Returns a sentence that names the pod (or its workload) whose labels come closest to matching `selector`, with these
+/// labels.
 pub fn nearest<'p>(
     chain: &Chain<'_>,
     selector: &LabelSelector,
@@ -428,7 +459,7 @@ pub fn nearest<'p>(
 ) -> Flow<String> {
     let wanted = selector.requirements();
     let likeness = |pod: &Value| -> usize {
-        let of = |r: &apimachinery::selector::Requirement| match (
+        let score = |r: &apimachinery::selector::Requirement| match (
             pod.label(&r.key),
             r.values.first().map_or("", String::as_str),
         ) {
@@ -438,8 +469,9 @@ pub fn nearest<'p>(
             }
             (own, value) => 1 + own.chars().zip(value.chars()).take_while(|(a, b)| a == b).count().min(5),
         };
-        wanted.iter().map(of).sum()
+        wanted.iter().map(score).sum()
     };
+
     match pods.max_by_key(|pod| likeness(pod)).filter(|pod| likeness(pod) > 0) {
         Some(nearest) => {
             let mut labels = nearest.labels().clone();
@@ -455,6 +487,7 @@ pub fn nearest<'p>(
     }
 }
 
+/// The ready endpoints that the Service's EndpointSlices list for `port`.
 fn endpoints_of<'a>(chain: &Chain<'a>, service: &Value, port: &Value) -> Flow<Vec<Endpoint<'a>>> {
     let (facts, namespace) = (chain.facts, service.namespace());
     let mut endpoints = vec![];
@@ -464,6 +497,7 @@ fn endpoints_of<'a>(chain: &Chain<'a>, service: &Value, port: &Value) -> Flow<Ve
             .iter()
             .find(|own| own.text("name") == port.text("name") && own["protocol"] == port["protocol"]);
         let Some(port) = own.and_then(|own| listening::number(&own["port"])) else { continue };
+
         for endpoint in
             slice.list("endpoints").iter().filter(|endpoint| endpoint["conditions"]["ready"] != false)
         {
@@ -482,6 +516,7 @@ fn endpoints_of<'a>(chain: &Chain<'a>, service: &Value, port: &Value) -> Flow<Ve
     Ok(endpoints)
 }
 
+/// The container ports that `pod` declares for `protocol`, as a list for a message, such as `8080 (http)`.
 fn declared_text(pod: &Value, protocol: &str) -> String {
     let text = |port: &Value| match port.text("name") {
         "" => port.plain("containerPort"),
@@ -490,12 +525,14 @@ fn declared_text(pod: &Value, protocol: &str) -> String {
     list(listening::declared(pod, protocol).into_iter().map(text))
 }
 
+/// Ends the chain for a Service port that has no endpoints although the pods `ready` are selected. Either no pod has
+/// the named `targetPort`, or the EndpointSlices lag behind.
 fn without_endpoints<T>(service: &Value, port: &Value, ready: &[&Value]) -> Flow<T> {
     let (id, protocol) = (service.id(), port.text("protocol"));
-    let has =
+    let has_target_port =
         |pod: &&Value| listening::declared(pod, protocol).iter().any(|own| own["name"] == port["targetPort"]);
     match (port["targetPort"].as_str(), ready.first()) {
-        (Some(name), Some(pod)) if !ready.iter().any(has) => {
+        (Some(name), Some(pod)) if !ready.iter().any(has_target_port) => {
             for other in ["TCP", "UDP", "SCTP"] {
                 if listening::declared(pod, other).iter().any(|own| own.text("name") == name) {
                     let text = format!("The port {name} is {protocol} in {id}, but {other} in its pods.");
@@ -517,7 +554,8 @@ fn without_endpoints<T>(service: &Value, port: &Value, ready: &[&Value]) -> Flow
     }
 }
 
-/// One endpoint of each controller: the pods of one are alike.
+/// Chooses the endpoints to probe, each with its pod: one for each controller, because the pods of one controller are
+/// alike, and at most [`PROBED_MAX`].
 pub fn samples<'e, 'a>(endpoints: &'e [Endpoint<'a>]) -> Vec<(&'e Endpoint<'a>, &'a Value)> {
     let mut owners = std::collections::HashSet::new();
     let pods = endpoints.iter().filter_map(|endpoint| Some((endpoint, endpoint.pod?)));
@@ -526,10 +564,12 @@ pub fn samples<'e, 'a>(endpoints: &'e [Endpoint<'a>]) -> Vec<(&'e Endpoint<'a>, 
         .collect()
 }
 
-fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[Endpoint<'_>]) -> Flow {
+/// Checks that a sample of the pods behind `endpoints` listen on the target port of the Service's `port`.
+fn check_listening(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[Endpoint<'_>]) -> Flow {
     let (facts, id, protocol) = (chain.facts, service.id(), port.text("protocol"));
     let samples = samples(endpoints);
     let is_headless = service["spec"]["clusterIP"] == "None";
+
     for (endpoint, pod) in &samples {
         if facts.is_down(endpoint.node) {
             if endpoints.iter().all(|other| facts.is_down(other.node)) {
@@ -538,13 +578,14 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
             continue;
         }
 
-        // One that is published before it is ready need not listen yet.
+        // A pod that is published before it is ready need not listen yet, so check the pod itself first.
         if !pod::is_ready(pod) && chain.depth == 0 {
             noting(
                 pod::check(&mut chain.branch(), pod),
                 &format!("{id} publishes pods that are not ready."),
             )?;
         }
+
         let source = pod::source(facts, pod)?;
         let they = if samples.len() > 1 { format!("The pods of {source}") } else { "The pods".to_owned() };
         let target = format!(
@@ -591,7 +632,7 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
                     .end();
                 }
 
-                closed_port(chain, service, protocol, (endpoint.port, pod), &samples)?;
+                explain_closed_port(chain, service, protocol, (endpoint.port, pod), &samples)?;
                 let text = format!("{they} do not listen on the Service's targetPort {target}.");
                 let (text, fix) = match others.first() {
                     None => {
@@ -633,6 +674,7 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
                     chain.steps.push(doubt("wrong-protocol", id.clone(), text));
                     continue;
                 }
+
                 let declared = listening::declared(pod, protocol);
                 let text = format!("Not known whether the pods listen on {target}: {why}");
                 // Declaring a port neither opens nor closes it, so this is a doubt and no finding.
@@ -664,8 +706,9 @@ fn has_both_protocols(service: &Value, port: &Value) -> bool {
         .any(|other| other["port"] == port["port"] && other["protocol"] != port["protocol"])
 }
 
-/// Ends the chain if a pod's port is closed although the targetPort's number is right.
-fn closed_port(
+/// Ends the chain if a pod's port is closed although the number of the `targetPort` is right: the pod listens with the
+/// other protocol, or the selector also matches pods that it should not.
+fn explain_closed_port(
     chain: &Chain<'_>,
     service: &Value,
     protocol: &str,
