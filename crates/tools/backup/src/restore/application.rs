@@ -1,5 +1,5 @@
-//! Rolls back the data of an application: the places that the user has named, or all of them for the way back of an
-//! update. `whole_application` builds on this.
+//! Restores the data of an application in place: the claims and host paths that the user has named, or all of them for
+//! the undo of an update. `whole_application` builds on this module.
 
 use std::path::Path;
 
@@ -26,7 +26,10 @@ use crate::index::Index;
 use crate::lineage::Lineage;
 use crate::members::{Members, neighbours};
 
-/// With a `handover`, the caller has asked the user, and checks the outcome.
+/// Restores the data of the application `name`: the claims and host paths that the user has `written` on the command
+/// line, or else all of the application's own.
+///
+/// With a `handover`, the restore is a part of another command, which has asked the user and checks the outcome.
 pub(super) fn run(
     config: &Config,
     api: &Connection,
@@ -39,7 +42,7 @@ pub(super) fn run(
     let listing = read_applications(api)?;
     let deleted;
     let application = match find_application(&listing, request.namespace.as_deref(), name) {
-        // Its files can still go to a directory, or into another application's claim.
+        // A deleted application's files can still go to a directory, or into another application's claim.
         Err(absence) if handover.is_none() => {
             deleted = saved_application::find(config, api, request, name, absence)?;
             &deleted
@@ -65,7 +68,8 @@ pub(super) fn run(
     rollback.run(request, &with_stored_names(written, application), select)
 }
 
-/// The applications whose data returns together, and that data. Tells the user what is included and left out.
+/// Returns the applications whose data is restored together, and the claims and host paths that only these applications
+/// write to. Tells the user which data is included, and which is left out.
 pub(super) fn own_data<'a>(
     source: &Source<'_>,
     listing: &'a Listing,
@@ -82,7 +86,8 @@ pub(super) fn own_data<'a>(
     (members, data)
 }
 
-/// Names the command for each saved place that the `members` only read, and that is not among the `restored` ones.
+/// Warns of each saved claim or host path that the `members` only read, and that is not part of the `restored` data.
+/// The warning has the command that restores the claim or path.
 pub(super) fn warn_of_kept_data(source: &Source<'_>, members: &[&Application], restored: &ApplicationData) {
     let Application { name, namespace, .. } = members[0];
     for place in saved_but_kept(&source.index, &ApplicationData::only_read(members), restored) {
@@ -94,12 +99,13 @@ pub(super) fn warn_of_kept_data(source: &Source<'_>, members: &[&Application], r
     }
 }
 
+/// The names of the Secrets that belong to these applications.
 pub(super) fn secrets_of(members: &[&Application]) -> Vec<String> {
     let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
     secrets.map(|secret| secret.name.clone()).collect()
 }
 
-/// Rolls back all of an application's data without a question, for the undo of an update.
+/// Restores all of an application's data from `backup` without asking the user. The undo of an update calls this.
 pub fn roll_back_application(
     config: &Config,
     api: &Connection,
@@ -117,7 +123,8 @@ pub fn roll_back_application(
     run(config, api, cluster, &request, &application.name, &ChosenFiles::default(), Some(handover))
 }
 
-/// The members that were `found`, and the others whose data the application's own backup was made to include.
+/// Returns the applications whose data is restored together: the members that were `found`, and, if the backup was made
+/// for this very application, the other applications whose data that backup was made to include.
 pub(super) fn saved_together<'a>(
     source: &Source<'_>,
     listing: &'a Listing,
@@ -133,7 +140,7 @@ pub(super) fn saved_together<'a>(
     members
 }
 
-/// Whether the backup has a place of `other` that it would not have for the sake of `own` alone.
+/// Whether the backup has a claim or host path of `other` that a backup of only the data in `own` would not have.
 fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationData) -> bool {
     let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
     let has_claim = |claim: &String| volumes.clone().any(|volume| volume.claim().1 == claim);
@@ -150,7 +157,8 @@ fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationDat
     other.claims.difference(&own.claims).any(has_claim) || other.host_paths.iter().any(has_path)
 }
 
-/// The flag that selects each place of `read` which the backup has, and which does not return with `restored`.
+/// Returns a `--claim` or `--bind-mount` flag for each claim or host path in `read` that the backup has, and that is
+/// not covered by the `restored` data.
 fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationData) -> Vec<CommandLine> {
     let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
     let has_claim =
@@ -165,7 +173,8 @@ fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationD
     claims.map(|claim| command!("--claim", claim)).chain(paths).collect()
 }
 
-/// An application's files may not fit a database that keeps its newer state.
+/// Warns of each application that the `restored` applications seem to use, and whose own data is not restored. Restored
+/// files may not fit a database that keeps its newer state.
 fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: &Backup) {
     for Application { name, namespace, .. } in found.dependencies().filter(|other| !is_among(restored, other))
     {
@@ -179,14 +188,14 @@ fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: 
     }
 }
 
-/// The command that brings back an application's deleted objects with their files.
-fn restore_of_namespace(backup: &str, saved: &ApplicationData) -> String {
+/// The command that restores an application's deleted objects with their files, by restoring its namespace.
+fn namespace_restore_command(backup: &str, saved: &ApplicationData) -> String {
     let host_paths = if saved.host_paths.is_empty() { "" } else { "--host-paths" };
     advice::isopod(command!("backup restore", backup, "-n", saved.namespace).words(host_paths))
 }
 
-/// Brings back the data that [`crate::save_before_update`] has saved, without a question. What is replaced goes to the
-/// trash.
+/// Restores the data that [`crate::save_before_update`] has saved, without asking the user. The files that are replaced
+/// go to the trash.
 pub fn roll_back(
     config: &Config,
     api: &Connection,
@@ -203,16 +212,20 @@ pub fn roll_back(
     })
 }
 
+/// An in-place restore of one application's data, before its backup has been chosen.
 struct Rollback<'a> {
     config: &'a Config,
     api: &'a Connection,
     cluster: &'a str,
+    /// The application's own claims and host paths.
     data: &'a ApplicationData,
+    /// Set if the restore is a part of an update or undo. `None` if the user has asked for the restore directly.
     handover: Option<&'a Handover<'a>>,
 }
 
 impl Rollback<'_> {
-    /// Unless places are `named`, `select` chooses them, once the backup is open.
+    /// Opens the backup, and restores the claims and host paths in `named`. If `named` has none, `select` chooses them
+    /// from the open backup.
     fn run(
         &self,
         request: &Request,
@@ -235,6 +248,7 @@ impl Rollback<'_> {
 
             let places = if named.has_places() { named.clone() } else { select(&source)? };
             let files = &ChosenFiles { application: Some(data.application.clone()), ..places };
+
             let mut request = request.with_files(files);
             let act = |restore: &Restore<'_>| {
                 rollback::run(restore, cluster, files, handover.map_or(Purpose::Restore, Purpose::Handover))
@@ -249,7 +263,10 @@ impl Rollback<'_> {
     }
 }
 
-/// For a rollback without flags of its own, whose user has agreed to the restore of the application's data.
+/// Lets the `request` write to the host paths behind the chosen claims of static volumes, except for paths that can
+/// give control of the machine.
+///
+/// An update or undo has no `--host-paths` flag, but its user has agreed to the restore of the application's data.
 fn allow_static_claims(source: &Source<'_>, files: &ChosenFiles, request: &mut Request) {
     let volumes = source.index.static_volumes.iter();
     let own = volumes.filter(|volume| files.claims.iter().any(|claim| claim == volume.claim().1));
@@ -257,8 +274,11 @@ fn allow_static_claims(source: &Source<'_>, files: &ChosenFiles, request: &mut R
     request.host_paths = paths.map(Into::into).collect();
 }
 
-/// A backup that was made for another application counts only if it has all of this one's places. A backup of the
-/// cluster may lack the newer ones, and the application's own may have only the data of its database.
+/// Whether the backup can serve as the source for an application's `data`.
+///
+/// A backup that was made for another application must have all of the claims and host paths. A backup of the cluster
+/// needs only one, because it may lack the newer ones. The application's own backup always counts, because it may have
+/// only the data of its database.
 pub(super) fn has_data(source: &Source<'_>, data: &ApplicationData) -> bool {
     let claims = data.claims.iter().map(|claim| has_claim(source, &data.namespace, claim));
     let paths = data.host_paths.iter().map(|path| !saved_within(source, &data.namespace, path).is_empty());
@@ -270,6 +290,7 @@ pub(super) fn has_data(source: &Source<'_>, data: &ApplicationData) -> bool {
     }
 }
 
+/// Whether the backup has the claim's files, as a volume or as the host path of a static volume.
 fn has_claim(source: &Source<'_>, namespace: &str, claim: &str) -> bool {
     let copied = source.copies.iter().filter(|copy| !copy.is_origin).map(|copy| &copy.saved.volume);
     let on_hosts = source.index.static_volumes.iter().filter(|volume| {
@@ -278,14 +299,15 @@ fn has_claim(source: &Source<'_>, namespace: &str, claim: &str) -> bool {
     copied.chain(on_hosts).any(|volume| volume.claim() == (namespace, claim))
 }
 
-/// The namespace's saved host paths at and below `path`.
+/// The host paths at and below `path` that the backup has saved for `namespace`.
 pub(super) fn saved_within<'a>(source: &'a Source<'_>, namespace: &str, path: &str) -> Vec<&'a HostPath> {
     let entries = source.index.inventory.iter().filter(|entry| entry.namespaces.contains(namespace));
     let hosts = entries.filter_map(|entry| entry.host.as_ref());
     hosts.filter(|host| Path::new(&host.path).starts_with(path) && source.copy_at(host).is_ok()).collect()
 }
 
-/// The backup decides what belongs to the application. A rollback cannot fill a claim that no longer exists.
+/// Fails if a claim that the application had at the time of the backup no longer exists. An in-place restore cannot
+/// fill such a claim.
 fn refuse_deleted_claims(api: &Connection, source: &Source<'_>, data: &ApplicationData) -> Result<()> {
     let scope = &data.namespace;
     let saved = saved_data(&source.objects_of(scope)?, &data.application);
@@ -303,18 +325,19 @@ fn refuse_deleted_claims(api: &Connection, source: &Source<'_>, data: &Applicati
          run: {}",
         data.application,
         deleted.join(", "),
-        restore_of_namespace(&source.backup.name, &saved)
+        namespace_restore_command(&source.backup.name, &saved)
     );
     Ok(())
 }
 
-/// What the application had according to the saved objects of its namespace.
+/// The claims and host paths that the application `name` had, according to the saved `objects` of its namespace.
 fn saved_data(objects: &[Value], name: &str) -> ApplicationData {
     let listing = saved_application::derive(objects);
     listing.named(name).first().map(|saved| ApplicationData::all(&[*saved])).unwrap_or_default()
 }
 
-/// Selects those of the application's claims and host paths that the backup has, with the disks inside them.
+/// Selects the application's claims and host paths that the backup has, including disks that are mounted inside those
+/// paths. Warns of each claim or path that the backup lacks.
 pub(super) fn select_saved(source: &Source<'_>, data: &ApplicationData) -> ChosenFiles {
     let name = &source.backup.name;
     let mut files = ChosenFiles::default();
@@ -335,12 +358,14 @@ pub(super) fn select_saved(source: &Source<'_>, data: &ApplicationData) -> Chose
         }
         files.bind_mounts.extend(within.iter().map(|host| host.to_string()));
     }
+
     files.bind_mounts.sort();
     files.bind_mounts.dedup();
     files
 }
 
-/// Fails unless the backup has some `files` of the application.
+/// Returns `files` unchanged if it selects at least one claim or host path. Otherwise fails, and says that the backup
+/// has no files of the application.
 pub(super) fn require_places(
     files: ChosenFiles,
     source: &Source<'_>,
@@ -358,7 +383,8 @@ pub(super) fn require_places(
     Ok(files)
 }
 
-/// Replaces the owner's names in `--claim` and `--bind-mount`, such as `db_data` and `./html`. Other names stay.
+/// Translates the values of `--claim` and `--bind-mount` from the names in the application's definition, such as
+/// `db_data` and `./html`, to claim names and absolute paths. Other values stay as they are.
 fn with_stored_names(files: &ChosenFiles, application: &Application) -> ChosenFiles {
     let claims = |written: &String| {
         let is_called = |data: &&application::Data| {

@@ -1,4 +1,5 @@
-//! Restores a whole cluster on one machine: first the server's state, and once that runs, the volumes of lost nodes.
+//! Restores a whole cluster on one machine: first the server's state, and once the server runs, the volumes of lost
+//! nodes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -43,58 +44,72 @@ use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
 use crate::settings::{self, Settings};
 use crate::status::Status;
 
-/// How long a node has to answer. An agent that lost its server pauses for up to 15 s between its attempts to connect.
-const NODE_PATIENCE: Duration = Duration::from_secs(40);
+/// How long the restore waits for a node to answer before the node counts as lost. An agent that has lost its server
+/// pauses for up to 15 s between its attempts to connect.
+const NODE_ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
+/// The pause between two rounds of probing the nodes that have not answered yet.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The context of errors that occur once the snapshot is in place.
 const UNFINISHED: &str = "the restore is unfinished; remove the cause and repeat the command";
 
-/// The server on this machine.
+/// The Isopod installation on this machine, which a restore can inspect, give a snapshot, start and connect to.
 pub trait Machine {
-    /// The cluster's name in plans.
+    /// The cluster's name, as it is shown in plans.
     fn name(&self) -> String;
+    /// Whether the server runs on this machine.
     fn is_running(&self) -> bool;
-    /// Whether it is a stopped agent. Restoring a snapshot makes it a server, with the same node.
+    /// Whether this machine is a stopped agent. Restoring a snapshot makes the machine a server, with the same Node.
     fn is_agent(&self) -> bool;
     /// Fails if the data directory cannot take a snapshot, as when it holds a cluster and `force` is not set.
     fn check_restorable(&self, force: bool) -> Result<()>;
     /// Fails if the snapshot would make an agent the server of another cluster than its own, and `force` is not set.
     fn check_snapshot(&self, snapshot: &Path, force: bool) -> Result<()>;
-    /// Where its node will keep volumes, given the backup's settings.
+    /// The directory in which this machine's node will keep volumes, given the backup's `saved` settings.
     fn volumes_dir(&self, saved: &Settings) -> PathBuf;
+    /// Puts the snapshot's state into the data directory. With `force`, a cluster that is there is moved aside.
     fn restore_snapshot(&self, snapshot: &Path, force: bool) -> Result<()>;
-    /// Makes later starts use these flags, unless the machine sets them itself.
+    /// Makes later starts of the server use the flags in `settings`, except for flags that the machine sets itself.
     fn adopt(&self, settings: Settings) -> Result<()>;
-    /// Does what `isopod up` does. Returns the name of its node, which it may have from the snapshot.
+    /// Starts the server, as `isopod up` does. Returns the name of the server's node, which may come from the snapshot.
+    /// With `None`, the configured node name applies.
     fn start(&self) -> Result<Option<String>>;
+    /// Connects to the API server on this machine.
     fn connect(&self) -> Result<Connection>;
 }
 
-/// The marker file of a restore whose snapshot is in place.
+/// The contents of the marker file, which exists while a whole cluster's restore has put its snapshot in place and has
+/// not ended.
 ///
-/// The journal is the restore's record while the API server runs. This file has only what is needed without one: between
-/// the snapshot and the first start, and whenever the server is stopped again before the restore has ended. It tells a
-/// repeated command to start that server and not to replace it, and a replacing one which holds to end. So it is written
-/// once, and removed just before the entry is closed.
+/// While the API server runs, the journal records the restore. The marker has only the facts that are needed without an
+/// API server: between the snapshot and the first start, and whenever the server is stopped again before the restore
+/// has ended. The marker tells a repeated command to start the restored server instead of replacing it. It tells a
+/// command that does replace the server which host paths pods are still waiting for. So the marker is written once, and
+/// removed just before the journal entry is closed.
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Unfinished {
+pub struct RestoreMarker {
+    /// The name of the backup that is being restored.
     pub backup: String,
-    /// The `--keep-node` of the first command. Later ones are in the entry, where version 0.6.0 added them here.
+    /// The nodes that the first attempt named with `--keep-node`. The nodes that later attempts name are in the journal
+    /// entry. Isopod 0.6.0 added them to this field instead.
     kept_nodes: Vec<String>,
-    /// The machine was a server of this very cluster before, so other nodes that do not answer are probably only stopped.
+    /// True if the machine was a server of this very cluster before the restore. Nodes that do not answer are then
+    /// probably only stopped, so no node is treated as lost.
     keeps_all_nodes: bool,
-    /// The paths of this machine that have other files than the backup. Pods wait until the restore has dealt with them.
+    /// The paths on this machine that have, or may have, other files than the backup. Pods that mount these paths wait
+    /// until the restore has dealt with them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     occupied_paths: Vec<String>,
 }
 
-impl Unfinished {
+impl RestoreMarker {
     fn save(&self, config: &Config) -> Result<()> {
         Ok(atomic_file::write(&config.restore_marker(), serde_json::to_vec(self)?, 0o600)?)
     }
 }
 
-pub fn unfinished(config: &Config) -> Result<Option<Unfinished>> {
+/// Reads the marker file. Returns `None` if no restore of a whole cluster is unfinished on this machine.
+pub fn read_marker(config: &Config) -> Result<Option<RestoreMarker>> {
     let failed = || format!("read {}", config.restore_marker().display());
     match fs::read(config.restore_marker()) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -102,7 +117,8 @@ pub fn unfinished(config: &Config) -> Result<Option<Unfinished>> {
     }
 }
 
-/// A mistyped name would let the restore take that node for lost.
+/// Fails if `--keep-node` names a node that the backup does not know. After a typo, the restore could treat the
+/// intended node as lost.
 pub fn check_kept_nodes(index: &Index, request: &Request) -> Result<()> {
     for node in &request.keep_node {
         let mut volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.missing);
@@ -112,7 +128,10 @@ pub fn check_kept_nodes(index: &Index, request: &Request) -> Result<()> {
     Ok(())
 }
 
-/// Returns false after a dry run.
+/// Shows the plan for a whole cluster's restore, and asks for the user's consent. Returns false after a dry run.
+///
+/// `occupied` lists the host paths whose present files will be moved aside. `resumes` is true if an earlier attempt has
+/// put the snapshot in place already.
 pub fn approve(
     config: &Config,
     machine: &dyn Machine,
@@ -138,6 +157,7 @@ pub fn approve(
     if !resumes {
         steps.extend(older_images::look_ahead(source, &config.node_name)?.steps);
     }
+
     if request.replaces_cluster() && !resumes {
         steps.push(format!(
             "lose every namespace and object of that cluster that the backup lacks; their volumes' files stay on the \
@@ -150,8 +170,9 @@ pub fn approve(
     request.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps).with_rule(rule))
 }
 
-/// This machine's pods start with its server, before a plan can tell its node to hold them back.
-fn await_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
+/// Makes pods wait for the host paths that lack their files on this machine. This must precede the server's start,
+/// because the machine's pods start with the server, before a plan can tell the node to hold them back.
+fn hold_unfilled_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
     let contents = survey::contents(source);
     let mut paths = host_paths::used_by(source.workloads()?.iter().filter_map(Workload::pod_with_files));
     paths.extend(source.index.host_paths.iter().map(|path| recovery::volumes::normalized(path)));
@@ -160,29 +181,33 @@ fn await_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
         let is_empty = volume_copy::host_paths::is_empty(Path::new(path)).unwrap_or(false);
         let found = HostPathState { exists: Path::new(path).exists(), is_empty, ..HostPathState::default() };
         if let Some(hold) = host_paths::hold_for(&contents, path, &found) {
-            hold_here(config, path, hold)?;
+            set_local_hold(config, path, hold)?;
         }
     }
     Ok(())
 }
 
-fn hold_here(config: &Config, path: &str, hold: awaited::Hold) -> Result<()> {
+/// Sets how long this machine's pods wait for `path`. It writes the node's records directly, and needs no server.
+fn set_local_hold(config: &Config, path: &str, hold: awaited::Hold) -> Result<()> {
     let records = config.data_dir.join(awaited::RECORDS);
     awaited::set(&records, Path::new(path), hold).with_context(|| format!("write to {}", records.display()))
 }
 
-/// Lets pods use the occupied paths that need no other files after all.
+/// Lets pods use the marker's occupied paths again, except for paths that the `plan` leaves blocked or that a job has
+/// not finished writing.
 fn release_occupied_paths(config: &Config, api: &Connection, plan: &Plan) -> Result<()> {
     let journal = Journal::load(api)?;
-    for path in unfinished(config)?.into_iter().flat_map(|marker| marker.occupied_paths) {
+    for path in read_marker(config)?.into_iter().flat_map(|marker| marker.occupied_paths) {
         let host = HostPath { node: config.node_name.clone(), path };
         if journal.unfinished(&host.key()).is_none() && !plan.blocked.contains(&host) {
-            hold_here(config, &host.path, awaited::Hold::Released)?;
+            set_local_hold(config, &host.path, awaited::Hold::Released)?;
         }
     }
     Ok(())
 }
 
+/// Puts the backup's snapshot, settings and server files into the data directory, and writes the marker file. It does
+/// not start the server. Pods will wait for the `occupied_paths`, which have other files than the backup.
 pub fn restore_server(
     config: &Config,
     machine: &dyn Machine,
@@ -191,8 +216,9 @@ pub fn restore_server(
     mut occupied_paths: Vec<String>,
 ) -> Result<()> {
     machine.check_restorable(request.replaces_cluster())?;
-    // The holds of an abandoned restore must end with this one.
-    occupied_paths.extend(unfinished(config)?.into_iter().flat_map(|earlier| earlier.occupied_paths));
+
+    // The paths that an abandoned restore has held must be released by this restore.
+    occupied_paths.extend(read_marker(config)?.into_iter().flat_map(|earlier| earlier.occupied_paths));
     occupied_paths.extend(older_images::look_ahead(source, &config.node_name)?.held_paths);
     // Whether CSI and NFS volumes still have their files shows only once they are mounted.
     let unexamined =
@@ -203,26 +229,30 @@ pub fn restore_server(
     let state_dir = config.server().state_dir()?;
     let unpacked = state_dir.join("unpacked");
     let _ = fs::remove_dir_all(&unpacked);
-    let outcome = fetch(machine, source, request, &unpacked).and_then(|saved| {
+    let outcome = unpack_and_verify(machine, source, request, &unpacked).and_then(|saved| {
         if unpacked.join(RESTORED_IMAGES).exists() {
             let _ = fs::remove_file(config.data_dir.join(RESTORED_IMAGES));
         }
-        // Before the snapshot: a server that started without its manifests would delete their objects.
+
+        // These files must precede the snapshot: a server that started without its manifests would delete their
+        // objects.
         for directory in USER_DIRECTORIES {
             move_missing(&unpacked.join(directory), &config.data_dir.join(directory))?;
         }
         move_missing(&unpacked.join(FILES), &state_dir.join(FILES))?;
-        await_host_paths(config, source)?;
+
+        hold_unfilled_host_paths(config, source)?;
         machine.adopt(settings::portable(saved, &state_dir.join(FILES)))?;
 
         let authority = || fs::read(config.data_dir.join("pki/ca.crt")).ok();
         // An agent has the CA too, but is restored because other machines are lost. A repeated restore knows no more
         // about those machines than its first attempt did.
         let was_server =
-            !machine.is_agent() && unfinished(config)?.is_none_or(|earlier| earlier.keeps_all_nodes);
+            !machine.is_agent() && read_marker(config)?.is_none_or(|earlier| earlier.keeps_all_nodes);
         let earlier_authority = authority();
         machine.restore_snapshot(&unpacked.join(SNAPSHOT), request.replaces_cluster())?;
-        let marker = Unfinished {
+
+        let marker = RestoreMarker {
             backup: source.backup.name.clone(),
             kept_nodes: request.keep_node.clone(),
             keeps_all_nodes: was_server && authority() == earlier_authority,
@@ -232,7 +262,7 @@ pub fn restore_server(
         marker
             .occupied_paths
             .iter()
-            .try_for_each(|path| hold_here(config, path, awaited::Hold::UntilReleased))
+            .try_for_each(|path| set_local_hold(config, path, awaited::Hold::UntilReleased))
     });
 
     let _ = fs::remove_dir_all(&unpacked);
@@ -242,8 +272,14 @@ pub fn restore_server(
     outcome
 }
 
-/// Unpacks the server's files, and checks that the volumes are readable and fit. Returns the saved settings.
-fn fetch(machine: &dyn Machine, source: &Source<'_>, request: &Request, unpacked: &Path) -> Result<Settings> {
+/// Unpacks the server's files into `unpacked`, and checks that the saved volumes are readable and fit on the disk.
+/// Returns the saved settings.
+fn unpack_and_verify(
+    machine: &dyn Machine,
+    source: &Source<'_>,
+    request: &Request,
+    unpacked: &Path,
+) -> Result<Settings> {
     let Source { restic, backup, index, .. } = source;
     make_private_directory(&unpacked.join("images"))?;
     cluster_archive::unpack(restic.read(backup.snapshot(CLUSTER_FILE)?)?, unpacked)
@@ -252,11 +288,13 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, request: &Request, unpacked
         unpacked.join(SNAPSHOT).exists(),
         "this cluster had an external datastore. Restore that with its tools, start the server, and repeat the command"
     );
+
     machine.check_snapshot(&unpacked.join(SNAPSHOT), request.replaces_cluster())?;
     let saved =
         serde_json::from_slice(&fs::read(unpacked.join(SETTINGS))?).context("read the backup's settings")?;
 
-    // What an earlier restore put there is out of date, and would be imported over newer images of the same names.
+    // An image archive that an earlier restore left in the backup is out of date, and would be imported over newer
+    // images of the same names.
     let images = unpacked.join(RESTORED_IMAGES);
     let _ = fs::remove_file(&images);
     if let Some(bytes) = index.images_bytes
@@ -276,6 +314,7 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, request: &Request, unpacked
             && !volume.needs_mount()
             && !volumes_dir.join(volume.directory()).exists()
     });
+
     if request.to.is_none() {
         request
             .tolerate(check_space(&volumes_dir, needed.clone().map(|copy| copy.saved.content.bytes).sum()))?;
@@ -286,6 +325,7 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, request: &Request, unpacked
     Ok(saved)
 }
 
+/// Fails unless the disk of `directory`, which need not exist yet, has room for volumes of this many `bytes`.
 fn check_space(directory: &Path, bytes: u64) -> Result<()> {
     let disk = Space::of(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
     // By default, a node evicts pods below 5 %, and takes no volume that would leave it less than 7 %.
@@ -300,7 +340,7 @@ fn check_space(directory: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Moves the files of a tree, except for those that the target has.
+/// Moves the files of the tree `from` to `to`, except for files that exist in `to` already.
 fn move_missing(from: &Path, to: &Path) -> Result<()> {
     if from.is_dir() {
         make_private_directory(to)?;
@@ -320,6 +360,7 @@ fn move_missing(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Starts the restored server, restores the files of lost nodes, and waits until the applications answer.
 pub fn start_and_finish(
     config: &Config,
     machine: &dyn Machine,
@@ -336,7 +377,7 @@ pub fn start_and_finish(
     );
     Lock::remove_restored(api)?;
 
-    let versions = Versions::of(&source.pods().context(UNFINISHED)?);
+    let versions = Versions::from_pods(&source.pods().context(UNFINISHED)?);
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         let lock = &Lock::take(api, config.server())?;
         let request = &Request { keep_node: kept_nodes(config, api, request)?, ..request.clone() };
@@ -348,13 +389,14 @@ pub fn start_and_finish(
     outcome
 }
 
-fn marker(config: &Config) -> Result<Unfinished> {
-    unfinished(config)?.context("another command has finished the restore")
+/// Reads the marker file. Fails if the file is gone, because another command has finished the restore.
+fn require_marker(config: &Config) -> Result<RestoreMarker> {
+    read_marker(config)?.context("another command has finished the restore")
 }
 
 /// The nodes that any attempt at this restore has named with `--keep-node`.
 fn kept_nodes(config: &Config, api: &Connection, request: &Request) -> Result<Vec<String>> {
-    let mut nodes = marker(config)?.kept_nodes;
+    let mut nodes = require_marker(config)?.kept_nodes;
     nodes.extend_from_slice(&request.keep_node);
 
     let journal = Journal::load(api)?;
@@ -368,16 +410,18 @@ fn kept_nodes(config: &Config, api: &Connection, request: &Request) -> Result<Ve
     Ok(nodes)
 }
 
+/// Plans and carries out the restore of volumes and host paths in the running cluster, as one journal entry, and
+/// reports the result.
 fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
     let Restore { api, lock, source, .. } = *restore;
-    restore.recall(source.workloads().context(UNFINISHED)?.iter().map(|workload| &workload.object));
+    restore.recall_readiness(source.workloads().context(UNFINISHED)?.iter().map(|workload| &workload.object));
 
     executor::clean_up(api, lock).context(UNFINISHED)?;
 
     let finish = || {
         let plan = plan_volumes(restore, &machine.name())?;
         carry_out(restore, &machine.name(), &plan)?;
-        record(restore).map(|()| plan)
+        record_completion(restore).map(|()| plan)
     };
     let plan = restore.in_entry(restore.extent(true), finish).context(UNFINISHED)?;
 
@@ -388,6 +432,7 @@ fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
             advice::isopod(command!("backup restore", source.backup.name))
         )
     })?;
+
     say!(
         "restored the cluster from backup {}{}",
         source.backup.name,
@@ -399,7 +444,9 @@ fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
     Ok(())
 }
 
-/// A volume that its node still has keeps its newer files, which is not what someone expects who wants yesterday back.
+/// Returns a sentence for each namespace with `saved` volumes that the plan has not written, with the command that
+/// restores their files. A volume that its node still has keeps its newer files, which surprises a user who wants
+/// yesterday's state.
 fn advise_on_kept_volumes<'a>(
     backup: &str,
     saved: impl Iterator<Item = &'a Volume>,
@@ -427,10 +474,11 @@ fn advise_on_kept_volumes<'a>(
     claims.into_iter().map(advise).collect()
 }
 
-/// The user has agreed to the restore, and is asked again only before a node is given up or files are moved aside.
+/// Finds the lost nodes, and plans the restore of volumes and host paths. The user has agreed to the restore already,
+/// and is asked again only before a node is removed or files are moved aside.
 fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
     let Restore { config, api, source, request, .. } = *restore;
-    let (lost, kept_nodes) = sort_nodes(config, api, request)?;
+    let (lost, kept_nodes) = find_lost_and_kept_nodes(config, api, request)?;
 
     let contents = survey::contents(source);
     let facts = plan::Facts { kept_nodes, ..survey::facts(restore, &contents, None, lost)? };
@@ -447,6 +495,7 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
     Ok(plan)
 }
 
+/// Carries out a whole cluster's `plan`. Fails before any change if a node that was taken for lost answers by now.
 fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     let Restore { config, api, source, .. } = *restore;
     let own = api.node(&config.node_name)?.unwrap_or_default();
@@ -470,7 +519,8 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     .map(drop)
 }
 
-/// Removes the lost nodes with their pods. Returns the saved `pods` that must be created again on other nodes.
+/// Deletes the lost Nodes and their pods. Returns the saved `pods` that must be created again on other nodes.
+/// `earlier_pods` are the live pods from before this attempt's changes.
 fn give_up_lost_nodes<'a>(
     restore: &Restore<'_>,
     plan: &Plan,
@@ -503,7 +553,8 @@ fn give_up_lost_nodes<'a>(
     Ok(Arrivals { objects, pods: returning, ..Arrivals::default() })
 }
 
-/// Keeps the workloads that get the backup's files on its images. Their pods are still waiting for those files.
+/// Pins the live workloads that get the backup's files to the backup's image digests, where a tag has moved. Their pods
+/// are still waiting for the files. Returns the pins, for pods that are created later.
 fn pin_images(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
     let mut workloads = restore.source.workloads()?.to_vec();
     workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
@@ -514,11 +565,12 @@ fn pin_images(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
     Ok(pins)
 }
 
-/// Gives the cluster its identity and its status, and lets backups run again.
-fn record(restore: &Restore<'_>) -> Result<()> {
+/// Records that the restore is complete: stores the cluster's new lineage (its identity in backups) and its backup
+/// status, and removes the marker file, so that backups can run again.
+fn record_completion(restore: &Restore<'_>) -> Result<()> {
     let Restore { config, api, source, .. } = *restore;
 
-    // Only now, because a webhook for namespaces may need its pod and its volume back first.
+    // The lineage is saved only now, because a webhook for namespaces may need its pod and its volume back first.
     source.backup.lineage.child(source.backup.began, jiff::Timestamp::now()).save(api)?;
 
     // The snapshot is older than the record of its own backup.
@@ -530,7 +582,7 @@ fn record(restore: &Restore<'_>) -> Result<()> {
     status.save(api)?;
 
     fs::remove_file(config.restore_marker())?;
-    // A marker that a power cut brought back would block all backups.
+    // A marker that reappeared after a power cut would block all backups.
     Ok(File::open(config.server().state_dir()?)?.sync_all()?)
 }
 
@@ -538,26 +590,32 @@ fn shares_address(node: &Node, other: &Node) -> bool {
     node.internal_addresses().any(|address| other.internal_addresses().any(|theirs| theirs == address))
 }
 
-/// The names of the machines that are gone, and of the others, whose files are newer than the backup.
-fn sort_nodes(config: &Config, api: &Connection, request: &Request) -> Result<(Vec<String>, Vec<String>)> {
+/// Divides the names of the other nodes into `(lost, kept)`. A lost node's machine is gone. A kept node keeps its
+/// files, which are newer than the backup.
+fn find_lost_and_kept_nodes(
+    config: &Config,
+    api: &Connection,
+    request: &Request,
+) -> Result<(Vec<String>, Vec<String>)> {
     let own = api.node(&config.node_name)?.unwrap_or_default();
 
-    let keeps_all_nodes = marker(config)?.keeps_all_nodes;
+    let keeps_all_nodes = require_marker(config)?.keeps_all_nodes;
 
     let mut others = api.list_all::<Node>().wait()?;
     others.retain(|node| node.name() != config.node_name);
     let doubtful = others
         .iter()
         .filter(|node| !keeps_all_nodes && !request.keep_node.iter().any(|kept| kept == node.name()));
-    // This machine would answer for the one whose address it has taken.
+    // A node whose address this machine has taken is lost. A probe of that node would be answered by this machine.
     let (mut lost, asked): (Vec<&Node>, Vec<&Node>) = doubtful.partition(|node| shares_address(node, &own));
-    lost.extend(silent_nodes(asked, NODE_PATIENCE, |node| api.kubelet_answers(node))?);
+    lost.extend(silent_nodes(asked, NODE_ANSWER_TIMEOUT, |node| api.kubelet_answers(node))?);
 
     let names = others.iter().map(|node| node.name().to_owned());
     Ok(names.partition(|other| lost.iter().any(|node| node.name() == other)))
 }
 
-/// The nodes that answer no probe, the last of which begins after `patience`.
+/// Probes the `nodes` repeatedly with `answers`, and returns the nodes that never answer. The last round of probes
+/// begins once `patience` has passed.
 fn silent_nodes(
     mut nodes: Vec<&Node>,
     patience: Duration,
@@ -593,7 +651,7 @@ mod tests {
     #[test]
     fn the_first_format_of_an_unfinished_restore_is_read() {
         let stored = r#"{"backup":"20261229-094303-73d5","keptNodes":["b"],"keepsAllNodes":false}"#;
-        let marker: Unfinished = serde_json::from_str(stored).unwrap();
+        let marker: RestoreMarker = serde_json::from_str(stored).unwrap();
         assert_eq!(marker.kept_nodes, ["b"]);
         assert_eq!(serde_json::to_string(&marker).unwrap(), stored);
     }
@@ -625,7 +683,9 @@ mod tests {
         let mut answers = [false, true].into_iter();
 
         assert!(
-            silent_nodes(vec![&node], NODE_PATIENCE, |_| Ok(answers.next().unwrap())).unwrap().is_empty()
+            silent_nodes(vec![&node], NODE_ANSWER_TIMEOUT, |_| Ok(answers.next().unwrap()))
+                .unwrap()
+                .is_empty()
         );
         assert_eq!(silent_nodes(vec![&node], Duration::ZERO, |_| Ok(false)).unwrap(), [&node]);
     }

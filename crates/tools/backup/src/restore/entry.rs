@@ -12,21 +12,23 @@ use super::request::Subject;
 use super::source::Restore;
 use crate::application_data::{read_applications, scopes_of};
 
-/// The subject of a whole cluster's restore. A restore of lost volumes has it too, because that is all that is left to do
-/// once the restored cluster runs.
+/// The subject by which the journal entry of a whole cluster's restore is recognized. A restore of lost volumes has the
+/// same subject, because only those volumes are left to restore once the restored cluster runs.
 pub const CLUSTER: &str = "the cluster";
 
-/// What a restore changes.
+/// The part of the cluster that a restore changes, as its journal entry records it.
 pub struct Extent {
-    /// See [`Job::subjects`].
+    /// The names of the things that are restored, such as `the namespace shop`. A later restore finds an interrupted
+    /// entry by these names. See [`Job::subjects`].
     pub subjects: BTreeSet<String>,
+    /// The cluster, namespaces or applications that the entry changes, and so locks.
     pub scopes: BTreeSet<Scope>,
     /// False if the plan has nothing to do. The restore then opens no new entry, but closes an interrupted one.
     pub has_work: bool,
 }
 
 impl Restore<'_> {
-    /// All that the request names.
+    /// The extent of everything that the request names: the cluster, a namespace, or some Secrets and ConfigMaps.
     pub fn extent(&self, has_work: bool) -> Extent {
         let Some(namespace) = self.request.scope() else {
             return Extent { subjects: [CLUSTER.into()].into(), scopes: [Scope::Cluster].into(), has_work };
@@ -39,7 +41,7 @@ impl Restore<'_> {
         Extent { subjects, scopes: [Scope::Namespace(namespace.into())].into(), has_work }
     }
 
-    /// Only these volumes and host paths, and the applications that use them.
+    /// The extent of a restore that changes only these volumes and host paths, and the applications that use them.
     pub fn extent_of_roots<'r>(
         &self,
         roots: impl Iterator<Item = &'r Root>,
@@ -55,13 +57,14 @@ impl Restore<'_> {
         Ok(extent)
     }
 
-    /// What follows `isopod` in the command that continues this restore.
+    /// The arguments of the `isopod` command that continues this restore, beginning with `backup restore`.
     pub fn command(&self) -> Vec<String> {
         let arguments = self.request.arguments(&self.source.backup.name);
         ["backup", "restore"].map(str::to_owned).into_iter().chain(arguments).collect()
     }
 
-    /// Runs `work` with the restore's entry open. Within another call, `work` is a part of that call's entry.
+    /// Runs `work` with the restore's journal entry open, and closes the entry afterwards. An interrupted entry whose
+    /// subjects `extent` covers is continued. In a nested call, `work` is a part of the outer call's entry.
     ///
     /// If `work` fails after a change, the entry stays open.
     pub fn in_entry<T>(&self, extent: Extent, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -81,7 +84,8 @@ impl Restore<'_> {
             source: Some(self.source.backup.name.clone()),
             subjects: extent.subjects,
             scopes: extent.scopes,
-            // The snapshot is in place already. A continued entry keeps what it has changed before.
+            // A whole cluster's restore has put its snapshot in place already. A continued entry keeps the record of
+            // its earlier changes.
             has_changed: self.request.is_whole_cluster(),
             ..interrupted.unwrap_or_default()
         };
@@ -100,12 +104,13 @@ impl Restore<'_> {
         }
     }
 
-    /// The ID of the open entry, which the executor's jobs are steps of.
+    /// The ID of the open journal entry, of which the executor's jobs are steps. `None` if no entry is open.
     pub fn entry_id(&self) -> Option<String> {
         self.entry.borrow().as_ref().map(|entry| entry.job().id.clone())
     }
 
-    /// Must precede a change that the executor does not record. The entry cannot be cancelled afterwards.
+    /// Verifies the lock, and records in the journal entry that the restore has begun to change things. The entry
+    /// cannot be cancelled afterwards. Call this before any change that the executor does not record itself.
     pub fn begin_changes(&self) -> Result<()> {
         self.lock.check()?;
         match self.entry.borrow_mut().as_mut() {
@@ -114,7 +119,8 @@ impl Restore<'_> {
         }
     }
 
-    /// Records that the place with this key has got the backup's files. See [`Job::filled`].
+    /// Records in the journal entry that the volume or host path with this `key` has got the backup's files. Only a
+    /// whole cluster's restore records this. See [`Job::filled`].
     pub fn record_filled(&self, key: &str) -> Result<()> {
         match self.entry.borrow_mut().as_mut().filter(|_| self.request.is_whole_cluster()) {
             Some(entry) => entry.record(|job| job.filled.extend([key.to_owned()])),
@@ -122,12 +128,13 @@ impl Restore<'_> {
         }
     }
 
-    /// Whether any attempt at this restore has called [`Restore::record_filled`] for the place with this key.
+    /// Whether any attempt at this restore has recorded, with [`Restore::record_filled`], that the volume or host path
+    /// with this `key` has got the backup's files.
     pub fn has_filled(&self, key: &str) -> bool {
         self.entry.borrow().as_ref().is_some_and(|entry| entry.job().filled.contains(key))
     }
 
-    /// Also closes the other interrupted entries whose work this restore has done.
+    /// Closes the journal `entry`, and also the other interrupted entries whose work this restore has done.
     fn close(&self, entry: Entry) -> Result<()> {
         let own = entry.job();
         let mut journal = Journal::load(self.api)?;
@@ -141,6 +148,8 @@ impl Restore<'_> {
         entry.close()
     }
 
+    /// Closes the journal `entry` of a failed restore if the restore has changed nothing. Otherwise leaves the entry
+    /// open, and tells the user how to continue or abandon it.
     fn close_if_unchanged(&self, entry: Entry) -> Result<()> {
         let own = entry.job();
         let journal = Journal::load(self.api)?;
@@ -158,11 +167,13 @@ impl Restore<'_> {
     }
 }
 
+/// The `jobs` of the journal that are steps of `entry`.
 fn steps<'a>(jobs: &'a [Job], entry: &'a Job) -> impl Iterator<Item = &'a Job> {
     jobs.iter().filter(|job| job.part_of.as_ref() == Some(&entry.id))
 }
 
-/// The unfinished entries that a restore of `subjects` completes, whatever its backup and flags. The oldest is first.
+/// The unfinished journal entries that a restore of `subjects` completes, whatever its backup and flags. These are the
+/// entries of restores whose subjects are all among `subjects`. The oldest entry is first.
 pub fn interrupted<'a>(
     jobs: &'a [Job],
     subjects: &'a BTreeSet<String>,

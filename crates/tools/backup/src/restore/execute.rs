@@ -1,5 +1,5 @@
-//! Shows a plan, takes its first and last steps for `sequence`, and checks the outcome. The user may have taken long to confirm it, so each step checks
-//! what it relies on.
+//! Shows a plan, takes its first and last steps for `sequence`, and checks the outcome. The user may have taken long to
+//! confirm the plan, so each step checks the facts that it relies on.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,16 +25,21 @@ use super::source::{Restore, VolumeCopy};
 use super::{occupied, survey};
 use crate::files::Selection;
 
+/// How long a restore waits for agents to admit host paths. An agent lets a server write to a host path only once a pod
+/// on the agent mounts that path.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the user sees of a plan. The plan itself holds Secrets.
+/// The parts of a [`Plan`] that are shown to the user, as text or JSON. The plan itself cannot be shown, because it
+/// holds Secrets.
 #[derive(serde::Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Proposal<'a> {
     steps: Vec<String>,
     notes: &'a [String],
     warnings: &'a [String],
+    /// A sentence for each volume or host path whose files the plan cannot restore.
     not_restored: Vec<String>,
+    /// True if the plan replaces present files, pods, values or volumes. Without a terminal, it then needs `--yes`.
     #[serde(skip)]
     displaces: bool,
 }
@@ -54,7 +59,8 @@ impl terminal::Plan for Proposal<'_> {
 }
 
 impl<'a> Proposal<'a> {
-    /// Unless it `is_detailed`, it may count the objects to create instead of naming them.
+    /// Describes the `plan`. Unless `is_detailed` is set, the description may count the objects to create instead of
+    /// naming them.
     pub fn new(plan: &'a Plan, is_detailed: bool) -> Proposal<'a> {
         Proposal {
             steps: plan.describe(is_detailed),
@@ -70,17 +76,20 @@ impl<'a> Proposal<'a> {
     }
 }
 
-/// Returns false after a dry run. A plan without steps needs no answer: it only completes an interrupted restore.
+/// Shows the `plan`, and asks for the user's consent. Returns false after a dry run. A plan without steps needs no
+/// answer, because it only completes an interrupted restore.
 pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     let proposal = Proposal::new(plan, consent.dry_run || consent.is_json());
     Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
 }
 
+/// The saved files that the volume of `transfer` gets. `None` if the volume's files do not come from a backup.
 pub fn copy_for<'a>(restore: &Restore<'a>, transfer: &Transfer) -> Option<&'a VolumeCopy<'a>> {
     restore.source.copy_of(transfer.saved()?.place.name())
 }
 
-/// Reads all saved files of the plan, for a restore that changes something else first.
+/// Reads all saved files that the `plan` writes, and fails if any is damaged, unless `--partial` is set. A restore
+/// calls this if it changes something else before it carries out the plan.
 pub fn verify(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     let Restore { source, request, .. } = *restore;
     let transfers = plan.new_volumes.iter().chain(&plan.lost_volumes);
@@ -96,16 +105,18 @@ pub fn verify(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Reads the saved files, so that a damaged repository changes nothing. Then replaces Secrets, makes pods wait for
-/// their host paths, and writes those.
-/// Returns the paths that an agent accepts only once one of its pods names them.
+/// Takes the first steps of the `plan`. It reads the saved files, so that a damaged repository changes nothing. Then it
+/// replaces Secrets, makes pods wait for their host paths, and writes those paths.
+///
+/// Returns the host paths that are left for [`finish`], because an agent accepts a path only once one of its pods
+/// mounts the path.
 pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
     let Restore { api, source, request, .. } = *restore;
     restore.lock.check()?;
 
     let copies =
         plan.new_volumes.iter().chain(&plan.lost_volumes).filter_map(|transfer| copy_for(restore, transfer));
-    // If the first to be written is damaged, its volume does not appear.
+    // The first volume to be written is not read in advance. If its copy is damaged, the volume does not appear.
     for copy in copies.skip(usize::from(plan.paths.is_empty())) {
         source.verify(copy, request)?;
     }
@@ -122,9 +133,10 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
 
         target.root.admit_if_local(restore.config.server())?;
         if host.node == restore.config.node_name {
-            declare_again(restore, &saved.place)?;
+            redeclare_project_file(restore, &saved.place)?;
         }
-        let found = survey::find(api, host)?;
+
+        let found = survey::host_path_state(api, host)?;
         let contains_it =
             |outer: &HostPath| outer.node == host.node && Path::new(&host.path).starts_with(&outer.path);
         ensure!(
@@ -132,7 +144,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
             "{host} has got files meanwhile. Repeat the command"
         );
 
-        // It must not be written before the directory around it has been moved aside.
+        // A path must not be written before the directory around it has been moved aside.
         let must_wait =
             postponed.iter().any(|outer| outer.occupant.is_some() && contains_it(&outer.root.location()));
         if found.is_admitted && !must_wait { targets.push(target) } else { postponed.push(target) }
@@ -142,10 +154,10 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
         restore.begin_changes()?;
     }
     restore.write_values(&plan.values)?;
-    source.ways_back.borrow_mut().extend(plan.next_step.clone());
+    source.closing_advice.borrow_mut().extend(plan.next_step.clone());
 
     for (saved, host) in &plan.adopted {
-        occupied::record(api, source.copy_at(saved)?, host)?;
+        occupied::store_receipt(api, source.copy_at(saved)?, host)?;
     }
     plan.released.iter().try_for_each(|host| in_place::release_kept(api, host))?;
     for claim in plan.mounted.iter().filter(|claim| claim.is_held) {
@@ -161,6 +173,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
     written.map(|()| postponed)
 }
 
+/// The folders of Compose projects that the `plan` is about to create on this machine.
 fn missing_folders(restore: &Restore<'_>, plan: &Plan) -> MissingFolders {
     let is_allowed =
         |file: &&Path| file.parent().is_some_and(|folder| restore.request.allows(&folder.to_string_lossy()));
@@ -170,15 +183,17 @@ fn missing_folders(restore: &Restore<'_>, plan: &Plan) -> MissingFolders {
     MissingFolders::find(&compose_files, &Vec::from_iter(local.map(|(_, host)| Path::new(&host.path))))
 }
 
-/// A project's files stay in the backups when they return on this server, which may be a new machine.
-fn declare_again(restore: &Restore<'_>, saved: &HostPath) -> Result<()> {
+/// Declares the `saved` path as a file of its Compose projects on this server, which may be a new machine. Later
+/// backups then still include the file.
+fn redeclare_project_file(restore: &Restore<'_>, saved: &HostPath) -> Result<()> {
     let entries = restore.source.index.inventory.iter().filter(|entry| entry.host.as_ref() == Some(saved));
     let mut namespaces = entries.flat_map(|entry| &entry.namespaces);
     namespaces
         .try_for_each(|scope| projects::declare_project_file(&restore.config.data_dir, scope, &saved.path))
 }
 
-/// The steps that need the workloads to exist.
+/// Takes the steps of the `plan` that need the workloads to exist: updates the settings and nodes of Compose projects,
+/// and writes the host paths that [`begin`] has `postponed`, once their agents admit them.
 pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>) -> Result<()> {
     let api = restore.api;
     if let Some((namespace, settings)) = &plan.project_settings {
@@ -188,12 +203,12 @@ pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>
 
     let is_admitted = |Target { root, .. }: &Target<'_>| {
         let host = root.location();
-        survey::find(api, &host).is_ok_and(|found| found.is_admitted)
+        survey::host_path_state(api, &host).is_ok_and(|found| found.is_admitted)
     };
     let what = "pods on the agents ask for their host paths";
     if let Err(error) = wait_until(what, ADMISSION_TIMEOUT, || Ok(postponed.iter().all(is_admitted))) {
         say!("warning: {error:#}");
-        // Their pods are not held back, so nothing else would show that they have the wrong files.
+        // The pods of an occupied path are not held back, so nothing else would show that they have the wrong files.
         if let Some(Target { root, .. }) =
             postponed.iter().find(|target| target.occupant.is_some() && !is_admitted(target))
         {
@@ -206,7 +221,11 @@ pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>
     in_place::write(restore, &postponed, &Selection::default(), Stop::RunningPods)
 }
 
-/// Fails unless all files are back. With `--partial`, returns whether they are.
+/// Checks that all volumes and host paths of the `plan` have their files, and fails if not. With `--partial`, missing
+/// files are only warnings.
+///
+/// Returns true if the restore is complete: no files are missing, no required hook has failed, and no workload was left
+/// stopped.
 pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
     let Restore { api, source, request, .. } = *restore;
     let mut gaps = plan.gaps();
@@ -223,12 +242,13 @@ pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
             absent.insert(volume.name());
         }
     }
+
     for (_, host) in &plan.paths {
-        let found = survey::find(api, host)?;
+        let found = survey::host_path_state(api, host)?;
         gaps.extend((!found.exists || found.is_held).then(|| format!("{host} lacks its files")));
     }
     for (host, _) in &plan.kept {
-        if survey::find(api, host)?.is_held {
+        if survey::host_path_state(api, host)?.is_held {
             gaps.push(format!("pods wait for another restore of {host}. Repeat that one"));
         }
     }
@@ -264,10 +284,12 @@ pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
             );
         }
     }
+
     plan.values.check(api).wait()?;
     Ok(gaps.is_empty() && source.failed_hooks.borrow().is_empty() && plan.stopped.is_empty())
 }
 
+/// The IDs of the pod's running containers.
 fn running_containers(pod: &Pod) -> BTreeSet<&Option<String>> {
     pod.running_containers().map(|status| &status.container_id).collect()
 }

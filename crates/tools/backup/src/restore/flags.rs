@@ -77,15 +77,18 @@ pub struct Flags {
     consent: terminal::Consent,
 }
 
-/// One `--claim`. The names are equal unless it is written as `OLD=NEW`.
+/// The value of one `--claim` flag. Both names are equal unless the value is written as `OLD=NEW`.
 #[derive(Clone, Debug)]
 struct ClaimFlag {
+    /// The claim in the backup whose files are restored (`OLD`).
     saved: String,
+    /// The live claim that gets the files (`NEW`).
     target: String,
 }
 
 impl Flags {
-    /// `is_stopped` is true if this machine has no running cluster, or only one whose restore is unfinished.
+    /// Turns the flags into a request. `is_stopped` returns true if this machine has no running cluster, or only a
+    /// cluster whose restore is unfinished. Flags that name no part of the cluster then mean the whole cluster.
     pub(super) fn into_request(
         self,
         is_stopped: impl FnOnce() -> anyhow::Result<bool>,
@@ -134,6 +137,7 @@ impl Flags {
     }
 }
 
+/// Parses a value of `--path`, which must be a relative path within a volume.
 fn inner_path(text: &str) -> Result<PathBuf, &'static str> {
     let path: PathBuf = Path::new(text).components().filter(|part| *part != Component::CurDir).collect();
     let is_valid =
@@ -141,6 +145,7 @@ fn inner_path(text: &str) -> Result<PathBuf, &'static str> {
     is_valid.then_some(path).ok_or("expected a path within the volume, such as 2024/a.jpg")
 }
 
+/// Parses a value of `--claim`: `NAME` or `OLD=NEW`.
 fn claim(text: &str) -> Result<ClaimFlag, &'static str> {
     let (saved, target) = text.split_once('=').unwrap_or((text, text));
     let is_valid = [saved, target].iter().all(|name| !name.is_empty() && !name.contains('='));
@@ -148,6 +153,8 @@ fn claim(text: &str) -> Result<ClaimFlag, &'static str> {
     is_valid.then_some(claim).ok_or("expected the name of a claim, or OLD=NEW")
 }
 
+/// Adds a `--claim` to the chosen `files`. Fails if one claim would get the files of two saved claims, or if `OLD=NEW`
+/// is combined with `--to-dir`.
 fn add_claim(files: &mut ChosenFiles, ClaimFlag { saved, target }: ClaimFlag) -> anyhow::Result<()> {
     if files.claims.contains(&target) {
         let earlier = files.saved_name(&target);
@@ -166,7 +173,8 @@ fn add_claim(files: &mut ChosenFiles, ClaimFlag { saved, target }: ClaimFlag) ->
     Ok(())
 }
 
-/// Also takes a volume's name in a Compose file, such as `db_data`.
+/// Normalizes a claim's name, so that users can also write a volume's name from a Compose file: `db_data` becomes
+/// `db-data`.
 pub(super) fn claim_name(text: &str) -> String {
     text.to_lowercase().replace('_', "-")
 }

@@ -1,7 +1,8 @@
-//! Velero's restore hooks, from the annotations that pods had in the backup.
+//! Runs Velero's restore hooks, from the annotations that pods had in the backup. An init hook runs before the restored
+//! pod starts, and a post hook runs in the restored pod.
 //!
-//! Such a hook typically loads a dump. So it runs only for a pod that this very command brings back, and never in one
-//! that has kept its newer data.
+//! Such a hook typically loads a dump. So a hook runs only for a pod that this very command restores, and never in a
+//! pod that has kept its newer data.
 
 use std::time::Duration;
 
@@ -22,23 +23,29 @@ use terminal::command;
 
 use super::source::Restore;
 
+/// How long a post hook's command may run, unless the pod's `exec-timeout` annotation says otherwise.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
-/// Velero would wait for ever, but no backup can start meanwhile.
+/// The default for how long a restore waits for an init hook to end, or for a post hook's container to run. Velero
+/// would wait for ever, but no backup can start during a restore.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// One pod must not hold up the restore of all others for ever.
+/// The upper limit for any timeout in a hook's annotations. One pod must not hold up the restore of all other pods for
+/// ever.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// A condition that nothing sets.
+/// The readiness gate of an init hook's pod. Nothing sets this condition, so Services never send traffic to the pod.
 const NEVER_READY: &str = "isopod.io/never-ready";
 
+/// The value of the pod's annotation `<phase>.hook.restore.velero.io/<key>`. `None` if it is missing or empty.
 fn annotation<'a>(pod: &'a Pod, phase: &str, key: &str) -> Option<&'a str> {
     pod.annotation(&format!("{phase}.hook.restore.velero.io/{key}")).filter(|value| !value.is_empty())
 }
 
+/// The command of the pod's hook for `phase` (`init` or `post`). The annotation is a JSON array, or a single word.
 fn command(pod: &Pod, phase: &str) -> Option<Vec<String>> {
     annotation(pod, phase, "command")
         .map(|text| serde_json::from_str(text).unwrap_or_else(|_| vec![text.to_owned()]))
 }
 
+/// The duration in a hook's annotation, limited to [`TIMEOUT_MAX`]. `None` if it is missing, invalid or zero.
 fn timeout(pod: &Pod, phase: &str, key: &str) -> Option<Duration> {
     let limit = annotation(pod, phase, key).and_then(apimachinery::duration::parse)?;
     (!limit.is_zero()).then_some(limit.min(TIMEOUT_MAX))
@@ -48,7 +55,8 @@ fn init_timeout(pod: &Pod) -> Duration {
     timeout(pod, "init", "timeout").unwrap_or(WAIT_TIMEOUT)
 }
 
-/// The stored pods whose hooks are due: those on a `restored` volume, and those without claims for which `returns` holds.
+/// Selects the saved `pods` whose hooks must run: pods that use a `restored` volume, and pods without claims for which
+/// `returns` is true because the restore recreates them.
 pub fn due<'a>(pods: &'a [Pod], restored: &[Volume], returns: impl Fn(&Pod) -> bool) -> Vec<&'a Pod> {
     let is_due = |pod: &&Pod| {
         let is_restored = restored.iter().any(|volume| volume.is_used_by(pod));
@@ -58,14 +66,15 @@ pub fn due<'a>(pods: &'a [Pod], restored: &[Volume], returns: impl Fn(&Pod) -> b
     };
     // A pod that is being deleted counts only if it has no successor, as on a node that has died.
     let is_replaced = |pod: &Pod| {
-        pod.is_terminating() && pods.iter().any(|other| !other.is_terminating() && succeeds(other, pod))
+        pod.is_terminating() && pods.iter().any(|other| !other.is_terminating() && is_successor(other, pod))
     };
     pods.iter().filter(is_due).filter(|pod| !is_replaced(pod)).collect()
 }
 
-/// Whether `live` takes the place of `stored`: by its name, or as a replica with the same claims.
-pub fn succeeds(live: &Pod, stored: &Pod) -> bool {
-    // Not by generateName, which unrelated pods can share and a pod's node can change.
+/// Whether the `live` pod is the successor of the `stored` pod from the backup: it has the same name, or is a replica
+/// of the same workload with the same claims.
+pub fn is_successor(live: &Pod, stored: &Pod) -> bool {
+    // Replicas are not recognized by generateName, which unrelated pods can share and a pod's node can change.
     let has_same_controller = live
         .controller()
         .zip(stored.controller())
@@ -78,13 +87,16 @@ pub fn succeeds(live: &Pod, stored: &Pod) -> bool {
     live.namespace() == stored.namespace() && (live.name() == stored.name() || is_replica)
 }
 
+/// The name of the pod's Deployment, derived from the name of its ReplicaSet. `None` if it has no Deployment.
 fn deployment(pod: &Pod) -> Option<&str> {
     let hash = pod.label("pod-template-hash")?;
     pod.controller()?.name.strip_suffix(hash)?.strip_suffix('-')
 }
 
-/// The pod that runs an init hook. It is one of its own, because controllers make the restored pods from their templates.
-/// Like Velero's init container, it mounts no volumes.
+/// Builds the pod that runs the init hook of the `stored` pod. Returns `None` if that pod has no init hook.
+///
+/// The hook gets a separate pod, because controllers make the restored pods from their templates. Like Velero's init
+/// container, the pod mounts no volumes.
 pub fn init_pod(stored: &Pod) -> Option<Pod> {
     let image = annotation(stored, "init", "container-image")?;
     let own = stored.spec().clone();
@@ -106,6 +118,7 @@ pub fn init_pod(stored: &Pod) -> Option<Pod> {
         }),
         ..Container::default()
     };
+
     let spec = PodSpec {
         restart_policy: Some("Never".into()),
         containers: vec![container],
@@ -124,8 +137,10 @@ pub fn init_pod(stored: &Pod) -> Option<Pod> {
     Some(v1::Pod { metadata, spec: Some(spec), status: None }.into())
 }
 
-/// Puts a hook's pod under the stored pod's NetworkPolicies. Workloads and Services select by the same labels, but do not
-/// adopt a pod that has a controller, or send traffic to one that is not ready.
+/// Gives a hook's `pod` the labels of the `stored` pod, so that the same NetworkPolicies apply.
+///
+/// Workloads and Services select by the same labels. So the pod also gets its Namespace as a controller, which keeps
+/// workloads from adopting it, and never becomes ready, which keeps traffic away.
 fn inherit_labels(pod: &mut Pod, stored: &Pod, owner: &Namespace) {
     let [api_version, kind, name, uid] = ["v1", "Namespace", owner.name(), owner.uid()].map(String::from);
     let owner =
@@ -153,17 +168,19 @@ pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Pod]) {
             inherit_labels(&mut pod, stored, &owner);
             run_to_end(restore.api, &pod, init_timeout(stored))
         });
-        report(restore, &what, ended, !restore.request.partial);
+        report_failure(restore, &what, ended, !restore.request.partial);
     }
 }
 
-/// A hook that `must_succeed` fails the command only once all else is restored.
-fn report(restore: &Restore<'_>, what: &str, outcome: Result<()>, must_succeed: bool) {
+/// Warns if the hook's `outcome` is a failure. If the hook `must_succeed`, also records the failure, which fails the
+/// command only once everything else is restored.
+fn report_failure(restore: &Restore<'_>, what: &str, outcome: Result<()>, must_succeed: bool) {
     let Err(error) = outcome else { return };
     say!("warning: {what} failed: {error:#}");
     restore.source.failed_hooks.borrow_mut().extend(must_succeed.then(|| format!("{what}: {error:#}")));
 }
 
+/// Creates a hook's `pod`, waits up to `limit` for it to end, and deletes it. A pod that has failed stays, for its log.
 fn run_to_end(api: &Connection, pod: &Pod, limit: Duration) -> Result<()> {
     if let Some(earlier) = api.find_object::<Pod>(Some(pod.namespace()), pod.name()).wait()? {
         delete_pod(api, &earlier, Some(0))?;
@@ -184,15 +201,17 @@ fn run_to_end(api: &Connection, pod: &Pod, limit: Duration) -> Result<()> {
     waited.and(delete_pod(api, &pod, None))
 }
 
-/// What the cluster had when the restore began.
+/// The state of the cluster when the restore began. It shows which containers are new, and which claims may have files
+/// that a hook must not overwrite.
 #[derive(Default)]
 pub struct Before {
-    /// No hook runs in a container of theirs.
+    /// The pods that existed. No post hook runs in a container that these pods had already.
     pub pods: Vec<Pod>,
+    /// The claims that existed.
     claims: Vec<Claim>,
-    /// The volumes of the claims that had been created again.
+    /// The volumes of claims that had been created again since the backup, and whose files the restore has replaced.
     pub recreated: Vec<Volume>,
-    /// The CSI and NFS claims, as `NAMESPACE/NAME`. Their files can outlast them.
+    /// The restore's CSI and NFS claims, as `NAMESPACE/NAME`. Their storage can have files even if the claim is new.
     pub mounted: Vec<String>,
 }
 
@@ -205,12 +224,15 @@ impl Before {
         })
     }
 
-    /// Storage of the pod whose files are not from the backup, and may be newer.
+    /// Describes a claim or volume of the `pod` whose files are not from the backup and may be newer, such as `claim
+    /// data`. `None` if the pod has no such storage.
     fn kept_storage(&self, pod: &Pod, restored: &[Volume]) -> Option<String> {
         let claim = self.kept_claim(pod, restored).map(|claim| format!("claim {claim}"));
         claim.or_else(|| writable_without_claim(pod).pop().map(|place| format!("volume {place}")))
     }
 
+    /// The name of a claim of the `pod` that may have had files before the restore, and whose volume is not among the
+    /// `restored` volumes. `None` if the pod has no such claim.
     fn kept_claim<'a>(&self, pod: &'a Pod, restored: &[Volume]) -> Option<&'a str> {
         for (in_namespace, claim) in claims_of(pod) {
             let existed = self
@@ -226,13 +248,15 @@ impl Before {
     }
 }
 
-/// Runs the post hooks of stored pods in their successors.
+/// Runs the post hook of each saved pod in the live pod that succeeds it. Skips a hook, with a warning, if the pod has
+/// storage that was not `restored`, because the hook could overwrite newer files.
 pub fn run_post(restore: &Restore<'_>, pods: &[&Pod], restored: &[Volume], before: &Before) {
     let api = restore.api;
     let mut served = Vec::new();
     for stored in pods {
         let Some(command) = command(stored, "post") else { continue };
         let what = format!("the post hook of the pod {}/{}", stored.namespace(), stored.name());
+
         if let Some(place) = before.kept_storage(stored, restored) {
             let sentence =
                 format!("{what} was not run, because it could overwrite newer files in the {place}");
@@ -263,11 +287,11 @@ pub fn run_post(restore: &Restore<'_>, pods: &[&Pod], restored: &[Volume], befor
         served.push(live.uid().to_owned());
         let limit = timeout(stored, "post", "exec-timeout").unwrap_or(EXEC_TIMEOUT);
         let outcome = waited.and_then(|()| api.exec(&live, container, command, limit));
-        report(restore, &what, outcome, annotation(stored, "post", "on-error") == Some("Fail"));
+        report_failure(restore, &what, outcome, annotation(stored, "post", "on-error") == Some("Fail"));
     }
 }
 
-/// Names the post hooks that the restore leaves to the user.
+/// Warns, for each of the `pods` with a post hook, that the hook was not run and is left to the user.
 pub fn warn_of_skipped(pods: &[&Pod]) {
     for pod in pods.iter().filter(|pod| command(pod, "post").is_some()) {
         say!(
@@ -278,6 +302,9 @@ pub fn warn_of_skipped(pods: &[&Pod]) {
     }
 }
 
+/// Whether the post hook of the `stored` pod can run in the `live` pod now. The live pod must be its successor, and
+/// `container` must be running, ready if the hook asks for that, and not a container of the pods from `before` the
+/// restore.
 fn can_run_hook(live: &Pod, stored: &Pod, container: &str, before: &[Pod]) -> bool {
     let Some(status) = live.running_containers().find(|status| status.name == container) else {
         return false;
@@ -285,7 +312,7 @@ fn can_run_hook(live: &Pod, stored: &Pod, container: &str, before: &[Pod]) -> bo
 
     let needs_readiness =
         matches!(annotation(stored, "post", "wait-for-ready"), Some("true" | "True" | "TRUE" | "1"));
-    succeeds(live, stored)
+    is_successor(live, stored)
         && !live.is_terminating()
         && (status.ready || !needs_readiness)
         && !before.iter().flat_map(Pod::statuses).any(|old| old.container_id == status.container_id)

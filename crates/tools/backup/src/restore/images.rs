@@ -11,11 +11,12 @@ use crate::catalog::Backup;
 use crate::images::{import, is_used_by, lacking};
 use crate::index::{IMAGES_FILE, SavedImages};
 
-/// Gives a node the saved images that `workloads` name and it lacks. A failure is only a warning, as it must not keep
-/// data from being restored.
+/// Imports into `node` the saved images that the `workloads` use and the node lacks. A failure is only a warning,
+/// because it must not keep data from being restored.
 pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterator<Item = &'a Pod>) {
     let workloads = &Vec::from_iter(workloads);
-    // Of several images with one name, the first is imported. That should be the one that the node had in this backup.
+    // Of several images with one name, the first is imported. So the archive that this node had in this backup comes
+    // first.
     let mut archives: Vec<_> = restore.source.images.iter().collect();
     archives.order_by_key(|(backup, saved)| saved.node != node || backup.name != restore.source.backup.name);
 
@@ -26,7 +27,8 @@ pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterat
     }
 }
 
-/// Serves the pods that wait on any node: those without volumes go wherever the scheduler puts them.
+/// Imports into each ready node the saved images that its pending pods need. Pods without volumes go wherever the
+/// scheduler puts them, so their nodes are not known in advance.
 pub fn restore_for_pending(context: &Restore<'_>) -> Result<()> {
     let mut pods = context.api.list_all::<Pod>().wait()?;
     pods.retain(|pod| pod.phase() == "Pending" && context.request.covers(pod.namespace()));
@@ -37,6 +39,7 @@ pub fn restore_for_pending(context: &Restore<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Imports into `node` the images from one `saved` archive that the `workloads` use and the node lacks.
 fn restore_archive(
     restore: &Restore<'_>,
     backup: &Backup,
@@ -59,7 +62,8 @@ fn restore_archive(
     import(api, node, &names, source.restic.read(backup.snapshot(&saved.file)?)?)
 }
 
-/// A node does not supply an image that only the pods of other nodes ran, or that one of those had from a registry.
+/// Whether `image` may be imported from the archive that was saved from `node`. False if, among the `stored` pods, only
+/// pods of other nodes ran the image, or a pod of another node had pulled it from a registry.
 fn may_supply(node: &str, image: &str, stored: &[Pod]) -> bool {
     let pods = stored.iter().filter(|pod| pod.phase() != "Pending" && is_used_by(image, pod));
     let (own, others): (Vec<&Pod>, Vec<&Pod>) = pods.partition(|pod| pod.is_on(node));

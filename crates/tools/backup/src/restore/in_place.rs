@@ -26,28 +26,34 @@ use super::request::Request;
 use super::source::Restore;
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 
+/// A volume or host path that a restore writes to, together with the saved files that it gets.
 #[derive(Clone)]
 pub struct Target<'a> {
     pub files: Files<'a>,
+    /// The volume or host path that gets the files.
     pub root: Root,
-    /// The identity of the directory or file that must be moved aside first.
+    /// The identity of the directory or file that is at `root` now, and must be moved aside before the write. `None` if
+    /// nothing has to be moved.
     pub occupant: Option<String>,
 }
 
-/// Selects all saved files, and none that the place has besides.
+/// The selection that makes a target equal to the backup: all saved files are written, and other files are deleted.
 pub fn everything() -> Selection {
     Selection { remove_extra: true, ..Selection::default() }
 }
 
 impl Target<'_> {
+    /// This target as a destination on its node. `keeping` says where the files go that a write replaces.
     pub fn destination<'a>(&'a self, restore: &Restore<'a>, keeping: Keeping) -> Destination<'a> {
         Destination::Node(restore.api, &self.root, keeping)
     }
 
-    /// A pod may have put a link into a host path, to have files written where the user has not allowed it.
+    /// Fails if the target is a host path whose symbolic links lead to a path that the request does not allow. A pod
+    /// may have planted such a link, to have files written there.
     pub fn check_links(&self, restore: &Restore<'_>) -> Result<()> {
         let Root::Host(host) = &self.root else { return Ok(()) };
-        let real = super::survey::find(restore.api, host)?.real_path.to_string_lossy().into_owned();
+        let real =
+            super::survey::host_path_state(restore.api, host)?.real_path.to_string_lossy().into_owned();
         ensure!(
             real == host.path || restore.request.allows(&real),
             "{host} leads to {real:?}. If that is right, name it in --host-paths"
@@ -55,7 +61,8 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Writes the files that differ, and records in `place` what its node has kept.
+    /// Writes the selected files that differ from the backup. Records in `place`, the target's record in the journal,
+    /// which replaced files the node has kept.
     fn write(
         &self,
         restore: &Restore<'_>,
@@ -68,16 +75,16 @@ impl Target<'_> {
         self.check_links(restore)?;
 
         self.move_aside(restore, place)?;
-        // Also beforehand, so that a repeated command recognizes a half-written directory. A rollback needs no such
-        // proof, and its replaced files keep the earlier receipt.
+        // The receipt is also written beforehand, so that a repeated command recognizes a half-written directory. A
+        // restore that deletes extra files needs no such proof, and its replaced files keep the earlier receipt.
         if !selection.remove_extra {
-            self.record(restore, selection)?;
+            self.store_receipt(restore, selection)?;
         }
 
         let changes = self.files.restore(&self.destination(restore, keeping), selection);
         let changes = changes.with_context(|| format!("cannot restore {}", self.root))?;
         self.finish_keeping(restore, place)?;
-        self.record(restore, selection)?;
+        self.store_receipt(restore, selection)?;
 
         source.damaged.set(source.damaged.get() + changes.damaged.count);
         let label = self.root.to_string();
@@ -86,10 +93,11 @@ impl Target<'_> {
         self.advise_compose(restore)
     }
 
-    /// Only `compose up` reads a project's Compose files and files of variables.
+    /// Tells the user to run `compose up` if the restored host path contains a Compose project's files. Only that
+    /// command reads Compose files and files of variables.
     fn advise_compose(&self, restore: &Restore<'_>) -> Result<()> {
         let Root::Host(host) = &self.root else { return Ok(()) };
-        // A whole cluster returns with the objects that were made from those files.
+        // A whole cluster is restored with the objects that were made from those files.
         if restore.request.is_whole_cluster() {
             return Ok(());
         }
@@ -113,6 +121,8 @@ impl Target<'_> {
         Ok(())
     }
 
+    /// Has the node put the files that the write has replaced into its trash, and records that in the journal's
+    /// `place`.
     fn finish_keeping(&self, restore: &Restore<'_>, place: &mut Place) -> Result<()> {
         let root = &self.root;
         let kept = client::finish_keeping(restore.api.connect(root.node())?, root.place())
@@ -122,6 +132,7 @@ impl Target<'_> {
         Ok(())
     }
 
+    /// Has the node move the target's occupant aside, if it has one, and records the new name in the journal's `place`.
     fn move_aside(&self, restore: &Restore<'_>, place: &mut Place) -> Result<()> {
         let Target { files, root, occupant: Some(identity) } = self else { return Ok(()) };
         let connection = restore.api.connect(root.node())?;
@@ -133,8 +144,10 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// A few selected files do not make a directory the saved one.
-    fn record(&self, restore: &Restore<'_>, selection: &Selection) -> Result<()> {
+    /// Stores a receipt for the target: a note of the saved volume or directory whose files it has got, by which later
+    /// restores recognize it. Does nothing if only some paths are selected, because a few files do not make a directory
+    /// the saved one.
+    fn store_receipt(&self, restore: &Restore<'_>, selection: &Selection) -> Result<()> {
         let Restore { api, source, .. } = *restore;
         let file = &self.files.content.file;
         if !selection.paths.is_empty() {
@@ -148,7 +161,7 @@ impl Target<'_> {
         }
         if let Root::Host(host) = &self.root {
             let copy = source.paths.iter().find(|copy| copy.saved.content.file == *file);
-            return copy.map_or(Ok(()), |copy| occupied::record(api, copy, host));
+            return copy.map_or(Ok(()), |copy| occupied::store_receipt(api, copy, host));
         }
         if let Some(copy) = source.copies.iter().find(|copy| copy.saved.content.file == *file) {
             let receipt = volume_receipt(&source.backup.name, copy.saved.volume.name());
@@ -157,7 +170,8 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Reads the selected files, unless the restore would go on without the damaged ones anyway.
+    /// Reads the selected files from the backup, and fails if any is damaged. With `--partial` it reads nothing,
+    /// because the restore would go on anyway.
     pub fn verify(&self, selection: &Selection, request: &Request) -> Result<()> {
         if !request.partial {
             let damaged = self.files.check_selected(selection)?;
@@ -171,7 +185,8 @@ impl Target<'_> {
     }
 }
 
-/// The job that writes the targets, with the values that the restore has replaced so far.
+/// Builds the executor's job that writes the `targets`. The job also lists the Secrets and ConfigMaps whose values the
+/// restore has replaced so far.
 pub fn work<'a>(
     restore: &Restore<'_>,
     targets: &'a [Target<'_>],
@@ -188,7 +203,8 @@ pub fn work<'a>(
     work
 }
 
-/// Writes files as a part of a larger restore, which has changed other things already.
+/// Writes the selected files into the `targets`, as one job of a larger restore that has changed other things already.
+/// `stop` says which pods are stopped meanwhile.
 pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
     if targets.is_empty() {
         return Ok(());
@@ -205,7 +221,8 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
     run(restore, work, targets, selection, &|| Ok(()))
 }
 
-/// `while_stopped` is the job's first change.
+/// Has the executor run `work`: stop the pods, save the files that will be replaced, and write the `targets`.
+/// `while_stopped` is called just before the first write, as the job's first change.
 pub fn run(
     restore: &Restore<'_>,
     work: Work<'_>,
@@ -215,7 +232,8 @@ pub fn run(
 ) -> Result<()> {
     targets.iter().try_for_each(|target| target.check_links(restore))?;
 
-    // Where no file is in the way, the node keeps any that may turn up. A new file system has none to keep.
+    // Where no file is in the way, the node keeps any files that turn up meanwhile. A new file system has no files to
+    // keep.
     let displaces = work.stop == Stop::AllPods && work.job.places.iter().any(|place| !place.was_empty);
     let displaced = displaces.then(|| Displaced::prepare(restore, targets, selection)).transpose()?;
     let fills_mounts = !displaces
@@ -232,15 +250,18 @@ pub fn run(
         job.keeps_on_nodes |= targets.iter().any(|target| target.occupant.is_some());
         Ok(())
     };
+
     let write = |job: &mut Job| {
         while_stopped()?;
         let mut places = targets.iter().zip(&mut job.places);
         places.try_for_each(|(target, place)| target.write(restore, selection, keeping.get(), place))
     };
+
     Executor::on_server(restore.api, restore.check, restore.lock).run(work, save, write)
 }
 
-/// Fails if files were damaged, unless the user accepts that. They were saved from `origin`, and went to `label`.
+/// Tells the user what has been restored. `origin` names where the `files` were saved from, and `label` where they were
+/// written. Fails if files were damaged, unless `--partial` is set.
 pub fn report(
     origin: &str,
     label: &str,
@@ -267,7 +288,7 @@ pub fn report(
     Ok(())
 }
 
-/// Lets pods use a path that keeps its files, although an earlier restore meant to move them aside.
+/// Lets pods use a host path that keeps its present files, although an interrupted restore meant to move them aside.
 pub fn release_kept(api: &Connection, host: &HostPath) -> Result<()> {
     let mut journal = Journal::load(api)?;
     for path in abandon(&mut journal, host) {
@@ -276,8 +297,8 @@ pub fn release_kept(api: &Connection, host: &HostPath) -> Result<()> {
     journal.save(api)
 }
 
-/// Forgets the restore of `host`, unless it is a rollback, whose files are half written. Returns the paths that no
-/// restore holds any longer.
+/// Drops the unfinished restore of `host` from the `journal`, unless that restore was overwriting existing files, which
+/// are half written by now. Returns the paths that no unfinished job makes pods wait for any longer.
 fn abandon(journal: &mut Journal, host: &HostPath) -> BTreeSet<String> {
     let abandoned = journal.abandon(|_, place| place.key == host.key() && place.was_empty);
     let held = abandoned.into_iter().flat_map(|place| place.held).chain([host.path.clone()]);

@@ -1,4 +1,5 @@
-//! Rewrites the copy of a namespace so that it neither reaches nor displaces the original. Pure.
+//! Rewrites the objects of a namespace's copy (`--into`), so that the copy neither reaches nor displaces the original.
+//! The functions here do no I/O.
 
 use application::CONTROLLER_KINDS;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -6,13 +7,16 @@ use recovery::object::{Id, is_custom, kind, name, remove};
 use recovery::workloads::{POD_SPECS, pod_template};
 use serde_json::{Value, json};
 
-/// The NetworkPolicy that keeps a copy's connections within its namespace.
+/// The name of the NetworkPolicy that keeps a copy's connections within its namespace.
 pub const POLICY: &str = "isopod-isolated-copy";
+/// The API group and kind of a NetworkPolicy.
 pub const NETWORK_POLICY: (&str, &str) = ("networking.k8s.io", "NetworkPolicy");
 
-/// The port of each node's DNS server. Other enforcers than Isopod's see a query as going there, and not to port 53.
+/// The port of each node's DNS server. NetworkPolicy implementations other than Isopod's see a DNS query as going to
+/// this port, and not to port 53.
 const NODE_DNS_PORT: u16 = 10053;
-/// The groups and kinds that deploy, or change what is deployed, besides [`CONTROLLER_KINDS`].
+/// The API groups and kinds of the objects that deploy other objects or change what is deployed, besides
+/// [`CONTROLLER_KINDS`].
 const OTHER_DEPLOYERS: [(&str, &str); 7] = [
     ("argoproj.io", "ApplicationSet"),
     ("fleet.cattle.io", "GitRepo"),
@@ -23,10 +27,11 @@ const OTHER_DEPLOYERS: [(&str, &str); 7] = [
     ("packaging.carvel.dev", "PackageInstall"),
 ];
 
-/// Removes the deployers from a copy, which has the deployed objects already. Returns a sentence for each.
+/// Removes the deployers (objects such as an Argo CD Application) from the `objects` of a namespace's copy, which has
+/// the deployed objects already. Returns a note for the user about each removed object.
 ///
-/// This applies even without isolation. A deployer's manifests may name the original namespace, and its controller
-/// then deletes the original's objects and claims together with the copy.
+/// This applies even without isolation. A deployer's manifests may name the original namespace, and its controller then
+/// deletes the original's objects and claims together with the copy.
 pub fn omit_deployers(objects: &mut Vec<Value>) -> Vec<String> {
     let omitted = objects.extract_if(.., |object| is_deployer(object));
     omitted
@@ -42,7 +47,8 @@ fn is_deployer(object: &Value) -> bool {
     well_known.contains(&kind(object)) || OTHER_DEPLOYERS.contains(&kind(object))
 }
 
-/// Returns sentences about what differs from the original.
+/// Isolates the copy of a namespace: drops or edits the `objects` that could interfere with the original, and adds a
+/// NetworkPolicy that limits egress. Returns notes for the user about how the copy differs from the original.
 pub fn isolate(objects: &mut Vec<Value>, namespace: &str) -> Vec<String> {
     let mut notes = Vec::new();
     objects.retain(|object| kind(object) != NETWORK_POLICY || name(object) != POLICY);
@@ -64,16 +70,18 @@ pub fn isolate(objects: &mut Vec<Value>, namespace: &str) -> Vec<String> {
     objects.push(json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"namespace": namespace, "name": POLICY},
         "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"podSelector": {}}]}, dns, node_dns]}}));
+
     notes.push(format!(
         "networkpolicy/{POLICY} isolates the copy, unless network policies are disabled. For a copy without limits, use --no-isolation"
     ));
     notes
 }
 
-/// Lets an isolated copy reach the API servers, which `slices` of the Service `kubernetes` list.
+/// Adds a rule to an isolated copy's NetworkPolicy that lets the copy reach the API servers. `slices` are the
+/// EndpointSlices of the Service `kubernetes`.
 ///
-/// Isopod's enforcer also lets pods reach their own node, where the Ingress proxy would lead to the original. An
-/// annotation limits that to the API servers' port.
+/// Isopod's NetworkPolicy implementation also lets pods reach their own node, where the Ingress proxy would lead to the
+/// original. An annotation on the policy limits that access to the API servers' port.
 pub fn allow_api_servers(objects: &mut [Value], slices: &[EndpointSlice]) {
     let mut ports: Vec<i32> =
         slices.iter().flat_map(|slice| slice.ports.iter().flatten()).filter_map(|port| port.port).collect();
@@ -103,6 +111,7 @@ pub fn allow_api_servers(objects: &mut [Value], slices: &[EndpointSlice]) {
     }
 }
 
+/// Says why an isolated copy of a namespace must not have this object. `None` if the object can be copied.
 pub fn reason_to_omit(object: &Value) -> Option<&'static str> {
     match kind(object) {
         ("networking.k8s.io", "Ingress")
@@ -117,7 +126,9 @@ pub fn reason_to_omit(object: &Value) -> Option<&'static str> {
     }
 }
 
-/// Returns what the user should know, as the rest of a sentence after the object's name.
+/// Edits an object for an isolated copy: removes host ports, external addresses and egress rules, and suspends a
+/// CronJob. Returns a note for the user, as the rest of a sentence after the object's name, or `None` if there is
+/// nothing to say.
 fn confine(object: &mut Value) -> Option<&'static str> {
     let had_host_ports = remove_host_ports(object);
     let spec = &object["spec"];
@@ -127,7 +138,7 @@ fn confine(object: &mut Value) -> Option<&'static str> {
             object["spec"]["suspend"] = true.into();
             Some("is suspended")
         }
-        // Whatever one policy allows is allowed.
+        // Policies add up, so an egress rule of this policy would open the isolation.
         NETWORK_POLICY if spec["egress"].is_array() => {
             remove(object, "/spec", &["egress"]);
             Some("has no egress rules")
@@ -155,7 +166,8 @@ fn confine(object: &mut Value) -> Option<&'static str> {
     }
 }
 
-/// With a priority, the copy could preempt pods of the original. Returns whether it had one.
+/// Removes the priority class from the object's pods, with which the copy could preempt pods of the original. Returns
+/// whether the object had a priority class.
 fn remove_priority(object: &mut Value) -> bool {
     let has_class = pod_template(object).is_some_and(|pod| pod["spec"]["priorityClassName"].is_string());
     for spec in POD_SPECS.iter().filter(|_| has_class) {
@@ -164,7 +176,7 @@ fn remove_priority(object: &mut Value) -> bool {
     has_class
 }
 
-/// Returns whether there were any.
+/// Removes the host ports from all containers of the object. Returns whether it had any.
 fn remove_host_ports(object: &mut Value) -> bool {
     fn items<'a>(value: &'a mut Value, pointer: &str) -> &'a mut [Value] {
         value.pointer_mut(pointer).and_then(Value::as_array_mut).map(Vec::as_mut_slice).unwrap_or_default()

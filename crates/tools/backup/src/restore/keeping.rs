@@ -1,7 +1,7 @@
 //! Decides where the files go that a restore replaces, and saves them.
 //!
-//! They go into a backup, where their size and the node's disk do not matter. If the repository cannot take them, the
-//! node keeps a whole copy, or the restore is refused for lack of room.
+//! The files go into a backup, where their size and the node's disk do not matter. If the repository cannot take them,
+//! the node keeps a whole copy, or the restore is refused for lack of room.
 
 use anyhow::{Context, Result};
 use application::jobs::{Job, ReplacedBackup};
@@ -16,7 +16,9 @@ use crate::files::{Keeping, Selection};
 use crate::status::Status;
 
 impl Restore<'_> {
-    /// Where the replaced files are meant to go. The way back needs the repository that the servers use.
+    /// Decides where the files go that this restore replaces: nowhere with `--overwrite`, and otherwise into a backup
+    /// or onto their node. A backup is chosen only within a namespace, and only if the repository is intact and is the
+    /// one that the servers use, because an undo looks there.
     pub fn keeping(&self) -> Result<Keeping> {
         if self.request.overwrite {
             return Ok(Keeping::Nowhere);
@@ -30,16 +32,18 @@ impl Restore<'_> {
     }
 }
 
-/// The files that one job replaces.
+/// The present files that one job of a restore is about to replace, and that must be saved first.
 pub struct Displaced<'a> {
     restore: &'a Restore<'a>,
     targets: &'a [Target<'a>],
     selection: &'a Selection,
+    /// The backup that has been begun for the files. `None` if the nodes keep the files, or `--overwrite` erases them.
     backup: Option<ReplacedFiles<'a>>,
 }
 
 impl<'a> Displaced<'a> {
-    /// Runs before any pod is stopped. Fails if the files have nowhere to go.
+    /// Begins the backup of the files that will be replaced, if they are to go into a backup. Runs before any pod is
+    /// stopped. Fails if neither the repository nor the nodes can take the files.
     pub fn prepare(
         restore: &'a Restore<'a>,
         targets: &'a [Target<'a>],
@@ -59,15 +63,16 @@ impl<'a> Displaced<'a> {
         let name = application.or(first.rsplit('/').next()).unwrap_or_default();
         match ReplacedFiles::begin(config, api, source.restic, request.scope().unwrap_or_default(), name) {
             Ok(backup) => displaced.backup = Some(backup),
-            Err(error) => displaced.fall_back(&error).context("nothing was changed")?,
+            Err(error) => displaced.fall_back_to_nodes(&error).context("nothing was changed")?,
         }
         Ok(displaced)
     }
 
-    /// Runs once the pods have stopped. Returns what is left for the nodes to do.
+    /// Saves the present files in the backup, and records that backup in `job`. Runs once the pods have stopped.
+    /// Returns where the replaced files are kept, which tells the nodes whether they still have to keep them.
     pub fn save(mut self, job: &mut Job, found: Found) -> Result<Keeping> {
         let Restore { source, request, .. } = *self.restore;
-        // A node that has begun to keep the files goes on, so that one command takes back both attempts.
+        // A node that has begun to keep the files goes on, so that one command undoes both attempts.
         let is_on_node = found == Found::OwnAttempt && job.keeps_on_nodes;
         let Some(backup) = self.backup.take().filter(|_| !is_on_node) else {
             return Ok(if request.overwrite { Keeping::Nowhere } else { Keeping::OnNode });
@@ -80,7 +85,7 @@ impl<'a> Displaced<'a> {
         }
 
         match backup.finish(source.catalog, &roots) {
-            Err(error) => return self.fall_back(&error).map(|()| Keeping::OnNode),
+            Err(error) => return self.fall_back_to_nodes(&error).map(|()| Keeping::OnNode),
             Ok(None) => {}
             Ok(Some((name, bytes))) if found == Found::Untouched => {
                 say!("saved the present files as backup {name}");
@@ -88,7 +93,7 @@ impl<'a> Displaced<'a> {
                 job.backup =
                     Some(ReplacedBackup { name, namespace, bytes, host_paths: request.host_paths.clone() });
             }
-            // Somebody may have edited them, but they are no state to go back to.
+            // Somebody may have edited the half-written files, so they are saved. But an undo must not restore them.
             Ok(Some((name, _))) => {
                 say!("note: backup {name} has the files as the interrupted restore left them")
             }
@@ -96,8 +101,9 @@ impl<'a> Displaced<'a> {
         Ok(Keeping::InBackup)
     }
 
-    /// Fails unless the nodes have room for the files that the repository has refused.
-    fn fall_back(&self, refusal: &anyhow::Error) -> Result<()> {
+    /// Warns of the repository's `refusal` to take the present files, and fails unless the nodes have room to keep
+    /// them.
+    fn fall_back_to_nodes(&self, refusal: &anyhow::Error) -> Result<()> {
         say!(
             "warning: the repository cannot take the present files, so they stay on their node: {refusal:#}"
         );

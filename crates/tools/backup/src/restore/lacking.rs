@@ -29,23 +29,25 @@ use super::{saved_application, survey};
 use crate::application_data::ApplicationData;
 use crate::members::Members;
 
-/// The saved objects of an application, and of the applications that only it uses.
+/// The saved objects of an application, and of the applications that only it uses, compared with the live cluster.
 #[derive(Default)]
 pub struct SavedObjects {
-    /// All of them that can be created, with the Namespace. It is empty if the backup lacks the application.
+    /// All saved objects that can be created, including the Namespace. Empty if the backup lacks the application.
     pub all: Vec<Value>,
-    /// The ones that the cluster has.
+    /// The saved objects that the cluster has.
     pub existing: BTreeSet<Id>,
-    /// The ones that the restore creates, or completes after an interruption.
+    /// The saved objects that the restore creates, or completes after an interruption.
     pub returning: Vec<Value>,
-    /// The ones that stay deleted, because a later deployment may have removed them.
+    /// The saved objects that stay deleted, because a later deployment may have removed them on purpose.
     pub removed: Vec<Id>,
-    /// The applications with data that the first one used along with others, and that no longer exist.
+    /// The names of deleted applications with data that the requested application used, and that other applications
+    /// used too. They are not restored with the requested application.
     pub deleted_dependencies: Vec<String>,
 }
 
 impl SavedObjects {
-    /// `live` has the applications of all namespaces.
+    /// Reads the saved objects of the `wanted` application, and finds out which of them the cluster lacks. `live` lists
+    /// the present applications of all namespaces.
     pub fn read(
         api: &Connection,
         source: &Source<'_>,
@@ -56,7 +58,7 @@ impl SavedObjects {
         let saved = saved_application::derive(&objects);
         let Some(first) = counterpart(&saved, wanted) else { return Ok(SavedObjects::default()) };
 
-        // A deleted database returns only for a client that has not moved on to another.
+        // A deleted database is restored only for a client that has not moved on to another database.
         let settings = settings_among(&objects);
         let found = Members::find(&saved, vec![first], &settings);
         let is_wanted = |member: &&Application| {
@@ -80,6 +82,7 @@ impl SavedObjects {
         for member in members {
             result.add(api, member, counterpart(live, member), &objects, &values)?;
         }
+
         if result.returning.iter().any(|object| kind(object) == NAMESPACE) {
             let rules = objects.iter().filter(|object| is_rule_of_namespace(object));
             extend_without_repetition(&mut result.returning, rules.cloned());
@@ -87,7 +90,10 @@ impl SavedObjects {
         Ok(result)
     }
 
-    /// `values` are the Secrets and ConfigMaps that the namespace has now.
+    /// Adds the objects of one `saved` application, and sorts them into existing, returning and removed.
+    ///
+    /// `live` is the application as it is now, or `None` if it is deleted. `objects` are the namespace's saved objects,
+    /// and `values` are the Secrets and ConfigMaps that the namespace has now.
     fn add(
         &mut self,
         api: &Connection,
@@ -120,7 +126,8 @@ impl SavedObjects {
         Ok(())
     }
 
-    /// The names of the claims that get a volume or its directory, and so cannot be rolled back.
+    /// The names of the saved claims that have no files now: the restore creates them, they are pending, or their
+    /// volume is lost. Such a claim first needs a volume or a directory, and so cannot be restored in place.
     pub fn claims_without_files(&self, api: &Connection) -> Result<BTreeSet<String>> {
         let mut claims = BTreeSet::new();
         for saved in Claim::among(&self.all)? {
@@ -134,18 +141,20 @@ impl SavedObjects {
     }
 }
 
-/// The application of `listing` that has the name of `wanted`. It prefers the one with the same workloads.
+/// Finds the application in `listing` that has the namespace and name of `wanted`. Among several, it prefers an
+/// application that shares a workload with `wanted`.
 pub fn counterpart<'a>(listing: &'a Listing, wanted: &Application) -> Option<&'a Application> {
     let named = listing.applications.iter().filter(|other| other.object() == wanted.object());
     named.max_by_key(|other| wanted.workloads.iter().any(|workload| other.contains(&workload.object)))
 }
 
+/// Appends the `further` objects to `objects`, except for objects whose ID is there already.
 fn extend_without_repetition(objects: &mut Vec<Value>, further: impl IntoIterator<Item = Value>) {
     let mut known: BTreeSet<Id> = objects.iter().map(Id::of).collect();
     objects.extend(further.into_iter().filter(|object| known.insert(Id::of(object))));
 }
 
-/// Whether the claim's node has been deleted, or lacks its directory.
+/// Whether the claim has a local volume whose node has been deleted, or lacks the volume's directory.
 fn has_lost_volume(api: &Connection, claim: &Claim) -> Result<bool> {
     let volume = api.find_object::<PersistentVolume>(None, claim.volume_name()).wait()?;
     let Some(volume) = volume.as_ref().and_then(Volume::of) else { return Ok(false) };
@@ -161,23 +170,25 @@ fn has_lost_volume(api: &Connection, claim: &Claim) -> Result<bool> {
 /// What a restore does with one of an application's saved host paths.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Treatment {
-    /// It gets the saved files while its pods are stopped, together with the application's other data.
+    /// The path gets the saved files in place while its pods are stopped, together with the application's other data.
     RollBack,
-    /// It comes back before its workloads do, as in the restore of a namespace.
+    /// The path is written before its workloads are created, as in the restore of a namespace.
     Create,
+    /// The path stays as it is.
     Keep,
 }
 
-/// The facts that decide a [`Treatment`].
+/// The facts about a saved host path that decide its [`Treatment`].
 #[derive(Clone, Copy, Default)]
 struct PathFacts {
-    /// Whether the application writes to it, and no other does.
+    /// True if the application writes to the path, and no other application does.
     is_own_data: bool,
-    /// Whether the application has it now, and not only after the restore.
+    /// True if the application uses the path now, and not only after the restore.
     is_in_use: bool,
-    /// Whether it lacks its files. `None` if its node cannot tell.
+    /// True if the path lacks its files. `None` if the path's node could not be asked.
     is_vacant: Option<bool>,
-    /// Whether the request allows writing there, and its node does so without a pod that mounts it.
+    /// True if the request allows writing to the path, and the node accepts the write without waiting for a pod that
+    /// mounts the path.
     is_writable: bool,
 }
 
@@ -205,27 +216,32 @@ fn is_vacant(source: &Source<'_>, journal: &Journal, host: &HostPath, found: &Ho
     !found.exists || found.is_empty && had_files || is_begun
 }
 
-/// An application's saved host paths, divided by their [`Treatment`].
+/// The saved host paths of an application that are restored in place ([`Treatment::RollBack`]).
 #[derive(Default)]
 pub struct SavedPaths {
+    /// The host paths that get the saved files in place, while their pods are stopped.
     pub rolled_back: Vec<HostPath>,
-    /// The paths among `rolled_back` that are no data, but are missing: mounted files, and those of a project.
+    /// The paths among `rolled_back` that are not the application's data, and are written only because they are
+    /// missing: mounted files, and the files of a Compose project.
     pub missing: BTreeSet<String>,
 }
 
 /// The claims and host paths of an application.
 pub struct Storage<'a> {
-    /// All that it has once its objects are back.
+    /// All claims and host paths that the application has once its objects are restored.
     pub all: &'a ApplicationData,
-    /// The part of that which only it writes to.
+    /// The part of `all` that only this application writes to.
     pub own: &'a ApplicationData,
-    /// All that it has now.
+    /// All claims and host paths that the application has now.
     pub live: &'a ApplicationData,
 }
 
 impl SavedPaths {
-    /// Adds the paths that are not rolled back to the `share`, which has its claims already. Lets the `request` write to
-    /// each path whose node is still there.
+    /// Decides the [`Treatment`] of each of the application's saved host paths, and returns the paths that are restored
+    /// in place.
+    ///
+    /// Also adds every path to `share`, which must have its claims already, as a path to create or as a settled path.
+    /// Lets the `request` write to each path whose node answers.
     pub fn read(
         config: &crate::Config,
         api: &Connection,
@@ -247,10 +263,10 @@ impl SavedPaths {
         for path in storage.all.host_paths.union(&static_paths) {
             let is_own_data = storage.own.host_paths.contains(path);
             let is_static = static_paths.contains(path);
-            // What lies within a directory that it only reads may be the data of others.
+            // Saved paths within a directory that the application only reads may be the data of other applications.
             let hosts = saved_within(source, namespace, path).into_iter();
             for host in hosts.filter(|host| is_own_data || is_static || host.path == *path) {
-                let found = survey::find(api, host).ok();
+                let found = survey::host_path_state(api, host).ok();
                 ensure!(
                     !(found.as_ref().is_some_and(|found| found.is_empty)
                         && source.copy_at(host)?.saved.content.is_single_file),
@@ -272,7 +288,7 @@ impl SavedPaths {
             }
         }
 
-        // A directory that is rolled back takes along what is in it.
+        // Restoring a data directory also restores the paths within it.
         let is_within_data =
             |path: &String| storage.own.host_paths.iter().any(|outer| Path::new(path).starts_with(outer));
         paths.missing.retain(|path| !is_within_data(path));
@@ -281,6 +297,7 @@ impl SavedPaths {
         Ok(paths)
     }
 
+    /// Records the `treatment` of one host path, in these lists and in `share`.
     fn add(&mut self, host: &HostPath, treatment: Treatment, is_own_data: bool, share: &mut Share) {
         let list = if treatment == Treatment::Create { &mut share.paths } else { &mut share.settled_paths };
         list.insert(host.path.clone());

@@ -1,4 +1,4 @@
-//! Chooses the backup. `latest` is the newest one that has what was asked for.
+//! Chooses the backup to restore. The name `latest` stands for the newest backup that has what the user has asked for.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,11 @@ use crate::catalog::{Backup, Catalog, LATEST};
 use crate::lineage::Lineage;
 use crate::restic::Restic;
 
-/// Opens the backup that the request names. If none `has_all`, that is the newest of the whole cluster, and the restore
-/// says what it lacks.
+/// Opens the backup that the request names, and announces it to the user. `own` is the running cluster's lineage, if
+/// known.
+///
+/// For `latest` with a namespace, this is the newest backup for which `has_all` is true. If there is none, it is the
+/// newest backup of the whole cluster, and the restore then says what that backup lacks.
 pub fn open<'a>(
     restic: &'a Restic,
     catalog: &'a Catalog,
@@ -36,7 +39,7 @@ pub fn open<'a>(
             }
 
             if request.subject == Subject::Namespace
-                && let Some(warning) = passing_over(&newer, backup)?
+                && let Some(warning) = check_skipped_backups(&newer, backup)?
             {
                 terminal::note!("warning: {warning}");
             }
@@ -46,11 +49,12 @@ pub fn open<'a>(
     Source::open(restic, catalog, catalog.select(&request.backup, own)?, request)
 }
 
-/// The warning for a namespace's restore from `chosen`, if single applications have `newer` backups, the newest first.
+/// Returns a warning if a namespace is restored from `chosen` although single applications have `newer` backups, which
+/// are listed newest first. Returns `None` if no application has a newer backup.
 ///
-/// It fails if `chosen` is an application's backup too. That backup is complete only for an earlier state of the
-/// namespace, so the restore would leave applications out.
-fn passing_over(newer: &[&Backup], chosen: &Backup) -> Result<Option<String>> {
+/// Fails instead of warning if `chosen` is an application's backup too. Such a backup is complete only for an earlier
+/// state of the namespace, so the restore would leave applications out.
+fn check_skipped_backups(newer: &[&Backup], chosen: &Backup) -> Result<Option<String>> {
     let mut newest = BTreeMap::new();
     for backup in newer {
         if let Some(application) = backup.application.as_deref().and_then(|label| label.split_once('/')) {
@@ -78,7 +82,8 @@ fn passing_over(newer: &[&Backup], chosen: &Backup) -> Result<Option<String>> {
     Ok(Some(text))
 }
 
-/// Whether a backup has what a restore without an application's name asks for.
+/// Whether the backup has the files, values or namespace that the `request` asks for. This is for requests that name no
+/// application.
 pub fn has_requested(source: &Source<'_>, api: &Connection, request: &Request) -> Result<bool> {
     let scope = request.namespace.as_deref().unwrap_or_default();
     match &request.subject {
@@ -88,13 +93,19 @@ pub fn has_requested(source: &Source<'_>, api: &Connection, request: &Request) -
                 source.objects_of(scope)?.iter().map(|object| Id::of(object).to_string()).collect();
             Ok(wanted.iter().all(|value| saved.iter().any(|name| name == saved_and_target(value).0)))
         }
-        _ if !source.backup.is_of_whole_cluster() => has_missing_files(source, api, request, scope),
+        _ if !source.backup.is_of_whole_cluster() => has_all_needed_files(source, api, request, scope),
         _ => Ok(!source.objects_of(scope)?.is_empty()),
     }
 }
 
-/// An application's backup has all objects of its namespace, but can restore that only if no other files are needed.
-fn has_missing_files(source: &Source<'_>, api: &Connection, request: &Request, scope: &str) -> Result<bool> {
+/// Whether one application's backup has all the files that a restore of the namespace `scope` needs. Such a backup has
+/// all objects of the namespace, but not the files of the other applications.
+fn has_all_needed_files(
+    source: &Source<'_>,
+    api: &Connection,
+    request: &Request,
+    scope: &str,
+) -> Result<bool> {
     let objects = source.objects_of(scope)?;
     let saved = source.backup.claims_in(scope);
     for claim in Claim::among(&objects)?.iter().filter(|claim| !saved.contains_key(claim.name())) {
@@ -104,7 +115,8 @@ fn has_missing_files(source: &Source<'_>, api: &Connection, request: &Request, s
         }
     }
 
-    // It has neither imported images nor other applications' host paths, which another cluster would need.
+    // An application's backup has neither imported images nor other applications' host paths, which another cluster
+    // would need.
     let own = Lineage::load(api)?;
     let Some(whole) = source.catalog.of_whole_clusters().rfind(|backup| backup.is_past_of(&own)) else {
         return Ok(source.backup.is_past_of(&own));
@@ -117,7 +129,7 @@ fn has_missing_files(source: &Source<'_>, api: &Connection, request: &Request, s
     Ok(paths.all(|host| source.copy_at(host).is_ok() || !whole.volumes().contains_key(&*host.key())))
 }
 
-/// The name of the newest backup with the files of all these claims.
+/// The name of the newest backup that has the files of all these `claims`. `None` if no backup has them all.
 pub fn with_claims(catalog: &Catalog, own: &Lineage, namespace: &str, claims: &[&str]) -> Option<String> {
     let has_all = |backup: &&Backup| {
         let saved = backup.claims_in(namespace);
@@ -144,12 +156,15 @@ mod tests {
             lines.map(|(_, arguments)| arguments.to_owned()).collect::<Vec<_>>()
         };
 
-        let warning = passing_over(&newer, &backup("1", None)).unwrap().unwrap();
+        let warning = check_skipped_backups(&newer, &backup("1", None)).unwrap().unwrap();
         assert_eq!(commands(warning), ["3 -n a notes", "4 -n a todo"]);
 
-        let refusal = passing_over(&newer, &backup("1", Some("a/notes"))).unwrap_err();
+        let refusal = check_skipped_backups(&newer, &backup("1", Some("a/notes"))).unwrap_err();
         assert_eq!(commands(refusal.to_string()), ["3 -n a notes", "4 -n a todo"]);
 
-        assert_eq!(passing_over(&[&backup("2", None)], &backup("1", Some("a/notes"))).unwrap(), None);
+        assert_eq!(
+            check_skipped_backups(&[&backup("2", None)], &backup("1", Some("a/notes"))).unwrap(),
+            None
+        );
     }
 }

@@ -9,12 +9,15 @@ use super::sequence::{self, Arrivals};
 use super::source::Restore;
 use super::{execute, mounted, plan, survey};
 
+/// Plans the restore of all lost volumes and host paths in the running cluster, asks the user, and carries the plan
+/// out. `cluster` is the cluster's name in plans.
 pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let Restore { api, source, request, .. } = *restore;
     let contents = survey::contents(source);
     let mut plan =
         plan::decide(&contents, &survey::facts(restore, &contents, None, Vec::new())?, None, request)?;
     mounted::check(restore, &plan.mounted)?;
+
     plan.warnings.extend(restore.backup_warning());
     if !execute::approve(request.consent, cluster, &plan)? {
         return Ok(());

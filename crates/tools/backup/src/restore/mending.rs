@@ -1,4 +1,4 @@
-//! Gives the claims that exist a volume with files again, because their Node was deleted, or lacks their directory.
+//! Restores the volumes of claims that still exist, after the volume's Node was deleted or has lost the directory.
 
 use std::path::Path;
 
@@ -18,9 +18,11 @@ use super::plan::{self, Origin, Plan, Transfer};
 use super::source::Restore;
 use super::{execute, hooks, images};
 
-/// Gives the claims that exist their files. Returns the volumes that have got the backup's.
+/// Gives each existing claim in the `plan` a volume with files again. Returns the volumes that have got the backup's
+/// files.
 ///
-/// `stored_pods` are those of the backup: a pod without a controller is deleted with its Node.
+/// `stored_pods` are the pods in the backup. They are needed because a pod without a controller is deleted with its
+/// Node.
 pub fn run(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Vec<Volume>> {
     let api = restore.api;
     if !plan.moved_volumes.is_empty() {
@@ -53,6 +55,8 @@ pub fn run(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Ve
     Ok(restored)
 }
 
+/// Gives one lost volume its files from the origin that `transfer` names, and points its PersistentVolume to the new
+/// directory if that has changed. Adds the volume to `restored` if it has got the backup's files.
 fn mend(
     restore: &Restore<'_>,
     transfer: &Transfer,
@@ -78,7 +82,7 @@ fn mend(
         }
         Origin::Empty => Some(create_empty(api, transfer)?),
         Origin::Backup(saved) => {
-            // The init hook of a pod with several volumes runs before the first of them returns.
+            // The init hook of a pod with several volumes runs before the first of them is restored.
             let mut returning = hooks::due(stored_pods, std::slice::from_ref(volume), |_| false);
             returning.retain(|pod| !restored.iter().any(|earlier| earlier.is_used_by(pod)));
             hooks::run_init(restore, node.name(), &returning);
@@ -97,6 +101,7 @@ fn mend(
     point_to(restore, transfer, placed, stored_pods)
 }
 
+/// Creates an empty directory for a lost volume that opts out of backups. Returns the volume with its new location.
 fn create_empty(api: &Connection, transfer: &Transfer) -> Result<Volume> {
     let Transfer { volume, node, .. } = transfer;
     let mut route =
@@ -116,7 +121,8 @@ fn create_empty(api: &Connection, transfer: &Transfer) -> Result<Volume> {
     Ok(volume.placed(node, path))
 }
 
-/// Replaces the PersistentVolume, and the pods that wait for it on its former node.
+/// Replaces the PersistentVolume of `transfer` with `placed`, which has the new node and directory. Also replaces the
+/// pods that wait for the volume on its former node.
 fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_pods: &[Pod]) -> Result<()> {
     let Restore { api, lock, .. } = *restore;
     let volume = &transfer.volume;
@@ -130,7 +136,7 @@ fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_p
     pods.order_by(|a, b| a.name().cmp(b.name()));
     pods.dedup_by(|a, b| a.name() == b.name());
 
-    // Without a node, no kubelet will confirm their end.
+    // Without a node, no kubelet will confirm that the pods have ended.
     stranded.iter().try_for_each(|pod| delete_pod(api, pod, is_node_gone.then_some(0)))?;
     Rebinding { part_of: restore.entry_id(), volumes: vec![placed], pods, ..Rebinding::default() }
         .save(api, lock)?;

@@ -1,12 +1,14 @@
-//! `isopod backup restore`.
+//! Implements `isopod backup restore`.
 //!
 //! The `flags` become a `request`, whose subject chooses the planner. `survey` gathers facts, `plan` decides, and
-//! `sequence` carries the plan out, with the steps in `execute`, `mending` and `mounted`. A `rollback` changes only the
-//! files of places that exist. Both work within one `entry` of the journal, and a `whole_application` needs both.
+//! `sequence` carries the plan out, with the steps in `execute`, `mending` and `mounted`. A `rollback` restores in
+//! place: it changes only the files of volumes and host paths that exist. A sequence or a rollback runs within one
+//! `entry` of the journal, and the restore of a `whole_application` needs both.
 //!
-//! A node creates a volume only if it has none of that name, and only when all of its files have arrived.
-//! `volume_copy::occupant` decides whether the files in a place stay. `in_place` replaces them, once `keeping` has saved
-//! them for the [`WayBack`]. Each restore does whatever is still to be done, so that it can be repeated.
+//! A node creates a volume only if it has no volume of that name, and only when all of the volume's files have arrived.
+//! `volume_copy::occupant` decides whether the present files in a volume or host path stay. `in_place` replaces them,
+//! once `keeping` has saved them for an undo ([`WayBack`]). Each restore does only the work that is still to be done,
+//! so that it can be repeated.
 
 mod application;
 mod cluster;
@@ -63,10 +65,11 @@ use recovery::connection::Connection;
 use running_cluster::with_chosen_backup;
 use source::{Source, with_catalog};
 
-/// Without a running server, restores the whole cluster and starts it. In a running cluster, restores a namespace or the
-/// volumes that are lost.
+/// Runs `isopod backup restore`. The `flags` can name an application, claims, host paths, values or a namespace to
+/// restore. If they name none, this restores the lost volumes of a running cluster, or, without a running server,
+/// restores the whole cluster and starts it.
 pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
-    let is_stopped = || Ok(!machine.is_running() || cluster::unfinished(config)?.is_some());
+    let is_stopped = || Ok(!machine.is_running() || cluster::read_marker(config)?.is_some());
     let request = &flags.into_request(is_stopped)?.with_data_dirs(config)?;
     let cluster = &machine.name();
 
@@ -109,6 +112,7 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
     }
 }
 
+/// Restores the whole cluster on this machine, or continues such a restore if one is unfinished.
 fn whole_cluster(
     config: &Config,
     machine: &dyn Machine,
@@ -118,8 +122,7 @@ fn whole_cluster(
 ) -> Result<()> {
     let force = request.replaces_cluster();
     let starts_anew = force && !machine.is_running();
-    let unfinished =
-        cluster::unfinished(config)?.map(|unfinished| unfinished.backup).filter(|_| !starts_anew);
+    let unfinished = cluster::read_marker(config)?.map(|marker| marker.backup).filter(|_| !starts_anew);
     let name = unfinished.as_deref().unwrap_or(&request.backup);
     ensure!(
         request.backup == LATEST || catalog.select(name, None)?.is_called(&request.backup),
@@ -136,6 +139,7 @@ fn whole_cluster(
             occupied::on_this_machine(&source, config, request)?
         }
     };
+
     if !cluster::approve(config, machine, &source, request, &occupied.movable, unfinished.is_some())? {
         return Ok(());
     }
@@ -146,7 +150,7 @@ fn whole_cluster(
     cluster::start_and_finish(config, machine, &source, request)
 }
 
-/// The name of the newest backup with the files of all these claims.
+/// The name of the newest backup that has the files of all these `claims`. `None` if no backup has them all.
 pub fn find_backup_of_claims(
     config: &Config,
     api: &Connection,

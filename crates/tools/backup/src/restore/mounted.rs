@@ -1,5 +1,8 @@
-//! Gives CSI and NFS volumes their files. It is a restore's last step: the driver may be one of the restored workloads,
-//! and the application's waiting pods decide where a new volume is made.
+//! Gives CSI and NFS volumes their files. This is a restore's last step with files: the driver may be one of the
+//! restored workloads, and the application's waiting pods decide where a new volume is made.
+//!
+//! The files of such a volume can be reached only while a pod mounts it. So the restore starts a pod for that purpose,
+//! which is called a holder.
 
 use std::time::{Duration, Instant};
 
@@ -27,17 +30,21 @@ use super::plan::mounted::{Action, MountedClaim, ask_for_new_volume};
 use super::source::Restore;
 use crate::files::{Destination, Keeping, Selection};
 
-const SCHEDULING_PATIENCE: Duration = Duration::from_secs(20);
+/// How long the restore waits in total for the applications' pods to get nodes, before it starts its own pods that
+/// mount their volumes.
+const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A volume that is to get files.
-struct Work<'a> {
+/// A mounted CSI or NFS volume that the restore has examined, and is going to write.
+struct PendingWrite<'a> {
     claim: &'a MountedClaim,
     action: Action,
     target: Target<'a>,
+    /// The pod that keeps the volume mounted until this value is dropped.
     _holder: Holder<'a>,
 }
 
-/// Fails if pods would be made to wait for a volume that the restore then cannot write. It changes nothing.
+/// Checks in advance that the restore can write the CSI and NFS volumes for which it will make pods wait, and fails if
+/// not. It changes nothing.
 pub fn check(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> {
     for claim in claims.iter().filter(|claim| claim.is_held) {
         let outcome = check_claim(restore.api, claim);
@@ -51,6 +58,8 @@ pub fn check(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the pod that mounts the claim for the restore would not be admitted. For `--new-volume`, also fails if the
+/// StorageClass is missing, or if the claim's pods cannot be stopped.
 fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
     let label = claim.label();
     Holder::check_admission(api, claim.key()).with_context(|| format!("cannot restore {label}"))?;
@@ -79,7 +88,10 @@ fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
     mounts::check_nodes(api, [&root])
 }
 
-/// Adds the volumes that it writes to `restored`, for the hooks of the `stored_pods`. One volume's failure stops no other.
+/// Mounts the CSI and NFS volumes of the `claims`, and writes the saved files into the volumes that lack them. Adds the
+/// written volumes to `restored`, for the hooks of the `stored_pods`.
+///
+/// One volume's failure does not stop the others. It is recorded in the source's `unwritten_mounts`.
 pub fn restore(
     restore: &Restore<'_>,
     cluster: &str,
@@ -92,14 +104,15 @@ pub fn restore(
     let fail = |claim: &MountedClaim, error: anyhow::Error| {
         source.unwritten_mounts.borrow_mut().push(format!("{}: {error:#}", claim.label()));
     };
+
     let journal = Journal::load(api)?;
     before.mounted = claims.iter().map(MountedClaim::label).collect();
     replace_claims(restore, claims)?;
 
     let mut holders = Vec::new();
-    let scheduled_by = Instant::now() + SCHEDULING_PATIENCE;
+    let scheduled_by = Instant::now() + SCHEDULING_TIMEOUT;
     for claim in claims {
-        if is_in_order(api, claim, &journal).unwrap_or(false) {
+        if is_known_to_have_files(api, claim, &journal).unwrap_or(false) {
             keep(api, claim)?;
             continue;
         }
@@ -119,11 +132,12 @@ pub fn restore(
     }
 
     // The first plan has announced only that empty volumes are filled before their pods start.
-    let (announced, others): (Vec<Work<'_>>, Vec<Work<'_>>) =
+    let (announced, others): (Vec<PendingWrite<'_>>, Vec<PendingWrite<'_>>) =
         pending.into_iter().partition(|work| work.claim.is_held && work.action == Action::Fill);
     for work in announced {
         fill(restore, &work, stored_pods, restored).unwrap_or_else(|error| fail(work.claim, error));
     }
+
     match displace(restore, cluster, &others, stored_pods, restored) {
         Ok(written) => {
             restored.extend_from_slice(&written);
@@ -138,8 +152,9 @@ fn live_claim(api: &Connection, claim: &MountedClaim) -> Result<Claim> {
     Ok(api.get_object(Some(&claim.namespace), &claim.name).wait()?)
 }
 
-/// Whether a running pod shows that the volume has its files, so that it needs no holder.
-fn is_in_order(api: &Connection, claim: &MountedClaim, journal: &Journal) -> Result<bool> {
+/// Whether a running pod's mount shows that the claim's volume has its files, so that the restore need not start a pod
+/// to mount it.
+fn is_known_to_have_files(api: &Connection, claim: &MountedClaim, journal: &Journal) -> Result<bool> {
     if claim.is_held {
         return Ok(false);
     }
@@ -149,6 +164,7 @@ fn is_in_order(api: &Connection, claim: &MountedClaim, journal: &Journal) -> Res
     Ok(claim.decide(&mount, journal.unfinished(mount.volume.name()))? == Action::Keep)
 }
 
+/// Tells the user that the claim keeps its present files, and lets the claim's pods start.
 fn keep(api: &Connection, claim: &MountedClaim) -> Result<()> {
     say!(
         "{} keeps the files that its volume has. For the backup's, use {}",
@@ -158,6 +174,8 @@ fn keep(api: &Connection, claim: &MountedClaim) -> Result<()> {
     mounts::set_restoring(api, claim.key(), false)
 }
 
+/// Starts the holder, a pod that mounts the claim's volume for the restore. First waits, at most until `scheduled_by`,
+/// for one of the application's pods to get a node, which the holder then shares.
 fn start_holder<'a>(
     restore: &Restore<'a>,
     claim: &MountedClaim,
@@ -180,7 +198,8 @@ fn start_holder<'a>(
         .map_err(|error| anyhow::anyhow!("{error:#}{}", claim.release_advice()))
 }
 
-/// Does what `--new-volume` asks for. All claims go at once, so that a pod with several is free to change its node.
+/// Recreates the claims that `--new-volume` names, so that their StorageClasses give them new volumes. All claims are
+/// replaced at once, so that a pod with several claims is free to change its node.
 fn replace_claims(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> {
     let Restore { api, lock, .. } = *restore;
     let mut new_claims = Vec::new();
@@ -219,14 +238,15 @@ fn replace_claims(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> 
     rebind::complete(api, lock)
 }
 
-/// `None` if the volume keeps its files.
+/// Waits until the `holder` pod has mounted the claim's volume, and decides from the volume's contents whether it needs
+/// the saved files. Returns the write to make, or `None` if the volume keeps its files.
 fn examine<'a>(
     restore: &Restore<'a>,
     claim: &'a MountedClaim,
     holder: Holder<'a>,
     deadline: Instant,
     journal: &Journal,
-) -> Result<Option<Work<'a>>> {
+) -> Result<Option<PendingWrite<'a>>> {
     let Restore { api, source, .. } = *restore;
     let live = live_claim(api, claim)?;
     let mount = holder.await_mount(deadline).map_err(|error| {
@@ -241,6 +261,7 @@ fn examine<'a>(
     let copy = source.copy_of(claim.saved.place.name()).context("the backup lacks a volume")?;
     let target =
         Target { files: copy.files(source.restic), root: Root::Volume(mount.volume.clone()), occupant: None };
+
     if action == Action::Compare {
         let changes = target
             .files
@@ -256,6 +277,7 @@ fn examine<'a>(
     if matches!(action, Action::Keep | Action::Compare) {
         return keep(api, claim).map(|()| None);
     }
+
     ensure!(holds::outlasts_pods(&live), "the claim would be deleted as soon as its pods stop");
 
     if action == Action::Displace {
@@ -269,10 +291,11 @@ fn examine<'a>(
         }
     }
 
-    Ok(Some(Work { claim, action, target, _holder: holder }))
+    Ok(Some(PendingWrite { claim, action, target, _holder: holder }))
 }
 
-/// A pod's hook runs before the first of its volumes is written.
+/// Runs the init hooks of the saved pods that use these `volumes`. A pod's hook runs before the first of its volumes is
+/// written, so a pod that uses an already `restored` volume is skipped.
 fn run_init_hooks(restore: &Restore<'_>, volumes: &[Volume], stored_pods: &[Pod], restored: &[Volume]) {
     for pod in hooks::due(stored_pods, volumes, |_| false) {
         if let Some(volume) = volumes.iter().find(|volume| volume.is_used_by(pod))
@@ -283,9 +306,10 @@ fn run_init_hooks(restore: &Restore<'_>, volumes: &[Volume], stored_pods: &[Pod]
     }
 }
 
+/// Writes the saved files into a CSI or NFS volume that has no files of its own, and adds the volume to `restored`.
 fn fill(
     restore: &Restore<'_>,
-    work: &Work<'_>,
+    work: &PendingWrite<'_>,
     stored_pods: &[Pod],
     restored: &mut Vec<Volume>,
 ) -> Result<()> {
@@ -300,11 +324,13 @@ fn fill(
     Ok(())
 }
 
-/// Writes all at once, so that a pod with several volumes never runs on a mix. Returns what it has written.
+/// Asks the user, and then stops the pods and replaces the contents of these CSI and NFS volumes with the saved files.
+/// All volumes are written in one job, so that a pod with several volumes never runs on a mix. Returns the written
+/// volumes.
 fn displace(
     restore: &Restore<'_>,
     cluster: &str,
-    works: &[Work<'_>],
+    works: &[PendingWrite<'_>],
     stored_pods: &[Pod],
     restored: &[Volume],
 ) -> Result<Vec<Volume>> {
@@ -313,7 +339,7 @@ fn displace(
     let fate = if request.overwrite { "are erased" } else { "go to the trash" };
 
     let mut steps = Vec::new();
-    for Work { claim, target, .. } in works {
+    for PendingWrite { claim, target, .. } in works {
         target
             .files
             .compare(&target.destination(restore, restore.keeping()?), selection)
@@ -334,6 +360,7 @@ fn displace(
             say!("note: to start the pods of {} on its present files instead, run: {command}", claim.label());
         }
     }
+
     if works.is_empty()
         || !request
             .consent

@@ -1,4 +1,4 @@
-//! Restores what a namespace lacks, or makes a copy of it.
+//! Restores the objects and files that a namespace lacks, or makes a copy of the namespace.
 
 use anyhow::{Context, Result, anyhow, ensure};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -26,6 +26,8 @@ use super::source::{Restore, Source};
 use super::{execute, hooks, images, isolation, mounted, older_images, survey};
 use crate::files::Selection;
 
+/// Restores the namespace that the request names: the objects and files that it lacks, a copy of it (`--into`), or only
+/// the values of some Secrets and ConfigMaps (`--values-of`).
 pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let Restore { source, request, .. } = *restore;
     let from = request.namespace.as_deref().unwrap_or_default();
@@ -38,7 +40,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     contents.narrow(from, &objects, request)?;
 
     if !request.consent.dry_run {
-        restore.recall(&objects);
+        restore.recall_readiness(&objects);
         restore.require_resources(&objects);
     }
     let mut stored = Stored::new(objects, from, &contents, request)?;
@@ -61,21 +63,26 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let has_storage = plan.restores_storage() || source.has_written_mounts.get();
     if created == 0 && replaced == 0 && !has_storage {
         let earlier = source.catalog.before_claims_were_recreated(source.backup, from);
-        say!("{}", nothing_returned(&stored.name, earlier.map(|backup| backup.name.as_str())));
+        say!("{}", nothing_restored_message(&stored.name, earlier.map(|backup| backup.name.as_str())));
     } else {
-        say!("{}", conclusion(&stored.name, has_storage, created, replaced, is_whole));
+        say!("{}", final_message(&stored.name, has_storage, created, replaced, is_whole));
     }
     Ok(())
 }
 
-/// The creation of what some saved objects of a namespace lack, with a plan that is ready to be shown.
+/// A planned restore that creates the missing objects among some saved objects of a namespace, with their volumes and
+/// host paths. Its plan is ready to be shown to the user.
 pub struct Creation<'a> {
     pub plan: Plan,
+    /// The saved objects, prepared for the namespace that gets them.
     stored: Stored,
+    /// The volumes of claims that were created again since the backup, whose files are replaced with the saved files.
     refills: Vec<Target<'a>>,
 }
 
 impl<'a> Creation<'a> {
+    /// Plans the creation of the `stored` objects and their storage, and checks that the plan can be carried out.
+    /// `live` has the namespace's present Secrets and ConfigMaps.
     pub fn plan(
         restore: &Restore<'a>,
         contents: &Contents,
@@ -93,6 +100,7 @@ impl<'a> Creation<'a> {
             source.backup.name,
             plan.unresolved.join("\n  ")
         );
+
         older_images::settle_namespace(restore, contents, &facts, &mut plan)?;
         plan.notes.extend(releases);
         plan.add_values(&stored.pods, live, &contents.backup, request);
@@ -103,7 +111,8 @@ impl<'a> Creation<'a> {
         Ok(Creation { plan, stored, refills })
     }
 
-    /// Carries out the plan, which the user has approved. Also returns whether all files are back.
+    /// Carries out the plan, which the user has approved. Returns the numbers of changed objects, and whether the
+    /// restore is complete (true) or only partial (false).
     pub fn carry_out(&self, restore: &Restore<'_>, cluster: &str) -> Result<(Counts, bool)> {
         let Creation { plan, stored, refills } = self;
         refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
@@ -120,6 +129,7 @@ fn api_endpoints(api: &Connection) -> Result<Vec<EndpointSlice>> {
     Ok(api.find_object(Some("default"), "kubernetes").wait()?.into_iter().collect())
 }
 
+/// Builds the error for a backup that lacks the namespace `scope`. The error names the newest backup that has it.
 fn explain_absence(source: &Source<'_>, scope: &str) -> anyhow::Error {
     let absence = format!("backup {} has no namespace {scope}", source.backup.name);
     terminal::note!("{absence}; looking in the other backups");
@@ -135,6 +145,8 @@ fn explain_absence(source: &Source<'_>, scope: &str) -> anyhow::Error {
     }
 }
 
+/// Asks for consent to a `plan` that only gives Secrets and ConfigMaps their saved values, and carries it out. `names`
+/// are the values of `--values-of`.
 fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[String]) -> Result<()> {
     if !execute::approve(restore.request.consent, cluster, plan)? {
         return Ok(());
@@ -145,7 +157,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
             return Ok(());
         }
 
-        // It has no places, but lets an undo know what to take back.
+        // This job writes no files. It records the replaced values, so that an undo can restore them.
         let mut work = in_place::work(restore, &[], &Selection::default(), Stop::NoPods);
         work.job.values = plan.values.in_journal();
         in_place::run(restore, work, &[], &Selection::default(), &|| Ok(()))?;
@@ -154,6 +166,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
         plan.values.offer_ways_back(restore.check);
         Ok(plan.values.restart(restore.api, restore.check).wait()?)
     })?;
+
     if plan.values.is_empty() {
         say!("nothing was changed, because the values are the saved ones already");
         return Ok(());
@@ -164,7 +177,8 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
     Ok(())
 }
 
-/// The recreated claims with their saved files. Fails unless those fit.
+/// Returns the volumes of the claims that were created again since the backup, each with the saved files that replace
+/// its own. Fails unless those files fit.
 fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
     let journal = Journal::load(restore.api)?;
     let mut targets = Vec::new();
@@ -189,8 +203,9 @@ fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
     Ok(targets)
 }
 
-/// `earlier` is the newest backup in which the claims had other volumes.
-fn nothing_returned(scope: &str, earlier: Option<&str>) -> String {
+/// The message for a restore that found nothing missing in the namespace `scope`. `earlier` names the newest backup in
+/// which the claims had other volumes, if there is such a backup.
+fn nothing_restored_message(scope: &str, earlier: Option<&str>) -> String {
     let other_backup = match earlier {
         Some(name) => format!(
             "Its claims were created again after backup {name}. For that one's files, name it instead"
@@ -206,7 +221,9 @@ fn nothing_returned(scope: &str, earlier: Option<&str>) -> String {
     )
 }
 
-fn conclusion(scope: &str, has_storage: bool, created: usize, replaced: usize, is_whole: bool) -> String {
+/// The final message of a namespace's restore. `has_storage` is true if files were restored, and `is_whole` is false if
+/// the restore was only partial.
+fn final_message(scope: &str, has_storage: bool, created: usize, replaced: usize, is_whole: bool) -> String {
     let changed = if replaced == 0 { "none".to_owned() } else { replaced.to_string() };
     let extent = if is_whole { "" } else { " in part" };
     let files = if has_storage { "brought back files, " } else { "" };
@@ -215,7 +232,8 @@ fn conclusion(scope: &str, has_storage: bool, created: usize, replaced: usize, i
     )
 }
 
-/// Writes the files of the claims that are new or were created again, and readies the objects that follow them.
+/// Writes the files of the claims that are new or were created again, imports images, and runs init hooks. Returns the
+/// objects that are to be created next. `earlier_pods` are the live pods from before the restore.
 fn prepare<'a>(
     restore: &Restore<'_>,
     plan: &Plan,
@@ -240,7 +258,7 @@ fn prepare<'a>(
 
     let mut absent = Vec::new();
     for pod in pods.iter().filter(|pod| claims_of(pod).next().is_none()) {
-        if !earlier_pods.iter().any(|live| hooks::succeeds(live, pod)) && !has_controller(api, pod)? {
+        if !earlier_pods.iter().any(|live| hooks::is_successor(live, pod)) && !has_controller(api, pod)? {
             absent.push(pod);
         }
     }
@@ -272,7 +290,7 @@ fn create_volumes(restore: &Restore<'_>, plan: &Plan, pods: &[Pod]) -> Result<Ve
     Ok(placed)
 }
 
-/// Whether the controller of a stored pod exists. Then the restore does not bring that pod back.
+/// Whether the controller of a saved pod exists in the cluster. If so, the restore does not recreate that pod.
 fn has_controller(api: &Connection, pod: &Pod) -> Result<bool> {
     let Some(owner) = pod.controller() else { return Ok(false) };
     let Some((group @ ("apps" | "batch"), "v1")) = owner.api_version.split_once('/') else {
@@ -308,7 +326,8 @@ fn prepare_workloads(
     Ok(())
 }
 
-/// Keeps the workloads that return with the backup's files on its images. Returns how many objects it has created.
+/// Edits the workloads among `objects` that start on the backup's files, so that they run the backup's image digests
+/// where a tag has moved. Returns how many objects it had to create in advance, to pull the images.
 fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &[Pod]) -> Result<usize> {
     let mut workloads = Workload::among(objects)?;
     workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
@@ -324,7 +343,8 @@ fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &
     Ok(created)
 }
 
-/// Creates what a pod needs that runs before the workloads do. Returns how many objects that were.
+/// Creates the Namespace, accounts, roles, Secrets and NetworkPolicies among `objects`. A pod that runs before the
+/// workloads, for a hook or an image pull, needs them. Returns how many objects were created.
 fn create_credentials(restore: &Restore<'_>, objects: &[Value]) -> Result<usize> {
     let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
     let needed = objects
@@ -339,12 +359,12 @@ mod tests {
 
     #[test]
     fn a_restore_that_brings_nothing_back_says_so_and_names_the_option_for_files() {
-        let said = nothing_returned("blog", None);
+        let said = nothing_restored_message("blog", None);
 
         assert!(!said.contains("restored") && said.contains("--claim"), "{said}");
-        assert!(nothing_returned("blog", Some("0102-ab")).contains("after backup 0102-ab"));
+        assert!(nothing_restored_message("blog", Some("0102-ab")).contains("after backup 0102-ab"));
         assert!(
-            conclusion("blog", true, 0, 0, true)
+            final_message("blog", true, 0, 0, true)
                 .starts_with("restored the namespace blog: brought back files")
         );
     }

@@ -1,4 +1,5 @@
-//! The facts about host paths that have files already, from which `plan::occupant` decides whether those stay.
+//! Gathers the facts about host paths that have files already. From these facts, `plan::occupant` decides whether the
+//! files stay.
 
 use std::path::Path;
 
@@ -16,19 +17,23 @@ use super::survey;
 use crate::config::Config;
 use crate::files::{Destination, Keeping, Selection};
 
-/// The ConfigMap in `kube-system` in which 0.5.0 stored the receipts of nodes of 0.4.0, by the paths' keys.
+/// The name of a ConfigMap in `kube-system` that maps the keys of host paths to their receipts (notes of the saved
+/// directory whose files a path has got). Isopod 0.5.0 wrote it for nodes that ran 0.4.0, which could not store
+/// receipts themselves. It is only read now.
 const RECEIPTS: &str = "isopod-restored-paths";
 
-/// Lets later restores recognize what is at `host` now as the successor of the saved directory.
-pub fn record(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
-    if let Some(present) = survey::find(api, host)?.identity {
+/// Has the node store a receipt that the directory at `host` has got the files of `copy`. Later restores then recognize
+/// that directory as the successor of the saved directory.
+pub fn store_receipt(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
+    if let Some(present) = survey::host_path_state(api, host)?.identity {
         let receipt = occupant::path_receipt(copy.identity.as_deref(), &present);
         client::set_receipt(api.connect(&host.node)?, Root::Host(host.clone()).place(), &receipt)?;
     }
     Ok(())
 }
 
-/// Completes `facts`, which must have the states of the paths already.
+/// Adds to `facts` what a plan must know about host paths that have files: their receipts, which of them equal the
+/// backup, and which cannot be moved aside. `facts.paths` must be filled already.
 pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) -> Result<()> {
     let Restore { api, source, request, .. } = *restore;
     facts.receipts =
@@ -42,6 +47,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
         Some(namespace) => contents.paths_in(namespace).collect(),
         None => contents.paths.iter().collect(),
     };
+
     for saved in requested {
         let copy = source.copy_at(&saved.place)?;
         for (host, found) in facts.paths.iter().filter(|(host, _)| host.path == saved.place.path) {
@@ -71,21 +77,23 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
     Ok(())
 }
 
-/// The paths of this machine that have other files than the backup.
+/// The host paths on this machine that have other files than the backup.
 #[derive(Default)]
 pub struct Paths {
+    /// Every host path on this machine that has other files than the backup.
     pub all: Vec<String>,
-    /// Those that can be moved aside. Only `--partial` tolerates others.
+    /// The paths in `all` whose files can be moved aside. Any other path fails the restore, unless `--partial` is set.
     pub movable: Vec<String>,
 }
 
-/// The node of the backup whose place this machine takes: that of its name, or else the server that made the backup.
+/// The node among the backup's `nodes` that this machine replaces: the node named `own_node`, or else the first node,
+/// which is the server that made the backup.
 fn predecessor<'a>(nodes: &'a [String], own_node: &str) -> Option<&'a String> {
     nodes.iter().find(|node| *node == own_node).or(nodes.first())
 }
 
-/// Looks ahead for a whole cluster's restore, and needs no server. The paths of other nodes are judged later, when it is
-/// known whether those nodes are lost.
+/// Finds the saved host paths that have other files on this machine, before a whole cluster's restore. It needs no
+/// server. The paths of other nodes are judged later, when it is known whether those nodes are lost.
 pub fn on_this_machine(source: &Source<'_>, config: &Config, request: &Request) -> Result<Paths> {
     let own_node = config.node_name.as_str();
     let records = aside::Records::beside(&config.data_dir.join(awaited::RECORDS));
@@ -115,6 +123,7 @@ pub fn on_this_machine(source: &Source<'_>, config: &Config, request: &Request) 
             };
             occupant::judge(present) == Verdict::Foreign
         };
+
         let copy = source.copy_at(&wanted.place)?;
         if !is_foreign(false)
             || !is_foreign(has_saved_content(source, copy, &Destination::Local(Path::new(path))))
@@ -137,7 +146,7 @@ pub fn on_this_machine(source: &Source<'_>, config: &Config, request: &Request) 
     Ok(occupied)
 }
 
-/// What cannot be compared is not equal.
+/// Whether `destination` has the same content as the saved `copy`. False if the two cannot be compared.
 fn has_saved_content(source: &Source<'_>, copy: &PathCopy<'_>, destination: &Destination<'_>) -> bool {
     copy.files(source.restic)
         .compare(destination, &Selection::default())
@@ -147,7 +156,8 @@ fn has_saved_content(source: &Source<'_>, copy: &PathCopy<'_>, destination: &Des
         .is_ok_and(|changes| !changes.has_other_content)
 }
 
-/// Fails if the machine or the restore itself may need the path while it is away.
+/// Fails if the `found` host path must not be moved aside, because the machine may depend on it or it contains the
+/// backup repository.
 fn check_dispensable(source: &Source<'_>, found: &HostPathState, request: &Request) -> Result<()> {
     let path = found.real_path.to_string_lossy();
     ensure!(

@@ -1,4 +1,5 @@
-//! What a user is told about `--claim OLD=NEW`, which restores a saved claim into a claim of another name. Pure.
+//! Builds the advice and warnings about `--claim OLD=NEW`, which restores a saved claim into a claim of another name.
+//! The functions here do no I/O.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +12,8 @@ use terminal::command;
 
 use super::request::ChosenFiles;
 
-/// A sentence with the flag that gives one of the `live` claims the files of one of the `saved` ones. `None` if either
-/// list is empty.
+/// Returns a sentence that suggests `--claim OLD=NEW`, to give one of the `live` claims the files of one of the `saved`
+/// claims. `None` if either list is empty.
 pub fn advise(saved: &[&str], live: &[&str]) -> Option<String> {
     let (old, new) = match (saved, live) {
         ([], _) | (_, []) => return None,
@@ -27,7 +28,8 @@ pub fn advise(saved: &[&str], live: &[&str]) -> Option<String> {
     ))
 }
 
-/// The error for a `claim` that does not exist, and was to get the files of `saved`. `live` are the cluster's claims.
+/// The error message for a `claim` that does not exist, and was to get the files of the claim `saved`. `live` has the
+/// cluster's claims, from which the message suggests other targets.
 pub fn explain_absence(namespace: &str, saved: &str, claim: &str, live: &[Claim]) -> String {
     let others: Vec<&str> =
         live.iter().filter(|other| other.namespace() == namespace).map(Claim::name).collect();
@@ -39,9 +41,10 @@ pub fn explain_absence(namespace: &str, saved: &str, claim: &str, live: &[Claim]
     format!("there is no claim {namespace}/{claim}. {remedy}{}", advice.unwrap_or_default())
 }
 
-/// A warning for each claim that gets another claim's files, if the `saved` workloads of those files read other Secrets
-/// than the `live` workloads of the claim do. A database accepts only the passwords that are in its files. `remedy` spells
-/// the command for a value of `--values-of`.
+/// Returns a warning for each claim that gets another claim's files, if the `saved` workloads of those files read
+/// Secrets that the claim's `live` workloads do not read. A database accepts only the passwords that are in its files.
+///
+/// `remedy` builds the command that restores the Secrets, given a value for `--values-of`.
 pub fn warn_of_passwords(
     chosen: &ChosenFiles,
     saved: &[Value],
@@ -50,8 +53,8 @@ pub fn warn_of_passwords(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for (claim, old) in &chosen.saved_names {
-        let before = secrets_beside(old, saved);
-        let now = secrets_beside(claim, live);
+        let before = secrets_used_with(old, saved);
+        let now = secrets_used_with(claim, live);
         let old_secrets: Vec<&String> = before.difference(&now).collect();
         let new_secrets: Vec<&String> = now.difference(&before).collect();
         if old_secrets.is_empty() {
@@ -72,8 +75,8 @@ pub fn warn_of_passwords(
     warnings
 }
 
-/// The Secrets that those of the `workloads` read which mount `claim`, such as `secret/db`.
-fn secrets_beside(claim: &str, workloads: &[Value]) -> BTreeSet<String> {
+/// The Secrets, such as `secret/db`, that are read by the `workloads` that mount `claim`.
+fn secrets_used_with(claim: &str, workloads: &[Value]) -> BTreeSet<String> {
     let users =
         workloads.iter().filter(|user| needed_claims(user).iter().any(|needed| needed.id.name == claim));
     let is_secret = |id: &Id| (id.group.as_str(), id.kind.as_str()) == SECRET;

@@ -1,7 +1,7 @@
 //! Finds the workloads that would start on a backup's files with another image than the backup was made with.
 //!
-//! Digests do not tell which image is newer, but updates and earlier backups do. An image that is known to be older
-//! refuses the rollback. For any other, the plan names both images, and the user decides.
+//! Digests do not tell which image is newer, but updates and earlier backups do. If the live image is known to be
+//! older, the restore is refused. For any other difference, the plan names both images, and the user decides.
 
 use std::collections::BTreeSet;
 
@@ -22,24 +22,27 @@ use super::versions::digests_of;
 use crate::application_data::read_applications;
 use crate::index::CLUSTER_FILE;
 
-/// How many backups before the restored one are searched for the image that runs now. Each takes a call of restic.
+/// The most backups, before the restored backup, that are searched for the image that runs now. Each backup takes a
+/// call of restic.
 const EARLIER_BACKUPS_MAX: usize = 7;
 
 /// The applications of one namespace with their pods, at a backup or now.
-struct State {
+struct NamespaceState {
     applications: Vec<Application>,
     pods: Vec<Pod>,
 }
 
-impl State {
-    fn saved(objects: &[Value]) -> Result<State> {
-        Ok(State {
+impl NamespaceState {
+    /// Builds the state from the saved `objects` of a namespace.
+    fn saved(objects: &[Value]) -> Result<NamespaceState> {
+        Ok(NamespaceState {
             applications: saved_application::derive(objects).applications,
             pods: Pod::among(objects)?,
         })
     }
 
-    /// The pods of a workload. Its namespace is ignored, because a copy has another one than its backup.
+    /// The pods of the `wanted` workload that have not ended. The workload's namespace is ignored, because a copy
+    /// (`--into`) is in another namespace than its backup.
     fn pods_of(&self, wanted: &ObjectRef) -> Vec<&Pod> {
         let workloads = self.applications.iter().flat_map(|application| &application.workloads);
         let same = workloads.filter(|own| own.object.kind == wanted.kind && own.object.name == wanted.name);
@@ -55,7 +58,7 @@ impl State {
     }
 }
 
-/// A container that runs another image than at the backup.
+/// A container that runs another image now than it did at the time of the backup.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Mismatch {
     workload: ObjectRef,
@@ -69,11 +72,12 @@ struct Mismatch {
 }
 
 impl Mismatch {
-    /// Whether the live image came before the backup's image. The `earlier` backups have the newest first.
+    /// Whether the live image is known to be older than the backup's image. `earlier` has the states in earlier
+    /// backups, the newest first.
     ///
-    /// An undo lets an older image run after a newer one. So the direction of an update decides, and otherwise the image
-    /// that ran first is the older one.
-    fn is_live_image_older(&self, updates: &[ImageChange], earlier: &[State]) -> bool {
+    /// An undo lets an older image run after a newer image. So the direction of an update between the two decides.
+    /// Without such an update, the image that ran first is the older image.
+    fn is_live_image_older(&self, updates: &[ImageChange], earlier: &[NamespaceState]) -> bool {
         let (live, saved) = (self.live_digest.as_str(), self.saved_digest.as_str());
         if has_update(updates, saved, live) {
             return false;
@@ -104,8 +108,11 @@ fn has_update(updates: &[ImageChange], old: &str, new: &str) -> bool {
     updates.iter().any(|update| digest_in(&update.old) == Some(old) && digest_in(&update.new) == Some(new))
 }
 
-/// Returns the warnings for the plan of a rollback that restarts the `stopped` pods, each written as `namespace/name`.
-/// Fails if the rollback `replaces_all_files` of a place, and an image that is known to be older would start on them.
+/// Compares the images that run now with the backup's, for an in-place restore that restarts the `stopped` pods, each
+/// written as `namespace/name`. Returns a warning for each container whose image differs.
+///
+/// Fails if the restore `replaces_all_files` of a volume or host path, and an image that is known to be older would
+/// start on those files.
 pub fn check(restore: &Restore<'_>, stopped: &[String], replaces_all_files: bool) -> Result<Vec<String>> {
     let Restore { api, source, request, .. } = *restore;
     let Some((from, scope)) = request.namespace.as_deref().zip(request.scope()) else {
@@ -114,8 +121,8 @@ pub fn check(restore: &Restore<'_>, stopped: &[String], replaces_all_files: bool
 
     let mut applications = read_applications(api)?.applications;
     applications.retain(|application| application.namespace == scope);
-    let live = State { applications, pods: api.list_in::<Pod>(scope).wait()? };
-    let mismatches = compare(&State::saved(&source.objects_of(from)?)?, &live, stopped);
+    let live = NamespaceState { applications, pods: api.list_in::<Pod>(scope).wait()? };
+    let mismatches = compare(&NamespaceState::saved(&source.objects_of(from)?)?, &live, stopped);
 
     if replaces_all_files && !mismatches.is_empty() {
         let journal = Journal::load(api)?;
@@ -125,9 +132,9 @@ pub fn check(restore: &Restore<'_>, stopped: &[String], replaces_all_files: bool
     Ok(mismatches.iter().map(Mismatch::warning).collect())
 }
 
-/// The namespace `scope` in the last backups before the restored one, the newest first. An unreadable backup prevents no
-/// restore.
-fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<State> {
+/// Reads the state of the namespace `scope` from the last few backups before the restored backup, the newest first. An
+/// unreadable backup is skipped with a warning, so that it prevents no restore.
+fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<NamespaceState> {
     let restored = source.backup;
     let earlier = source.catalog.finished().rev().filter(|other| {
         other.began < restored.began
@@ -138,7 +145,7 @@ fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<State> {
 
     let states = earlier.take(EARLIER_BACKUPS_MAX).filter_map(|backup| {
         let objects = read_objects(source.restic, backup, |object| namespace(object) == scope);
-        let state = objects.and_then(|objects| State::saved(&objects));
+        let state = objects.and_then(|objects| NamespaceState::saved(&objects));
         state
             .inspect_err(|error| terminal::note!("warning: cannot tell which images ran earlier: {error:#}"))
             .ok()
@@ -146,8 +153,13 @@ fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<State> {
     states.collect()
 }
 
-/// Fails if a live image came before the backup's image, by one of the `updates` or in one of the `earlier` backups.
-fn refuse_older(mismatches: &BTreeSet<Mismatch>, updates: &[ImageChange], earlier: &[State]) -> Result<()> {
+/// Fails if the live image of any mismatch is older than the backup's image, judging by the `updates` and the `earlier`
+/// backups.
+fn refuse_older(
+    mismatches: &BTreeSet<Mismatch>,
+    updates: &[ImageChange],
+    earlier: &[NamespaceState],
+) -> Result<()> {
     let older = mismatches.iter().filter(|mismatch| mismatch.is_live_image_older(updates, earlier));
     let refusals: Vec<String> = older.map(Mismatch::refusal).collect();
     if refusals.is_empty() {
@@ -161,9 +173,9 @@ fn refuse_older(mismatches: &BTreeSet<Mismatch>, updates: &[ImageChange], earlie
     )
 }
 
-/// Compares all workloads of each application that has a `stopped` pod, because a site without files may migrate its
-/// database.
-fn compare(saved: &State, live: &State, stopped: &[String]) -> BTreeSet<Mismatch> {
+/// Finds the containers whose `live` image differs from the `saved` image. It checks all workloads of each application
+/// that has a `stopped` pod, because a site without files may migrate its database.
+fn compare(saved: &NamespaceState, live: &NamespaceState, stopped: &[String]) -> BTreeSet<Mismatch> {
     let is_affected = |application: &&Application| {
         let mut pods = application.workloads.iter().flat_map(|workload| &workload.pods);
         pods.any(|pod| stopped.contains(&format!("{}/{pod}", application.namespace)))
@@ -181,7 +193,7 @@ fn compare(saved: &State, live: &State, stopped: &[String]) -> BTreeSet<Mismatch
     mismatches
 }
 
-/// The containers of the `live` pod whose image ran in none of the workload's `saved` pods.
+/// Returns a mismatch for each container of the `live` pod whose image ran in none of the workload's `saved` pods.
 fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<Mismatch> {
     let mut mismatches = Vec::new();
     for ((_, name, tag), container, digest) in digests_of(live) {
@@ -222,7 +234,7 @@ mod tests {
     use super::*;
 
     /// The Compose project `home`, with a database and a site that runs `image` with this digest.
-    fn blog(image: &str, digest: &str) -> State {
+    fn blog(image: &str, digest: &str) -> NamespaceState {
         let mut objects = Vec::new();
         for (name, image, digest) in [("db", "postgres:15", "d"), ("web", image, digest)] {
             let labels = json!({pod_options::GROUP_LABEL: "home"});
@@ -236,7 +248,7 @@ mod tests {
                 "metadata": {"namespace": "home", "name": format!("{name}-0"), "ownerReferences": [owner]},
                 "status": {"containerStatuses": [{"name": name, "imageID": format!("any@sha256:{digest}")}]}}));
         }
-        State::saved(&objects).unwrap()
+        NamespaceState::saved(&objects).unwrap()
     }
 
     #[test]

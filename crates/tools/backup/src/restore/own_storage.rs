@@ -1,4 +1,5 @@
-//! Keeps the copy of a namespace away from the original's host paths, static volumes and shared volumes. Pure.
+//! Keeps the copy of a namespace (`--into`) away from the original's host paths, static volumes and shared volumes. The
+//! functions here do no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +14,12 @@ use serde_json::{Value, json};
 use super::plan::Contents;
 use crate::inventory::inner_disks::is_below;
 
+/// The host files that even an isolated copy may mount read-only.
 const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
-/// Gives the copy a claim for each saved directory, and drops the workloads that need other storage of the original.
-/// Returns sentences about both.
+/// Edits the `objects` of a copy of the namespace `original`, so that the copy has its own storage. Each saved host
+/// directory becomes a claim, and workloads that need other storage of the original are dropped. Returns notes for the
+/// user about both changes.
 pub fn separate(
     objects: &mut Vec<Value>,
     original: &str,
@@ -50,6 +53,7 @@ pub fn separate(
                 (None, Some(key)) if contents.volume(key).is_some() => (path.clone(), claim_spec(key)),
                 _ => continue,
             };
+
             let name = claim_name(&path);
             for inner in saved.keys().filter(|inner| is_below(inner, &path)) {
                 notes.insert(format!("the claim {name} lacks the files of {inner}, if that is another disk"));
@@ -65,6 +69,7 @@ pub fn separate(
     let mut workloads = objects.iter().map(Workload::of).collect::<Result<Vec<_>>>()?.into_iter();
     objects.retain(|object| {
         let Some(Workload { pod, .. }) = workloads.next().flatten() else { return true };
+
         // Even a read-only directory may hold a socket. The saved paths that are left are plain files.
         let is_harmless =
             |path: &str| !is_isolated || TIME_ZONE_FILES.contains(&path) || saved.contains_key(path);
@@ -85,8 +90,10 @@ pub fn separate(
     Ok(notes.into_iter().collect())
 }
 
-/// The saved volumes of other Compose projects, by the `hostPath` that stands for each. Only pods count, because a
-/// template can name any claim without passing admission control.
+/// Finds the saved volumes of other Compose projects that the `pods` of the namespace `original` mount. The map's key
+/// is the `hostPath` that stands for the volume in a pod.
+///
+/// Only pods count, because a template can name any claim without passing admission control.
 pub fn borrowed_volumes<'a>(
     pods: &[Pod],
     original: &str,
@@ -103,23 +110,26 @@ pub fn borrowed_volumes<'a>(
         .collect()
 }
 
-/// The claim in which a copy has the files of a host path.
+/// The name of the claim in which a namespace's copy has the files of the host path `path`.
 pub fn claim_name(path: &str) -> String {
     format!("host-path-{}", &short_hash(&[path])[..8])
 }
 
+/// The spec of a `local-path` claim that binds to the PersistentVolume named `volume`.
 fn claim_spec(volume: &str) -> Value {
     json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "local-path", "volumeName": volume,
         "resources": {"requests": {"storage": "1Gi"}}})
 }
 
-/// A claim binds only to a volume that has its class, access modes and size.
+/// The spec of a claim that binds to `volume`. It repeats the volume's class, access modes and size, because a claim
+/// binds only if those match.
 fn claim_spec_like(volume: &Volume) -> Value {
     let spec = volume.spec();
     json!({"accessModes": spec.access_modes, "storageClassName": spec.storage_class_name, "volumeName": volume.name(),
         "resources": {"requests": spec.capacity}})
 }
 
+/// The `volumes` in the pod spec of a pod or workload. Empty for other objects.
 fn pod_volumes(object: &mut Value) -> &mut [Value] {
     let pointer = POD_SPECS
         .iter()

@@ -1,5 +1,6 @@
 //! Starts restored workloads on the images that wrote their data. A tag may lead to a newer version by now, which would
-//! migrate that data. Only then does the workload get a pin: the tag with its earlier digest.
+//! migrate that data. Only then does the workload get a pin: the tag with the digest that it had in the backup, such as
+//! `shop:1@sha256:…`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,32 +22,37 @@ use serde_json::Value;
 use super::source::Restore;
 use super::versions::{Key, Versions, digests_of, key};
 
+/// The ID of the pods that pull images for a restore, by which they are deleted afterwards.
 const PULLER_ID: &str = "restore";
-/// Each takes the place of a pod on its node.
+/// The most images that are pulled at the same time. Each pull needs a pod, which counts towards its node's pod limit.
 const PULLS_AT_ONCE: usize = 16;
 
-/// A saved container whose image is only a tag.
+/// A container in the backup that names its image only by a tag, and so may need a pin.
 struct Candidate<'a> {
     pod: &'a Pod,
     container: &'a Container,
-    /// The tag with the digest that it meant.
+    /// The container's tag with the digest that the container ran at the time of the backup.
     pinned: String,
 }
 
-/// The containers that need a digest to run the image of the backup.
+/// The containers that need a digest to run the image of the backup. Maps a container (namespace, name and tag) to its
+/// pinned image, which is the tag with that digest.
 #[derive(Default)]
 pub struct Pins(BTreeMap<Key, String>);
 
-/// Those that are in the `workloads`. Replicas that ran different images leave the choice to the user.
+/// Finds the containers of the `workloads` that could be pinned: their image is only a tag, and the `saved` pods show
+/// its digest. A container whose replicas ran different images is left out, so that the user chooses.
 fn candidates<'a>(saved: &'a [Pod], workloads: &[Workload]) -> BTreeMap<Key, Candidate<'a>> {
     let mut wanted = BTreeSet::new();
-    for Workload { pod, .. } in workloads.iter().filter(|workload| is_users(&workload.object, workloads)) {
+    for Workload { pod, .. } in
+        workloads.iter().filter(|workload| is_user_defined(&workload.object, workloads))
+    {
         let images = pod.containers().filter_map(|own| Some((&own.name, own.image.as_deref()?)));
         let tags = images.filter(|(_, image)| !image.contains('@'));
         wanted.extend(tags.map(|(name, image)| key(pod.namespace(), name, image)));
     }
 
-    let versions = Versions::of(saved);
+    let versions = Versions::from_pods(saved);
     let mut found = BTreeMap::new();
     for pod in saved.iter().filter(|pod| !pod.has_ended()) {
         for (key, container, digest) in digests_of(pod) {
@@ -59,23 +65,28 @@ fn candidates<'a>(saved: &'a [Pod], workloads: &[Workload]) -> BTreeMap<Key, Can
     found
 }
 
-/// Whether a user's object defines the pods. An operator would overwrite a pin, and a Job cannot take one.
-fn is_users(object: &Value, all: &[Workload]) -> bool {
+/// Whether the workload `object` is defined by a user, or is a ReplicaSet of such a Deployment among `all`. Only these
+/// workloads get pins: an operator would overwrite a pin, and a Job cannot take one.
+fn is_user_defined(object: &Value, all: &[Workload]) -> bool {
     let Some(owner) = controller(object) else { return !is_custom(object) && kind(object).1 != "Job" };
 
-    // A Deployment recognizes its present revision by the template.
+    // A Deployment recognizes its present revision by the template, so its ReplicaSet needs the same pin.
     let is_its_deployment =
         |other: &Workload| owner["uid"] == other.uid() && controller(&other.object).is_none();
     kind(object).1 == "ReplicaSet" && kind(owner).1 == "Deployment" && all.iter().any(is_its_deployment)
 }
 
 impl Pins {
+    /// Whether any container of the `workloads` could need a pin, judging by the `saved` pods. It pulls no image.
     pub fn are_possible(saved: &[Pod], workloads: &[Workload]) -> bool {
         !candidates(saved, workloads).is_empty()
     }
 
-    /// Lets the nodes pull the tags of the `workloads`, whose namespaces and credentials must exist. Only a node knows
-    /// what it would run, with its mirrors and the images that it has.
+    /// Finds the containers of the `workloads` whose tag no longer leads to the image of the `saved` pods, and returns
+    /// their pins. The workloads' namespaces and credentials must exist.
+    ///
+    /// It has the nodes pull the tags, because only a node knows which image it would run, given its mirrors and the
+    /// images that it has.
     pub fn find(
         restore: &Restore<'_>,
         saved: &[Pod],
@@ -89,7 +100,7 @@ impl Pins {
         }
         say!("pulling the images, to compare them with those of the backup");
 
-        // A pod follows its volumes.
+        // Each image is pulled on the node that has or gets the pod's volumes, because the pod will run there.
         let mut nodes = api.list_all::<Node>().wait()?;
         nodes.retain(|node| node.is_ready() && !lost_nodes.iter().any(|lost| lost == node.name()));
         let node_for = |pod: &Pod| {
@@ -118,11 +129,16 @@ impl Pins {
         Ok(Pins(pins))
     }
 
-    /// For objects that are about to be created.
+    /// Writes the pins into `objects` that are about to be created, except for Jobs and objects that an operator
+    /// manages. `workloads` is searched for the Deployments of ReplicaSets.
     pub fn apply(&self, objects: &mut [Value], workloads: &[Workload]) {
-        objects.iter_mut().filter(|object| is_users(object, workloads)).for_each(|object| self.write(object));
+        objects
+            .iter_mut()
+            .filter(|object| is_user_defined(object, workloads))
+            .for_each(|object| self.write(object));
     }
 
+    /// Replaces the image of each container in `object` that has a pin.
     fn write(&self, object: &mut Value) {
         let scope = namespace(object).to_owned();
         for spec in POD_SPECS {
@@ -131,7 +147,7 @@ impl Pins {
                 for container in containers.into_iter().flatten() {
                     let [name, image] =
                         ["name", "image"].map(|field| container[field].as_str().unwrap_or_default());
-                    if let Some(pinned) = self.of(&scope, name, image) {
+                    if let Some(pinned) = self.pinned_image(&scope, name, image) {
                         container["image"] = pinned.into();
                     }
                 }
@@ -139,17 +155,19 @@ impl Pins {
         }
     }
 
-    fn of(&self, namespace: &str, container: &str, image: &str) -> Option<&str> {
+    /// The pinned image for a container. `None` if the container has no pin, or `image` has a digest already.
+    fn pinned_image(&self, namespace: &str, container: &str, image: &str) -> Option<&str> {
         self.0.get(&key(namespace, container, image)).filter(|_| !image.contains('@')).map(String::as_str)
     }
 
-    /// For workloads that exist. Returns once no pod with a bare tag can start on the `node` that gets the files. Those
-    /// on other nodes are left to the rollout, because a lost node would never end them.
+    /// Writes the pins into `workloads` that exist in the cluster. Returns once no pod with an unpinned tag can start
+    /// on `node`, which gets the files. Pods on other nodes are left to the rollout, because a lost node would never
+    /// end them.
     pub async fn apply_to_live(&self, api: &Connection, workloads: &[Workload], node: &str) -> Result<()> {
         for Workload { object, .. } in workloads {
             let mut pinned = object.clone();
             self.write(&mut pinned);
-            if pinned == *object || controller(object).is_some() || !is_users(object, workloads) {
+            if pinned == *object || controller(object).is_some() || !is_user_defined(object, workloads) {
                 continue;
             }
 
@@ -161,8 +179,12 @@ impl Pins {
                     let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
                     spec.node_name.as_deref().is_none_or(|own| own == node)
                         && containers.any(|own| {
-                            self.of(&id.namespace, &own.name, own.image.as_deref().unwrap_or_default())
-                                .is_some()
+                            self.pinned_image(
+                                &id.namespace,
+                                &own.name,
+                                own.image.as_deref().unwrap_or_default(),
+                            )
+                            .is_some()
                         })
                 })
                 .await?;
@@ -171,7 +193,8 @@ impl Pins {
         Ok(())
     }
 
-    /// The image stays a field of its manager, so that Helm's next upgrade has no conflict.
+    /// Writes the pins into the live version of the `saved` workload. The image field keeps its field manager, so that
+    /// Helm's next upgrade has no conflict.
     async fn update(&self, api: &Connection, saved: &Value) -> Result<()> {
         let Some(live) = api.live(saved).await? else { return Ok(()) };
         let pin = |live: &mut Value| {
@@ -190,7 +213,9 @@ impl Pins {
 }
 
 impl Candidate<'_> {
-    /// In doubt, the data's safety counts more than an unchanged object.
+    /// Pulls the container's tag on `node`, and returns true if the tag has moved away from the backup's image, unless
+    /// that image is no longer available. Also returns true if the tag cannot be checked, because the data's safety
+    /// counts more than an unchanged object.
     async fn needs_pin(&self, restore: &Restore<'_>, (scope, _, tag): &Key, node: &str) -> bool {
         let pinned = &self.pinned;
         let reason = match self.pull(restore, tag, node).await {
@@ -212,6 +237,8 @@ impl Candidate<'_> {
         true
     }
 
+    /// Pulls the image `name` on `node`, with the saved pod's credentials, and returns the image ID that the node
+    /// reports.
     async fn pull(&self, restore: &Restore<'_>, name: &str, node: &str) -> Result<String> {
         let Candidate { pod, container, .. } = self;
         let policy = container.image_pull_policy.as_deref().unwrap_or("IfNotPresent");

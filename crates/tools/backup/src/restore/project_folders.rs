@@ -1,5 +1,7 @@
-//! A backup has a Compose project's files, but not the folders around them. Those that a restore creates on this machine
-//! go to the owner of the Compose file, who could not work in them otherwise.
+//! Sets the owner of the folders that a restore creates in a Compose project.
+//!
+//! A backup has the project's files, but not the folders around them. The folders that a restore creates on this
+//! machine go to the owner of the Compose file, who could not work in them otherwise.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,11 +9,13 @@ use std::path::{Path, PathBuf};
 
 use recovery::say;
 
-/// The folders that do not exist yet, each with its project's Compose file.
+/// The folders of Compose projects that a restore is about to create. Maps each folder to its project's Compose file,
+/// whose owner gets the folder.
 pub struct MissingFolders(BTreeMap<PathBuf, PathBuf>);
 
 impl MissingFolders {
-    /// `written` are the host paths that are about to be restored.
+    /// Finds the missing folders above the `written` host paths, which are about to be restored. Only folders within a
+    /// project count, and only if the project's file among `compose_files` is written too.
     pub fn find(compose_files: &[&Path], written: &[&Path]) -> MissingFolders {
         let mut folders = BTreeMap::new();
         for file in compose_files.iter().filter(|file| written.contains(file)) {
@@ -27,7 +31,8 @@ impl MissingFolders {
         MissingFolders(folders)
     }
 
-    /// Begins with the innermost, so that no new owner can put a link in the way.
+    /// Gives each folder to the owner of its Compose file. It begins with the innermost folder, so that no new owner
+    /// can put a symbolic link in the way. A failure is only a warning.
     pub fn give_to_owners(&self) {
         for (folder, file) in self.0.iter().rev() {
             let given = file

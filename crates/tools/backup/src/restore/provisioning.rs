@@ -11,12 +11,13 @@ use terminal::command;
 /// The annotation by which the cluster asks a provisioner for a claim's volume.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 
-/// Whether the claim gets a volume without further help. Otherwise it is bound already, or waits for a pod or a user.
+/// Whether a provisioner has been asked for the claim's volume, so that the claim gets bound without further help.
+/// False if the claim is bound already, or waits for a pod or a user.
 fn is_being_provisioned(claim: &Claim) -> bool {
     claim.phase() == "Pending" && claim.annotation(PROVISIONER).is_some()
 }
 
-/// Returns once no provisioner is at work for the claim.
+/// Waits until no provisioner is at work for the claim `name` in the namespace `scope`. Fails after a timeout.
 pub(super) fn await_volume(api: &Connection, scope: &str, name: &str) -> Result<()> {
     let is_settled = || Ok(!find_claim(api, (scope, name))?.as_ref().is_some_and(is_being_provisioned));
     if is_settled()? {

@@ -10,7 +10,7 @@ use recovery::roots::HostPath;
 use recovery::system_paths::{controls_accounts, is_chosen_by, is_system};
 use terminal::{CommandLine, command};
 
-/// Fields without a comment are the flags of the same names.
+/// What a restore is asked to do. A field without a comment holds the command-line argument of the same name.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     pub backup: String,
@@ -23,8 +23,8 @@ pub struct Request {
     pub keep_path: Vec<PathBuf>,
     pub new_volume: Vec<String>,
     pub host_paths: Vec<PathBuf>,
-    /// The host paths of a named application that return to their own nodes. Only system directories among them need
-    /// `--host-paths`.
+    /// The host paths of the named application that are restored to their own nodes. The restore may write to them
+    /// without `--host-paths`, unless they are system directories or can give control of the machine.
     pub own_paths: Vec<String>,
     /// The server's data directory, as it is written and with its links resolved.
     pub data_dirs: Vec<PathBuf>,
@@ -34,14 +34,14 @@ pub struct Request {
     pub consent: terminal::Consent,
 }
 
-/// What is to come back. Each has its own planner.
+/// What a request asks to restore. Each variant has its own planner.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Subject {
-    /// Earlier files of claims and bind mounts. Only a whole application also gets its missing objects.
+    /// The saved files of claims and bind mounts. Only a whole application also gets its missing objects.
     Files(ChosenFiles),
     /// The values of these Secrets and ConfigMaps, such as `secret/db` or `secret/old=secret/new`.
     Values(Vec<String>),
-    /// What a namespace lacks, or a copy of it.
+    /// The objects and files that a namespace lacks, or a copy of the namespace.
     Namespace,
     /// The volumes that a running cluster has lost.
     #[default]
@@ -50,36 +50,43 @@ pub enum Subject {
     WholeCluster { force: bool },
 }
 
-/// Splits a value of `--values-of` into the saved object and the object that gets its values. Without `=`, both are the same.
+/// Splits a value of `--values-of` into the saved object and the live object that gets its values. Without `=`, both
+/// are the same.
 pub fn saved_and_target(value: &str) -> (&str, &str) {
     value.split_once('=').unwrap_or((value, value))
 }
 
+/// The files that a restore is asked for: which claims and host paths, which paths within them, and where they go.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ChosenFiles {
-    /// Stands for all of its places, unless some are named.
+    /// The name of the application whose files are restored, if the request names one. It stands for all of the
+    /// application's claims and host paths, unless `claims` or `bind_mounts` name some.
     pub application: Option<String>,
-    /// The claims that get files.
+    /// The names of the live claims that get saved files.
     pub claims: Vec<String>,
-    /// For each of the `claims` that gets another claim's files, the name of that claim in the backup.
+    /// Maps each of the `claims` that gets another claim's files (`--claim OLD=NEW`) to that other claim's name in the
+    /// backup: the key is `NEW`, and the value is `OLD`.
     pub saved_names: BTreeMap<String, String>,
+    /// The host paths that get saved files, each written as `PATH` or `NODE:PATH`.
     pub bind_mounts: Vec<String>,
-    /// The files and directories within those places; all if it is empty.
+    /// The files and directories to restore within the claims and bind mounts (`--path`). Empty means all files.
     pub paths: Vec<PathBuf>,
-    /// The directory that gets the files instead of their place.
+    /// The directory on this machine that gets the files (`--to-dir`). `None` if they go to their claim or host path.
     pub to_dir: Option<PathBuf>,
-    /// The Secrets of an application whose data returns as a whole. Those that were created again return with it.
+    /// The names of the application's Secrets, if all of its data is restored. Any of these Secrets that was created
+    /// again since the backup gets its saved values together with the files.
     pub own_secrets: Vec<String>,
-    /// Whether the places are all of the application's, and not ones that the user has named.
+    /// True if `claims` and `bind_mounts` were derived from the application, and false if the user has named them.
     pub is_whole_application: bool,
 }
 
 impl ChosenFiles {
+    /// Whether at least one claim or bind mount is chosen.
     pub fn has_places(&self) -> bool {
         !self.claims.is_empty() || !self.bind_mounts.is_empty()
     }
 
-    /// The claim in the backup whose files `claim` gets.
+    /// The name of the claim in the backup whose files the live `claim` gets.
     pub fn saved_name<'a>(&'a self, claim: &'a str) -> &'a str {
         self.saved_names.get(claim).map_or(claim, String::as_str)
     }
@@ -95,12 +102,14 @@ impl ChosenFiles {
 }
 
 impl Request {
+    /// Returns this request with `data_dirs` set to the data directory in `config`.
     pub fn with_data_dirs(self, config: &crate::Config) -> anyhow::Result<Request> {
         let data_dir = std::path::absolute(&config.data_dir)?;
         let data_dirs = vec![volume_copy::host_paths::resolve(&data_dir)?, data_dir];
         Ok(Request { data_dirs, ..self })
     }
 
+    /// Returns a copy of this request that has `files` as its subject.
     pub fn with_files(&self, files: &ChosenFiles) -> Request {
         Request { subject: Subject::Files(files.clone()), ..self.clone() }
     }
@@ -109,23 +118,26 @@ impl Request {
         matches!(self.subject, Subject::WholeCluster { .. })
     }
 
-    /// Whether the cluster that is on this machine has to make way.
+    /// Whether this is a whole cluster's restore with `--force`, which moves aside the cluster that is on this machine.
     pub fn replaces_cluster(&self) -> bool {
         self.subject == Subject::WholeCluster { force: true }
     }
 
-    /// The namespace of the running cluster that gets the files; `None` for all.
+    /// The namespace of the running cluster that the restore writes to: `--into`, or else `--namespace`. `None` if the
+    /// restore concerns all namespaces.
     pub fn scope(&self) -> Option<&str> {
         self.into.as_deref().or(self.namespace.as_deref())
     }
 
-    /// An application may be unable to answer if the user has cut it off, or does without some files or nodes.
+    /// What the health check after the restore demands: that the applications answer, or only that they are no worse
+    /// than before. The weaker promise applies to an isolated copy, `--partial` and `--keep-node`, where an application
+    /// may be unable to answer.
     pub fn promise(&self) -> Promise {
         let is_incomplete = self.is_isolated() || self.partial || !self.keep_node.is_empty();
         if is_incomplete { Promise::NoWorse } else { Promise::Recovers }
     }
 
-    /// The command that gives objects such as `secret/db` their saved values.
+    /// Builds the command that gives `objects` such as `secret/db` their values from `backup`.
     pub fn restore_of_values(&self, backup: &str, objects: &[String]) -> String {
         let Request { namespace, into, no_isolation, .. } = self.clone();
         let subject = Subject::Values(objects.to_vec());
@@ -133,7 +145,8 @@ impl Request {
         advice::isopod(command!("backup restore", ..CommandLine::arguments(of_values.arguments(backup))))
     }
 
-    /// The arguments that repeat this restore from the same backup, which `latest` may no longer be by then.
+    /// The arguments of `isopod backup restore` that repeat this restore. They name `backup` explicitly, because
+    /// `latest` may mean another backup by then.
     pub fn arguments(&self, backup: &str) -> Vec<String> {
         let texts =
             |paths: &[PathBuf]| paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>();
@@ -142,10 +155,12 @@ impl Request {
             Subject::Values(values) => (&ChosenFiles::default(), &values[..]),
             _ => (&ChosenFiles::default(), &[][..]),
         };
+
         let mut words = vec![backup.to_owned()];
         words.extend(files.application.clone());
 
-        // An application's places are chosen again, and only then do its Secrets return with them.
+        // A whole application's claims and host paths are left out, so that the repeated command chooses them again.
+        // Only then are the application's Secrets restored with them.
         let claims = files.claim_arguments();
         let [claims, mounts] = [&claims, &files.bind_mounts]
             .map(|places| if files.is_whole_application { &[] } else { &places[..] });
@@ -179,26 +194,31 @@ impl Request {
         self.scope().is_none_or(|chosen| chosen == namespace)
     }
 
+    /// Whether the restore makes a copy of a namespace under another name (`--into`).
     pub fn is_copy(&self) -> bool {
         self.into.is_some() && self.into != self.namespace
     }
 
+    /// Whether the restore makes a copy of a namespace that is cut off from other namespaces and hosts.
     pub fn is_isolated(&self) -> bool {
         self.is_copy() && !self.no_isolation
     }
 
-    /// Whether the user prefers the files that are there to the backup's.
+    /// Whether `--keep-node` or `--keep-path` asks to keep the present files in this host path, instead of the
+    /// backup's.
     pub fn keeps(&self, host: &HostPath) -> bool {
         self.keep_node.contains(&host.node)
             || self.keep_path.iter().any(|kept| Path::new(&host.path).starts_with(kept))
     }
 
-    /// A `--keep-path` that would go along if this directory were moved aside.
+    /// Returns a `--keep-path` at or below `directory`, which would be moved too if the directory were moved aside.
+    /// `None` if there is no such path.
     pub fn kept_within(&self, directory: &str) -> Option<&str> {
         self.keep_path.iter().find(|kept| kept.starts_with(directory))?.to_str()
     }
 
-    /// Whether the files in this path can give control of an account or of the server.
+    /// Whether writing to this host path can give control of a user account or of the server, as with `~/.ssh` or the
+    /// server's data directory.
     pub fn controls_machine(&self, path: &str) -> bool {
         let overlaps =
             |directory: &PathBuf| Path::new(path).starts_with(directory) || directory.starts_with(path);
@@ -221,7 +241,8 @@ impl Request {
         is_plain && is_allowed
     }
 
-    /// With `--partial`, turns a failure into a warning and `None`.
+    /// Returns the value of a successful `outcome` as `Some`. With `--partial`, a failure becomes a warning and `None`.
+    /// Without that flag, the error is returned with the advice to add it.
     pub fn tolerate<T>(&self, outcome: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
         match outcome {
             Ok(value) => Ok(Some(value)),

@@ -1,4 +1,5 @@
-//! `--claim` and `--bind-mount`: brings back earlier files, in their place or in a directory. No object is revived.
+//! Restores the saved files of claims and host paths (`--claim` and `--bind-mount`), in place or into a directory. Such
+//! an in-place restore is called a rollback here. It creates no deleted objects.
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -32,20 +33,27 @@ use crate::files::{Changes, Destination, Files, Keeping, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::status::Status;
 
+/// The warning for a user who later restores the files that the undo of an update has replaced.
 const UPDATED_FILES: &str = "those files are as the update's images left them. If the update has migrated them, they \
     work only after isopod update has installed it again, with --retry";
 
+/// The plan for restoring files in place or into a directory, as it is shown to the user.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Plan {
+    /// The changes to each volume, host path or directory that gets files.
     places: Vec<PlaceChanges>,
+    /// True if files that the backup lacks are deleted.
     deletes_extra_files: bool,
+    /// True if replaced and deleted files are kept. False with `--overwrite`.
     keeps_replaced_files: bool,
-    /// Whether it is for `--to-dir`, which has no trash.
+    /// True if the plan is for `--to-dir`. Replaced files are then moved aside, because a local directory has no trash.
     #[serde(skip)]
     is_extraction: bool,
-    /// Whether pods stop even if no file differs, as when an interrupted restore has left them waiting.
+    /// True if the pods are stopped and the restore runs even if no file differs, as when an interrupted restore has
+    /// left the pods waiting.
     resumes: bool,
+    /// The pods that are stopped while the files are written, each as `namespace/name`.
     stopped_pods: Vec<String>,
     /// A line for each Secret that gets its saved values, and for each pod that restarts because of that.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -53,20 +61,24 @@ pub struct Plan {
     warnings: Vec<String>,
 }
 
+/// How a restore would change the files of one volume, host path or directory.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct PlaceChanges {
+    /// The name of the volume, host path or directory, as the user sees it.
     place: String,
-    /// The claim whose saved files it gets, if that has another name.
+    /// The claim in the backup that the files come from, if `--claim OLD=NEW` names another claim than the target.
     #[serde(skip_serializing_if = "Option::is_none")]
     saved_claim: Option<String>,
+    /// When the backup with the files began.
     as_of: jiff::Timestamp,
-    /// Why the saved files are not as of one instant.
+    /// Why the saved files do not all date from one instant. `None` if the copy is consistent.
     inconsistent: Option<String>,
     changes: Changes,
 }
 
 impl PlaceChanges {
+    /// Compares the selected `files` with `destination`, whose name for the user is `place`.
     fn read(
         source: &Source<'_>,
         place: String,
@@ -88,7 +100,8 @@ impl PlaceChanges {
     }
 }
 
-/// If the backup lacks a selected file, adds the name of the newest one that has all of them.
+/// If `error` says that the backup lacks a selected file, adds the name of the newest backup that has all selected
+/// files. Any other error is returned unchanged.
 fn suggest_backup(
     error: anyhow::Error,
     source: &Source<'_>,
@@ -124,13 +137,14 @@ fn suggest_backup(
     }
 }
 
-/// Whether two names in the repository stand for the same host path, or for any volumes of the same claim.
+/// Whether two file names in the repository stand for the same host path, or for volumes of the same claim.
 fn is_same_place(one: &str, other: &str) -> bool {
     let claim = |name: &str| name.rsplit_once('_').map(|(claim, _)| claim.to_owned());
     one == other || !one.starts_with("host_") && claim(one) == claim(other)
 }
 
 impl Plan {
+    /// Compares the `targets` with the backup, and returns a plan with only the changes to files.
     fn of_files(
         restore: &Restore<'_>,
         targets: &[Target<'_>],
@@ -161,7 +175,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Adds what happens besides the files.
+    /// Adds the restore's effects besides files to the plan: the `values` of Secrets, the pods that stop, and warnings.
     fn add_effects(&mut self, restore: &Restore<'_>, targets: &[Target<'_>], values: &Values) -> Result<()> {
         self.value_steps = values.steps().into_iter().map(|(verb, rest)| format!("{verb} {rest}")).collect();
 
@@ -178,8 +192,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Whether files that exist now are replaced or deleted.
-    fn destroys(&self) -> bool {
+    /// Whether the plan replaces or deletes any file that exists now.
+    fn replaces_or_deletes(&self) -> bool {
         let mut all = self.places.iter().map(|place| &place.changes);
         all.any(|changes| {
             changes.replaced.count > 0
@@ -188,9 +202,11 @@ impl Plan {
         })
     }
 
-    /// Single files that are missing can return under a running application.
+    /// Whether the pods that use the files must be stopped. False if the plan is empty, or only adds single missing
+    /// files, which is safe under a running application.
     fn stops_pods(&self) -> bool {
-        !terminal::Plan::is_empty(self) && (self.resumes || self.deletes_extra_files || self.destroys())
+        !terminal::Plan::is_empty(self)
+            && (self.resumes || self.deletes_extra_files || self.replaces_or_deletes())
     }
 }
 
@@ -210,24 +226,26 @@ impl terminal::Plan for Plan {
             ] {
                 lines.extend((tally.count > 0).then(|| format!("  - {verb} {tally}")));
             }
+
             lines.push(format!(
                 "  - write {}, and skip {}",
                 terminal::size(changes.bytes),
                 terminal::count(changes.equal as usize, "equal file")
             ));
 
-            if self.destroys() && changes.newer.count > 0 {
+            if self.replaces_or_deletes() && changes.newer.count > 0 {
                 lines.push(format!("warning: newer than the backup: {}", changes.newer));
             }
             lines
                 .extend(inconsistent.iter().map(|why| format!("warning: the copy is not consistent: {why}")));
         }
 
-        if self.destroys() {
+        if self.replaces_or_deletes() {
             let fate = if self.keeps_replaced_files { "goes" } else { "does not go" };
             let place = if self.is_extraction { volume_copy::aside::DIRECTORY } else { "the trash" };
             lines.push(format!("What is replaced or deleted {fate} to {place}."));
         }
+
         lines.extend(self.value_steps.iter().map(|step| format!("Also {step}.")));
         lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
         lines.extend(self.stopped_pods.iter().map(|pod| format!("The pod {pod} is stopped meanwhile.")));
@@ -240,16 +258,17 @@ impl terminal::Plan for Plan {
 
     fn is_empty(&self) -> bool {
         let adds_files = self.places.iter().any(|place| place.changes.added.count > 0);
-        !self.resumes && !self.destroys() && !adds_files && self.value_steps.is_empty()
+        !self.resumes && !self.replaces_or_deletes() && !adds_files && self.value_steps.is_empty()
     }
 
     fn without_terminal(&self) -> WithoutTerminal {
-        let needs_consent = self.destroys() || !self.value_steps.is_empty();
+        let needs_consent = self.replaces_or_deletes() || !self.value_steps.is_empty();
         if needs_consent { WithoutTerminal::Refuse } else { WithoutTerminal::Proceed }
     }
 }
 
-/// `--to-dir`, which needs no cluster.
+/// Writes the saved files of one claim or bind mount into `directory` on this machine (`--to-dir`). It needs no running
+/// cluster.
 pub fn extract(
     source: &Source<'_>,
     cluster: &str,
@@ -267,6 +286,7 @@ pub fn extract(
         }
         _ => bail!("--to-dir takes the files of one --claim or --bind-mount"),
     };
+
     let label = path.display().to_string();
     let destination =
         if request.overwrite { Destination::Local(&path) } else { Destination::LocalKeeping(&path) };
@@ -283,35 +303,41 @@ pub fn extract(
     }
 
     // Damage must stop the restore before it replaces anything.
-    if plan.destroys() && !request.partial {
+    if plan.replaces_or_deletes() && !request.partial {
         request.tolerate(files.refuse_damage(&files.check_selected(&selection)?))?;
     }
     in_place::report(&origin, &label, &files, &files.restore(&destination, &selection)?, request)
 }
 
-/// Lets a caller exchange an application's programs together with its files.
+/// Makes a restore of files a part of the caller's own command, an update or undo. The caller can then exchange the
+/// application's images while the pods are stopped for the restore.
 pub struct Handover<'a> {
-    /// The caller's command ends through it, once the programs have been exchanged too.
+    /// The health check of the caller's command. The caller completes it once the images have been exchanged too.
     pub check: &'a Check,
-    /// What follows `isopod` in that command, which also continues it.
+    /// The arguments of the caller's `isopod` command. Repeating that command continues an interrupted restore.
     pub command: Vec<String>,
-    /// The ID of the caller's open entry in the journal. The rollback's jobs are steps of that entry.
+    /// The ID of the caller's open entry in the journal, if it has one. The restore's jobs are steps of that entry.
     pub part_of: Option<String>,
-    /// Runs when the pods that use the files have ended. No others start until the files are restored.
+    /// Called once the pods that use the files have ended. No new pods start until the files are restored.
     pub while_stopped: &'a dyn Fn() -> Result<()>,
-    /// Whether that has run in an earlier attempt. If that one has also released the files, they stay as they are.
+    /// True if `while_stopped` has run in an earlier attempt. If that attempt has also finished writing the files and
+    /// let pods use them, the files are not restored again.
     pub has_begun: bool,
 }
 
-/// Why files are rolled back.
+/// The reason for which files are restored in place.
 #[derive(Clone, Copy)]
 pub enum Purpose<'a> {
+    /// The user has asked for the restore with `isopod backup restore`.
     Restore,
+    /// The restore is a part of an update or undo.
     Handover(&'a Handover<'a>),
-    /// The backup has the files that this job has replaced.
+    /// The restore undoes this job of the journal, from the backup of the files that the job has replaced.
     WayBack(&'a Job),
 }
 
+/// Plans the in-place restore of the `chosen` files, asks the user, and carries the plan out. `cluster` is the
+/// cluster's name in plans.
 pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: Purpose<'_>) -> Result<()> {
     let Some(rollback) = Prepared::new(restore, chosen, purpose, Returning::default())? else {
         return Ok(());
@@ -330,21 +356,25 @@ pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: 
     in_own_entry(restore, &rollback.targets, purpose, false, || Ok(()))
 }
 
-/// A rollback whose plan is ready to be shown.
+/// An in-place restore that has been planned, and is ready to be shown to the user and carried out.
 pub struct Prepared<'a> {
     pub plan: Plan,
     pub targets: Vec<Target<'a>>,
     chosen: &'a ChosenFiles,
     purpose: Purpose<'a>,
     selection: Selection,
+    /// The changes to the Secrets and ConfigMaps that go with the files.
     values: Values,
     /// The pods that keep the CSI and NFS volumes among the targets mounted.
     holders: Vec<mounts::Holder<'a>>,
 }
 
 impl<'a> Prepared<'a> {
-    /// Compares the chosen places with the backup. `besides` are the places that get saved files from another part of the
-    /// same restore, which their Secrets go with too. Returns `None` if an earlier attempt of a handover has done all.
+    /// Compares the `chosen` claims and host paths with the backup, and plans their restore. Returns `None` if an
+    /// earlier attempt of a [`Handover`] has done all the work.
+    ///
+    /// `besides` lists the claims and host paths that get saved files from another part of the same restore. Their
+    /// Secrets are planned here too.
     pub fn new(
         restore: &Restore<'a>,
         chosen: &'a ChosenFiles,
@@ -377,7 +407,7 @@ impl<'a> Prepared<'a> {
             _ => Values::default(),
         };
         plan.add_effects(restore, &targets, &values)?;
-        // A handover exchanges the images itself, and a way back has its own caveat.
+        // A handover exchanges the images itself, and the undo of a job has its own warning.
         if matches!(purpose, Purpose::Restore) && !plan.stopped_pods.is_empty() {
             plan.warnings.extend(other_images::check(
                 restore,
@@ -386,10 +416,11 @@ impl<'a> Prepared<'a> {
             )?);
         }
 
-        // The targets of the claims come first.
+        // The claims come first among the targets, in the order of `chosen.claims`.
         for (place, claim) in plan.places.iter_mut().zip(&chosen.claims) {
             place.saved_claim = chosen.saved_names.get(claim).cloned();
         }
+
         if !chosen.saved_names.is_empty() && selection.paths.is_empty() {
             let saved = source.objects_of(request.namespace.as_deref().unwrap_or_default())?;
             let pods = api.list_in::<Pod>(request.scope().unwrap_or_default()).wait()?;
@@ -400,7 +431,8 @@ impl<'a> Prepared<'a> {
         Ok(Some(Prepared { plan, targets, chosen, purpose, selection, values, holders }))
     }
 
-    /// Ends a rollback that is not carried out, because it has nothing to do or is a dry run.
+    /// Ends a restore that is not carried out, because it has nothing to do or is a dry run. It only gives the advice
+    /// on Secrets and ConfigMaps that differ from the backup.
     pub fn skip(&self, restore: &Restore<'_>) {
         restore.advise_on_values(&self.values);
     }
@@ -421,6 +453,7 @@ impl<'a> Prepared<'a> {
             restore.lock.check()?;
             let mut work = work(restore, chosen, &targets, selection, stop, purpose);
             work.job.values = values.in_journal();
+
             let while_stopped = || {
                 // The executor does not count a job that stops no pods as a change.
                 restore.begin_changes()?;
@@ -443,7 +476,8 @@ impl<'a> Prepared<'a> {
     }
 }
 
-/// Runs `work` in the restore's entry of the journal, unless the rollback is a part of another command.
+/// Runs `work` within a journal entry for the `targets`. If the restore is a part of another command, `work` runs
+/// without an entry of its own.
 fn in_own_entry(
     restore: &Restore<'_>,
     targets: &[Target<'_>],
@@ -457,6 +491,7 @@ fn in_own_entry(
     restore.in_entry(restore.extent_of_roots(targets.iter().map(|target| &target.root), has_work)?, work)
 }
 
+/// Builds the executor's job that writes the `targets`, with the kind and the command that fit the `purpose`.
 fn work<'a>(
     restore: &Restore<'_>,
     chosen: &ChosenFiles,
@@ -466,7 +501,7 @@ fn work<'a>(
     purpose: Purpose<'a>,
 ) -> Work<'a> {
     let mut work = in_place::work(restore, targets, selection, stop);
-    // The targets of the claims come first.
+    // The claims come first among the targets, in the order of `chosen.claims`.
     for (place, claim) in work.job.places.iter_mut().zip(&chosen.claims) {
         let label = format!("{}/{claim}", restore.request.scope().unwrap_or_default());
         place.static_claim = place.claim.is_none().then_some(label);
@@ -493,7 +528,10 @@ fn work<'a>(
     work
 }
 
-/// The way back also removes what the restore has added within the selected directories.
+/// Decides which files within the `targets` are restored, and whether extra files are deleted.
+///
+/// A restore deletes extra files only without `--path`. The undo of a job selects the job's paths, and also deletes the
+/// files that the job has added within the selected directories.
 fn selection(chosen: &ChosenFiles, purpose: Purpose<'_>, targets: &[Target<'_>]) -> Result<Selection> {
     let Purpose::WayBack(job) = purpose else {
         return Ok(Selection { paths: chosen.paths.clone(), remove_extra: chosen.paths.is_empty() });
@@ -516,7 +554,8 @@ fn selection(chosen: &ChosenFiles, purpose: Purpose<'_>, targets: &[Target<'_>])
     Ok(Selection { paths, remove_extra: true })
 }
 
-/// Decides about the Secrets and ConfigMaps that may not match the earlier files.
+/// Compares the namespace's Secrets and ConfigMaps with the backup, because they may not match the restored files, and
+/// plans which of them get their saved values. `files` lists further claims and host paths that get saved files.
 fn changed_values(
     restore: &Restore<'_>,
     chosen: &ChosenFiles,
@@ -539,7 +578,9 @@ fn changed_values(
     Ok(compare_values(&saved, &live, &files, &chosen.own_secrets, remedy))
 }
 
-/// Only the `own_secrets` can return with the files, because the others may belong to other applications.
+/// Compares the `saved` Secrets and ConfigMaps with the `live` ones. Only the `own_secrets` can get their saved values
+/// together with the `files`, because the other objects may belong to other applications. `remedy` builds the command
+/// that restores an object that stays different.
 fn compare_values(
     saved: &[Value],
     live: &Live,
@@ -557,7 +598,8 @@ fn compare_values(
     values
 }
 
-/// Fails if the selection would let pods start on what another restore has left half written.
+/// Whether an interrupted job has left the volume or host path `root` unfinished. Fails if the `selection` covers only
+/// some paths, and would let pods start on files that another restore has left half written.
 fn is_unfinished(
     api: &Connection,
     journal: &Journal,
@@ -580,7 +622,8 @@ fn is_unfinished(
     Ok(is_unfinished)
 }
 
-/// The saved files, each with the place where the application has them now.
+/// Finds the saved files of each `chosen` claim and bind mount, and the volume or host path where the application has
+/// those files now. The claims come first in the result.
 fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>) -> Result<Vec<Target<'a>>> {
     let Restore { api, source, request, .. } = *restore;
     let scope = request.scope().unwrap_or_default();
@@ -646,6 +689,7 @@ fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>
              pods, and name the new one with --to-dir",
             host.path
         );
+
         let root = if let [only] = present[..] { only.clone() } else { Root::Host(host.clone()) };
         targets.push(Target { files, root, occupant: None });
     }
@@ -678,6 +722,8 @@ pub fn has_selected_files(source: &Source<'_>, request: &Request, chosen: &Chose
     Ok(true)
 }
 
+/// Finds the saved files of `claim` in the request's namespace. The backup may have them as a volume or as a host path.
+/// Fails if the backup lacks them.
 fn files_of_claim<'a>(source: &'a Source<'a>, request: &Request, claim: &str) -> Result<Files<'a>> {
     let scope = request.namespace.as_deref().unwrap_or_default();
     let objects = source.objects_of(scope)?;
@@ -718,11 +764,13 @@ fn files_of_claim<'a>(source: &'a Source<'a>, request: &Request, claim: &str) ->
     })
 }
 
+/// The command that lists the contents of this backup.
 fn list_command(source: &Source<'_>) -> String {
     advice::isopod(command!("backup list", source.backup.name))
 }
 
-/// The absolute path of a bind mount that is `written` as in the project's Compose file, such as `./html`.
+/// The absolute path of a bind mount that is `written` as in the project's Compose file, such as `./html`. `None` if
+/// `written` has the form `NODE:PATH`.
 fn in_project(project: &Project, written: &str) -> Option<String> {
     let mut path = project.directory().to_owned();
     for part in Path::new(written).components() {
@@ -734,7 +782,8 @@ fn in_project(project: &Project, written: &str) -> Option<String> {
     (!written.contains(":/")).then(|| normalized(&path.to_string_lossy()))
 }
 
-/// `written` is `PATH` or `NODE:PATH`. A relative path begins at the namespace's Compose project.
+/// Finds the saved host path that a `--bind-mount` names, and returns it with its files. `written` is `PATH` or
+/// `NODE:PATH`. A relative path begins at the directory of the namespace's Compose project.
 fn files_of_mount<'a>(
     source: &'a Source<'a>,
     request: &Request,
@@ -748,7 +797,7 @@ fn files_of_mount<'a>(
     let project = Namespace::among(&objects)?.iter().find_map(|stored| Project::of(&stored.metadata));
     let written = project.and_then(|project| in_project(&project, &written)).unwrap_or(written);
 
-    // An administrator's directory may get what the namespace may not.
+    // With `--to-dir`, an administrator may extract files that the namespace itself is not allowed to get.
     if chosen.to_dir.is_none() {
         contents.narrow(scope, &objects, request)?;
         ensure!(

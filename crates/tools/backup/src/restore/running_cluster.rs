@@ -1,5 +1,5 @@
-//! What surrounds every restore into a running cluster: the choice of its backup, the check of the applications, and
-//! the lock. Each function here calls the next.
+//! The steps that surround every restore into a running cluster: the choice of the backup, the health check of the
+//! applications, and the lock. [`with_chosen_backup`] calls [`with_health_check`], which calls [`with_lock`].
 
 use std::cell::RefCell;
 
@@ -22,10 +22,11 @@ use crate::config::Config;
 use crate::lineage::Lineage;
 use crate::status::Status;
 
-/// How many plans a restore makes before it gives way to commands that keep changing the same files.
+/// The most plans that one restore makes while other commands keep changing the same files. Then the restore fails.
 const PLANS_MAX: usize = 5;
 
-/// Chooses the backup for a restore that names no application.
+/// Chooses and opens the backup for a restore that names no application. Then runs `act`, the restore itself, through
+/// [`with_health_check`].
 pub fn with_chosen_backup(
     config: &Config,
     connect: impl FnOnce() -> Result<Connection>,
@@ -37,6 +38,7 @@ pub fn with_chosen_backup(
         let own_cluster = Lineage::load(&api)?;
         let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
         let source = latest::open(restic, catalog, Some(&own_cluster), request, has_all)?;
+
         let backup = source.backup;
         ensure!(
             request.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
@@ -50,7 +52,8 @@ pub fn with_chosen_backup(
     })
 }
 
-/// Ends a restore through the check of the applications. The one that is `required` must answer, even if no pod stops.
+/// Runs `act`, the restore itself, through [`with_lock`], and afterwards checks that the applications answer. The
+/// application named `required` must answer even if the restore has stopped none of its pods.
 pub fn with_health_check(
     config: &Config,
     api: &Connection,
@@ -69,14 +72,15 @@ pub fn with_health_check(
         if let Some((namespace, name)) = request.scope().zip(required) {
             check.require(namespace, name);
         }
-        with_lock(config, api, check, source, request, |restore| in_turn(restore, extent, &act))
+        with_lock(config, api, check, source, request, |restore| retry_outdated_plans(restore, extent, &act))
     });
 
     versions.report(api, request);
     outcome
 }
 
-/// The part of the cluster that the request names. The plan may find more.
+/// The part of the cluster that the request names, in which the restore waits for other commands to end. The plan may
+/// turn out to change more.
 fn requested_extent(request: &Request) -> Extent {
     let Some(namespace) = request.scope() else { return Extent::cluster() };
     let Subject::Files(files) = &request.subject else {
@@ -90,8 +94,13 @@ fn requested_extent(request: &Request) -> Extent {
     }
 }
 
-/// With `--yes`, the user has agreed to any plan, so one that another command has outdated is made again.
-fn in_turn(restore: &Restore<'_>, extent: &Extent, act: impl Fn(&Restore<'_>) -> Result<()>) -> Result<()> {
+/// Runs `act`, and runs it again if another command has outdated its plan meanwhile, up to [`PLANS_MAX`] times in all.
+/// It repeats only with `--yes`, where the user has agreed to any plan, and not with JSON output.
+fn retry_outdated_plans(
+    restore: &Restore<'_>,
+    extent: &Extent,
+    act: impl Fn(&Restore<'_>) -> Result<()>,
+) -> Result<()> {
     let consent = restore.request.consent;
     for _ in 1..PLANS_MAX {
         match act(restore) {
@@ -106,7 +115,8 @@ fn in_turn(restore: &Restore<'_>, extent: &Extent, act: impl Fn(&Restore<'_>) ->
     act(restore)
 }
 
-/// Runs `act` with a reserved lock, after cleaning up what interrupted commands have left.
+/// Runs `act`, the restore itself, after cleaning up what interrupted commands have left. The lock is only reserved
+/// here: `act` takes it once the plan is approved. Ends by telling the user what is left to do.
 pub fn with_lock(
     config: &Config,
     api: &Connection,
@@ -133,6 +143,7 @@ pub fn with_lock(
         }
         executor::clean_up(api, &lock)?;
     }
+
     if request.is_copy() {
         source.add_paths_as_volumes();
     }

@@ -12,7 +12,7 @@ use crate::catalog::{Backup, LATEST};
 use crate::config::Config;
 use crate::lineage::Lineage;
 
-/// The applications that saved objects form.
+/// Groups saved `objects` into the applications that they form.
 pub fn derive(objects: &[Value]) -> Listing {
     application::derive(&application::Objects::from_values(objects))
 }
@@ -22,8 +22,9 @@ pub fn is_absence(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(FindError::NotFound(_)))
 }
 
-/// The application as the requested backup has it, or for [`LATEST`] as the newest backup that has it. `absence` is the
-/// error of the search in the cluster.
+/// Finds the application `name` in the requested backup, or for [`LATEST`] in the newest backup that has it.
+///
+/// `absence` is the error from the search in the live cluster. It is returned unchanged unless it means "not found".
 pub fn find(
     config: &Config,
     api: &Connection,

@@ -1,4 +1,5 @@
-//! The one sequence that carries out a [`Plan`]: for a namespace or its copy, for lost volumes, and for a whole cluster.
+//! The one sequence of steps that carries out a [`Plan`]: for a namespace or its copy, for lost volumes, and for a
+//! whole cluster.
 //!
 //! Every step can be repeated, so the same command continues a restore that was interrupted anywhere.
 
@@ -14,32 +15,34 @@ use super::plan::Plan;
 use super::source::Restore;
 use super::{execute, hooks, images, mending, mounted};
 
-/// What a kind of restore brings back besides host paths, values and the volumes of existing claims.
+/// The result of the preparation that is specific to one kind of restore: the objects that are still to be created, and
+/// the objects and volumes that are restored already. Host paths, values and the volumes of existing claims are not
+/// part of it, because [`run`] restores those for every kind.
 #[derive(Default)]
 pub struct Arrivals<'a> {
-    /// The objects to create, unless they exist, once all volumes on nodes have their files.
+    /// The objects to create, unless they exist, once all local volumes have their files.
     pub objects: Vec<Value>,
     /// How many objects have been created already.
     pub created: usize,
     /// The volumes that have got the backup's files already.
     pub volumes: Vec<Volume>,
-    /// The volumes among them whose claims had been created again, and had other files.
+    /// The part of `volumes` whose claims had been created again since the backup, and had other files.
     pub refilled: Vec<Volume>,
-    /// The saved pods that return, whose hooks are due even if they have no claims.
+    /// The saved pods that the restore recreates. Their hooks run even if the pods have no claims.
     pub pods: Vec<&'a Pod>,
 }
 
 /// How many objects a restore has changed.
 pub struct Counts {
     pub created: usize,
-    /// The Secrets and ConfigMaps that have got other values.
+    /// The number of Secrets and ConfigMaps that have got other values.
     pub replaced: usize,
 }
 
 /// Carries out a plan that the user has approved, as one entry of the journal.
 ///
-/// `pods` are the saved ones. `prepare` gets the live pods from before the restore, and makes the changes that only its
-/// kind of restore has.
+/// `pods` are the pods in the backup. `prepare` is called with the live pods from before the restore, and makes the
+/// changes that are specific to the caller's kind of restore.
 pub fn run<'a>(
     restore: &Restore<'_>,
     cluster: &str,
@@ -61,7 +64,8 @@ pub fn run<'a>(
         before.recreated = refilled;
         restored.extend(mending::run(restore, plan, pods)?);
 
-        // A whole cluster has its objects already. These are only the pods of lost nodes, which `--partial` can spare.
+        // A whole cluster has its objects already. Its `objects` are only the pods of lost nodes, and `--partial` can
+        // do without those.
         let recreated = match rebind::recreate(api, objects) {
             outcome if request.is_whole_cluster() => request.tolerate(outcome).map(Option::unwrap_or_default),
             outcome => outcome,
@@ -81,8 +85,9 @@ pub fn run<'a>(
     })
 }
 
-/// Only its mount shows whether a CSI or NFS volume gets the saved files, so its Secrets need a plan of their own.
-/// Returns how many have got other values.
+/// Plans and restores the values of the Secrets that go with the CSI and NFS volumes among `written`. They need a
+/// separate plan, because only a mount shows whether such a volume gets the saved files. Returns how many objects have
+/// got other values.
 fn restore_values_of_mounts(
     restore: &Restore<'_>,
     cluster: &str,

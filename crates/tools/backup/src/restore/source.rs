@@ -34,34 +34,42 @@ use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedPath, SavedVolume};
 use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 
-/// On a PersistentVolume: the backup and the volume that it was made from.
+/// The annotation on a restored PersistentVolume that names the backup and the saved volume that it was made from, as
+/// `BACKUP/VOLUME`.
 pub const RESTORED_FROM: &str = "isopod.io/restored-from";
 
+/// The backup that is being restored, opened for reading. It also collects the results that the restore reports at its
+/// end.
 pub struct Source<'a> {
     pub restic: &'a Restic,
     pub catalog: &'a Catalog,
     pub backup: &'a Backup,
     pub index: Index,
+    /// The saved volumes. A volume that this backup missed comes from an earlier backup.
     pub copies: Vec<VolumeCopy<'a>>,
+    /// The saved host paths. A path that this backup missed comes from an earlier backup.
     pub paths: Vec<PathCopy<'a>>,
-    /// How many damaged files `--partial` has left out of new volumes.
+    /// How many damaged files the restore has left out so far, as `--partial` allows.
     pub damaged: Cell<u64>,
     /// The Secrets and ConfigMaps that have got other values so far.
     pub replaced_values: RefCell<Vec<ReplacedValues>>,
-    /// A sentence for each Secret or ConfigMap whose values were replaced.
-    pub ways_back: RefCell<Vec<String>>,
-    /// A sentence for each hook that had to succeed. No other pod waits because of it.
+    /// The advice that is printed at the end of the restore: how to undo each replacement of a Secret's or ConfigMap's
+    /// values, and what the user must do so that the restored values last.
+    pub closing_advice: RefCell<Vec<String>>,
+    /// A sentence for each hook that had to succeed, but failed or was skipped. These hooks fail the command only at
+    /// its end, so that no other pod waits because of them.
     pub failed_hooks: RefCell<Vec<String>>,
-    /// The workloads that have been left stopped.
+    /// The workloads that the restore has left stopped, because their older image could damage newer files.
     pub stopped: RefCell<Vec<Stopped>>,
-    /// Whether a CSI or NFS volume has got files. A plan cannot know that.
+    /// True once the restore has written files to a CSI or NFS volume. A plan cannot know that in advance.
     pub has_written_mounts: Cell<bool>,
-    /// A sentence for each such volume that has not got the files that it needs.
+    /// An error message for each CSI or NFS volume that has not got the files that it needs.
     pub unwritten_mounts: RefCell<Vec<String>>,
-    /// The server's come first.
+    /// The nodes' saved image archives, each with the backup that contains it. The server's archive comes first.
     pub images: Vec<(&'a Backup, SavedImages)>,
+    /// The cached result of [`Source::workloads`].
     workloads: OnceCell<Vec<Workload>>,
-    /// The result of [`Source::objects_of`], with its namespace.
+    /// The cached first result of [`Source::objects_of`]: the namespace's name, and its saved objects.
     namespace: OnceCell<(String, Vec<Value>)>,
 }
 
@@ -69,8 +77,10 @@ pub struct Source<'a> {
 pub struct VolumeCopy<'a> {
     pub backup: &'a Backup,
     pub saved: SavedVolume,
-    /// Whether it stands in for a volume that the chosen backup lacks. See [`Source::add_origins`].
+    /// True if the chosen backup lacks this volume, and these are the files from which an earlier restore made the
+    /// volume. See [`Source::add_origins`].
     pub is_origin: bool,
+    /// True once [`Source::verify`] has read the files.
     is_verified: Cell<bool>,
 }
 
@@ -84,7 +94,8 @@ impl VolumeCopy<'_> {
 pub struct PathCopy<'a> {
     pub backup: &'a Backup,
     pub saved: SavedPath,
-    /// What distinguishes the saved directory from another in its place.
+    /// The identity of the saved directory, which distinguishes it from another directory at the same path. `None` if
+    /// the backup has not recorded it.
     pub identity: Option<String>,
 }
 
@@ -95,6 +106,7 @@ impl PathCopy<'_> {
 }
 
 impl<'a> Source<'a> {
+    /// Reads `backup`, announces it to the user, and checks that the request's flags fit it.
     pub fn open(
         restic: &'a Restic,
         catalog: &'a Catalog,
@@ -104,8 +116,8 @@ impl<'a> Source<'a> {
         Source::read(restic, catalog, backup)?.announce(request)
     }
 
-    /// For each volume that the backup missed, takes the newest earlier copy: after a node has died, every backup misses
-    /// exactly the volumes that are needed.
+    /// Reads the index of `backup`. For each volume, host path or image archive that the backup missed, it takes the
+    /// newest earlier copy: after a node has died, every backup misses exactly the volumes that are needed.
     pub fn read(restic: &'a Restic, catalog: &'a Catalog, backup: &'a Backup) -> Result<Source<'a>> {
         let index = backup.index(restic)?;
         let copy =
@@ -129,6 +141,7 @@ impl<'a> Source<'a> {
                 }
             }
         }
+
         let missed = index.missing.clone();
         let images = newest_images(restic, catalog, backup, &index)?;
         let paths = newest_paths(restic, catalog, backup, &index)?;
@@ -142,7 +155,7 @@ impl<'a> Source<'a> {
             paths,
             damaged: Cell::new(0),
             replaced_values: RefCell::default(),
-            ways_back: RefCell::default(),
+            closing_advice: RefCell::default(),
             failed_hooks: RefCell::default(),
             stopped: RefCell::default(),
             has_written_mounts: Cell::new(false),
@@ -155,7 +168,7 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    /// Says that this is the backup to restore. Fails if the flags do not fit it.
+    /// Tells the user that this backup is being restored. Fails if the request's flags do not fit the backup.
     pub fn announce(self, request: &Request) -> Result<Source<'a>> {
         let Source { backup, index, copies, paths, .. } = &self;
         if let Some((namespace, name)) = backup.application.as_deref().and_then(|label| label.split_once('/'))
@@ -194,7 +207,8 @@ impl<'a> Source<'a> {
         Ok(self)
     }
 
-    /// A volume that a restore made, and that has no copy of its own, gets the copy that it was made from.
+    /// Adds a fallback copy for each of the `volumes` that an earlier restore made, and that this backup has no copy
+    /// of. The fallback is the saved volume from which that restore made the volume, as [`RESTORED_FROM`] names it.
     pub fn add_origins(&mut self, catalog: &'a Catalog, volumes: Vec<Volume>) -> Result<()> {
         for volume in volumes {
             let origin = volume.annotation(RESTORED_FROM).and_then(|origin| origin.split_once('/'));
@@ -221,9 +235,10 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Ends the restore, whatever its outcome, with what is left for the user to do.
+    /// Prints what is left for the user to do, whatever the restore's `outcome`, and returns that outcome. Turns a
+    /// success into an error if a required hook has failed or a workload was left stopped.
     pub fn conclude(&self, outcome: Result<()>) -> Result<()> {
-        self.ways_back.borrow().iter().for_each(|line| say!("{line}"));
+        self.closing_advice.borrow().iter().for_each(|line| say!("{line}"));
 
         let stopped = self.stopped.borrow();
         stopped.iter().for_each(|Stopped { reason, advice, .. }| say!("not started: {reason}. {advice}"));
@@ -245,10 +260,12 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
+    /// The saved files of the PersistentVolume named `volume`. `None` if there is no copy of it.
     pub fn copy_of(&self, volume: &str) -> Option<&VolumeCopy<'a>> {
         self.copies.iter().find(|copy| copy.saved.volume.name() == volume)
     }
 
+    /// The saved files of the host path. Fails if there is no copy of it.
     pub fn copy_at(&self, host: &HostPath) -> Result<&PathCopy<'a>> {
         self.paths
             .iter()
@@ -256,11 +273,12 @@ impl<'a> Source<'a> {
             .with_context(|| format!("the backup lacks {host}"))
     }
 
+    /// Reads the backup's Kubernetes objects for which `wanted` is true.
     pub fn objects(&self, wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
         read_objects(self.restic, self.backup, wanted)
     }
 
-    /// The newest other backup that has this namespace.
+    /// The newest other backup of a whole cluster that has the namespace `scope`. Unreadable backups are skipped.
     pub fn other_with(&self, scope: &str) -> Option<&'a Backup> {
         let is_wanted =
             |object: &Value| object::kind(object) == ("", "Namespace") && object::name(object) == scope;
@@ -270,7 +288,7 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// The stored Namespace, and the objects in it.
+    /// The saved objects in the namespace `scope`, and the Namespace object itself.
     pub fn objects_of(&self, scope: &str) -> Result<Vec<Value>> {
         if let Some((_, objects)) = self.namespace.get().filter(|(known, _)| known == scope) {
             return Ok(objects.clone());
@@ -284,7 +302,7 @@ impl<'a> Source<'a> {
         Ok(objects)
     }
 
-    /// The stored pods, and the objects that make pods.
+    /// The saved pods, and the saved objects that have a pod template.
     pub fn workloads(&self) -> Result<&[Workload]> {
         if let Some(workloads) = self.workloads.get() {
             return Ok(workloads);
@@ -293,7 +311,8 @@ impl<'a> Source<'a> {
         Ok(self.workloads.get_or_init(|| workloads).as_slice())
     }
 
-    /// Lets the copy of a namespace have each saved directory of a host as a volume, named after the path's key.
+    /// Adds each saved host directory to `copies` as a volume that is named after the path's key. The copy of a
+    /// namespace (`--into`) gets these volumes instead of the original's host paths.
     pub fn add_paths_as_volumes(&mut self) {
         for PathCopy { backup, saved, .. } in
             self.paths.iter().filter(|copy| !copy.saved.content.is_single_file)
@@ -304,6 +323,7 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// The saved pods of all namespaces.
     pub fn pods(&self) -> Result<Vec<Pod>> {
         Ok(self
             .workloads()?
@@ -313,7 +333,8 @@ impl<'a> Source<'a> {
             .collect())
     }
 
-    /// Reads a copy once, unless the restore would go on without it anyway.
+    /// Reads the files of a saved volume, and fails if any is damaged. Each volume is read only once. With `--partial`
+    /// nothing is read, because the restore would go on anyway.
     pub fn verify(&self, copy: &VolumeCopy<'_>, request: &Request) -> Result<()> {
         if !request.partial && !copy.is_verified.replace(true) {
             let files = copy.files(self.restic);
@@ -324,19 +345,20 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Opens the repository for `work`, during which no backup is deleted.
+/// Opens the backup repository, and calls `work` with its catalog of backups. No backup is deleted while `work` runs.
 pub fn with_catalog<T>(config: &Config, work: impl FnOnce(&Restic, &Catalog) -> Result<T>) -> Result<T> {
     let restic = Restic::new(config)?;
     let _reading = RepositoryUse::read(config)?;
     work(&restic, &Catalog::read(&restic)?)
 }
 
+/// Reads the Kubernetes objects in `backup` for which `wanted` is true.
 pub fn read_objects(restic: &Restic, backup: &Backup, wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
     let objects = cluster_archive::read_objects(restic.read(backup.snapshot(CLUSTER_FILE)?)?, wanted);
     objects.with_context(|| format!("cannot read the objects of backup {}", backup.name))
 }
 
-/// The backup's host paths, and for each that it missed, the newest earlier copy.
+/// Lists the backup's host paths. For each path that the backup missed, it adds the copy in the newest earlier backup.
 fn newest_paths<'a>(
     restic: &Restic,
     catalog: &'a Catalog,
@@ -366,7 +388,8 @@ fn newest_paths<'a>(
     Ok(paths)
 }
 
-/// The backup's images, and for each node that it missed, those of the newest earlier backup.
+/// Lists the backup's image archives, each with the backup that contains it. For each node whose images the backup
+/// missed, it adds the archive in the newest earlier backup.
 fn newest_images<'a>(
     restic: &Restic,
     catalog: &'a Catalog,
@@ -392,21 +415,22 @@ fn newest_images<'a>(
     Ok(images)
 }
 
-/// A restore into a running cluster.
+/// The context of a restore into a running cluster, which every step of the restore gets.
 pub struct Restore<'a> {
     pub config: &'a Config,
     pub api: &'a Connection,
     pub lock: &'a Lock,
-    /// The journal's entry, during [`Restore::in_entry`].
+    /// The restore's open journal entry during [`Restore::in_entry`]. `None` while no entry is open.
     pub entry: &'a RefCell<Option<Entry>>,
+    /// The health check that waits for the applications to answer at the end of the restore.
     pub check: &'a Check,
     pub source: &'a Source<'a>,
     pub request: &'a Request,
 }
 
 impl Restore<'_> {
-    /// Lets the check know how the workloads among these saved objects were doing at the time of the backup.
-    pub fn recall<'v>(&self, saved: impl IntoIterator<Item = &'v Value>) {
+    /// Tells the health check whether each workload among the `saved` objects was ready at the time of the backup.
+    pub fn recall_readiness<'v>(&self, saved: impl IntoIterator<Item = &'v Value>) {
         for mut workload in saved.into_iter().filter_map(|object| application::Workload::decode(object).ok())
         {
             if let Some(copy) = &self.request.into {
@@ -416,7 +440,8 @@ impl Restore<'_> {
         }
     }
 
-    /// Lets the check wait for the custom resources among these saved objects that were ready.
+    /// Makes the health check wait for the custom resources among the `saved` objects that were ready at the time of
+    /// the backup.
     pub fn require_resources(&self, saved: &[Value]) {
         let mut resources = ReadyResource::among(saved);
         if let Some(copy) = &self.request.into {
@@ -425,16 +450,18 @@ impl Restore<'_> {
         self.check.require_resources(resources);
     }
 
-    /// Replaces the values of Secrets and ConfigMaps, and prepares the advice on the ones that differ and stay.
+    /// Replaces the values of Secrets and ConfigMaps as planned in `values`, and records that for an undo. Also
+    /// prepares the advice on objects that differ from the backup and stay as they are.
     pub fn write_values(&self, values: &Values) -> Result<()> {
         values.write(self.api).wait()?;
         self.source.replaced_values.borrow_mut().extend(values.in_journal());
-        self.source.ways_back.borrow_mut().extend(values.ways_back());
+        self.source.closing_advice.borrow_mut().extend(values.ways_back());
         self.advise_on_values(values);
         Ok(())
     }
 
-    /// A database's files work only with the password that they were saved with.
+    /// Gives the health check advice for the user: the command that restores the Secrets and ConfigMaps that still
+    /// differ from the backup. A database's files work only with the password that they were saved with.
     pub fn advise_on_values(&self, values: &Values) {
         let differing: Vec<_> = values.differing.iter().map(|(id, _)| id.to_string()).collect();
         if !differing.is_empty() {
@@ -445,7 +472,8 @@ impl Restore<'_> {
         }
     }
 
-    /// For the plan: a backup that runs now may be meant to save the very files that the restore replaces.
+    /// Returns a warning for the plan if a backup is running now, and otherwise `None`. That backup may be meant to
+    /// save the very files that the restore replaces.
     pub fn backup_warning(&self) -> Option<String> {
         let loss = if self.request.overwrite { ". What --overwrite erases is then in no backup" } else { "" };
         TransferLock::is_in_use(self.api).then(|| {
@@ -453,8 +481,8 @@ impl Restore<'_> {
         })
     }
 
-    /// Unpacks a copy into a directory of a node, and returns `volume` with that place. `None` if it failed with
-    /// `--partial`.
+    /// Writes the saved files of `copy` into the volume directory named `directory` on `node`. Returns `volume` with
+    /// that node and path, or `None` if the write failed and `--partial` tolerates the failure.
     pub fn send(
         &self,
         copy: &VolumeCopy<'_>,
@@ -484,6 +512,7 @@ impl Restore<'_> {
                 copy.backup.began.strftime("%F %R UTC")
             );
         }
+
         if damaged.count > 0 {
             say!(
                 "warning: {volume} lacks {}: {damaged}",
@@ -497,7 +526,8 @@ impl Restore<'_> {
         Ok(Some(volume.placed(node, &placed.path)))
     }
 
-    /// Ends the hold that an abandoned restore may have left on an earlier directory of the same name.
+    /// Lets pods use a volume's new directory. An abandoned restore may have left pods waiting for an earlier directory
+    /// at the same `path`. Does nothing while the journal has an unfinished job for the volume.
     fn release_new_directory(&self, volume: &Volume, node: &Node, path: &Path) -> Result<()> {
         if Journal::load(self.api)?.unfinished(volume.name()).is_some() {
             return Ok(());

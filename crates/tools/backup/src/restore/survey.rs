@@ -24,6 +24,7 @@ use crate::index::Content;
 use crate::inventory::Objects;
 use crate::summary::stray_directories;
 
+/// Summarizes the backup's volumes and host paths for the planner.
 pub fn contents(source: &Source<'_>) -> Contents {
     fn saved<T: Clone>(place: &T, backup: &Backup, content: &Content) -> Saved<T> {
         let bytes =
@@ -61,6 +62,10 @@ pub fn contents(source: &Source<'_>) -> Contents {
     }
 }
 
+/// Gathers the facts about the live cluster that the planner needs, from the API server and from the nodes.
+///
+/// `stored` has the saved objects if a namespace is restored, and is `None` otherwise. The `removed_nodes` are treated
+/// as deleted already.
 pub fn facts(
     restore: &Restore<'_>,
     contents: &Contents,
@@ -72,6 +77,7 @@ pub fn facts(
     live.nodes.retain(|node| !removed_nodes.iter().any(|removed| removed == node.name()));
     let volumes: Vec<Volume> = live.volumes.iter().filter_map(Volume::of).collect();
     let wanted: Vec<&Volume> = volumes.iter().filter(|volume| request.covers(volume.claim().0)).collect();
+
     let mut facts = Facts { own_node: config.node_name.clone(), removed_nodes, ..Facts::default() };
 
     let mut paths = host_paths::expected(contents, &live, stored);
@@ -80,7 +86,7 @@ pub fn facts(
         match ask_for_volumes(api, node, &wanted, &mut facts) {
             Ok(()) => facts.paths.extend(paths.iter().filter_map(|path| {
                 let host = HostPath { node: node.name().to_owned(), path: path.clone() };
-                let found = find(api, &host)
+                let found = host_path_state(api, &host)
                     .inspect_err(|error| terminal::note!("warning: cannot look at {host}: {error:#}"));
                 Some((host, found.ok()?))
             })),
@@ -122,10 +128,13 @@ pub fn facts(
     Ok(Facts { live, ..facts })
 }
 
-pub fn find(api: &Connection, host: &HostPath) -> Result<volume_copy::HostPathState> {
+/// Asks the node of a host path for the path's present state.
+pub fn host_path_state(api: &Connection, host: &HostPath) -> Result<volume_copy::HostPathState> {
     Ok(find_host_path(api.connect(&host.node)?, Path::new(&host.path))?)
 }
 
+/// Asks `node` for its volume directories. Adds the listing to `facts`, and marks as lost each of the node's `volumes`
+/// whose directory is missing. Fails if the node is not ready or does not answer.
 fn ask_for_volumes(api: &Connection, node: &Node, volumes: &[&Volume], facts: &mut Facts) -> Result<()> {
     ensure!(node.is_ready(), "it is not Ready");
     let listing = api.local_volumes(node.name())?;
@@ -144,7 +153,8 @@ fn ask_for_volumes(api: &Connection, node: &Node, volumes: &[&Volume], facts: &m
     Ok(())
 }
 
-/// Whether a directory that no volume uses is that of a lost volume, in a later state than the backup has.
+/// Whether `directory`, which no PersistentVolume uses, belongs to the lost `volume` and has a later state of its files
+/// than the backup.
 fn is_newer(
     restore: &Restore<'_>,
     contents: &Contents,
@@ -156,10 +166,11 @@ fn is_newer(
         return Ok(false);
     }
 
-    // A node that has the lost one's disk.
+    // The directory still has the volume's own name if this node has got the lost node's disk.
     if path.ends_with(volume.directory()) {
         return Ok(true);
     }
+
     let is_own_attempt =
         contents.volume(volume.name()).is_some_and(|saved| path.ends_with(directory_for(volume, saved)));
     let copy = restore.source.copy_of(volume.name()).filter(|_| !is_own_attempt);

@@ -1,4 +1,4 @@
-//! Which images ran at a backup, and whether the restored data meets others.
+//! Records which images ran at the time of a backup, and warns if other images run on the restored data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,15 @@ use recovery::wait::Wait;
 use super::request::{Request, Subject};
 use super::source::Source;
 
-/// A container's namespace, its name, and its image without the digest.
+/// Identifies a container across replicas: its namespace, its name, and its image without the digest.
 pub(super) type Key = (String, String, String);
 
 pub(super) fn key(namespace: &str, container: &str, image: &str) -> Key {
     (namespace.to_owned(), container.to_owned(), without_digest(image).to_owned())
 }
 
-/// The containers of a pod that run an image from a registry, each with its digest.
+/// Lists the containers of a pod that run an image from a registry. Each item is the container's key, the container,
+/// and the digest of the image that it runs.
 pub(super) fn digests_of(pod: &Pod) -> impl Iterator<Item = (Key, &Container, &str)> {
     pod.containers().filter_map(|container| {
         let status = pod.statuses().find(|status| status.name == container.name)?;
@@ -29,14 +30,18 @@ pub(super) fn digests_of(pod: &Pod) -> impl Iterator<Item = (Key, &Container, &s
     })
 }
 
-/// The images that pods ran at a backup.
+/// The image digests that containers ran at the time of a backup.
 pub struct Versions {
+    /// Maps each container to the digests that its replicas ran.
     digests: BTreeMap<Key, BTreeSet<String>>,
+    /// When this value was made, which is before the restore. A pod that was created later counts as started by the
+    /// restore.
     began: Timestamp,
 }
 
 impl Versions {
-    /// Must precede the restore, because only the pods that start later are compared.
+    /// Reads the digests of the saved pods in the requested namespace. Call this before the restore, because
+    /// [`Versions::report`] compares only the pods that are created later.
     pub fn read(source: &Source<'_>, request: &Request) -> Result<Versions> {
         let from = request.namespace.as_deref().filter(|_| !matches!(request.subject, Subject::Values(_)));
         let mut pods =
@@ -44,11 +49,12 @@ impl Versions {
         for pod in &mut pods {
             pod.edit(|pod| pod.metadata.namespace = request.scope().map(str::to_owned));
         }
-        Ok(Versions::of(&pods))
+        Ok(Versions::from_pods(&pods))
     }
 
-    /// Takes all pods of the namespaces that have data, because a site without files may migrate its database.
-    pub fn of(saved: &[Pod]) -> Versions {
+    /// Collects the digests of the `saved` pods in namespaces that have data in claims or host paths. All pods of such
+    /// a namespace count, because a site without files may migrate its database.
+    pub fn from_pods(saved: &[Pod]) -> Versions {
         let has_data = |pod: &&Pod| {
             let mut volumes = pod.volumes().iter();
             !pod.is_node_agent()
@@ -65,17 +71,18 @@ impl Versions {
         Versions { digests, began: Timestamp::now() }
     }
 
-    /// False if the container's replicas ran different images.
+    /// Whether all saved replicas of the container ran the same image. False if no digest is known for the container.
     pub(super) fn is_unanimous(&self, key: &Key) -> bool {
         self.digests.get(key).is_some_and(|all| all.len() == 1)
     }
 
-    /// Whether a saved pod ran the image with this digest in the container.
+    /// Whether a saved pod ran the image with this `digest` in the container that `key` identifies.
     pub(super) fn has(&self, key: &Key, digest: &str) -> bool {
         self.digests.get(key).is_some_and(|all| all.contains(digest))
     }
 
-    /// Warns of the pods that have started on another image, as after an update or under an operator.
+    /// Warns of pods that have started on another image than they ran in the backup, as happens after an update or
+    /// under an operator.
     pub fn report(&self, api: &Connection, request: &Request) {
         let listed = match request.scope() {
             _ if self.digests.is_empty() => return,
@@ -87,7 +94,7 @@ impl Versions {
             Vec::new()
         });
 
-        // A whole cluster returns with its pods, whose containers are new.
+        // A whole cluster is restored with its old Pod objects, but their containers are new.
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
             created.is_some_and(|time| time.0.as_second() >= self.began.as_second())
@@ -102,6 +109,8 @@ impl Versions {
         }
     }
 
+    /// Finds the containers of the `live` pods that run another image than in the backup. Returns pairs of the
+    /// namespace and the backup's image, as `tag@digest`.
     fn replaced_in(&self, live: &[Pod]) -> BTreeSet<(String, String)> {
         let differing = live.iter().flat_map(digests_of).filter_map(|(key, container, digest)| {
             // The runtime may know an image by several digests.
@@ -129,7 +138,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_tag_that_has_moved_since_the_backup_is_named_with_its_earlier_digest() {
-        let versions = Versions::of(&[pod("home", "shop:1", "shop@sha256:a")]);
+        let versions = Versions::from_pods(&[pod("home", "shop:1", "shop@sha256:a")]);
 
         for (namespace, image, id, expected) in [
             ("home", "shop:1", "shop@sha256:a", ""),

@@ -1,4 +1,4 @@
-//! Takes a restore back, for `isopod undo` and `isopod trash restore`.
+//! Undoes a restore, for `isopod undo` and `isopod trash restore`.
 
 use std::time::Duration;
 
@@ -20,19 +20,22 @@ use super::running_cluster::with_lock;
 use super::source::{Source, with_catalog};
 use crate::config::Config;
 
-/// The request to take back a job.
+/// The connection and options with which a job of the journal, such as a restore, is undone.
 pub struct WayBack<'a> {
-    /// `None` unless this is a server whose repository the user can reach.
+    /// The backup configuration, which is needed if the replaced files are in a backup. `None` unless this machine is a
+    /// server whose repository the user can reach.
     pub config: Option<&'a Config>,
     pub api: &'a Connection,
     /// The cluster's name in plans.
     pub cluster: &'a str,
     pub consent: Consent,
+    /// How long to wait for the applications to answer afterwards. `None` means the default.
     pub wait_timeout: Option<Duration>,
 }
 
 impl WayBack<'_> {
-    /// Brings back the files and values that the job has replaced, and checks that the applications answer.
+    /// Undoes `job`: restores the files and values that the job has replaced, and checks that the applications answer.
+    /// An interrupted job that has changed nothing is cancelled instead.
     pub fn run(&self, job: &Job) -> Result<()> {
         Check::around_blocking(self.api, Promise::Recovers, self.wait_timeout, |check| {
             if !self.consent.dry_run {
@@ -48,6 +51,7 @@ impl WayBack<'_> {
         })
     }
 
+    /// Asks the user, and cancels an interrupted `job` that has changed nothing, so that its pods start again.
     fn cancel(&self, check: &Check, job: &Job) -> Result<()> {
         ensure!(
             !jobs::is_running(self.api, job).wait()?,
@@ -63,6 +67,7 @@ impl WayBack<'_> {
         Ok(())
     }
 
+    /// Undoes `job` by restoring `saved`, the backup of the files that the job has replaced.
     fn restore_backup(&self, check: &Check, job: &Job, saved: &ReplacedBackup) -> Result<()> {
         let name = &saved.name;
         let config = self.config.with_context(|| {
@@ -97,6 +102,8 @@ impl WayBack<'_> {
         })
     }
 
+    /// Undoes the `recorded` job with the replaced files that its nodes have kept, and restores the values that the job
+    /// has replaced.
     fn bring_back_from_nodes(&self, check: &Check, recorded: &Job) -> Result<()> {
         let api = self.api;
         ensure!(
@@ -118,6 +125,7 @@ impl WayBack<'_> {
         steps.extend((!job.is_finished()).then(|| "End the interrupted restore, and start its pods.".into()));
         steps.extend(values.steps().iter().map(|(verb, rest)| format!("Also {verb} {rest}.")));
         values.warnings.iter().for_each(|warning| terminal::note!("warning: {warning}"));
+
         let plan = Steps::new("Take the restore back?", steps).with_rule(WithoutTerminal::Refuse);
         if !self.consent.approve(self.cluster, &plan)? {
             return Ok(());
@@ -127,6 +135,7 @@ impl WayBack<'_> {
             bring_back::record_kept_files(api, recorded, job)?;
         }
         values.write(api).wait()?;
+
         if returns.is_empty() {
             let work = Work::new(Kind::WayBack, Vec::new(), Vec::new(), Stop::NoPods);
             let work = Work {
@@ -145,7 +154,8 @@ impl WayBack<'_> {
     }
 }
 
-/// The executor's clean-up passes over a job that a command has continued, or whose places it cannot release.
+/// Fails unless the journal shows the job `id` as cancelled. The executor's clean-up skips a job that another command
+/// has continued, or whose volumes and host paths it cannot release.
 fn require_cancelled(journal: &Journal, id: &str) -> Result<()> {
     ensure!(
         journal.find(id).is_some_and(|job| job.is_cancelled),

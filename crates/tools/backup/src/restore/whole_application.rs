@@ -1,7 +1,8 @@
-//! `isopod backup restore BACKUP APPLICATION`: rolls back the data that an application has, and creates what it lacks.
+//! Implements `isopod backup restore BACKUP APPLICATION`: restores in place the data that an application has, and
+//! creates the objects and files that it lacks.
 //!
-//! The two parts have one plan, one question and one entry in the journal. The rollback comes first, so that no
-//! workload that returns ever starts on newer files. A pod that lacks a claim or a Secret waits for the second part.
+//! The two parts have one plan, one question and one entry in the journal. The in-place restore comes first, so that no
+//! recreated workload ever starts on newer files. A pod that lacks a claim or a Secret waits for the second part.
 
 use std::path::Path;
 
@@ -39,6 +40,8 @@ use crate::config::Config;
 use crate::lineage::Lineage;
 use crate::members::Members;
 
+/// Restores the application `name`, which may have been deleted from the cluster, with its data and its missing
+/// objects.
 pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, name: &str) -> Result<()> {
     let live = read_applications(api)?;
     let wanted = match find_application(&live, request.namespace.as_deref(), name) {
@@ -48,7 +51,7 @@ pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, 
     let files = ChosenFiles { application: Some(wanted.name.clone()), ..ChosenFiles::default() };
     let request = Request { namespace: Some(wanted.namespace.clone()), ..request.with_files(&files) };
     let request = request.with_data_dirs(config)?;
-    let needs = Needs::read(api, &live, &wanted)?;
+    let needs = BackupRequirements::read(api, &live, &wanted)?;
 
     with_catalog(config, |restic, catalog| {
         let own_cluster = Lineage::load(api)?;
@@ -56,7 +59,7 @@ pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, 
             latest::open(restic, catalog, Some(&own_cluster), &request, |source| needs.are_met_by(source))?;
 
         with_health_check(config, api, source, &request, Some(&wanted.name), |restore| {
-            // The commands that this one has waited for may have changed the application.
+            // The commands that this restore has waited for may have changed the application.
             let live = read_applications(api)?;
             let mut request = request.clone();
             let work = Work::read(config, api, restore.source, &live, &wanted, &mut request)?;
@@ -65,18 +68,23 @@ pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, 
     })
 }
 
-/// What a backup must have to be the application's `latest`.
-struct Needs<'a> {
+/// The requirements that a backup must meet to be chosen as `latest` for an application.
+struct BackupRequirements<'a> {
     application: &'a Application,
-    /// The data that it has now. `None` if it is deleted, except perhaps for claims.
+    /// The claims and host paths that the application has now. `None` if the application is deleted, even if it has
+    /// left claims behind.
     data: Option<ApplicationData>,
-    /// The claims that its workloads name, and that do not exist.
+    /// The claims that the application's workloads name, and that do not exist.
     absent_claims: Vec<String>,
 }
 
-impl<'a> Needs<'a> {
-    fn read(api: &Connection, live: &Listing, application: &'a Application) -> Result<Needs<'a>> {
-        let mut needs = Needs { application, data: None, absent_claims: Vec::new() };
+impl<'a> BackupRequirements<'a> {
+    fn read(
+        api: &Connection,
+        live: &Listing,
+        application: &'a Application,
+    ) -> Result<BackupRequirements<'a>> {
+        let mut needs = BackupRequirements { application, data: None, absent_claims: Vec::new() };
         let Some(present) = counterpart(live, application).filter(|present| is_deployed(present)) else {
             return Ok(needs);
         };
@@ -88,9 +96,11 @@ impl<'a> Needs<'a> {
                 .absent_claims
                 .extend(find_claim(api, (&data.namespace, claim))?.is_none().then(|| claim.clone()));
         }
-        Ok(Needs { data: Some(data), ..needs })
+        Ok(BackupRequirements { data: Some(data), ..needs })
     }
 
+    /// Whether the backup has the application's present data and its absent claims. If the application is deleted or
+    /// has no data, the backup must have the application itself.
     fn are_met_by(&self, source: &Source<'_>) -> Result<bool> {
         let data = self.data.as_ref().filter(|data| !data.is_empty());
         if data.is_some_and(|data| !has_data(source, data)) {
@@ -116,25 +126,28 @@ impl<'a> Needs<'a> {
     }
 }
 
-/// Whether the application is more than the claims that its deployer has left behind.
+/// Whether the application has workloads or a Compose project. False if only claims are left of it.
 fn is_deployed(application: &Application) -> bool {
     !application.workloads.is_empty() || application.project.is_some()
 }
 
-/// What a restore has to do for an application.
+/// The work that a restore has to do for an application: the data to restore in place, and the objects and storage to
+/// create.
 struct Work {
-    /// The application as it will be, followed by the others whose data returns with it.
+    /// The application as it will be after the restore, followed by the other applications whose data is restored with
+    /// it.
     members: Vec<Application>,
     objects: SavedObjects,
-    /// The places to roll back.
+    /// The claims and host paths that exist, and are restored in place.
     files: ChosenFiles,
     paths: SavedPaths,
-    /// The storage that comes back with the objects.
+    /// The claims and host paths that are created together with the missing objects.
     share: Share,
 }
 
 impl Work {
-    /// Also lets the `request` write to the application's own host paths.
+    /// Compares the `wanted` application with the backup, and determines the work. Also lets the `request` write to the
+    /// application's own host paths.
     fn read(
         config: &Config,
         api: &Connection,
@@ -144,7 +157,7 @@ impl Work {
         request: &mut Request,
     ) -> Result<Work> {
         let objects = SavedObjects::read(api, source, live, wanted)?;
-        let future = list_with(api, live, &objects)?;
+        let future = list_applications_after_restore(api, live, &objects)?;
         let application = match counterpart(&future, wanted) {
             Some(found) => found,
             None => find_application(&future, Some(&wanted.namespace), &wanted.name)?,
@@ -161,6 +174,7 @@ impl Work {
             own: &own,
             live: &ApplicationData::all(&present),
         };
+
         let mut share = Share { claims: objects.claims_without_files(api)?, ..Share::default() };
         let paths = SavedPaths::read(config, api, source, &storage, &mut share, request)?;
 
@@ -185,6 +199,8 @@ impl Work {
         Ok(Work { members: members.into_iter().cloned().collect(), objects, files, paths, share })
     }
 
+    /// Plans both parts of the restore, asks the user once, and carries them out in one journal entry: first the
+    /// in-place restore, then the creation.
     fn run(&self, restore: &Restore<'_>, cluster: &str) -> Result<()> {
         let creation = self.plan_creation(restore)?;
         let besides = creation.as_ref().map_or_else(Returning::default, |creation| creation.plan.returning());
@@ -200,6 +216,7 @@ impl Work {
             omissions: self.omissions(restore.source.backup),
         };
         let (rolls_back, creates) = (plan.files.is_some_and(|files| !files.is_empty()), plan.creates);
+
         let is_approved = restore.request.consent.approve(cluster, &plan)?;
         if let Some(rollback) = rollback.as_ref().filter(|_| !is_approved || !rolls_back) {
             rollback.skip(restore);
@@ -211,7 +228,8 @@ impl Work {
             self.advise_after_nothing(restore)?;
         }
 
-        // The entry is found again by its subjects, so they leave out the files that only a first attempt has to write.
+        // A repeated command finds the journal entry by its subjects. So the subjects leave out the missing files,
+        // which only a first attempt has to write.
         let roots = rollback.iter().flat_map(|rollback| &rollback.targets).map(|target| &target.root);
         let mut extent = restore
             .extent_of_roots(roots.filter(|root| !self.paths.missing.contains(root.path())), is_approved)?;
@@ -244,7 +262,8 @@ impl Work {
         outcome
     }
 
-    /// `None` if the application lacks neither objects nor volumes.
+    /// Plans the creation of the application's missing objects and storage. Returns `None` if the application lacks no
+    /// objects, volumes or host paths.
     fn plan_creation<'a>(&self, restore: &Restore<'a>) -> Result<Option<Creation<'a>>> {
         let Restore { api, source, request, .. } = *restore;
         let Work { objects, share, .. } = self;
@@ -264,7 +283,7 @@ impl Work {
 
         let chosen = self.objects_to_plan(&saved);
         if !request.consent.dry_run {
-            restore.recall(&objects.returning);
+            restore.recall_readiness(&objects.returning);
             restore.require_resources(&objects.returning);
         }
         let stored = Stored::new(chosen, namespace, &contents, request)?;
@@ -273,7 +292,7 @@ impl Work {
         let mut creation = Creation::plan(restore, &contents, stored, &live)?;
         let plan = &mut creation.plan;
 
-        // A site without files of its own may migrate the database that is rolled back.
+        // A site without files of its own may migrate the restored database, so it needs the backup's image too.
         for workload in Workload::among(&objects.returning)?.iter().filter(|_| self.files.has_places()) {
             let has_files =
                 !needed_claims(&workload.object).is_empty() || !host_mounts(&workload.pod).is_empty();
@@ -283,7 +302,8 @@ impl Work {
         Ok(Some(creation))
     }
 
-    /// The returning objects, and those of the other `saved` ones that the planner needs to know.
+    /// Selects the `saved` objects that the planner gets: the objects to create, and the other objects that it needs to
+    /// know.
     fn objects_to_plan(&self, saved: &[Value]) -> Vec<Value> {
         let Work { members, objects, files, share, .. } = self;
         let is_returning = |id: &Id| objects.returning.iter().any(|object| Id::of(object) == *id);
@@ -301,14 +321,15 @@ impl Work {
             CLAIM => share.claims.contains(name(object)),
             // The saved pods have the hooks.
             POD => pods.contains(&name(object)),
-            // The records that exist show whether the missing ones still fit the release.
+            // The Helm records that exist show whether the missing records still fit the release.
             _ if helm::is_record(object) => has_records && objects.existing.contains(&Id::of(object)),
-            // A rollback, if there is one, decides about the values of all Secrets.
+            // If files are restored in place, that part decides about the values of all Secrets.
             _ => has_values(object) && !files.has_places() && objects.existing.contains(&Id::of(object)),
         };
         saved.iter().filter(is_needed).cloned().collect()
     }
 
+    /// Whether the planned creation has anything to do, or any missing files to report.
     fn has_work(&self, Creation { plan, .. }: &Creation<'_>) -> bool {
         !(self.objects.returning.is_empty()
             && plan.steps().is_empty()
@@ -316,7 +337,7 @@ impl Work {
             && plan.gaps().is_empty())
     }
 
-    /// A sentence about each kind of saved object that stays deleted.
+    /// Returns notes for the user about the saved objects and applications that stay deleted.
     fn omissions(&self, backup: &Backup) -> Vec<String> {
         let Application { namespace, name, .. } = &self.members[0];
         let removed = &self.objects.removed;
@@ -342,12 +363,14 @@ impl Work {
         omissions
     }
 
+    /// The names of the application's claims.
     fn claims(&self) -> Vec<&str> {
         let claims = self.members[0].parts.iter().filter(|part| part.kind == CLAIM.1);
         claims.map(|claim| claim.name.as_str()).collect()
     }
 
-    /// If the application is already as the backup has it, that backup may have been made after the damage.
+    /// Suggests an older backup after a restore that had nothing to do. If the application is already as the backup has
+    /// it, the backup may have been made after the damage.
     fn advise_after_nothing(&self, restore: &Restore<'_>) -> Result<()> {
         let Restore { source, check, .. } = *restore;
         let Application { namespace, name, .. } = &self.members[0];
@@ -399,8 +422,12 @@ impl Work {
     }
 }
 
-/// The applications of all namespaces, as they are once the returning objects exist.
-fn list_with(api: &Connection, live: &Listing, saved: &SavedObjects) -> Result<Listing> {
+/// Lists the applications of all namespaces as they will be once the restore has created the missing `saved` objects.
+fn list_applications_after_restore(
+    api: &Connection,
+    live: &Listing,
+    saved: &SavedObjects,
+) -> Result<Listing> {
     if saved.returning.is_empty() {
         return Ok(live.clone());
     }
@@ -408,7 +435,7 @@ fn list_with(api: &Connection, live: &Listing, saved: &SavedObjects) -> Result<L
     let mut objects = application::Objects::read_thinned(api, None).wait()?;
     saved.returning.iter().for_each(|object| objects.add(object));
 
-    // A project that has lost its settings gets the saved ones.
+    // A Compose project that has lost its settings gets the saved settings, which are on the Namespace.
     let namespace = saved.all.iter().find(|object| kind(object) == NAMESPACE);
     let has_project =
         |name: &str| live.applications.iter().any(|other| other.namespace == name && other.project.is_some());
@@ -419,16 +446,19 @@ fn list_with(api: &Connection, live: &Listing, saved: &SavedObjects) -> Result<L
     Ok(application::derive(&objects))
 }
 
-/// The two parts of the restore, as the user sees them.
+/// The plan for both parts of an application's restore, as the user sees it.
 #[derive(serde::Serialize)]
 struct Plan<'a> {
+    /// The plan for the data that is restored in place. `None` if the application has no such data.
     #[serde(flatten)]
     files: Option<&'a rollback::Plan>,
+    /// The plan for the missing objects and storage. `None` if nothing is missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     creation: Option<Proposal<'a>>,
     /// Whether `creation` has anything to do.
     #[serde(skip)]
     creates: bool,
+    /// Notes about the saved objects and applications that stay deleted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     omissions: Vec<String>,
 }

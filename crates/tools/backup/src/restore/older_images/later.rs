@@ -1,4 +1,4 @@
-//! What is known of the images that have run since a backup: from the cluster's history, and from later backups.
+//! Finds out which images have run since a backup, from the cluster's history and from later backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,30 +17,36 @@ use crate::restore::versions::{Versions, key};
 /// Which images have run on a saved workload's files since its backup.
 #[derive(Debug, PartialEq)]
 pub enum Use {
+    /// The newest known state of the workload has the same images as the backup.
     SameImages,
-    /// With the evidence, as a clause.
+    /// Another image has run. The string is the evidence, as a clause for a message.
     OtherImage(String),
+    /// Nothing is known about the workload since the backup.
     Unknown,
 }
 
+/// One observation about the images that have run since the restored backup.
 pub enum Evidence {
-    /// A workload as it was later. `when` is a phrase such as `when it was deleted`.
+    /// A workload as it was after the restored backup. `when` is a phrase for messages, such as `when it was deleted`.
     Workload { workload: Box<Workload>, when: String },
-    /// The backup that an update has made of the places with these keys. It does not say what the update has installed.
+    /// An update of `application`, known from the `backup` that the update made first. `keys` identifies the volumes
+    /// and host paths in that backup. The backup does not say which images the update has installed.
     Update { backup: String, namespace: String, application: String, keys: BTreeSet<String> },
 }
 
+/// The evidence about the images that have run since the restored backup.
 #[derive(Default)]
-pub struct Later {
-    /// The newest first.
+pub struct LaterImages {
+    /// The observations since the restored backup, the newest first.
     pub evidence: Vec<Evidence>,
-    /// The images of the saved pods.
+    /// The image digests of the pods in the restored backup. `None` if they were not read, for lack of evidence to
+    /// compare them with.
     pub saved: Option<Versions>,
 }
 
-impl Later {
-    /// Reads the backups that the cluster has made since.
-    pub fn read(source: &Source<'_>) -> Result<Later> {
+impl LaterImages {
+    /// Collects evidence from the backups that the cluster has made since the restored backup.
+    pub fn read(source: &Source<'_>) -> Result<LaterImages> {
         let restored = source.backup;
         let later = source.catalog.finished().rev();
         let later =
@@ -67,13 +73,14 @@ impl Later {
         }
 
         if evidence.is_empty() {
-            return Ok(Later::default());
+            return Ok(LaterImages::default());
         }
-        Ok(Later { evidence, saved: Some(Versions::of(&source.pods()?)) })
+        Ok(LaterImages { evidence, saved: Some(Versions::from_pods(&source.pods()?)) })
     }
 
-    /// Adds the last states of the `workloads`, which have been deleted from the running cluster.
-    pub fn with_history(mut self, restore: &Restore<'_>, workloads: &[Workload]) -> Result<Later> {
+    /// Adds evidence from the cluster's history: the last state of each of the `workloads` before it was deleted from
+    /// the running cluster.
+    pub fn with_history(mut self, restore: &Restore<'_>, workloads: &[Workload]) -> Result<LaterImages> {
         let history = history::Client::new(restore.api.kube().clone());
         for workload in workloads.iter().filter(|workload| super::defines_pods(workload)) {
             let Id { group, namespace, name, .. } = Id::of(&workload.object);
@@ -105,7 +112,8 @@ impl Later {
         self.evidence.is_empty()
     }
 
-    /// Judges by the newest evidence about the `saved` workload or its `places`. Pure.
+    /// Decides whether another image has run since the backup, by the newest evidence about the `saved` workload or
+    /// about its `places` (the volumes and host paths that it writes to). It does no I/O.
     pub fn use_of(&self, saved: &Workload, places: &[&Place]) -> Use {
         let id = Id::of(&saved.object);
         for evidence in &self.evidence {
@@ -127,7 +135,8 @@ impl Later {
         Use::Unknown
     }
 
-    /// An image that the `later` state of a workload has in the place of a `saved` one.
+    /// Returns an image that a container has in the `later` state of a workload, and that differs from the container's
+    /// image in the `saved` state. `None` if no image differs, apart from pins to the backup's own digest.
     fn other_image(&self, saved: &Workload, later: &Workload) -> Option<String> {
         let before = images(saved);
         let differs = |(container, image): &(&str, &str)| {
@@ -149,13 +158,14 @@ impl Later {
     }
 }
 
-/// The images of a workload, by the names of its containers.
+/// Maps the name of each container of a workload to the container's image.
 pub fn images(workload: &Workload) -> BTreeMap<&str, &str> {
     let containers = workload.pod.containers();
     containers.filter_map(|container| Some((container.name.as_str(), container.image.as_deref()?))).collect()
 }
 
-/// A later backup that cannot be read may be the reason for restoring an earlier one, and must not prevent that.
+/// Reads the workloads in a later `backup` as evidence. If the backup is unreadable, this warns and returns nothing:
+/// the damage may be the very reason for restoring an earlier backup, and must not prevent that.
 fn workloads_in(source: &Source<'_>, backup: &Backup) -> Vec<Evidence> {
     let objects = read_objects(source.restic, backup, |object| pod_template(object).is_some());
     let workloads = objects.and_then(|objects| Workload::among(&objects)).unwrap_or_else(|error| {

@@ -1,10 +1,10 @@
-//! Keeps a restore from starting an older image on files that a newer one has used.
+//! Keeps a restore from starting an older image on files that a newer image has used.
 //!
-//! A saved workload gets the image of its backup only on the files of that backup: those that the restore writes, or
-//! that are still exactly as they were saved. On any other files, it gets no [pin](super::pins). If another image is
-//! known to have run since, the workload also stays stopped until the user starts it.
+//! A saved workload gets the image of its backup only on the files of that backup: files that the restore writes, or
+//! that are still exactly as they were saved. On any other files, the workload gets no [pin](super::pins). If another
+//! image is known to have run since, the workload also stays stopped until the user starts it.
 //!
-//! `places` finds the state of the files, and `later` what has run on them.
+//! `places` finds the state of the files, and `later` finds the images that have run on them.
 
 mod later;
 mod places;
@@ -24,12 +24,13 @@ use recovery::{rollout, writes};
 use serde_json::Value;
 use terminal::{CommandLine, command};
 
-use self::later::{Later, Use};
+use self::later::{LaterImages, Use};
 use self::places::{Place, State};
 use super::plan::{Contents, Facts, Plan, Stopped};
 use super::source::{Restore, Source};
 
-/// Decides which of the workloads that a namespace gets back have the backup's images, and which stay stopped.
+/// Decides which of the workloads that a namespace's restore creates get the backup's images, and which stay stopped.
+/// Records both in the `plan`, and edits the plan's objects so that the stopped workloads start no pods.
 pub fn settle_namespace(
     restore: &Restore<'_>,
     contents: &Contents,
@@ -41,12 +42,12 @@ pub fn settle_namespace(
 
     let places = places::survey(restore, contents, facts, plan, &workloads);
     let later = match places.iter().any(|(_, state)| *state == State::Changed) {
-        true => Later::read(restore.source)?.with_history(restore, &workloads)?,
-        false => Later::default(),
+        true => LaterImages::read(restore.source)?.with_history(restore, &workloads)?,
+        false => LaterImages::default(),
     };
-    decide(&workloads, &places, &later, &file_restore(restore), plan);
+    decide(&workloads, &places, &later, &restore_command(restore), plan);
 
-    // A pod cannot exist without running.
+    // A bare pod cannot be stopped, so it is not created.
     for Stopped { id, .. } in &plan.stopped {
         plan.created.retain(|created| created != id || id.kind != POD.1);
         plan.objects.retain_mut(|object| Id::of(object) != *id || stop(object));
@@ -54,23 +55,24 @@ pub fn settle_namespace(
     Ok(())
 }
 
-/// Likewise for a whole cluster, whose workloads exist already. [`stop_live`] must follow.
+/// Decides which workloads of a restored whole cluster get the backup's images, and which must be stopped, and records
+/// both in the `plan`. These workloads exist already, so [`stop_live`] must follow.
 pub fn settle_cluster(
     restore: &Restore<'_>,
     contents: &Contents,
     facts: &Facts,
     plan: &mut Plan,
 ) -> Result<()> {
-    let later = Later::read(restore.source)?;
+    let later = LaterImages::read(restore.source)?;
     let mut workloads = restore.source.workloads()?.to_vec();
 
-    // The other namespaces get no pins, and have nothing to stop. Their files need no look.
+    // The other namespaces get no pins, and have nothing to stop, so their files are not compared.
     let mut scopes = places::namespaces_with_written_files(contents, plan);
     scopes.extend(suspects(restore.source, &later)?.iter().map(|(id, _)| id.namespace.clone()));
     workloads.retain(|workload| scopes.contains(workload.pod.namespace()));
 
     let places = places::survey(restore, contents, facts, plan, &workloads);
-    decide(&workloads, &places, &later, &file_restore(restore), plan);
+    decide(&workloads, &places, &later, &restore_command(restore), plan);
 
     // The user may have set another image since an earlier attempt.
     for stopped in std::mem::take(&mut plan.stopped) {
@@ -88,7 +90,7 @@ pub fn settle_cluster(
     Ok(())
 }
 
-/// Stops the live workloads that [`settle_cluster`] has chosen. Returns once no pod of them can start on this node.
+/// Stops the live workloads that [`settle_cluster`] has chosen. Returns once none of their pods can start on this node.
 pub fn stop_live(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     let Restore { api, config, source, .. } = *restore;
     for Workload { object: saved, .. } in source.workloads()? {
@@ -105,7 +107,7 @@ pub fn stop_live(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
         let written =
             writes::update(api, live, "", MANAGER, edit).wait().with_context(|| format!("stop {id}"))?;
 
-        // The field stays its manager's, so that the next deployment has no conflict.
+        // The field keeps its field manager, so that the next deployment has no conflict.
         let release = |live: &mut Value| {
             managers::hand_back(saved, live, MANAGER);
             Ok(())
@@ -122,22 +124,25 @@ pub fn stop_live(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// What a whole cluster's restore knows of later images before its server runs.
+/// The precautions against starting older images on newer files that a whole cluster's restore can determine before its
+/// server runs.
 #[derive(Default)]
 pub struct Outlook {
-    /// The paths of this machine on which pods must wait until [`stop_live`] has run.
+    /// The paths on this machine for which pods must wait until [`stop_live`] has run.
     pub held_paths: Vec<String>,
-    /// Sentences for the plan.
+    /// A sentence for the plan about each workload that may be left stopped.
     pub steps: Vec<String>,
 }
 
+/// Finds, from the backups and this machine's files alone, the workloads that a whole cluster's restore may have to
+/// leave stopped, and the paths that their pods must wait for.
 pub fn look_ahead(source: &Source<'_>, own_node: &str) -> Result<Outlook> {
     let mut outlook = Outlook::default();
     let has_files = |path: &str| {
         Path::new(path).exists() && !volume_copy::host_paths::is_empty(Path::new(path)).unwrap_or(false)
     };
 
-    for (id, places) in suspects(source, &Later::read(source)?)? {
+    for (id, places) in suspects(source, &LaterImages::read(source)?)? {
         let mut step = format!(
             "leave {id} in {} stopped if it keeps its files, because a newer image may have used them",
             id.namespace
@@ -165,8 +170,9 @@ pub fn look_ahead(source: &Source<'_>, own_node: &str) -> Result<Outlook> {
     Ok(outlook)
 }
 
-/// The saved workloads of a whole cluster that stay stopped if their files have changed, each with its places.
-fn suspects(source: &Source<'_>, later: &Later) -> Result<Vec<(Id, Vec<Place>)>> {
+/// Finds the saved workloads for which another image is known to have run since the backup. They stay stopped if their
+/// files have changed. Returns each workload with the volumes and host paths that it writes to.
+fn suspects(source: &Source<'_>, later: &LaterImages) -> Result<Vec<(Id, Vec<Place>)>> {
     if later.is_empty() {
         return Ok(Vec::new());
     }
@@ -182,8 +188,9 @@ fn suspects(source: &Source<'_>, later: &Later) -> Result<Vec<(Id, Vec<Place>)>>
     Ok(found)
 }
 
-/// The beginning of the command that gives places the files of this backup.
-fn file_restore(restore: &Restore<'_>) -> impl Fn(&str) -> CommandLine {
+/// Returns a function that builds, for a namespace, the start of the command that restores files from this backup. The
+/// caller appends `--claim` and `--bind-mount` flags.
+fn restore_command(restore: &Restore<'_>) -> impl Fn(&str) -> CommandLine {
     let Restore { source, request, .. } = *restore;
     move |scope| {
         let into = CommandLine::flags("--into", &request.into);
@@ -197,18 +204,20 @@ fn file_restore(restore: &Restore<'_>) -> impl Fn(&str) -> CommandLine {
     }
 }
 
-/// Sets `on_saved_files` and `stopped` of the plan, and adds warnings. Pure.
+/// Decides for each of the `workloads` whether it starts on the backup's files, and whether it must stay stopped. Sets
+/// `on_saved_files` and `stopped` of the `plan`, and adds warnings. It does no I/O.
 fn decide(
     workloads: &[Workload],
     places: &[(Place, State)],
-    later: &Later,
-    file_restore: &dyn Fn(&str) -> CommandLine,
+    later: &LaterImages,
+    restore_command: &dyn Fn(&str) -> CommandLine,
     plan: &mut Plan,
 ) {
     let in_state = |workload: &Workload, wanted: State| -> Vec<&Place> {
         let own = places.iter().filter(|(place, state)| *state == wanted && place.is_written_by(workload));
         own.map(|(place, _)| place).collect()
     };
+
     let defining = || workloads.iter().filter(|workload| defines_pods(workload));
     let scopes_with = |state: State| -> BTreeSet<&str> {
         let users = defining().filter(|workload| !in_state(workload, state).is_empty());
@@ -221,7 +230,7 @@ fn decide(
         let scope = id.namespace.as_str();
         let changed = in_state(workload, State::Changed);
 
-        // A workload without files of its own may migrate those of a database beside it.
+        // A workload without files of its own may migrate the files of a database in its namespace.
         let has_saved_files = match in_state(workload, State::Saved).is_empty() {
             true => with_saved.contains(scope) && !with_changed.contains(scope),
             false => changed.is_empty(),
@@ -230,6 +239,7 @@ fn decide(
             let revisions = workloads.iter().filter(|other| is_revision_of(other, workload));
             plan.on_saved_files.extend(revisions.chain([workload]).map(|own| Id::of(&own.object)));
         }
+
         if changed.is_empty() || is_idle(&workload.object) {
             continue;
         }
@@ -240,7 +250,7 @@ fn decide(
             Use::SameImages => {}
             Use::OtherImage(why) if can_stay_stopped(&workload.object) => {
                 let flags = places::flags(&changed);
-                let saved_files = advice::isopod(command!(..file_restore(scope), ..flags));
+                let saved_files = advice::isopod(command!(..restore_command(scope), ..flags));
                 let advice = format!(
                     "Deploy the version that ran last, or get the backup's files with: {saved_files}. {}",
                     how_to_start(&workload.object)
@@ -256,18 +266,21 @@ fn decide(
     }
 }
 
-/// Whether the object says which images run, as opposed to a pod or a revision that another workload has made.
+/// Whether the workload itself determines which images run. False for a pod or revision that a built-in workload has
+/// made, and for a pod or Job that has ended.
 fn defines_pods(workload: &Workload) -> bool {
     let is_made = controller(&workload.object).is_some_and(|owner| !is_custom(owner));
     !is_made && !workload.pod.has_ended() && workload.object["status"]["completionTime"].is_null()
 }
 
+/// Whether `other` is controlled by `workload` and is not a pod, as with a Deployment's ReplicaSet.
 fn is_revision_of(other: &Workload, workload: &Workload) -> bool {
     !other.is_pod() && controller(&other.object).is_some_and(|owner| owner["uid"] == workload.uid())
 }
 
-/// The field of a workload's spec that stops its pods, and the value that does so.
-fn switch(object: &Value) -> Option<(&'static str, Value)> {
+/// The field of a workload's spec that stops its pods, and the value that does so, such as `replicas` and 0. `None` if
+/// the kind has no such field.
+fn stop_field(object: &Value) -> Option<(&'static str, Value)> {
     match kind(object) {
         ("apps", "Deployment" | "StatefulSet" | "ReplicaSet") | ("", "ReplicationController") => {
             Some(("replicas", 0.into()))
@@ -277,23 +290,26 @@ fn switch(object: &Value) -> Option<(&'static str, Value)> {
     }
 }
 
-/// An operator would start its workloads again.
+/// Whether the restore can keep this workload or bare pod from running. False if the object has a controller, because
+/// an operator would start its workloads again.
 fn can_stay_stopped(object: &Value) -> bool {
-    controller(object).is_none() && (switch(object).is_some() || kind(object) == POD)
+    controller(object).is_none() && (stop_field(object).is_some() || kind(object) == POD)
 }
 
+/// Whether the workload is already scaled to zero or suspended.
 fn is_idle(object: &Value) -> bool {
-    switch(object).is_some_and(|(field, value)| object["spec"][field] == value)
+    stop_field(object).is_some_and(|(field, value)| object["spec"][field] == value)
 }
 
-/// Returns false if the object cannot be stopped.
+/// Edits the workload so that it is scaled to zero or suspended. Returns false if its kind cannot be stopped.
 fn stop(object: &mut Value) -> bool {
-    switch(object).map(|(field, value)| object["spec"][field] = value).is_some()
+    stop_field(object).map(|(field, value)| object["spec"][field] = value).is_some()
 }
 
+/// A sentence that tells the user how to start the `saved` workload, which the restore has left stopped.
 fn how_to_start(saved: &Value) -> String {
     let id = Id::of(saved);
-    let start = match switch(saved) {
+    let start = match stop_field(saved) {
         Some(("replicas", _)) => {
             let replicas = saved["spec"]["replicas"].as_u64().unwrap_or(1);
             command!("-n", namespace(saved), "scale", id, format!("--replicas={replicas}"))

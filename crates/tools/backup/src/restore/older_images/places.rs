@@ -1,4 +1,5 @@
-//! The saved places of workloads, and whether they have the backup's files once a plan has been carried out.
+//! Finds the saved places (volumes and host paths) of workloads, and whether each place has the backup's files once a
+//! plan has been carried out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,21 +20,23 @@ use crate::restore::source::{RESTORED_FROM, Restore, Source};
 /// A volume or host path of which the backup has a copy.
 #[derive(Clone, Debug, Default)]
 pub struct Place {
-    /// The namespace and name of the claim that leads to it.
+    /// The namespace and name of the claim that leads to this volume or host path. `None` for a host path without a
+    /// claim.
     pub claim: Option<(String, String)>,
     pub is_host_path: bool,
     pub node: String,
-    /// Empty for a CSI or NFS volume.
+    /// The directory or file on the node. Empty for a CSI or NFS volume.
     pub path: String,
-    /// Its name in [`Backup::volumes`](crate::catalog::Backup::volumes).
+    /// The key of this volume or host path in [`Backup::volumes`](crate::catalog::Backup::volumes).
     pub key: String,
 }
 
+/// Which files a volume or host path has once the restore's plan has been carried out.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum State {
-    /// It gets the backup's files, or still has exactly those.
+    /// The volume or host path gets the backup's files, or still has exactly those files.
     Saved,
-    /// It keeps other files, or files that could not be compared.
+    /// The volume or host path keeps files that differ from the backup, or that could not be compared.
     Changed,
 }
 
@@ -59,6 +62,7 @@ impl Place {
         Place { claim, is_host_path: true, node: host.node.clone(), path: host.path.clone(), key: host.key() }
     }
 
+    /// Whether this is a CSI or NFS volume, whose files can be seen only through a mount.
     pub fn is_mounted(&self) -> bool {
         self.path.is_empty()
     }
@@ -70,7 +74,7 @@ impl Place {
         }
     }
 
-    /// Whether the workload's pods mount its claim, or can write to it through a host path.
+    /// Whether the workload's pods mount this place's claim, or can write to the place through a host path.
     pub fn is_written_by(&self, workload: &Workload) -> bool {
         let has_claim = self.claim.as_ref().is_some_and(|(namespace, name)| {
             claims_of(&workload.pod).any(|claim| claim == (namespace, name))
@@ -82,7 +86,7 @@ impl Place {
     }
 }
 
-/// A StatefulSet's claims have names such as `data-db-0`.
+/// Whether `claim` is named after one of the StatefulSet's `volumeClaimTemplates`, such as `data-db-0`.
 fn is_made_from_template(claim: &str, workload: &Workload) -> bool {
     let mut templates = workload.object["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
     templates.any(|template| {
@@ -91,20 +95,20 @@ fn is_made_from_template(claim: &str, workload: &Workload) -> bool {
     })
 }
 
-/// The flags that choose these places for a restore of their files.
+/// The `--claim` and `--bind-mount` flags that select these places for a restore of their files.
 pub fn flags(places: &[&Place]) -> CommandLine {
     let claims = places.iter().filter_map(|place| Some(place.claim.as_ref()?.1.as_str()));
     let paths = places.iter().filter(|place| place.claim.is_none()).map(|place| place.path.as_str());
     terminal::command!(..CommandLine::flags("--claim", claims), ..CommandLine::flags("--bind-mount", paths))
 }
 
-/// All places of the backup, where they were saved.
+/// All volumes and host paths in the backup, with the nodes and paths that they were saved from.
 pub fn all_saved(source: &Source<'_>) -> Vec<Place> {
     let volumes = source.copies.iter().map(|copy| Place::of_volume(&copy.saved.volume));
     volumes.chain(source.paths.iter().map(|copy| Place::of_path(source, &copy.saved.host))).collect()
 }
 
-/// The namespaces to which a whole cluster's plan gives files of the backup.
+/// The namespaces in which a whole cluster's `plan` writes the backup's files to a volume or host path.
 pub fn namespaces_with_written_files(contents: &Contents, plan: &Plan) -> BTreeSet<String> {
     let volumes = plan.lost_volumes.iter().filter(|transfer| transfer.saved().is_some());
     let mut scopes: BTreeSet<String> = volumes.map(|transfer| transfer.volume.claim().0.to_owned()).collect();
@@ -117,8 +121,10 @@ pub fn namespaces_with_written_files(contents: &Contents, plan: &Plan) -> BTreeS
     scopes
 }
 
-/// The states of the places that the `workloads` write to. A place whose pods must wait for its files has none. Nor has
-/// a place that an earlier attempt has filled, because only the restored pods have changed its files.
+/// Returns the volumes and host paths that the `workloads` write to, each with the state of its files after the `plan`.
+///
+/// A place is left out if its pods must go on waiting for its files. It is also left out if an earlier attempt has
+/// filled it, because only the restored pods have changed its files since.
 pub fn survey(
     restore: &Restore<'_>,
     contents: &Contents,
@@ -137,7 +143,7 @@ pub fn survey(
         }
     }
 
-    // By claim, the name of the volume that it has afterwards.
+    // Maps each claim to the name of the volume that the claim has after the restore.
     let claims = facts.live.claims.iter().chain(&plan.claims);
     let mut bound: BTreeMap<_, _> = claims.map(|claim| (claim.key(), claim.volume_name())).collect();
     for claim in &plan.mounted {
@@ -155,6 +161,7 @@ pub fn survey(
     states
 }
 
+/// The inputs from which the [`State`] of each volume and host path is determined.
 struct Survey<'a> {
     restore: &'a Restore<'a>,
     contents: &'a Contents,
@@ -163,6 +170,8 @@ struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
+    /// The state of a `saved` host path after the plan. `None` if the path must not affect which images its workloads
+    /// get.
     fn state_of_path(&self, saved: &Saved<HostPath>) -> Option<State> {
         let Survey { restore, contents, facts, plan } = *self;
         let is_rolled_back =
@@ -174,7 +183,7 @@ impl<'a> Survey<'a> {
             return Some(State::Changed);
         }
 
-        // The path is on another node if its own is lost.
+        // The path is on another node if its own node is lost.
         let kept = || plan.kept.iter().map(|(host, _)| host);
         let host = kept().find(|host| **host == saved.place);
         let host = host.or_else(|| kept().find(|host| host.path == saved.place.path))?;
@@ -192,7 +201,9 @@ impl<'a> Survey<'a> {
         self.judge(&root, copy.files(restore.source.restic).are_unchanged_in(&destination))
     }
 
-    /// Returns the claim's saved volume too. `volume` is the name of the PersistentVolume that the claim has afterwards.
+    /// Returns the saved volume of `claim` (namespace and name), and the state of the claim's files after the plan.
+    /// `volume` is the name of the PersistentVolume that the claim has then. `None` if the claim must not affect which
+    /// images its workloads get.
     fn state_of_claim(&self, claim: (&str, &str), volume: &str) -> Option<(&'a Saved<Volume>, State)> {
         let Survey { restore, contents, facts, plan } = *self;
         if contents.share.iter().flat_map(|share| &share.rolled_back_claims).any(|name| name == claim.1) {
@@ -230,6 +241,7 @@ impl<'a> Survey<'a> {
         if transfer.is_some() || facts.silent.contains_key(live.node()) {
             return Some((saved, State::Changed));
         }
+
         let root = Root::Volume(live.clone());
         let compare = || {
             let copy = restore.source.copy_of(saved.place.name()).context("the backup lacks it")?;
@@ -239,8 +251,11 @@ impl<'a> Survey<'a> {
         Some((saved, self.judge(&root, compare())?))
     }
 
-    /// The state of files that stay. In a whole cluster, unchanged files have none: their pods may be starting already,
-    /// and a pin would then put the older image after the newer one.
+    /// Turns the result of comparing `root`, which keeps its files, with the backup into a state. A failed comparison
+    /// counts as changed.
+    ///
+    /// In a whole cluster's restore, unchanged files give `None`: their pods may be starting already, and a pin would
+    /// then run the older image after the newer image.
     fn judge(&self, root: &Root, is_unchanged: Result<bool>) -> Option<State> {
         match is_unchanged {
             Ok(true) => (!self.restore.request.is_whole_cluster()).then_some(State::Saved),
@@ -252,7 +267,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Whether a CSI or NFS claim is certain to get the backup's files. Only a mount shows what any other volume has.
+    /// Whether a CSI or NFS claim is certain to get the backup's files. For any other such claim, only a mount shows
+    /// which files its volume has.
     fn is_filled(&self, claim: &MountedClaim) -> bool {
         let is_new = self.plan.objects.iter().any(|object| {
             Id::of(object) == Id::new(CLAIM, &claim.namespace, &claim.name)

@@ -37,7 +37,8 @@ fn update_of(namespace: &str, key: &str) -> Evidence {
 }
 
 fn plan_for(workloads: &[Workload], places: &[(Place, State)], evidence: Vec<Evidence>) -> Plan {
-    let later = Later { evidence, saved: Some(Versions::of(&[pod("shop", "site:1", "site@sha256:a")])) };
+    let later =
+        LaterImages { evidence, saved: Some(Versions::from_pods(&[pod("shop", "site:1", "site@sha256:a")])) };
     let created = workloads.iter().map(|workload| Id::of(&workload.object)).collect();
 
     let mut plan = Plan { created, ..Plan::default() };
