@@ -30,7 +30,8 @@ use crate::{Config, data, entry, images};
 
 /// How long to wait for a deletion that is under way. By default, pods have 30 seconds to stop.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
-/// For how long a controller that deploys a reverted object is watched. Argo CD heals within five seconds.
+/// How long to watch whether a deploying controller overwrites an object that the undo has changed. Argo CD heals
+/// within five seconds.
 const DEPLOYER_WATCH: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -65,15 +66,16 @@ pub struct Arguments {
     consent: Consent,
 }
 
-/// What the user sees of a plan. The plan itself holds the values of Secrets.
+/// The parts of a plan that the user is shown for approval. The plan itself cannot be printed, because it holds the
+/// values of Secrets.
 #[derive(serde::Serialize)]
 struct Proposal<'a> {
-    /// Unlike `lines`, these have the full references of images.
+    /// The plan's lines for structured output. Unlike `lines`, they name images by their full references.
     steps: Vec<String>,
     #[serde(skip)]
     lines: Vec<String>,
     losses: &'a [String],
-    /// The command that restores the lost files from a backup, if there are any.
+    /// The command that restores lost files from a backup. `None` if no files are lost, or with `--partial`.
     #[serde(skip)]
     restore: Option<String>,
     #[serde(skip)]
@@ -109,7 +111,7 @@ impl terminal::Plan for Proposal<'_> {
     }
 }
 
-/// The request to take back an application's unfinished update, which only the crate `update` can do.
+/// A request to undo an application's unfinished update. It is passed to the crate `update`, which alone can do that.
 pub struct OfApplication<'a> {
     pub namespace: Option<&'a str>,
     pub name: &'a str,
@@ -120,6 +122,7 @@ pub struct OfApplication<'a> {
 impl Arguments {
     async fn target(&self, kube: &kube::Client, object: &str) -> Result<Target, Error> {
         let namespace = self.namespace.as_deref().unwrap_or(kube.default_namespace());
+
         let target = match (object.split_once('/'), &self.name) {
             (Some(_), _) if self.change.is_some() => {
                 return Err(Error::Refused(
@@ -137,10 +140,12 @@ impl Arguments {
             }
             _ => return Err(Error::Refused("name one object as KIND/NAME, such as namespace/shop".into())),
         };
+
         Ok(Target { to: self.to.or(target.to), values_from: self.values_from.clone(), ..target })
     }
 
-    /// `roll_back_update` takes back an unfinished update, and returns false if the application has none.
+    /// Runs `isopod undo`. The callback `roll_back_update` undoes an unfinished update, and returns false if the
+    /// application has none.
     pub async fn run(
         &self,
         kube: kube::Client,
@@ -179,7 +184,7 @@ impl Arguments {
 
         let Application { namespace, name, .. } = &application;
         match choice {
-            // Nothing but the deletion is left to take back, and the target has the time before it.
+            // Only the application's deletion is left to undo, and `target.to` is the time just before it.
             Choice::Objects(_) if target.deletion.is_some() => {
                 ensure!(
                     self.change.as_ref().is_some_and(|id| changes.is_last(id)),
@@ -212,7 +217,8 @@ impl Arguments {
         }
     }
 
-    /// A restore may concern several applications, or none.
+    /// Runs `isopod undo --change ID` without an application's name. That works only for a restore, which may concern
+    /// several applications, or none.
     fn run_without_application(&self, config: &Config, jobs: &[Job]) -> anyhow::Result<()> {
         let id = self.change.as_deref().unwrap_or_default();
         ensure!(self.namespace.is_none(), "--namespace needs an application");
@@ -236,7 +242,8 @@ impl Arguments {
         data::bring_back(config, jobs, self.consent, self.wait_timeout)
     }
 
-    /// An interrupted undo that later changes have overtaken must not count as unfinished work for ever.
+    /// Closes the journal entry of an interrupted undo of the change that `--change` names, if there is one. An undo
+    /// that later changes have overtaken must not count as unfinished work for ever.
     async fn give_up_earlier_attempt(
         &self,
         config: &Config,
@@ -253,7 +260,8 @@ impl Arguments {
         self.consent.approve(&config.cluster, &Steps::new("Undo it?", Vec::new())).map(drop)
     }
 
-    /// An undo that has nothing to do still fails unless the application answers.
+    /// Prints the `reason` why there is nothing to undo, and then checks the application. Even an undo that changes
+    /// nothing fails unless the application answers.
     async fn check_only(
         &self,
         config: &Config,
@@ -273,7 +281,8 @@ impl Arguments {
         Check::around(api, Promise::Recovers, self.wait_timeout, work).await.map(drop)
     }
 
-    /// Reverts and brings back objects. `changes` is the list of the target, if that is an application that exists.
+    /// Plans an undo of objects, asks the user, carries the plan out, and checks the applications. `changes` is the
+    /// target's list of changes, if the target is an application that exists.
     async fn revert(
         &self,
         kube: &kube::Client,
@@ -333,7 +342,7 @@ impl Arguments {
 
         // Even an empty plan is checked: an earlier run may have been interrupted while it waited.
         let work = async |check: &Check| {
-            prepare(check, target, &plan, restore.filter(|_| rollback.is_none())).await?;
+            prepare_check(check, target, &plan, restore.filter(|_| rollback.is_none())).await?;
             let mut entry = match planned {
                 Some(job) => entry::open(config, &api, job).await?,
                 None => None,
@@ -343,6 +352,7 @@ impl Arguments {
             if let Some(entry) = entry.as_mut().filter(|_| begins_with_objects) {
                 block_in_place(|| entry.record(|job| job.has_changed = true))?;
             }
+
             let job = entry.as_ref().map(|entry| entry.job());
             offer_way_back(check, target, &plan, job);
 
@@ -361,7 +371,8 @@ impl Arguments {
                 None if is_approved => carry_out(config, &api, check, &mut plan, job).await,
                 None => Ok(()),
             };
-            // A rollback that finds the files as they were has no step that would record its change of the objects.
+
+            // A restore that finds the files unchanged has no journal step that would record the change of the objects.
             if let Some(entry) = entry.as_mut().filter(|entry| outcome.is_ok() && !entry.job().has_changed) {
                 block_in_place(|| entry.record(|job| job.has_changed = true))?;
             }
@@ -376,7 +387,8 @@ impl Arguments {
         Ok(())
     }
 
-    /// Says "Done" only if nothing was overwritten, and the applications answer.
+    /// Verifies that the undo's writes are still in place, and prints the last line. That line says "Done" only if
+    /// nothing was overwritten, and the applications answer.
     async fn conclude(&self, api: &JsonApi, plan: &Plan, all_answer: bool) -> Result<(), Error> {
         // A controller that deploys from Git may have pruned a claim during the wait.
         for claim in &plan.claims {
@@ -403,14 +415,20 @@ impl Arguments {
             ));
             return Ok(());
         }
-        print(verdict(plan.application.as_deref(), self.to.is_some(), plan.losses.is_empty(), all_answer)?);
+        print(closing_line(
+            plan.application.as_deref(),
+            self.to.is_some(),
+            plan.losses.is_empty(),
+            all_answer,
+        )?);
         Ok(())
     }
 }
 
-/// What the undo of the change with this ID has to do.
+/// Decides what the undo of the application's change `id` has to do. Refuses if there is no such change.
 fn choose_named(changes: &Changes, jobs: &[Job], application: &Application, id: &str) -> Choice {
-    // A restore's way back names the application that was asked for, which may no longer use the restored files.
+    // The undo command that a restore prints names the application that the restore was asked for. That application may
+    // no longer use the restored files, so its own list may lack the restore.
     let is_in_scope = jobs.iter().any(|job| job.id == id && job.scopes.contains(&Scope::of(application)));
     let chosen = changes
         .choose_named(id)
@@ -427,7 +445,8 @@ fn choose_named(changes: &Changes, jobs: &[Job], application: &Application, id: 
     })
 }
 
-/// The backup with the data that suits the images which return. If an update lacks its backup, the plan gets a warning.
+/// Returns the name of the backup whose data suits the earlier images to which the plan returns, if one is known. If an
+/// undone update has no known backup, this adds a warning to the plan.
 fn choose_backup(plan: &mut Plan, target: &Target, changes: Option<&Changes>) -> Option<String> {
     let first = changes.zip(target.to).and_then(|(changes, time)| changes.first_update_after(time));
     let Some(FirstUpdate { id, backup }) = first.filter(|_| data::exchanges_images(&plan.reverts)) else {
@@ -444,8 +463,9 @@ fn choose_backup(plan: &mut Plan, target: &Target, changes: Option<&Changes>) ->
     backup
 }
 
-/// The last line. `application` has the objects of the state to which a whole application has returned.
-fn verdict(
+/// Returns the last line that the undo prints. After the undo of a whole application, `application` has all its
+/// objects. Fails if they include no workload, unless the user has chosen the time with `--to`.
+fn closing_line(
     application: Option<&[Value]>,
     is_time_chosen: bool,
     is_complete: bool,
@@ -464,19 +484,26 @@ fn verdict(
     })
 }
 
+/// Returns the command that restores the plan's lost claims from a backup. `None` if no claim has lost its files.
 fn advise_on_lost_files(config: &Config, namespace: &str, plan: &Plan) -> Option<String> {
     let claims: Vec<&str> = plan.lost_claims.iter().map(String::as_str).collect();
     let restore = || command!("backup restore", data::backup_of(config, namespace, &claims), "-n", namespace);
     (!claims.is_empty()).then(|| advice::isopod(restore()))
 }
 
-/// Extends the check to what the undo concerns, with the advice to print if that does not answer. `restore` is the
-/// command that brings back the data from before an update.
-async fn prepare(check: &Check, target: &Target, plan: &Plan, restore: Option<String>) -> anyhow::Result<()> {
+/// Extends `check` to the namespaces, applications and resources that the undo concerns, and gives it the advice to
+/// print if they do not answer. `restore` is the command that restores the data from before an update.
+async fn prepare_check(
+    check: &Check,
+    target: &Target,
+    plan: &Plan,
+    restore: Option<String>,
+) -> anyhow::Result<()> {
     let objects = plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live));
     for namespace in objects.map(recovery::object::namespace).chain([target.scope()]) {
         check.cover(namespace).await?;
     }
+
     if let Some(application) = &target.application {
         check.require(&application.namespace, &application.name);
     }
@@ -498,7 +525,8 @@ async fn prepare(check: &Check, target: &Target, plan: &Plan, restore: Option<St
     Ok(())
 }
 
-/// Names the command that takes this undo back: by the undo's entry, or else by the present time.
+/// Gives `check` the command that undoes this undo, to be printed if the applications fail. The command names the
+/// undo's journal entry, or else the present time.
 fn offer_way_back(check: &Check, target: &Target, plan: &Plan, entry: Option<&Job>) {
     if plan.reverts.is_empty() && plan.removals.is_empty() {
         return;
@@ -546,7 +574,7 @@ async fn carry_out(
     Ok(())
 }
 
-/// Fails if somebody has overwritten a reverted object.
+/// Fails if somebody has deleted an object that the undo has changed in place, or has overwritten the undo's change.
 async fn check_reverts(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
     for planned in &plan.reverts {
         let id = Id::of(&planned.live);
@@ -563,7 +591,8 @@ async fn check_reverts(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives a deploying controller the time to notice the reverts.
+/// Repeats [`check_reverts`] for [`DEPLOYER_WATCH`], so that a deploying controller has time to notice and overwrite
+/// the undo's changes.
 async fn watch_reverts(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
     let began = Instant::now();
     while !plan.reverts.is_empty() && began.elapsed() < DEPLOYER_WATCH {
@@ -577,7 +606,7 @@ fn print(line: &str) {
     print_line!("{}", printable(line));
 }
 
-/// Fails if some object has failed.
+/// Prints the warnings and failures from recreating objects. Fails if some object could not be recreated.
 fn print_report(report: &Report) -> Result<(), Error> {
     for note in &report.notes {
         print(&format!("Warning: {note}"));
@@ -596,7 +625,7 @@ fn print_report(report: &Report) -> Result<(), Error> {
     if report.failed.is_empty() { Ok(()) } else { Err(Error::Incomplete) }
 }
 
-/// Makes the plan, once the deletions that it depends on have finished.
+/// Makes the plan. While a deletion that the plan depends on is under way, it retries for up to [`DELETION_TIMEOUT`].
 async fn plan_when_settled(kube: &kube::Client, api: &JsonApi, target: &Target) -> Result<Plan, Error> {
     let began = Instant::now();
     let mut last_reason = String::new();
@@ -629,7 +658,7 @@ mod tests {
             ("v1 Service web", false, None),
             ("v1 Service web", true, Some(false)),
         ] {
-            let line = verdict(Some(&[object(head, json!({}))]), is_time_chosen, true, true);
+            let line = closing_line(Some(&[object(head, json!({}))]), is_time_chosen, true, true);
             assert_eq!(line.ok().map(|line| line.starts_with("Done")), is_done, "{head}");
         }
     }

@@ -1,4 +1,4 @@
-//! The parts of an undo that change files. They block.
+//! The parts of an undo that change files. These functions block their thread.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::images::{self, UPDATE_BACKUP};
 use crate::plan::volumes::Refill;
 use crate::plan::{Plan, Revert};
 
-/// Brings back what the jobs have replaced, in their order.
+/// Restores the files and values that the journal's `jobs` have replaced, one job after another.
 pub fn bring_back(
     config: &Config,
     jobs: &[Job],
@@ -58,7 +58,8 @@ pub fn refill(config: &Config, check: &Check, plan: &Plan, entry: Option<&Job>) 
     })
 }
 
-/// What to call the backup that has the files of these claims. Only a server can look into the repository.
+/// Returns the name of a backup that has the files of these claims, for use in advice. Falls back to `latest`, for
+/// example because only a server can look into the repository.
 pub fn backup_of(config: &Config, namespace: &str, claims: &[&str]) -> String {
     let found = config.backups.as_ref().filter(|_| !claims.is_empty()).and_then(|backups| {
         let api = Connection::new(config.kube.clone()).ok()?;
@@ -67,8 +68,8 @@ pub fn backup_of(config: &Config, namespace: &str, claims: &[&str]) -> String {
     found.unwrap_or_else(|| "latest".to_owned())
 }
 
-/// The backup from before the update that the `reverts` take back. Anybody who may edit a workload can set its
-/// annotation, so that counts only where the list of changes knows no better.
+/// Returns the name of the backup from before the update that `reverts` undo, if there is one. The workloads' backup
+/// annotation supplies the name only if the list of changes cannot, because anybody who may edit a workload can set it.
 pub fn backup_before(reverts: &[Revert], reversal: Option<&Reversal>) -> Option<String> {
     let mut names = reverts.iter().map(|Revert { earlier, live }| {
         (annotation(earlier, UPDATE_BACKUP), annotation(live, UPDATE_BACKUP))
@@ -76,7 +77,7 @@ pub fn backup_before(reverts: &[Revert], reversal: Option<&Reversal>) -> Option<
 
     match reversal.filter(|reversal| !reversal.is_update_without_entry) {
         Some(reversal) => reversal.backup.clone().filter(|_| names.any(|(earlier, live)| earlier != live)),
-        // A backup's name begins with its time. A revert that leads to a later name installs an update again.
+        // A backup's name begins with its time. An undo that leads to a later name installs an update again.
         None => names.find(|(earlier, live)| earlier < live)?.1.map(str::to_owned),
     }
 }
@@ -86,8 +87,8 @@ pub fn exchanges_images(reverts: &[Revert]) -> bool {
     reverts.iter().any(|Revert { earlier, live }| images::images(earlier) != images::images(live))
 }
 
-/// Whether to restore the data from before an update too. That takes rows away from the application, so `--yes` does
-/// not cover it.
+/// Asks the user whether to restore the data from before an update too, and returns the answer. With `--yes` or without
+/// a terminal it returns false, because the restore removes newer rows from the application.
 pub fn asks_for_data(terminal: &impl Terminal, consent: Consent, backup: &str) -> Result<bool> {
     if consent.yes || !terminal.is_interactive() {
         return Ok(false);
@@ -100,8 +101,8 @@ pub fn asks_for_data(terminal: &impl Terminal, consent: Consent, backup: &str) -
     terminal.confirm(&question).context("read the answer")
 }
 
-/// Takes an update back as it would itself: `revert` sets the old images while the restore holds the pods back, so that
-/// neither version sees the other's data.
+/// Undoes an update together with its data, as a failed update does itself. It restores `backup`, and calls `revert` to
+/// set the old images while the pods are stopped, so that neither version sees the other's data.
 pub fn roll_back_update(
     config: &Config,
     check: &Check,
@@ -121,7 +122,7 @@ pub fn roll_back_update(
     })
 }
 
-/// Ends the pods that run an image which the plan has taken back.
+/// Ends the pods that still run an image which the plan has removed from their workload, and waits until they are gone.
 pub fn end_new_pods(api: &JsonApi, plan: &Plan) -> Result<()> {
     let mut outgoing = Vec::new();
     for revert in &plan.reverts {

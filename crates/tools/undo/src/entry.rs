@@ -1,4 +1,5 @@
-//! The entry in the journal that an undo of objects opens before its first change.
+//! The journal entry that an undo of objects opens before its first change. The journal is the ConfigMap that records
+//! each restore, update, move and undo.
 
 use anyhow::Result;
 use application::jobs::{CONFIG_MAP, Job, Kind, Scope};
@@ -12,8 +13,9 @@ use tokio::task::block_in_place;
 use crate::Config;
 use crate::target::Target;
 
-/// The entry for the undo of an application or a namespace, not yet opened. If `jobs` has that of an interrupted
-/// attempt, this continues it. The undo of one object has no entry.
+/// Builds the journal entry for the undo of an application or a namespace, without opening it. `takes_back` is the ID
+/// of the change to undo. If `jobs` has the open entry of an interrupted attempt at the same undo, the result continues
+/// that entry. Returns `None` for the undo of a single object, which has no entry.
 pub fn plan(target: &Target, takes_back: Option<&str>, is_partial: bool, jobs: &[Job]) -> Option<Job> {
     let (scope, mut command) = match &target.application {
         Some(own) => {
@@ -44,7 +46,8 @@ pub fn plan(target: &Target, takes_back: Option<&str>, is_partial: bool, jobs: &
     })
 }
 
-/// Opens the entry, unless the user may not write the journal. The list of changes then has only the undo's writes.
+/// Opens `job` as the undo's journal entry. Returns `None` if the user may not write the journal. The application's
+/// list of changes then knows the undo only by its writes to objects.
 pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Entry>> {
     let attributes =
         json!({"verb": "patch", "resource": "configmaps", "namespace": "kube-system", "name": CONFIG_MAP});
@@ -55,8 +58,11 @@ pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Ent
     block_in_place(|| Entry::open(&Connection::new(config.kube.clone())?, job).map(Some))
 }
 
-/// Closes the entry, unless pods still wait for one of its steps. After any other failure, the user has been told what
-/// is missing, and may never be able to complete it. The entry then records the failure, so that its change still counts.
+/// Closes the undo's journal entry, but leaves it open while pods still wait for one of its steps.
+///
+/// After any other failure the entry is closed, because the user has been told what is missing, and may never be able
+/// to complete the undo. The entry then records the failure, so that the change that was to be undone still counts as
+/// in effect.
 pub fn close(config: &Config, entry: Entry, has_failed: bool) -> Result<()> {
     block_in_place(|| {
         let jobs = Journal::load(&Connection::new(config.kube.clone())?)?.jobs;
@@ -65,7 +71,8 @@ pub fn close(config: &Config, entry: Entry, has_failed: bool) -> Result<()> {
     })
 }
 
-/// Closes the entry of an interrupted attempt, for an undo that finds nothing more that it can do.
+/// Closes the journal entry of an interrupted undo as failed, when a repeated undo finds nothing more that it can do.
+/// Does nothing unless `job` is an open entry.
 pub async fn close_interrupted(config: &Config, api: &JsonApi, job: Option<Job>) -> Result<()> {
     let Some(job) = job.filter(|job| job.is_open) else { return Ok(()) };
     open(config, api, job).await?.map_or(Ok(()), |entry| close(config, entry, true))

@@ -6,10 +6,10 @@ use recovery::error::Failure;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Nothing was changed. The text says why, and what to do instead.
+    /// The undo was refused, and nothing was changed. The text says why, and what to do instead.
     #[error("{0}")]
     Refused(String),
-    /// A deletion has to finish first.
+    /// A deletion that is under way has to finish before the undo can be planned. The text says which.
     #[error("{0}")]
     Busy(String),
     #[error(transparent)]
@@ -28,7 +28,7 @@ pub enum Error {
     Redeployed { id: String, deployer: Box<Deployer> },
 }
 
-/// Names the action that a failed request was for, as in "cannot read pod/web".
+/// Returns a function for `map_err` that adds the failed `action` to a request's error, as in "cannot read pod/web".
 pub fn cannot<E: Into<Failure>>(action: String) -> impl FnOnce(E) -> Error {
     |error| recovery::error::cannot(action)(error).into()
 }

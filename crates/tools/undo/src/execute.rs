@@ -1,4 +1,5 @@
-//! Carries out a plan. The user may have taken long to confirm it, so each step checks what it relies on.
+//! Carries out a plan. The user may have taken long to confirm the plan, so each step checks the state that it relies
+//! on.
 
 use api::value::Read;
 use application::check::Check;
@@ -18,7 +19,8 @@ use crate::error::{Error, cannot};
 use crate::plan::volumes::Directory;
 use crate::plan::{Plan, Revert};
 
-/// The `check` must cover the namespaces of the plan.
+/// Recovers the plan's volumes, deletes, recreates and edits its objects, and restarts pods. Returns the report on the
+/// recreated objects, and stops early if one of them has failed. `check` must cover the namespaces of the plan.
 pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Report, Error> {
     for (claim, directory) in &plan.directories {
         recover(api, directory, &mut plan.objects)
@@ -36,7 +38,7 @@ pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Re
     let (in_the_way, leftovers): (Vec<&Value>, Vec<&Value>) = plan.removals.iter().partition(is_in_the_way);
     rollout::remove(api, &in_the_way).await.map_err(cannot("remove what the change has added".into()))?;
 
-    // No pod may start with the values that are being taken back.
+    // Secrets, ConfigMaps and settings come first, because no pod may start with the values that are being undone.
     let failed = |planned: &Revert| cannot::<Failure>(format!("revert {}", Id::of(&planned.live)));
     let (settings, others): (Vec<&Revert>, Vec<&Revert>) = plan
         .reverts
@@ -72,7 +74,8 @@ pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Re
     Ok(report)
 }
 
-/// Takes a directory out of the trash, and points its volume among `objects` to it: the data directory may have moved.
+/// Takes a volume's directory out of the trash, and sets the path of that volume in `objects` to the restored
+/// directory. The path can differ, because the node's data directory may have moved.
 async fn recover(api: &JsonApi, directory: &Directory, objects: &mut [Value]) -> Result<(), Failure> {
     let restored = LocalVolumes::restore(api, &directory.node, &directory.name).await?;
 

@@ -1,6 +1,7 @@
-//! Lets a revert bring back the very images that `isopod update` has replaced, and keep the newer ones away. Pure.
+//! Makes an undo return to exactly the images that `isopod update` has replaced, and keeps later updates from
+//! installing the undone images again. Pure.
 //!
-//! The earlier template may name only a tag, which leads to the new image by now.
+//! The earlier pod template alone is not enough: it may name only a tag, which points to the new image by now.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +10,17 @@ use recovery::object::{annotation, copy, remove};
 use serde_json::Value;
 use terminal::command;
 
-/// On a workload: a JSON object that leads from each image as its template had it before the last update, to the same
-/// name with the digest that ran.
+/// An annotation on a workload that records the images which its last update replaced. It is a JSON object from each
+/// image as the template named it to the same name with the digest that ran, such as `{"app:1": "app:1@sha256:…"}`.
 pub const REPLACED_IMAGES: &str = "isopod.io/replaced-images";
 
-/// On a workload: the name of the backup that its last update has made.
+/// An annotation on a workload, with the name of the backup that the workload's last update has made.
 pub const UPDATE_BACKUP: &str = "isopod.io/update-backup";
 
-/// All that an update notes on a workload.
+/// All annotations that an update writes on a workload.
 pub(crate) const UPDATE_RECORDS: [&str; 3] = [REPLACED_IMAGES, UPDATE_BACKUP, FAILED_IMAGES];
 
-/// Where workloads have their containers.
+/// The JSON pointers to the lists of containers in workloads, including CronJobs.
 const CONTAINER_LISTS: [&str; 4] = [
     "/spec/template/spec/containers",
     "/spec/template/spec/initContainers",
@@ -32,18 +33,20 @@ pub fn restore_command(backup: &str, namespace: &str, application: &str) -> Stri
     application::advice::isopod(command!("backup restore", backup, "-n", namespace, application))
 }
 
-/// The state to which `live` returns instead of `earlier`. It differs only if an update lies between the two.
+/// Returns the state to which an undo returns `live`: `earlier`, with its tags pinned to the digests that an update has
+/// replaced since. The undone images are recorded in the annotation of failed images. Without an update between the two
+/// states, the result equals `earlier`.
 pub(crate) fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
     let mut state = pinned(earlier, live);
     let (returning, present) = (images(&state), images(live));
 
-    // An update that has taken itself back has left nothing to undo.
+    // An update that has undone itself has left nothing to undo.
     if returning == present {
         copy(live, &mut state, "/metadata/annotations", &[UPDATE_BACKUP, FAILED_IMAGES]);
         return state;
     }
 
-    // The next update must not install again what is taken back here.
+    // The next update must not install the images again that are undone here.
     let is_other_version =
         |image: &&str| tag(image).is_some() && returning.iter().any(|old| tag(old) == tag(image));
     let mut failed =
@@ -68,7 +71,8 @@ fn tag(image: &str) -> Option<&str> {
     image.split_once('@').map(|(tag, _)| tag)
 }
 
-/// `earlier`, with the digests that its tags meant before an update since.
+/// Returns `earlier` with each tag pinned to the digest that it meant then, if `live` records a later update that has
+/// replaced that image.
 fn pinned(earlier: &Value, live: &Value) -> Value {
     let mut pinned = earlier.clone();
     let record =

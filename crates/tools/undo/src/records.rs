@@ -1,4 +1,5 @@
-//! Reads earlier states of objects: from the history, and for Secrets from where the servers keep their values.
+//! Reads earlier states of objects from the history. For Secrets, whose values the history leaves out, it also reads
+//! the values that the servers keep separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,22 +11,27 @@ use recovery::values::WITHHELD;
 use crate::error::Error;
 use crate::{secrets, timeline};
 
+/// How many history entries one request asks for.
 pub const PAGE_SIZE: usize = 5000;
+
+/// Whether `kind`, spelled as a user would give it to kubectl, means Secrets.
 pub fn names_secrets(kind: &str) -> bool {
     matches!(kind.to_lowercase().trim_end_matches('.'), "secret" | "secrets")
 }
 
+/// A reader of the history, which remembers how far back the history reaches and which gaps it has.
 pub struct Records {
     pub history: history::Client,
-    /// Why entries may be missing.
+    /// The server's warnings about why history entries may be missing.
     pub warnings: BTreeSet<String>,
-    /// How far back the history reaches. It is known after the first read.
+    /// The earliest time that the history covers. `Timestamp::MIN` until the first read.
     pub begins: Timestamp,
-    /// How far back the values of Secrets reach; `None` unless the user has been able to read them.
+    /// The earliest time for which earlier values of Secrets are kept. `None` until a read of these values has
+    /// succeeded, which needs a cluster administrator.
     pub secrets_begin: Option<Timestamp>,
-    /// Which values of Secrets were dropped or are unreadable.
+    /// Warnings that say which earlier values of Secrets were dropped or are unreadable.
     pub secret_gaps: BTreeSet<String>,
-    /// Whether the history lacks even the names of Secrets.
+    /// True if the history has no entries for Secrets at all, not even with their names.
     pub omits_secrets: bool,
 }
 
@@ -42,13 +48,15 @@ impl Records {
         }
     }
 
-    /// All entries that match, oldest first, each with the object as its write found it.
+    /// Returns all history entries that match `query`, oldest first, each with the object as it was before the write.
+    /// Fails if the query is for Secrets and the user may not read their earlier values.
     pub async fn read(&mut self, query: Query) -> Result<Vec<Entry>, Error> {
         let is_required = names_secrets(&query.kind);
         self.read_all(query, is_required).await
     }
 
-    /// As [`Records::read`], but a user who may not read the earlier values of Secrets gets them without.
+    /// Like [`Records::read`], but if the user may not read the earlier values of Secrets, returns their entries
+    /// without the values instead of failing.
     pub async fn read_permitted(&mut self, query: Query) -> Result<Vec<Entry>, Error> {
         self.read_all(query, false).await
     }

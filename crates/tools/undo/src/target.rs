@@ -1,4 +1,4 @@
-//! What the user's words mean: one object, or an application.
+//! Resolves the command's arguments to the thing to undo: one object, or an application.
 
 use application::advice;
 use application::dependencies::{Settings, settings_among, uses};
@@ -19,37 +19,42 @@ use crate::records::Records;
 use crate::story::project;
 use crate::timeline::{self, COMMAND_DURATION};
 
-/// How long before its last workload the other objects of an application may have been deleted by the same command.
+/// How far before the deletion of an application's last workload the history is searched for other objects that the
+/// same command deleted.
 const DELETION_MAX: SignedDuration = SignedDuration::from_mins(15);
 const WORKLOAD_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob"];
 
-/// What the user asks to undo.
+/// The object or application that the user asks to undo, and the state to which it is to return.
 #[derive(Default)]
 pub struct Target {
-    /// As kubectl takes it. It is empty for an application.
+    /// The object's kind, in any spelling that kubectl accepts, such as `cm`. Empty for an application.
     pub kind: String,
     pub namespace: String,
     pub name: String,
     pub application: Option<Application>,
-    /// Set if the application's workloads are gone, so that only the history knows it.
+    /// Facts about the application's deletion. Set only if its workloads are gone, so that only the history knows the
+    /// application.
     pub deletion: Option<Deletion>,
+    /// The time to whose state the target returns. `None` undoes one change instead.
     pub to: Option<Timestamp>,
-    /// The change of the application's objects that is taken back, if the list of changes has chosen one.
+    /// The change of the application's objects that is to be undone, if one was chosen from its list of changes.
     pub reversal: Option<Reversal>,
     pub values_from: Option<String>,
 }
 
-/// The other applications that were deleted by the same command, and are still missing.
+/// For a deleted application: the other applications that the same command deleted, and that are still missing.
 #[derive(Default)]
 pub struct Deletion {
-    /// Those that the application uses, such as its database. They return with it.
+    /// The deleted applications that the target application uses, such as its database. They are recreated with it.
     pub needed: Vec<Application>,
+    /// The deleted applications that the target application does not use. They only cause a warning.
     pub others: Vec<Application>,
     /// The kinds of workloads that the user may not list, such as `statefulsets`. The history hides their deletions too.
     pub unlisted: Vec<String>,
 }
 
-/// The Compose project of a namespace. Its objects are found by their labels.
+/// Returns an [`Application`] that stands for the Compose project of a namespace. It lists no workloads, because a
+/// project's objects are found by their labels.
 pub fn project_in(namespace: &str) -> Application {
     let name = Some(namespace.to_owned());
     let deployer =
@@ -80,7 +85,7 @@ impl Target {
         matches!(self.kind.to_lowercase().trim_end_matches('.'), "ns" | "namespace" | "namespaces")
     }
 
-    /// The namespace that it is in, or that it is.
+    /// The namespace that the target is in or, if the target is a Namespace, its name.
     pub fn scope(&self) -> &str {
         match &self.application {
             Some(application) => &application.namespace,
@@ -89,7 +94,8 @@ impl Target {
         }
     }
 
-    /// The application of this name, whether it exists or was deleted, or else the deleted namespace that had the name.
+    /// Resolves a bare name to the application of that name, whether it exists or was deleted, or else to the deleted
+    /// namespace that had the name.
     pub async fn named(kube: &kube::Client, namespace: Option<&str>, name: &str) -> Result<Target, Error> {
         let found = match history::applications(kube, namespace).await.and_then(|all| all.find(name).cloned())
         {
@@ -118,6 +124,7 @@ impl Target {
         {
             return Ok(Target::object("namespace", "", name));
         }
+
         if let Some(last) = last {
             return Target::deleted(&api, &mut records, name, &last).await;
         }
@@ -126,7 +133,8 @@ impl Target {
         })
     }
 
-    /// What to undo so that `name` returns. `last` is the deletion of its last workload.
+    /// Chooses the target whose undo recreates the deleted application `name`: the application, its namespace if that
+    /// is gone too, or else a single workload. `last` is the deletion of the application's last workload.
     async fn deleted(
         api: &JsonApi,
         records: &mut Records,
@@ -151,7 +159,7 @@ impl Target {
 
         let is_gone = match api.find_object::<Namespace>(None, scope).await {
             Ok(record) => record.is_none_or(|record| record.is_terminating()),
-            // Who may not read the namespace learns of its absence when the creation fails.
+            // A user who may not read the namespace learns of its absence when the creation fails.
             Err(_) => false,
         };
         if is_gone {
@@ -161,7 +169,8 @@ impl Target {
             });
         }
 
-        // A controller has followed the deletion of something else, such as a HelmChart, and that has to return.
+        // A controller has deleted the workload after the deletion of something else, such as a HelmChart. That other
+        // deletion has to be undone.
         if last.is_automatic() {
             let history = advice::isopod(command!("history -n", scope));
             return Err(Error::Refused(format!(
@@ -173,8 +182,9 @@ impl Target {
     }
 }
 
-/// Fails if a request for the workloads of `scope` has failed, because applications that run would count as deleted.
-/// A user need not have access to other kinds than Deployments.
+/// Returns the listing in `answer`, but fails if a request for the workloads of `scope` has failed, because running
+/// applications would then count as deleted. A kind of workload that the user is forbidden to list is no failure: a
+/// user may have access only to Deployments.
 fn require_workloads(answer: Result<Listing, ApiError>, scope: &str) -> Result<Listing, Error> {
     let listing = answer.map_err(cannot(format!("list the applications in {scope}")))?;
 
@@ -189,7 +199,8 @@ fn unread_workloads(listing: &Listing) -> impl Iterator<Item = &Unread> {
     listing.unread.iter().filter(move |gap| resources.contains(&gap.resource))
 }
 
-/// False if only its claims are left, or if an interrupted undo has begun to bring it back.
+/// Whether the application exists with its workloads. False if only its claims are left, or if an interrupted undo has
+/// begun to recreate it.
 fn is_intact(application: &Application) -> bool {
     let mut managers =
         application.workloads.iter().flat_map(|workload| workload.metadata.managed_fields.iter().flatten());
@@ -197,7 +208,7 @@ fn is_intact(application: &Application) -> bool {
         && managers.all(|entry| entry.manager.as_deref() != Some(recreate::MANAGER))
 }
 
-/// `None` also if it is being deleted, or if the user may not read it.
+/// Reads the Namespace `name`. `None` if it does not exist, is being deleted, or the user may not read it.
 async fn find_namespace(api: &JsonApi, name: &str) -> Result<Option<Namespace>, Error> {
     let record = match api.find_object::<Namespace>(None, name).await {
         Err(ApiError::Refused { code: 403, .. }) => None,
@@ -206,7 +217,8 @@ async fn find_namespace(api: &JsonApi, name: &str) -> Result<Option<Namespace>, 
     Ok(record.filter(|record| !record.is_terminating()))
 }
 
-/// Empty if the user may not read them.
+/// Reads the deletions of this kind, namespace and name from the history. Returns an empty list if the user may not
+/// read them.
 async fn deletions(
     records: &mut Records,
     kind: &str,
@@ -222,12 +234,12 @@ async fn deletions(
     }
 }
 
-/// The beginning of the last deletion of a workload that has this name, or whose deployer has. Without a `scope`, those in
-/// the `usual` namespace come first.
+/// Finds the write that began the last deletion of a workload that is called `name`, or whose deployer (such as its
+/// Helm release) is. Searches the namespace `scope`, or without one first `default_namespace` and then all.
 async fn last_deleted_workload(
     records: &mut Records,
     scope: Option<&str>,
-    usual: &str,
+    default_namespace: &str,
     name: &str,
 ) -> Result<Option<Entry>, Error> {
     let is_meant = |entry: &Entry| {
@@ -235,7 +247,7 @@ async fn last_deleted_workload(
         entry.name == name || deployer.is_some_and(|deployer| deployer.name.as_deref() == Some(name))
     };
 
-    for namespace in scope.map_or(vec![usual, ""], |scope| vec![scope]) {
+    for namespace in scope.map_or(vec![default_namespace, ""], |scope| vec![scope]) {
         let mut entries = Vec::new();
         for kind in WORKLOAD_KINDS {
             entries.extend(deletions(records, kind, namespace, "").await?.into_iter().filter(is_meant));
@@ -248,7 +260,9 @@ async fn last_deleted_workload(
     Ok(None)
 }
 
-/// The application `name` as the `deletions` of its namespace show it, and when the command began that made `last`.
+/// Reconstructs the deleted application `name` from the `deletions` in its namespace. `last` is the deletion of its
+/// last workload. Returns the application, the other applications that were deleted with it, and the time at which the
+/// deleting command began.
 fn deleted_application(
     name: &str,
     last: &Entry,

@@ -1,4 +1,4 @@
-//! Finds in entries of the history, oldest first, the states to return to. Pure.
+//! Finds the earlier states to which objects return, from history entries that are sorted oldest first. Pure.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,34 +15,36 @@ use serde_json::Value;
 
 use crate::error::Error;
 
-/// The client of volume moves and restores.
+/// The client name that the history records for the writes of volume moves and restores.
 pub const BACKUP_CLIENT: &str = "isopod-backup";
 
-/// Deletions that are no further apart may be the work of one command.
+/// The longest gap between two writes, such as deletions, that may still count as the work of one command.
 pub const COMMAND_DURATION: SignedDuration = SignedDuration::from_secs(10);
 
-/// What undoing one object means.
+/// The state to which the undo of a single object leads.
 #[derive(Debug, PartialEq)]
 pub enum Goal<'a> {
-    /// Return to the state that this write found.
+    /// The object returns to the state that it had just before this write.
     Before(&'a Entry),
-    /// The last change is itself an undo. Taking that back would make a repeated command do the opposite.
+    /// Nothing is to be done, because the last change is itself an undo. Undoing that undo would make a repeated
+    /// command do the opposite of the first.
     AlreadyUndone,
     /// The object has not been written since the requested time.
     Unchanged,
 }
 
+/// The ID of the object that a history entry is about.
 pub fn id(entry: &Entry) -> Id {
     Id::new((&entry.group, &entry.kind), &entry.namespace, &entry.name)
 }
 
-/// A time as `isopod history` prints it and `--to` reads it.
+/// Formats a time in the local zone, as `isopod history` prints it and `--to` reads it.
 pub fn local(time: Timestamp) -> String {
     clock(time, &local_zone())
 }
 
-/// Drops the deletions that the restore of a snapshot has taken back. The history does not record a restore, but a
-/// later write finds the same object intact.
+/// Returns `entries` without the deletions that the restore of a cluster snapshot has undone. The history does not
+/// record such a restore, so it is inferred from a later write that finds the same object intact.
 pub fn without_revoked_deletions(mut entries: Vec<Entry>) -> Vec<Entry> {
     let mut last_intact: BTreeMap<String, u64> = BTreeMap::new();
     for entry in &entries {
@@ -58,18 +60,18 @@ pub fn without_revoked_deletions(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries
 }
 
-/// The write that began the deletion of the object with this UID. It found the object intact, whereas the last write
-/// finds a pod killed and finalizers removed.
+/// Finds the write that began the deletion of the object with this UID. That write has the object still intact, whereas
+/// the deletion's last write has a pod already killed and finalizers removed.
 pub fn deletion<'a>(entries: impl IntoIterator<Item = &'a Entry>, uid: &str) -> Option<&'a Entry> {
     entries.into_iter().find(|entry| entry.uid == uid && entry.action.is_deletion())
 }
 
-/// As [`deletion`], for the last object that was deleted among `entries`.
+/// Finds the write that began the deletion of the object that `entries` delete last.
 pub fn last_deletion(entries: &[Entry]) -> Option<&Entry> {
     deletion(entries, &entries.iter().rfind(|entry| entry.action.is_deletion())?.uid)
 }
 
-/// The `deletions` of those objects that were not gone before `time`.
+/// Returns `deletions` without the entries of objects that were already gone before `time`.
 pub fn lasting_until(time: Timestamp, mut deletions: Vec<Entry>) -> Vec<Entry> {
     let gone: HashSet<String> = deletions
         .iter()
@@ -81,7 +83,9 @@ pub fn lasting_until(time: Timestamp, mut deletions: Vec<Entry>) -> Vec<Entry> {
     deletions
 }
 
-/// The deleted claim or ConfigMap that a workload used at `moment`, from the deletions of its name; `None` if that is `live`.
+/// Returns the deleted claim or ConfigMap that a workload used at `moment`, as it was before its deletion. `deletions`
+/// are the deletions of all objects with that name, and `live` is the object that has the name now. Returns `None` if
+/// the workload used `live`, or if there are no deletions.
 pub fn in_use_at(moment: Timestamp, deletions: &[Entry], live: Option<&Value>) -> Option<Value> {
     let entry = match deletions.iter().find(|entry| entry.time >= moment) {
         Some(next) if existed(next, moment) => deletion(deletions, &next.uid),
@@ -92,11 +96,15 @@ pub fn in_use_at(moment: Timestamp, deletions: &[Entry], live: Option<&Value>) -
     entry?.before.clone()
 }
 
-/// Whether somebody changed what a revert can take back, as opposed to the bookkeeping of a controller or an operator.
+/// Whether the write is a user's change to an existing object, which an undo can reverse. False for creations,
+/// deletions, and the bookkeeping of a controller or an operator.
 pub fn is_users_change(entry: &Entry) -> bool {
-    const KEPT: [&str; 3] = ["metadata.finalizers", "metadata.ownerReferences", "status."];
+    const BOOKKEEPING_PATHS: [&str; 3] = ["metadata.finalizers", "metadata.ownerReferences", "status."];
     let is_bookkeeping = !entry.changes.is_empty()
-        && entry.changes.iter().all(|change| KEPT.iter().any(|kept| change.path.starts_with(kept)));
+        && entry
+            .changes
+            .iter()
+            .all(|change| BOOKKEEPING_PATHS.iter().any(|path| change.path.starts_with(path)));
     // A move or a restore only records where a claim's volume is, and must not hide the deletion before it.
     let is_rebinding = entry.client == BACKUP_CLIENT && (&*entry.group, &*entry.kind) == CLAIM;
 
@@ -113,12 +121,17 @@ pub fn is_restored(entries: &[Entry], live: &Value) -> bool {
         || entries.iter().any(|entry| entry.uid == uid(live) && entry.client == recreate::MANAGER)
 }
 
-/// The history has no creations of encrypted Secrets, so the object's own timestamp counts as well.
+/// Whether the object existed at `time`, given its first write after that time. The object's creation timestamp is
+/// checked too, because the history has no creations of encrypted Secrets.
 fn existed(next_write: &Entry, time: Timestamp) -> bool {
     next_write.before.as_ref().is_some_and(|object| history::existed(object, time.as_millisecond()))
 }
 
-/// `entries` are those of one name, which `what` spells for messages, and `live` is the object that has it now.
+/// Decides to which state a single object returns: its state at `to`, or else before its last change or deletion. Fails
+/// if there is no such state.
+///
+/// `entries` are the writes of all objects that had the name, and `live` is the object that has the name now. `what`
+/// names the object in messages, such as `deployment/web`.
 pub fn goal<'a>(
     what: &str,
     entries: &'a [Entry],
@@ -138,7 +151,8 @@ pub fn goal<'a>(
     }
 
     let deleted = last_deletion(entries);
-    // Whoever has made a deleted namespace again, or changed it after an incomplete undo, still wants its content.
+    // A user who has created a deleted namespace again, or changed it after an incomplete undo, still wants its deleted
+    // objects.
     let change = live
         .filter(|live| kind(live) != NAMESPACE || deleted.is_none())
         .and_then(|live| entries.iter().rfind(|entry| entry.uid == uid(live) && is_users_change(entry)));
@@ -153,8 +167,9 @@ pub fn goal<'a>(
     }
 }
 
-/// The state in which a deleted object returns: as `first` found it, unless that would forget the work that it did or
-/// the volume that it got before its `deletion`.
+/// Returns the state in which a deleted object is recreated: normally its state before the write `first`. Claims,
+/// volumes, Jobs and pods get their state before `deletion` instead, so that they keep their binding or the record of
+/// their finished work.
 pub fn returning_state(first: &Entry, deletion: &Entry) -> Option<Value> {
     match (&*first.group, &*first.kind) {
         CLAIM | VOLUME | JOB | POD => deletion.before.clone(),
@@ -162,7 +177,8 @@ pub fn returning_state(first: &Entry, deletion: &Entry) -> Option<Value> {
     }
 }
 
-/// The objects that existed before `entries`, and at `time` if there is one, and that `entries` delete.
+/// Returns the objects that `entries` delete, in the state in which they are to be recreated. Only objects count that
+/// existed before the first of their entries, and also at `time` if that is given.
 pub fn deleted(entries: &[Entry], time: Option<Timestamp>) -> Vec<Value> {
     let mut by_object: BTreeMap<Id, Vec<&Entry>> = BTreeMap::new();
     for entry in entries {
@@ -176,8 +192,9 @@ pub fn deleted(entries: &[Entry], time: Option<Timestamp>) -> Vec<Value> {
     by_object.into_values().filter_map(state).collect()
 }
 
-/// Replaces Jobs and pods by the last ones of their names that `entries` delete, if those had finished. An earlier
-/// undo may have brought them back to do their work.
+/// Replaces each Job and pod in `objects` by the last object of the same name that `entries` delete, if that last
+/// object had finished. An earlier undo may have recreated the Job or pod, which then did its work and must not run
+/// again.
 pub fn take_latest_runs(objects: &mut [Value], entries: &[Entry]) {
     let mut seen = HashSet::new();
     let latest: BTreeMap<Id, &Value> = entries
@@ -193,8 +210,9 @@ pub fn take_latest_runs(objects: &mut [Value], entries: &[Entry]) {
     }
 }
 
-/// Those of `deletions` that an owner's deletion, which ended with the write `end`, can have caused. The garbage
-/// collector may be late, but it then deletes only what existed with the owner.
+/// Keeps only the `deletions` that the deletion of an owner can have caused. `end` is the last write of the owner's
+/// deletion. The garbage collector may come later than `end`, but it then deletes only objects that existed together
+/// with the owner.
 pub fn caused_by(end: &Entry, mut deletions: Vec<Entry>) -> Vec<Entry> {
     deletions.retain(|entry| {
         // An operator, or the same `kubectl delete -f`, may be quicker than the garbage collector.
@@ -205,7 +223,8 @@ pub fn caused_by(end: &Entry, mut deletions: Vec<Entry>) -> Vec<Entry> {
     deletions
 }
 
-/// Those of `candidates` that went with `root`: what it owned or defined, directly or not.
+/// Returns the `candidates` that `root` owned, directly or indirectly. If `root` is a CustomResourceDefinition, its
+/// custom resources count as owned.
 pub fn dependents(root: &Value, mut candidates: Vec<Value>) -> Vec<Value> {
     let defined = (kind(root) == DEFINITION).then(|| (root.text("spec.group"), root.text("spec.names.kind")));
     let mut uids = HashSet::from([uid(root).to_owned()]);

@@ -1,4 +1,4 @@
-//! What the undo of a change in the list means. Pure.
+//! Decides what an undo has to do for a change in the list. Pure.
 
 use std::collections::BTreeSet;
 
@@ -14,52 +14,55 @@ use terminal::{CommandLine, command, printable};
 use super::list::{Changes, Item};
 use crate::timeline::local;
 
-/// What an undo has to do.
+/// The action with which `isopod undo` answers the request to undo a change.
 #[derive(Debug, PartialEq)]
 pub enum Choice {
-    /// Return objects to their state before a change. `None` leaves it to the objects' history to find that change, or
-    /// to explain why there is none.
+    /// Return objects to their state before a change. With `None`, the list has chosen no change: the history of the
+    /// objects is then searched for the last change, and explains it if there is none.
     Objects(Option<Reversal>),
-    /// Bring back what these jobs have replaced, in this order. `notes` are for the user.
+    /// Restore the files and values that these journal `jobs` have replaced, in this order. `notes` are printed for the
+    /// user.
     Files { jobs: Vec<Job>, notes: Vec<String> },
-    /// Let the crate `update` roll its unfinished update back.
+    /// Let the crate `update` undo the application's unfinished update.
     UnfinishedUpdate,
-    /// Change nothing, for this reason.
+    /// Change nothing and print this reason, which is no error.
     Nothing(String),
     /// Fail, with this reason and advice.
     Refuse(String),
 }
 
-/// The change of objects that an undo takes back.
+/// A change of objects that an undo is to reverse, and the limits of that undo.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Reversal {
-    /// The change's ID in the list.
+    /// The change's ID in the application's list of changes.
     pub id: String,
-    /// The revision of the write before which the objects return.
+    /// The revision of a write in the history. The objects return to their state just before that write.
     pub revision: u64,
-    /// Set if later changes to other objects are to stay.
+    /// The only objects that the undo may touch, so that later changes to other objects stay. `None` means all objects
+    /// of the application.
     pub only: Option<BTreeSet<Id>>,
-    /// Whether the undo may overwrite what another undo has written. Otherwise, it would go forward again.
+    /// True if this undo may overwrite what other undos have written to the same objects. If false, overwriting those
+    /// writes would apply an undone change again.
     pub may_overwrite_undo: bool,
     /// The backup with the data that suits the images from before the change, if the journal names one.
     pub backup: Option<String>,
-    /// Whether the change is, or has installed again, an update that the journal does not show. Only its workloads name
-    /// its backup then.
+    /// True if the change is an update that has no journal entry, or has installed such an update again. Only an
+    /// annotation on the workloads then names the update's backup.
     pub is_update_without_entry: bool,
 }
 
-/// The earliest of the updates that an undo to a time takes back. The backups of the later ones have data that a newer
-/// image has used already.
+/// The earliest of the updates that `undo --to TIME` undoes. Only its backup suits the images of that time: the backups
+/// of the later updates have data that a newer image has used already.
 #[derive(Debug, PartialEq)]
 pub struct FirstUpdate {
-    /// Its ID in the list.
+    /// The update's ID in the application's list of changes.
     pub id: String,
-    /// `None` if it has made no backup, or has no entry in the journal.
+    /// The name of the backup from before the update. `None` if the update made no backup, or has no journal entry.
     pub backup: Option<String>,
 }
 
 impl Changes {
-    /// The changes as users see them.
+    /// Returns the changes as users see them, each with the command that undoes it if that is possible.
     pub(super) fn shown(&self) -> Vec<Change> {
         let with_way_back = |(index, item): (usize, &Item)| {
             let has_way_back = match self.choice_at(index) {
@@ -76,22 +79,22 @@ impl Changes {
         self.items.iter().enumerate().map(with_way_back).collect()
     }
 
-    /// What `undo --change NAME` has to do. `None` if the list knows no such change.
+    /// Decides what `undo --change NAME` has to do. `None` if the list has no such change.
     pub fn choose_named(&self, name: &str) -> Option<Choice> {
         if let Some(index) = self.find(name) {
             return Some(self.choice_at(index));
         }
 
-        // Version 0.6.0 removes a job from the journal when it takes that back.
+        // Isopod 0.6.0 removed a job from the journal when it undid the job, so only the undo is left.
         let mut undos = self.items.iter().map(|item| &item.change);
         let undo =
             undos.find(|undo| undo.takes_back.as_deref() == Some(name) && undo.state == ChangeState::Done)?;
         Some(Choice::Nothing(format!("The change {name} is taken back already, by {}.", undo.id)))
     }
 
-    /// What an undo without `--change` has to do. Repeating it never goes further back.
+    /// Decides what an undo without `--change` has to do. Repeating such an undo never goes on to an earlier change.
     pub fn choose_last(&self) -> Choice {
-        // Pods may wait for unfinished work, whatever was changed since.
+        // Unfinished work comes first, even if there are later changes, because pods may be waiting for it.
         let blocks_pods = |item: &Item| {
             item.change.state == ChangeState::Unfinished
                 && !item.is_passed_over()
@@ -113,7 +116,8 @@ impl Changes {
         self.choice_after(index)
     }
 
-    /// The backup whose data an interrupted undo of an update has begun to restore.
+    /// Returns the name of the backup that an interrupted undo of an update has begun to restore, if there is such an
+    /// undo. An undo that names another change than `reversal` does not count.
     pub fn interrupted_rollback(&self, reversal: Option<&Reversal>) -> Option<String> {
         let undos = self.items.iter().filter(|item| {
             let target = item.jobs.first().and_then(|entry| entry.takes_back.as_ref());
@@ -125,8 +129,9 @@ impl Changes {
         jobs.find(|job| job.has_changed && job.unfinished_places().next().is_some())?.source.clone()
     }
 
-    /// The first update that has written after `time`, and whose images the application has kept. `None` also if that is
-    /// the last update and has no entry, because its workloads then name its backup.
+    /// Finds the first update that wrote objects after `time`, and whose images the application has kept. Returns
+    /// `None` if there is none, or if it is also the last update and has no journal entry: an annotation on its
+    /// workloads then names its backup.
     pub fn first_update_after(&self, time: Timestamp) -> Option<FirstUpdate> {
         let updates = self.items.iter().filter(|item| item.change.kind == ChangeKind::Update);
 
@@ -141,6 +146,7 @@ impl Changes {
         Some(FirstUpdate { id: first.change.id.clone(), backup: first.backup_before() })
     }
 
+    /// Whether `name` identifies the last change, not counting the changes that an undo without `--change` skips.
     pub fn is_last(&self, name: &str) -> bool {
         self.last_before(self.items.len()).is_some_and(|last| self.items[last].is_called(name))
     }
@@ -149,7 +155,8 @@ impl Changes {
         self.items[..end].iter().rposition(|item| !item.is_passed_over())
     }
 
-    /// What an undo without `--change` does if this is the last change. After another undo, it completes that one.
+    /// Decides what an undo without `--change` does if the change at `index` is the last one. If that change is itself
+    /// an undo, the new undo completes it instead of reversing it.
     fn choice_after(&self, index: usize) -> Choice {
         let item = &self.items[index];
         if item.change.kind != ChangeKind::Undo {
@@ -182,6 +189,7 @@ impl Changes {
         }
     }
 
+    /// Decides what the undo of the change at `index` has to do.
     fn choice_at(&self, index: usize) -> Choice {
         let item = &self.items[index];
         let what = describe(item);
@@ -216,17 +224,18 @@ impl Changes {
         }
     }
 
-    /// Files return whatever has happened since, because the present ones go to the trash.
+    /// Plans the undo of the change at `index`, which has replaced files or values. Later changes only cause a warning,
+    /// because the present files go to the trash and are not lost.
     fn choose_files(&self, index: usize) -> Choice {
         let item = &self.items[index];
         let mut jobs: Vec<Job> =
-            item.reversible_jobs().filter(|job| !item.returned_jobs.contains(&job.id)).cloned().collect();
+            item.reversible_jobs().filter(|job| !item.undone_jobs.contains(&job.id)).cloned().collect();
         jobs.reverse();
         if jobs.is_empty() {
             return refuse_unfinished(item);
         }
 
-        // A job without a way back only explains why, so it must not keep the others from theirs.
+        // A job that cannot be undone would only explain why, so it must not keep the other jobs from being undone.
         let can_return = |job: &Job| {
             job.way_back_from_trash().is_some() || job.can_be_cancelled() || job.places.is_empty()
         };
@@ -245,6 +254,8 @@ impl Changes {
         Choice::Files { jobs, notes }
     }
 
+    /// Plans the undo of the change at `index`, which has edited objects. Refuses if a later change that is still in
+    /// effect, other than an undo, has edited one of the same objects.
     fn choose_objects(&self, index: usize) -> Choice {
         let item = &self.items[index];
         let overlaps = |later: &Item| !later.objects.is_disjoint(&item.objects);
@@ -269,6 +280,7 @@ impl Changes {
             target.is_some_and(|target| target > index)
                 || undo.change.state != ChangeState::Done && target == Some(index)
         };
+
         let mut undos = self.later_in_effect(index).filter(|later| overlaps(later));
         let origin =
             self.reinstalled_update(index).filter(|_| item.backup_before().is_none()).unwrap_or(item);
@@ -282,7 +294,7 @@ impl Changes {
         }))
     }
 
-    /// The first update that the change at `index` has installed again, by taking back the update's undo.
+    /// If the change at `index` is the undo of an undo, returns the first update that it has thereby installed again.
     fn reinstalled_update(&self, index: usize) -> Option<&Item> {
         let item = &self.items[index];
         let undo = self.target_of(item).filter(|undo| *undo < index)?;
@@ -291,13 +303,13 @@ impl Changes {
             return self.reinstalled_update(undone);
         }
 
-        // An undo to a time names only the earliest of the changes that it has taken back.
+        // An undo with `--to` names only the earliest of the changes that it has undone.
         self.items[undone..undo].iter().find(|other| {
             other.change.kind == ChangeKind::Update && !other.objects.is_disjoint(&item.objects)
         })
     }
 
-    /// The position of the change that an undo takes back.
+    /// Returns the index in `items` of the change that `undo` undoes.
     fn target_of(&self, undo: &Item) -> Option<usize> {
         self.find(undo.change.takes_back.as_ref()?)
     }
@@ -329,7 +341,7 @@ impl Changes {
             describe(obstacle),
             terminal::names(&shared),
             self.undo_command(obstacle),
-            advice::isopod(command!("undo", ..self.subject(), "--to", before))
+            advice::isopod(command!("undo", ..self.application_arguments(), "--to", before))
         ))
     }
 
@@ -348,19 +360,20 @@ impl Changes {
         ))
     }
 
-    /// The arguments that name the application.
-    fn subject(&self) -> CommandLine {
+    /// The arguments `-n NAMESPACE NAME` that name the application in a command. Empty for the list of the whole
+    /// journal.
+    fn application_arguments(&self) -> CommandLine {
         self.application.as_ref().map(|(namespace, name)| command!("-n", namespace, name)).unwrap_or_default()
     }
 
     fn undo_command(&self, item: &Item) -> String {
-        advice::isopod(command!("undo", ..self.subject(), "--change", item.change.id))
+        advice::isopod(command!("undo", ..self.application_arguments(), "--change", item.change.id))
     }
 
     fn advise_list(&self) -> String {
         match self.application {
             Some(_) => {
-                let history = advice::isopod(command!("history", ..self.subject(), "--list"));
+                let history = advice::isopod(command!("history", ..self.application_arguments(), "--list"));
                 format!("For another change, pass --change with an ID from: {history}")
             }
             None => "isopod history APPLICATION --list shows the other changes.".to_owned(),
@@ -369,12 +382,12 @@ impl Changes {
 }
 
 impl Item {
-    /// Whether all or a part of it may still be live.
+    /// Whether all or a part of the change may still apply, that is, the change is neither cancelled nor undone.
     fn is_in_effect(&self) -> bool {
         matches!(self.change.state, ChangeState::Done | ChangeState::Unfinished | ChangeState::Failed)
     }
 
-    /// The backup with the data that suits the images from before this change.
+    /// The name of the backup whose data suits the images from before this change, if the journal has one.
     fn backup_before(&self) -> Option<String> {
         match self.change.kind {
             ChangeKind::Update => self.jobs.first()?.source.clone(),
@@ -382,14 +395,14 @@ impl Item {
         }
     }
 
-    /// Whether this update has replaced an image that the `earlier` update had installed. If that one is taken back,
-    /// another command has brought its image back since.
+    /// Whether this update has replaced an image that the `earlier` update had installed. If the list shows `earlier`
+    /// as undone, true means that another command has installed its image again since.
     fn starts_from(&self, earlier: &Item) -> bool {
         let Some((own, earlier)) = self.update().zip(earlier.update()) else { return false };
         own.changes.iter().any(|change| earlier.changes.iter().any(|before| before.new == change.old))
     }
 
-    /// Whether its undo reverts objects, as opposed to bringing back files.
+    /// True if undoing this change would edit objects, and false if it would restore replaced files or values.
     fn is_of_objects(&self) -> bool {
         self.reversible_jobs().next().is_none()
     }
@@ -405,7 +418,7 @@ fn refuse_unfinished(item: &Item) -> Choice {
     Choice::Refuse(lines.join("\n"))
 }
 
-/// Such as `the change 4711 (changed service/web (port), at 2026-05-01T22:00:04.120)`.
+/// Names a change in a message, such as `the change 4711 (changed service/web (port), at 2026-05-01T22:00:04.120)`.
 fn describe(item: &Item) -> String {
     let Change { id, summary, time, .. } = &item.change;
     printable(&format!("the change {id} ({summary}, at {})", local(*time)))

@@ -15,40 +15,48 @@ use super::summary;
 use crate::story::{Command, Story, UPDATE_CLIENT, is_by_undo, is_by_user};
 use crate::timeline::BACKUP_CLIENT;
 
-/// How far the clock of a command's machine may differ from the server's, for its writes to count as its entry's.
+/// How far a write's time may lie outside the period of a journal entry, and the write still count as that entry's. The
+/// entry has the clock of the command's machine, and the write has the server's clock.
 const CLOCK_MARGIN: SignedDuration = SignedDuration::from_secs(2);
-/// The longest pause between two writes of an undo that has no entry. It waits for pods between them.
+/// The longest pause between two writes that still count as one undo, if the undo has no journal entry. An undo waits
+/// for pods between its writes.
 const UNDO_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(2);
 
-/// The list of changes.
+/// The list of changes of one application, or of the whole journal: edits of objects, updates, restores, moves and
+/// undos.
 pub struct Changes {
-    /// The oldest first.
+    /// The changes, the oldest first.
     pub(super) items: Vec<Item>,
     /// The namespace and name of the application. `None` for the list of the whole journal.
     pub(super) application: Option<(String, String)>,
-    /// How far back the history of objects reaches.
+    /// The earliest time that the history of objects covers.
     pub(super) begins: Timestamp,
 }
 
-/// A change, with what its undo needs.
+/// One change in the list, with the facts that are needed to undo it.
 #[derive(Default)]
 pub(super) struct Item {
     pub change: Change,
-    /// The entry of the journal, and then its steps, the oldest first.
+    /// The change's journal entry, followed by the entry's steps, the oldest first. Empty if only the history has the
+    /// change.
     pub jobs: Vec<Job>,
-    /// The positions of its writes in the story.
+    /// The change's writes to objects, as indexes into [`Story::entries`].
     writes: Vec<usize>,
-    /// When it last wrote an object. An update does so long after its entry was opened, because its backup comes first.
+    /// When the change last wrote an object, or `None` if it wrote none. An update writes long after its journal entry
+    /// was opened, because its backup comes first.
     pub last_write: Option<Timestamp>,
-    /// The revision of the write before which its undo returns the objects. `None` if no object differs afterwards.
+    /// The revision of a write: undoing the change returns the objects to their state just before that write. `None` if
+    /// the change has left no object different.
     pub returns_to: Option<u64>,
-    /// Whether the application had no workload before the change. Undo removes no application.
+    /// True if the application had no workload before the change. Such a change cannot be undone, because undo removes
+    /// no application.
     pub is_creation: bool,
     /// The objects that differ after the change.
     pub objects: BTreeSet<Id>,
-    /// The IDs of those of its jobs that have been taken back.
-    pub returned_jobs: BTreeSet<String>,
-    /// The ID of the undo that has taken it back.
+    /// The IDs of the change's journal jobs that have been undone already.
+    pub undone_jobs: BTreeSet<String>,
+    /// The ID of the undo that has undone this change, or the change's own ID for an update that has undone itself.
+    /// `None` if the change is not undone.
     pub taken_back_by: Option<String>,
 }
 
@@ -60,7 +68,7 @@ impl Changes {
         application: Option<&Application>,
         labels: &Labels,
     ) -> Changes {
-        let mut items = entries(jobs);
+        let mut items = journal_items(jobs);
         let named = application.map(|application| named_for(&items, application)).unwrap_or_default();
         let is_named = |item: &Item| named.contains(&item.change.id);
         items.retain(|item| is_named(item) || application.is_none_or(|own| item.may_have_written_to(own)));
@@ -77,14 +85,15 @@ impl Changes {
         name_targets(&mut items);
         for item in &mut items {
             let writes: Vec<&Entry> = item.writes.iter().map(|position| &story.entries[*position]).collect();
-            item.change.summary = summary::of(item, &writes, labels);
+            item.change.summary = summary::summarize(item, &writes, labels);
         }
 
         let application = application.map(|own| (own.namespace.clone(), own.name.clone()));
         Changes { items, application, begins }
     }
 
-    /// The position of the change with this name.
+    /// Returns the index in `items` of the change that `name` identifies: the ID of one of its journal jobs, or the
+    /// revision of one of its writes.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.items.iter().position(|item| item.is_called(name))
     }
@@ -101,7 +110,7 @@ impl Item {
             _ if jobs.iter().any(|job| job.kind == Kind::WayBack) => ChangeKind::Undo,
             // The undo of a claim's deletion has no entry but the job that refills the claim.
             Kind::Step if entry.is_from_trash => ChangeKind::Undo,
-            // Version 0.6.0 recorded only the files of an update's undo.
+            // For the undo of an update, Isopod 0.6.0 recorded only the job that restored the files.
             Kind::Step if entry.command.first().is_some_and(|word| word == "undo") => ChangeKind::Undo,
             _ => ChangeKind::Restore,
         };
@@ -131,7 +140,8 @@ impl Item {
         self.change.author.get_or_insert_with(|| write.author());
     }
 
-    /// An update that has brought the old images back itself has left nothing to undo.
+    /// Marks an update as undone if it failed and has set the old images again itself. Such an update has left nothing
+    /// to undo.
     fn note_failed_update(&mut self) {
         if self.update().and_then(|update| update.outcome).is_some_and(UpdateOutcome::is_taken_back) {
             (self.returns_to, self.objects) = (None, BTreeSet::new());
@@ -139,18 +149,21 @@ impl Item {
         }
     }
 
+    /// The summary of the update that this change is. `None` unless the change is an update with a journal entry.
     pub fn update(&self) -> Option<UpdateSummary> {
         UpdateSummary::of(self.jobs.first()?)
     }
 
-    /// A change is also known by each of its steps and writes, which are all that a running command knows of it.
+    /// Whether `name` is the ID of one of the change's journal jobs, or the revision of one of its writes. Any of these
+    /// identifies the change, because a running command knows only its own steps and writes.
     pub fn is_called(&self, name: &str) -> bool {
         self.jobs.iter().any(|job| job.id == name)
             || name.parse().is_ok_and(|revision: u64| self.change.revisions.contains(&revision))
     }
 
-    /// The jobs whose files and values the change's undo brings back, the oldest first. The files that an update or its
-    /// undo has replaced are not among them, because they suit only the other images.
+    /// Returns the change's journal jobs whose replaced files and values an undo restores, the oldest first. The jobs
+    /// of an update or of an update's undo are left out, because the files that they replaced suit only the other
+    /// images.
     pub fn reversible_jobs(&self) -> impl Iterator<Item = &Job> {
         let is_alone =
             matches!(&self.jobs[..], [job] if job.is_from_trash || self.change.kind == ChangeKind::Restore);
@@ -161,8 +174,9 @@ impl Item {
         })
     }
 
-    /// Whether an undo without `--change` passes over it: a `down` that an `up` has made good, such an `up`, or a job that
-    /// is a part of a command without an entry.
+    /// Whether an undo without `--change` skips this change when it looks for the last one. It skips a Compose `down`
+    /// and the `up` that recreated the same objects, and a journal job that is part of a command without a journal
+    /// entry.
     pub fn is_passed_over(&self) -> bool {
         match self.jobs.first() {
             Some(entry) => entry.kind == Kind::Step && self.change.kind == ChangeKind::Restore,
@@ -174,8 +188,8 @@ impl Item {
         self.jobs.iter().flat_map(|job| &job.scopes)
     }
 
-    /// Whether the entry may have written to the application's objects. Commands on other applications can run at the
-    /// same time, so the time of a write does not show that.
+    /// Whether the command of this journal entry may have written to the application's objects. The time of a write
+    /// alone does not show that, because commands on other applications can run at the same time.
     fn may_have_written_to(&self, application: &Application) -> bool {
         let own = Scope::of(application);
         let mut values = self.jobs.iter().flat_map(|job| &job.values);
@@ -187,6 +201,7 @@ impl Item {
             })
     }
 
+    /// Whether this change belongs in the application's list of changes.
     fn concerns(&self, application: &Application) -> bool {
         if let Some(update) = self.update().filter(|_| self.writes.is_empty()) {
             return (&update.namespace, &update.application) == (&application.namespace, &application.name);
@@ -204,7 +219,8 @@ impl Item {
             && self.scopes().any(|scope| *scope == own || may_have_meant_it && scope.contains(&own))
     }
 
-    /// How far a time is from the period in which the entry's command ran.
+    /// Returns how far `time` lies outside the period in which the command of this journal entry ran, or zero within
+    /// it. `None` if the change has no journal entry.
     fn distance(&self, time: Timestamp) -> Option<SignedDuration> {
         let last = self.jobs.iter().map(|job| job.time).max()?;
         let end = if self.change.state == ChangeState::Unfinished { time } else { last };
@@ -216,14 +232,16 @@ fn has_data(job: &Job) -> bool {
     !job.places.is_empty() || !job.values.is_empty()
 }
 
-/// The name of the change that a job takes back. In version 0.6.0, only the job's command says so.
+/// Returns the name of the change that `job` undoes, if any. Isopod 0.6.0 did not store `takes_back`, so there the name
+/// is the last word of the job's command.
 fn target_of(job: &Job) -> Option<&str> {
     let named = job.command.last().filter(|word| job.kind == Kind::WayBack && word.starts_with("replaced-"));
     job.takes_back.as_ref().or(named).map(String::as_str)
 }
 
-/// An item for each entry of the journal. A step whose entry has expired counts as one.
-fn entries(jobs: &[Job]) -> Vec<Item> {
+/// Makes an item for each entry of the journal, together with the entry's steps. A step whose entry has expired counts
+/// as an entry itself.
+fn journal_items(jobs: &[Job]) -> Vec<Item> {
     let is_entry = |job: &&Job| jobs.iter().all(|other| Some(&other.id) != job.part_of.as_ref());
 
     let mut items: Vec<Item> = Vec::new();
@@ -241,8 +259,9 @@ fn entries(jobs: &[Job]) -> Vec<Item> {
     items
 }
 
-/// The IDs of the entries whose commands named the application, and of their undos. They are its changes even if all
-/// their files belong to its database. `items` has the oldest first.
+/// Returns the IDs of the journal entries whose commands named the application, and the IDs of their undos. These
+/// entries are the application's changes even if all their files belong to its database. `items` must be sorted oldest
+/// first.
 fn named_for(items: &[Item], application: &Application) -> BTreeSet<String> {
     let subject = subject_for(application);
 
@@ -258,8 +277,8 @@ fn named_for(items: &[Item], application: &Application) -> BTreeSet<String> {
     named.into_iter().map(|item| item.change.id.clone()).collect()
 }
 
-/// Whether `next` is a further job of the same restore. Version 0.6.0 restored a namespace in several jobs on different
-/// places, and without an entry.
+/// Whether `next` is a further job of the restore that has run `jobs`. Isopod 0.6.0 restored a namespace in several
+/// jobs on different volumes or host paths, without a journal entry that groups them.
 fn continues_restore(jobs: &[Job], next: &Job) -> bool {
     let is_of_0_6_0 = |job: &Job| job.kind == Kind::Restore && job.began.is_none() && !job.is_cancelled;
     let mut places = jobs.iter().flat_map(|job| &job.places);
@@ -270,8 +289,9 @@ fn continues_restore(jobs: &[Job], next: &Job) -> bool {
         && !places.any(|place| next.places.iter().any(|own| own.key == place.key))
 }
 
-/// The position of the entry whose command has made a write.
-fn owner(items: &[Item], write: &Entry) -> Option<usize> {
+/// Returns the index in `items` of the journal entry whose command has made `write`, judging by the write's client and
+/// time. `None` if no entry fits.
+fn entry_of_write(items: &[Item], write: &Entry) -> Option<usize> {
     let is_by_update = write.client == UPDATE_CLIENT;
     if !is_by_update && !is_by_undo(write) && write.client != BACKUP_CLIENT {
         return None;
@@ -288,13 +308,14 @@ fn owner(items: &[Item], write: &Entry) -> Option<usize> {
     near.min().map(|(_, _, index)| index)
 }
 
-/// Adds the writes of users and of updates, each to its entry or as a change of its own.
+/// Adds the writes of users and of updates to `items`. The writes of each command join the command's journal entry, or
+/// become a new item if there is none.
 fn add_commands(items: &mut Vec<Item>, story: &Story) {
     for Command { writes, returns_to, objects } in story.changes() {
         let first = &story.entries[writes[0]];
         let is_by_one_client = writes.iter().all(|position| story.entries[*position].client == first.client);
 
-        let index = owner(items, first).filter(|_| is_by_one_client).unwrap_or_else(|| {
+        let index = entry_of_write(items, first).filter(|_| is_by_one_client).unwrap_or_else(|| {
             let kind = if first.client == UPDATE_CLIENT { ChangeKind::Update } else { ChangeKind::Objects };
             items.push(Item::of_write(kind, first));
             items.len() - 1
@@ -307,8 +328,8 @@ fn add_commands(items: &mut Vec<Item>, story: &Story) {
     }
 }
 
-/// Adds the writes of undos and restores. An undo has no entry if it is of one object, if its user may not write the
-/// journal, or if it is of version 0.6.0.
+/// Adds the writes of undos and restores to `items`, each to its journal entry or else to a new item. An undo has no
+/// entry if it was of a single object, if its user may not write the journal, or if Isopod 0.6.0 made it.
 fn add_undos(items: &mut Vec<Item>, story: &Story) {
     let mut writes_by_item: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     let mut running: Option<(usize, Timestamp)> = None;
@@ -320,7 +341,7 @@ fn add_undos(items: &mut Vec<Item>, story: &Story) {
         }
 
         let continued = running.filter(|(_, last)| write.time <= *last + UNDO_PAUSE_MAX);
-        let index = owner(items, write).or(continued.map(|(index, _)| index)).unwrap_or_else(|| {
+        let index = entry_of_write(items, write).or(continued.map(|(index, _)| index)).unwrap_or_else(|| {
             items.push(Item::of_write(ChangeKind::Undo, write));
             items.len() - 1
         });
@@ -350,7 +371,8 @@ fn note_creations(items: &mut [Item], story: &Story) {
     }
 }
 
-/// Finds what the undos have taken back that do not say so: the latest changes whose objects were as before again.
+/// For each undo that does not record which change it has undone, infers that from the history: the latest changes
+/// whose objects the undo has left as they were before.
 fn infer_targets(items: &mut [Item], story: &Story) {
     for index in 0..items.len() {
         let (earlier, rest) = items.split_at_mut(index);
@@ -358,9 +380,9 @@ fn infer_targets(items: &mut [Item], story: &Story) {
         let is_unnamed = undo.change.kind == ChangeKind::Undo && undo.change.takes_back.is_none();
         let Some(&last) = undo.writes.iter().max().filter(|_| is_unnamed) else { continue };
 
-        // The changes after a reverted one, whose objects the undo has overwritten too.
+        // The changes that came after an undone change, and whose objects the undo has overwritten too.
         let mut overwritten: Vec<&mut Item> = Vec::new();
-        // The undo's objects for which no reverted change has been found yet.
+        // The undo's objects for which no undone change has been found yet.
         let mut unexplained = undo.objects.clone();
         for item in earlier.iter_mut().rev().filter(|item| item.change.kind != ChangeKind::Undo) {
             let Some(first) = item.returns_to.and_then(|revision| story.position_of(revision)) else {
@@ -385,7 +407,7 @@ fn infer_targets(items: &mut [Item], story: &Story) {
     }
 }
 
-/// An undo counts only if it has succeeded, and has not been taken back itself.
+/// Marks the changes that have been undone. An undo counts only if it has succeeded, and has not been undone itself.
 fn mark_taken_back(items: &mut [Item]) {
     for index in (0..items.len()).rev() {
         let undo = &items[index];
@@ -403,8 +425,8 @@ fn mark_taken_back(items: &mut [Item]) {
         for name in names {
             let Some(item) = items.iter_mut().find(|item| item.is_called(&name)) else { continue };
             let is_one_job = item.reversible_jobs().any(|job| job.id == name);
-            item.returned_jobs.insert(name);
-            if !is_one_job || item.reversible_jobs().all(|job| item.returned_jobs.contains(&job.id)) {
+            item.undone_jobs.insert(name);
+            if !is_one_job || item.reversible_jobs().all(|job| item.undone_jobs.contains(&job.id)) {
                 item.taken_back_by = Some(by.clone());
             }
         }
@@ -417,7 +439,8 @@ fn mark_taken_back(items: &mut [Item]) {
     }
 }
 
-/// Lets each undo name its target as the list does, and not by one of the target's steps or writes.
+/// Sets each undo's `takes_back` to the ID under which the list shows the undone change, instead of the name of one of
+/// that change's steps or writes.
 fn name_targets(items: &mut [Item]) {
     for index in 0..items.len() {
         let Some(name) = &items[index].change.takes_back else { continue };

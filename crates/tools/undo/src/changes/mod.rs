@@ -1,7 +1,8 @@
 //! An application's one list of changes, which `isopod history` shows and `isopod undo` reads.
 //!
-//! `list` merges the history of the application's objects with the entries of the journal. `choice` decides what the
-//! undo of each change means, and `summary` puts a change into a few words. All three are pure.
+//! `list` merges the history of the application's objects with the entries of the journal, which records restores,
+//! updates, moves and undos. `choice` decides what the undo of each change has to do, and `summary` describes a change
+//! in a few words. All three are pure.
 
 mod choice;
 mod list;
@@ -25,7 +26,7 @@ use crate::records::Records;
 use crate::story::Story;
 use crate::survey;
 
-/// The changes of an application that the user may see, the oldest first.
+/// Reads the changes of an application that the user may see, the oldest first.
 pub fn of(kube: kube::Client, application: Application) -> BoxFuture<'static, Result<Vec<Change>, Error>> {
     let reading = async move {
         let jobs = read_journal(&JsonApi::new(kube.clone())).await?;
@@ -34,13 +35,13 @@ pub fn of(kube: kube::Client, application: Application) -> BoxFuture<'static, Re
     reading.boxed()
 }
 
-/// The change that one of the journal's `jobs` belongs to, whichever applications it concerns.
+/// Returns the change that `job` is part of, whichever applications it concerns. `jobs` are all jobs of the journal.
 pub fn of_job(jobs: &[Job], job: &Job) -> Option<Change> {
     let changes = Changes::of_journal(jobs);
     changes.shown().into_iter().nth(changes.find(&job.id)?)
 }
 
-/// All jobs. There are none for a user who may not read the journal.
+/// Reads all jobs of the journal. Returns an empty list if the user may not read the journal.
 pub(crate) async fn read_journal(api: &JsonApi) -> Result<Vec<Job>, Error> {
     match jobs::read(api).await {
         Err(error) if error.code() == Some(403) => Ok(Vec::new()),
@@ -49,7 +50,8 @@ pub(crate) async fn read_journal(api: &JsonApi) -> Result<Vec<Job>, Error> {
 }
 
 impl Changes {
-    /// A server without a history still has the changes in the journal.
+    /// Builds an application's list of changes from the history and the journal's `jobs`. If the server keeps no
+    /// history, the list has only the changes in the journal.
     pub(crate) async fn read(
         kube: &kube::Client,
         jobs: &[Job],
@@ -65,7 +67,7 @@ impl Changes {
         Ok(Changes::new(&story, begins, jobs, Some(application), &labels))
     }
 
-    /// The entries of the journal, whichever applications they concern.
+    /// Builds a list of changes from the journal's entries alone, whichever applications they concern.
     pub(crate) fn of_journal(jobs: &[Job]) -> Changes {
         Changes::new(&Story::default(), jiff::Timestamp::MAX, jobs, None, &Labels::default())
     }

@@ -10,24 +10,25 @@ use super::list::Item;
 use crate::story::project;
 use crate::timeline;
 
-/// How many objects, fields or volumes are named.
+/// How many objects, fields or volumes a summary names before it says "and N more".
 const NAMES_MAX: usize = 2;
 
-/// Such as `changed deployment/web (image)`, or `restore of shop/db from backup 2026-05-01`.
-pub(super) fn of(item: &Item, writes: &[&Entry], labels: &Labels) -> String {
+/// Returns the one-line summary of a change, such as `changed deployment/web (image)` or
+/// `restore of shop/db from backup 2026-05-01`.
+pub(super) fn summarize(item: &Item, writes: &[&Entry], labels: &Labels) -> String {
     let change = &item.change;
     let objects = describe_objects(&item.objects, writes);
     let places = item.jobs.iter().flat_map(|job| &job.places).map(|place| place.label.clone());
     let values = item.jobs.iter().flat_map(|job| &job.values);
     let values = values.map(|values| format!("{}/{}", values.kind.to_lowercase(), values.name));
     let subjects = item.jobs.iter().flat_map(|job| &job.subjects).cloned();
-    let data = few(subjects.chain(places).chain(values).collect());
+    let data = join_first_names(subjects.chain(places).chain(values).collect());
 
     if let Some(update) = item.update().filter(|update| !update.changes.is_empty()) {
         let images = update.changes.iter().map(|image| {
             labels.labelled_name(&image.new, &image.old).unwrap_or_else(|| short_name(&image.new, &image.old))
         });
-        return format!("update to {}", few(images.collect()));
+        return format!("update to {}", join_first_names(images.collect()));
     }
 
     let word = change.kind.word();
@@ -48,7 +49,8 @@ pub(super) fn of(item: &Item, writes: &[&Entry], labels: &Labels) -> String {
     }
 }
 
-/// If no object differs in the end, this describes all that were written.
+/// Says what `writes` did to each of the `changed` objects, such as `created service/web`. If `changed` is empty
+/// because no object differs in the end, it describes all written objects.
 fn describe_objects(changed: &BTreeSet<Id>, writes: &[&Entry]) -> String {
     let written = writes.iter().filter(|write| !write.namespace.is_empty()).map(|write| timeline::id(write));
     let ids: BTreeSet<Id> = written.filter(|id| changed.is_empty() || changed.contains(id)).collect();
@@ -59,8 +61,9 @@ fn describe_objects(changed: &BTreeSet<Id>, writes: &[&Entry]) -> String {
         let is_gone = own.last().is_some_and(|write| write.action.is_deletion());
 
         let paths = own.iter().flat_map(|write| &write.changes).map(|change| change.path.as_str());
-        let fields =
-            few(paths.filter(|path| !project::is_bookkeeping(path)).filter_map(field_name).collect());
+        let fields = join_first_names(
+            paths.filter(|path| !project::is_bookkeeping(path)).filter_map(field_name).collect(),
+        );
         match (is_gone, is_new) {
             (true, _) => format!("deleted {id}"),
             (_, true) => format!("created {id}"),
@@ -68,10 +71,11 @@ fn describe_objects(changed: &BTreeSet<Id>, writes: &[&Entry]) -> String {
             _ => format!("changed {id} ({fields})"),
         }
     });
-    few(descriptions.collect())
+    join_first_names(descriptions.collect())
 }
 
-/// The last part of a field's path, or the variable that it belongs to. Tools write metadata beside what their user meant.
+/// Returns a short name for a changed field: its environment variable, its key in `data`, or the last part of its path.
+/// `None` for metadata, which tools write in addition to the change that their user meant.
 fn field_name(path: &str) -> Option<String> {
     if path.contains("metadata.") {
         return None;
@@ -83,8 +87,8 @@ fn field_name(path: &str) -> Option<String> {
     variable.or(key).or(list.unwrap_or(path).rsplit('.').next()).map(str::to_owned)
 }
 
-/// The first distinct names, and the number of the others.
-fn few(mut names: Vec<String>) -> String {
+/// Joins the first [`NAMES_MAX`] distinct names, and counts the others, as in `a, b and 3 more`.
+fn join_first_names(mut names: Vec<String>) -> String {
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
 

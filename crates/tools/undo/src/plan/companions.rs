@@ -1,4 +1,5 @@
-//! What went with a custom resource that did not own it: a HelmChart's release, or what an operator deleted. Pure.
+//! Finds the objects that were deleted with a custom resource although it did not own them: a HelmChart's release, or
+//! the objects that an operator cleaned up. Pure.
 
 use api::value::Read;
 use history::Entry;
@@ -10,9 +11,10 @@ use serde_json::Value;
 
 use crate::timeline;
 
-/// How long after a resource is gone its operator may still be cleaning up.
+/// How long after a custom resource is gone its operator may still be deleting the objects that belonged to it.
 const CLEANUP_DURATION: SignedDuration = SignedDuration::from_mins(10);
-/// For how long the time alone suggests that a deletion is part of that.
+/// How long after a custom resource is gone an operator's deletion of a claim is suspected to be part of the cleanup,
+/// even if the claim does not bear the resource's name.
 const SUSPICION_DURATION: SignedDuration = SignedDuration::from_mins(1);
 
 pub fn release_namespace(chart: &Value) -> &str {
@@ -22,8 +24,9 @@ pub fn release_namespace(chart: &Value) -> &str {
     }
 }
 
-/// The objects and records of a HelmChart's release, with what they owned. `deletions` are those since the chart's began,
-/// which ended with `end`.
+/// Returns the deleted objects of a HelmChart's release, Helm's records of the release, and the objects that these
+/// owned. `deletions` are all deletions since the chart's deletion began, and `end` is the last write of the chart's
+/// deletion.
 pub fn of_chart(chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value> {
     let scope = release_namespace(chart);
     let is_part = |object: &Value| {
@@ -40,17 +43,21 @@ pub fn of_chart(chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value>
     [parts, owned].concat()
 }
 
+/// The objects that an operator may have deleted together with a custom resource, by how certain the connection is.
 #[derive(Default)]
 pub struct Cleanup {
-    /// The claims, Secrets and ConfigMaps that bear the resource's name.
+    /// The claims, Secrets and ConfigMaps that bear the custom resource's name. They are recreated with the resource.
     pub related: Vec<Value>,
-    /// The other claims that a program deleted at that time, and that have a link to the resource.
+    /// The other claims that an operator deleted at that time, and that have some link to the custom resource, such as
+    /// its namespace. They are reported as losses.
     pub doubtful: Vec<Value>,
-    /// Those that have only the time in common with it.
+    /// The claims that an operator deleted at that time, but that have no other link to the custom resource. They only
+    /// cause a warning.
     pub coincident: Vec<Value>,
 }
 
-/// As [`of_chart`], for any other resource. Only objects that existed at `moment` count.
+/// Finds the objects among `deletions` that an operator may have deleted together with the custom `resource`. `end` is
+/// the last write of the resource's deletion. Only objects that existed at `moment` count.
 pub fn of_operator<'a>(
     resource: &Value,
     end: &Entry,
@@ -112,7 +119,8 @@ fn bears_name(object: &Value, wanted: &str) -> bool {
         || labels.is_some_and(|labels| labels.values().any(|value| value == wanted))
 }
 
-/// Whether an annotation contains the whole name, as Argo CD's `NAME:GROUP/KIND:…` does.
+/// Whether an annotation of the object contains `wanted` as a whole word, as Argo CD's `NAME:GROUP/KIND:…` contains the
+/// name of its Application.
 fn is_annotated_with(object: &Value, wanted: &str) -> bool {
     let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !matches!(letter, '-' | '.');
     let annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();

@@ -1,4 +1,4 @@
-//! A plan as the user reads it.
+//! Turns a plan into the lines that the user reads.
 
 use history::FieldChange;
 use recovery::object::{Id, NAMESPACE, SECRET, VOLUME, kind, namespace};
@@ -9,12 +9,12 @@ use super::{Plan, Refill};
 use crate::story::project;
 
 impl Plan {
-    /// The lines that show each image by its version: that of its label, or else of its tag.
+    /// Returns the plan as text, with each image shown by its version: the version in its label, or else its tag.
     pub fn lines(&self) -> Vec<String> {
         self.lines_with(|change| change.with_labels(&self.labels).short_lines())
     }
 
-    /// `diff` gives the lines for a field that is reverted.
+    /// Returns the plan as text. `diff` formats the old and new value of each field that the undo changes.
     pub fn lines_with(&self, diff: impl Fn(&FieldChange) -> Vec<String>) -> Vec<String> {
         let mut lines = vec![self.title.clone()];
         let mut step = |verb: &str, what: String| lines.push(format!("  {verb:8} {what}"));
@@ -79,6 +79,7 @@ impl Plan {
         for id in self.kept.iter().filter(|id| self.refills.iter().all(|refill| refill.claim != **id)) {
             step("keep", format!("{id} (it exists)"));
         }
+
         let is_all_skipped = self.is_empty() && self.kept.is_empty();
         for (id, reason) in &self.skipped {
             match reason {

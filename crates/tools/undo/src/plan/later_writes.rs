@@ -1,4 +1,4 @@
-//! Names the work since the time of `--to` that the undo of a namespace does not carry over.
+//! Warns about the writes after the time of `--to` that the undo of a namespace loses or leaves in place.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,9 @@ use super::Facts;
 use crate::timeline;
 
 impl Facts {
-    /// `entries` are all writes in the namespace since that time, and `returning` the objects as they were then.
+    /// Adds a warning or a loss for each object that was created or changed after the time of `--to`, and that the undo
+    /// leaves deleted, leaves changed, or recreates without its later changes. `entries` are all writes in the
+    /// namespace since that time, and `returning` are the objects to recreate.
     pub fn note_later_writes(&mut self, entries: &[Entry], returning: &[Value]) {
         let returning: BTreeSet<Id> = returning.iter().map(Id::of).collect();
         let deletions: Vec<Entry> =
@@ -38,9 +40,10 @@ impl Facts {
             if !named.insert(id.clone()) {
                 continue;
             }
-            // Helm changes its record of a release just before it deletes that.
+            // Helm changes its record of a release just before it deletes the record.
             let is_release =
                 entry.before.as_ref().is_some_and(|object| object["type"] == "helm.sh/release.v1");
+
             if !deleted.contains(&id) {
                 self.warnings
                     .push(format!("{id} keeps its later changes; to revert them, run isopod undo for that object with the same --to"));

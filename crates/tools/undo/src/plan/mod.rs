@@ -1,4 +1,4 @@
-//! What an undo will do, decided from facts about the past and the present. Pure.
+//! Decides what an undo will do, from facts about the past and the present. Pure.
 
 pub mod companions;
 mod describe;
@@ -34,7 +34,7 @@ use volumes::{Directory, Recovery, Refill, VolumeFacts};
 const NO_VALUES: &str =
     "its values are not available. Only a cluster administrator can undo this, within --trash-retention";
 
-/// What has the name of a deleted object now.
+/// Whether an object exists now under the name of a deleted object.
 #[derive(Clone, Debug)]
 pub enum Present {
     Absent,
@@ -52,54 +52,64 @@ impl Present {
     }
 }
 
+/// Everything that was read from the history and the cluster, from which [`Plan::new`] makes the plan of an undo.
 #[derive(Debug, Default)]
 pub struct Facts {
     /// A sentence that says what is undone.
     pub title: String,
+    /// The deleted objects to recreate, each with the object that has its name now, if any.
     pub deleted: Vec<(Value, Present)>,
+    /// The deleted objects that are not recreated, each with the reason.
     pub skipped: Vec<(Id, Reason)>,
-    /// The custom resources among `deleted` that were ready.
+    /// The custom resources among `deleted` that were ready before their deletion.
     pub ready_resources: Vec<ReadyResource>,
     pub reverts: Vec<Revert>,
-    /// What the last `up` of a Compose project has added, or has put in the way of a deleted object.
+    /// The live objects to delete: those that the undone `up` of a Compose project has added, or has put in the place
+    /// of a deleted object.
     pub removals: Vec<Value>,
-    /// For the undo of an application: all its objects, as they are to be.
+    /// All objects of the application as they are to be after the undo. `None` unless an existing application is undone
+    /// as a whole.
     pub application: Option<Vec<Value>>,
-    /// A controller that will overwrite the undo, and an object that it deploys.
+    /// A controller, such as Argo CD, that will overwrite the undo, and one of the undo's objects that it deploys.
     pub deployer: Option<(Deployer, Id)>,
-    /// By name, for each claim among `deleted` that was bound.
+    /// The facts about the volume of each claim in `deleted` that was bound, by the volume's name.
     pub volumes: BTreeMap<String, VolumeFacts>,
+    /// The present Secrets, ConfigMaps and pods of the namespaces in which the undo writes values or claims.
     pub live: Live,
-    /// The present pods of the claims among `deleted`, and the deleted Secrets and ConfigMaps whose names they use.
+    /// The present pods that use the claims in `deleted`, the pods that are their clients, and the deleted Secrets and
+    /// ConfigMaps whose names these pods use.
     pub related: Vec<Value>,
-    /// When the deleted objects still existed.
+    /// For each deleted object, a time at which it still existed. Advice passes that time to `--to`.
     pub saved_at: BTreeMap<Id, Timestamp>,
-    /// For `--values-from`: the copy, and the object that gets its values.
+    /// For `--values-from`: the Secret or ConfigMap that has the values, and the object that gets them.
     pub replacement: Option<(Value, Value)>,
+    /// A description of each thing that the undo cannot recover.
     pub losses: Vec<String>,
     /// The names of the claims that `losses` are about.
     pub lost_claims: Vec<String>,
     pub warnings: Vec<String>,
 }
 
-/// The steps are carried out in the order of their fields. Pods restart last.
+/// The steps of an undo of objects. They are carried out in the order of their fields, and pods restart last.
 #[derive(Debug, Default)]
 pub struct Plan {
     pub title: String,
-    /// The versions by which images are shown.
+    /// The version labels of images, which the printed plan shows in place of digests.
     pub labels: Labels,
     pub values: Values,
     pub refills: Vec<Refill>,
-    /// Directories to take out of the trash, each with the claim that it belongs to.
+    /// The volume directories to take out of the nodes' trash, each with the claim that it belongs to.
     pub directories: Vec<(Id, Directory)>,
-    /// Released volumes, each to be reserved for the claim that returns.
+    /// Released volumes that are to be reserved, each with the ID of the recreated claim that gets it.
     pub reservations: Vec<(Id, PersistentVolume)>,
-    /// For [`recreate::create`].
+    /// The deleted objects to recreate with [`recreate::create`].
     pub objects: Vec<Value>,
     pub reverts: Vec<Revert>,
-    /// Workloads go before any object returns, and the others last. Claims are never among them.
+    /// The live objects to delete. Workloads, and objects that are replaced, are deleted before any object is
+    /// recreated, and the others last. Claims are never among them.
     pub removals: Vec<Value>,
-    /// For the undo of an application: all its objects.
+    /// All objects of the application as they are to be after the undo. `None` unless an existing application is undone
+    /// as a whole.
     pub application: Option<Vec<Value>>,
     /// A controller that will overwrite the undo.
     pub deployer: Option<Deployer>,
@@ -109,15 +119,16 @@ pub struct Plan {
     pub claims: Vec<Claim>,
     /// The custom resources that must be ready again afterwards.
     pub ready_resources: Vec<ReadyResource>,
-    /// Deleted objects whose names are in use again.
+    /// The deleted objects that are not recreated, because other objects have their names now.
     pub kept: Vec<Id>,
     pub skipped: Vec<(Id, Reason)>,
-    /// What cannot come back. A plan with losses needs `--partial`.
+    /// A description of each thing that the undo cannot recover. A plan with losses needs `--partial`.
     pub losses: Vec<String>,
     pub warnings: Vec<String>,
 }
 
-/// A deletion cannot be called off, so it has to finish before the object can return.
+/// Returns the [`Error::Busy`] for an object that is still being deleted. A deletion cannot be called off, so it has to
+/// finish before the object can be recreated.
 pub fn still_terminating(live: &Value) -> Error {
     let id = Id::of(live);
     match volumes::volume_of(live) {
@@ -164,6 +175,7 @@ impl Plan {
         for revert in reverts {
             plan.add_revert(revert)?;
         }
+
         related.extend(deleted.iter().map(|(stored, _)| stored.clone()));
         for (mut stored, present) in deleted {
             if let Some(live) = present.live().filter(|live| is_terminating(live)) {
@@ -192,7 +204,7 @@ impl Plan {
         live.pods.retain(|pod| !plan.replaces_pod(pod.json()));
         plan.add_values(related, &live, &saved_at);
 
-        // No controller overwrites the files that return into a claim which it has created again.
+        // If the undo only restores files into a claim that a controller has created again, nothing is overwritten.
         let writes_objects = !plan.objects.is_empty() || !plan.reverts.is_empty();
         let is_overwritten =
             |id: &Id| writes_objects || id.kind != "PersistentVolumeClaim" && !plan.is_empty();
@@ -205,7 +217,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Whether the pod's workload goes or gets another template, so that the pod needs no restart of its own.
+    /// Whether the plan deletes the pod's workload or changes its template, so that the pod needs no separate restart.
     fn replaces_pod(&self, pod: &Value) -> bool {
         let rolled = self
             .reverts
@@ -222,7 +234,8 @@ impl Plan {
             })
     }
 
-    /// Whether the first change is to files. The undo can then be cancelled while their pods stop.
+    /// Whether the plan's first change is to the files of a claim. The undo can then still be cancelled while the
+    /// claim's pods stop.
     pub fn begins_with_files(&self) -> bool {
         !self.refills.is_empty() && self.values.is_empty()
     }
@@ -239,7 +252,7 @@ impl Plan {
 
     fn add_values(&mut self, mut saved: Vec<Value>, live: &Live, saved_at: &BTreeMap<Id, Timestamp>) {
         for revert in &self.reverts {
-            // After an interrupted revert, it is unknown which values the pods have.
+            // After an interrupted undo of this object, it is unknown which values the pods have.
             let before = Some(&revert.live).filter(|live| !has_manager(live, REVERT_MANAGER));
             self.values.refresh(&revert.earlier, before, live);
             saved.retain(|object| Id::of(object) != Id::of(&revert.live));

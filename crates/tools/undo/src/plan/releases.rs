@@ -1,4 +1,4 @@
-//! In which state Helm releases return, and with which objects outside their namespace. Pure.
+//! Decides in which state deleted Helm releases are recreated, and with which objects outside their namespace. Pure.
 
 use application::advice;
 use history::Entry;
@@ -10,12 +10,13 @@ use terminal::command;
 
 use super::Facts;
 
-/// Whether this is Helm's record of a release, as `helm uninstall` marks it.
+/// Whether the object is Helm's record of a release, and has the status `uninstalling` that `helm uninstall` sets.
 pub fn is_uninstalling(object: &Value) -> bool {
     is_record(object) && object["metadata"]["labels"]["status"] == "uninstalling"
 }
 
-/// The last state of `record` without that mark, among the writes of its name.
+/// Returns the last state of Helm's release `record` before it got the status `uninstalling`. `entries` are the writes
+/// under the record's name.
 pub fn before_uninstall(record: &Value, entries: Vec<Entry>) -> Option<Value> {
     entries
         .into_iter()
@@ -24,8 +25,9 @@ pub fn before_uninstall(record: &Value, entries: Vec<Entry>) -> Option<Value> {
 }
 
 impl Facts {
-    /// Those of `deleted` that return with the releases in `scope`. Any tenant can put Helm's annotation on an object
-    /// that an administrator then removes, so objects in ordinary namespaces only get a warning.
+    /// Returns the `deleted` objects outside the namespace `scope` that are recreated with its Helm releases: the
+    /// cluster-wide objects, and the objects in `kube-system`. Objects in other namespaces only get a warning, because
+    /// any tenant can put Helm's annotation on an object that an administrator then removes.
     pub fn release_parts_outside(&mut self, scope: &str, mut deleted: Vec<Value>) -> Vec<Value> {
         deleted.retain(|object| {
             annotation(object, HELM_NAMESPACE) == Some(scope)

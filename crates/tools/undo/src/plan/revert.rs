@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::volumes::is_retained;
 
 const WHEN_SCALED: &str = "/spec/persistentVolumeClaimRetentionPolicy/whenScaled";
-/// Controllers record the present in these.
+/// The annotations that keep their present values in an undo, because controllers record the current state in them.
 const PRESENT_ANNOTATIONS: [&str; 8] = [
     application::compose::TAGGED_IMAGE,
     "deployment.kubernetes.io/revision",
@@ -19,6 +19,7 @@ const PRESENT_ANNOTATIONS: [&str; 8] = [
     "volume.kubernetes.io/storage-provisioner",
 ];
 
+/// The undo of changes to one existing object: `live` is edited in place to match its `earlier` state.
 #[derive(Clone, Debug)]
 pub struct Revert {
     pub earlier: Value,
@@ -26,14 +27,16 @@ pub struct Revert {
 }
 
 impl Revert {
-    /// Whether the reverted object, which is now `live`, has all the values again that the revert took away.
+    /// Whether somebody has overwritten this undo: `live`, the object as read after the undo, again has all the values
+    /// that the undo replaced.
     pub fn is_overwritten(&self, live: Value) -> bool {
         let planned = self.changes();
         let left = Revert { earlier: self.earlier.clone(), live }.changes();
         !planned.is_empty() && planned.iter().all(|change| left.contains(change))
     }
 
-    /// The earlier state, with the identity, owners, finalizers, status and bindings of the present.
+    /// Returns the object to write: the earlier state, with the identity, owners, finalizers, status and bindings of
+    /// the live object.
     pub fn desired(&self) -> Value {
         let Revert { earlier, live } = self;
         let mut desired = earlier.clone();
@@ -60,7 +63,8 @@ impl Revert {
         desired
     }
 
-    /// The policy that becomes `Retain` because its earlier value would delete data, and a sentence that says so.
+    /// Finds a policy field that must be `Retain`, because its earlier value would delete data. Returns the field's
+    /// JSON pointer, and a warning for the user.
     pub fn safeguard(&self) -> Option<(&'static str, &'static str)> {
         let earlier = &self.earlier["spec"];
         let live = &self.live["spec"];

@@ -1,4 +1,4 @@
-//! How a claim gets its files back. Pure.
+//! Decides how a deleted claim gets its files again. Pure.
 
 use application::advice;
 use jiff::{SignedDuration, Timestamp};
@@ -12,29 +12,33 @@ use volume_copy::occupant::{Occupant, Verdict, judge};
 use crate::error::Error;
 use crate::timeline;
 
-/// The claims of only so many replicas of a StatefulSet are looked up one by one.
-
+/// What is known about the volume of a deleted claim, and about the volume's files.
 #[derive(Clone, Debug, Default)]
 pub struct VolumeFacts {
+    /// The PersistentVolume as it is now. `None` if it is gone.
     pub live: Option<PersistentVolume>,
-    /// The volume before its last deletion.
+    /// The PersistentVolume as it was before its last deletion. `None` if the history has no deletion of it.
     pub stored: Option<PersistentVolume>,
-    /// Where the node of a `local-path` volume has the directory now: its path, or "the trash".
+    /// Where the node of a `local-path` volume has the volume's directory now: its path, or "the trash". `None` if the
+    /// directory was not found.
     pub files: Option<String>,
-    /// Whether the node has begun to give these files to another volume, and has not finished.
+    /// True if the node has begun to move the volume's files into another volume, and has not finished.
     pub is_in_transit: bool,
-    /// Why it is unknown whether the node has the directory.
+    /// Why the node's volumes could not be listed, so that it is unknown whether the files exist. `None` if no listing
+    /// failed.
     pub node_error: Option<String>,
-    /// When the deletion of its claim began. It is looked up only if a claim has that name again.
+    /// When the deletion of the volume's claim began. It is looked up only if a new claim has the same name.
     pub claim_deleted: Option<Timestamp>,
-    /// The directory of the other `local-path` volume to which that new claim is bound.
+    /// The directory of another `local-path` volume, to which a new claim with the deleted claim's name is bound.
     pub successor: Option<Directory>,
-    /// Where that directory has got its files, if they are not its own.
+    /// The node's record (receipt) of where the `successor` directory got its files from. `None` if the files are its
+    /// own.
     pub receipt: Option<String>,
 }
 
 impl VolumeFacts {
-    /// Whether the new claim's volume provably has the last files of the `wanted` one.
+    /// Whether the volume of the new claim with the same name provably holds the last files of the volume named
+    /// `wanted`.
     pub fn is_refilled_from(&self, wanted: &str) -> bool {
         let receipt = self.receipt.as_deref();
         self.successor.as_ref().is_some_and(|present| {
@@ -44,7 +48,8 @@ impl VolumeFacts {
     }
 }
 
-/// A claim that was created again, and gets the files of its deleted volume. Its present files go to the trash.
+/// A move of a deleted volume's files into a claim that was created again with a new volume. The claim's present files
+/// go to the trash.
 #[derive(Clone, Debug)]
 pub struct Refill {
     pub claim: Id,
@@ -67,21 +72,22 @@ impl Directory {
     }
 }
 
+/// How a deleted claim gets its files again, or why it does not.
 #[derive(Debug, PartialEq)]
 pub enum Recovery {
-    /// The volume is bound to the claim, or waits for it.
+    /// Nothing has to be done: the volume is bound to the claim, or waits for it.
     InPlace,
     /// This volume exists, and has to be reserved for the claim.
     Reserve(PersistentVolume),
     /// The data exists, and this volume has to be created for it.
     Recreate(PersistentVolume),
-    /// A new claim has another volume, which is to get the files in this directory.
+    /// A new claim of the same name has another volume, which is to get the files from this directory.
     Refill(Directory),
-    /// That has happened already.
+    /// A new claim of the same name has another volume, which has got the deleted volume's files already.
     Refilled,
-    /// Why the claim does not get its data.
+    /// The claim does not get its data. The text says why.
     Lost(String),
-    /// Why the claim has to wait for its data, which may still exist.
+    /// The claim has to wait for its data, which may still exist. The text says why.
     Postponed(String),
 }
 
@@ -94,7 +100,8 @@ pub fn is_retained(volume: &Value) -> bool {
     volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
 }
 
-/// Decides about the volume of the deleted `claim`. `live_claim` is the claim that has its name now.
+/// Decides how the deleted `claim` gets its files again. `live_claim` is the claim that has its name now. Fails with
+/// [`Error::Busy`] while the volume is being reclaimed.
 pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) -> Result<Recovery, Error> {
     let volume_name = claim.volume_name();
     let lost = |why: String| Ok(Recovery::Lost(why));
@@ -116,7 +123,8 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
         return Ok(Recovery::Refilled);
     }
 
-    // The files of a volume that exists are only copied. With a successor, the node decides whether the move can go on.
+    // The files of a volume that exists are only copied. If the claim has a new volume, the node decides whether the
+    // move can go on.
     if facts.is_in_transit && facts.live.is_none() && facts.successor.is_none() {
         let undo = advice::isopod(command!("undo -n", claim.namespace(), Id::of(claim.json())));
         let finish = advice::isopod(command!("trash restore", volume_name));
@@ -147,7 +155,7 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
     // A new claim that has no volume yet binds to the one that is reserved for its name.
     let refill = directory.zip(facts.successor.as_ref());
     if refill.is_none() && live_claim.is_some_and(|live| !["", volume_name].contains(&live.volume_name())) {
-        // Without a time, the command would bring back the new claim, which is then the last one deleted.
+        // Without a time, the command would recreate the new claim, which is then the last one deleted.
         let before = facts.claim_deleted.map(|time| timeline::local(time - SignedDuration::from_millis(1)));
         let time = before.as_deref().unwrap_or("TIME");
         let command =
@@ -171,12 +179,12 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
         false => Recovery::Lost(advice::move_claim(claim.namespace(), claim.name(), &old.node)),
     });
     if facts.live.is_none() {
-        return Ok(refill.unwrap_or_else(|| Recovery::Recreate(returning(volume, claim))));
+        return Ok(refill.unwrap_or_else(|| Recovery::Recreate(volume_to_recreate(volume, claim))));
     }
 
     let holder_uid = volume.claim_uid();
     let is_released = !holder_uid.is_empty() && live_claim.is_none_or(|live| live.uid() != holder_uid);
-    // Its provisioner may be at work on it, and would take the data from under the new claim.
+    // The provisioner may be deleting the volume, and would take the data from under the new claim.
     if volume.is_terminating() || is_released && volume.reclaim_policy() != "Retain" {
         return Err(Error::Busy(format!(
             "the volume {volume_name} is still being reclaimed. If that is stuck, set its reclaim policy to Retain"
@@ -193,13 +201,13 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
     Ok(match &facts.stored {
         _ if is_released || is_free => Recovery::Reserve(volume.clone()),
         Some(stored) if has_manager(volume.json(), recreate::MANAGER) => {
-            Recovery::Recreate(returning(stored, claim))
+            Recovery::Recreate(volume_to_recreate(stored, claim))
         }
         _ => Recovery::InPlace,
     })
 }
 
-fn returning(stored: &PersistentVolume, claim: &Claim) -> PersistentVolume {
+fn volume_to_recreate(stored: &PersistentVolume, claim: &Claim) -> PersistentVolume {
     let mut volume = stored.clone();
     volume.reserve_for(claim.key());
 

@@ -1,4 +1,4 @@
-//! The keys of earlier values in the store, and which of them are deleted. Pure.
+//! The store keys of the earlier values of Secrets, and the choice of which values to delete. Pure.
 //!
 //! Format 1: `v1/NAMESPACE/NAME/MILLISECONDS.REVISION.BYTES` below the prefix holds a `history::Entry` as JSON. The key
 //! says all that pruning needs, so that no value has to be read or decrypted for it.
@@ -6,15 +6,17 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The name in a key which says that its namespace lacks values up to its time. No Secret can have it.
+/// The name in a gap marker: a key which says that its namespace lacks earlier values up to the key's time. No Secret
+/// can have this name.
 pub const GAP: &str = "_gap";
 pub const FORMAT: &str = "v1/";
-/// What a value counts at least, which bounds the number of keys.
+/// The least size that a stored value counts toward the size limit. This bounds the number of keys.
 const BYTES_MIN: usize = 2048;
 
+/// The parsed store key of one earlier value of a Secret, or of a gap marker.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// Of the write that replaced the value, in milliseconds since 1970.
+    /// The time of the write that replaced the value, in milliseconds since 1970.
     pub time: i64,
     pub revision: u64,
     pub namespace: String,
@@ -52,15 +54,18 @@ impl fmt::Display for Key {
     }
 }
 
+/// The writes to the store that remove expired and surplus values.
 #[derive(Debug, Default)]
 pub struct Pruning {
-    /// To be written first, for the values that go before their time.
+    /// The gap markers for the values that are deleted before they expire. They have to be written before the
+    /// deletions.
     pub gaps: Vec<Key>,
     pub deletions: Vec<Key>,
 }
 
-/// Drops what is not newer than `expired`. Beyond `bytes_max`, the namespace that takes most loses its oldest values,
-/// so that a busy namespace does not push out those of the others.
+/// Chooses the keys to delete: first all that are not newer than `expired` (milliseconds since 1970). Then, while the
+/// rest exceeds `bytes_max`, the namespace that takes most space loses its oldest value, so that a busy namespace does
+/// not push out the values of the others.
 pub fn prune(mut keys: Vec<Key>, expired: i64, bytes_max: usize) -> Pruning {
     #[derive(Default)]
     struct Share {

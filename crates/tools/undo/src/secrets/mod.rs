@@ -1,7 +1,8 @@
 //! Keeps the earlier values of Secrets, which the history leaves out. This part runs in each server.
 //!
-//! The values are in the cluster's store, so all servers have them and they are encrypted with the keys of Secrets. They
-//! are written right after the request that replaced them, which never waits for that and never fails by it.
+//! The values are in the cluster's store, so all servers have them and they are encrypted with the keys of Secrets. A
+//! value is written right after the API request that replaced it. That request never waits for the write, and never
+//! fails because of it.
 
 mod keys;
 #[cfg(test)]
@@ -20,25 +21,28 @@ use tokio_util::sync::CancellationToken;
 
 use keys::{FORMAT, GAP, Key};
 
-/// Where a server answers a query of the history with the earlier values of Secrets.
+/// The URL path at which a server answers a history query with the earlier values of Secrets.
 pub const PATH: &str = "/isopod/v1/earlier-secrets";
 
-/// The key, below the prefix, of the time from which on values have been kept and none has expired.
+/// The store key, below the prefix, that holds the time since which the earlier values are complete: from then on they
+/// have been kept, and none has expired.
 const SINCE: &str = "since";
 
-/// The limit of all values in the store, and of those that wait for it.
+/// The size limit for all earlier values in the store together. The queue of values that wait to be stored has the same
+/// limit.
 const BYTES_MAX: usize = 64 << 20;
 const PRUNE_AFTER_BYTES: usize = BYTES_MAX / 16;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
-/// Writes that are sent together, so that the store commits them together.
+/// How many writes are sent to the store at once, so that the store commits them together.
 const BATCH: usize = 64;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Of the keys in the store. The store must encrypt values below it as it does Secrets.
+    /// The prefix of the store keys that hold the earlier values. The store must encrypt the values below it as it does
+    /// Secrets.
     pub prefix: &'static str,
-    /// How long a value is kept; with zero, none is.
+    /// How long an earlier value is kept. With zero, no values are kept.
     pub retention: Duration,
 }
 
@@ -46,17 +50,20 @@ pub struct Config {
 struct Queue {
     writes: Vec<Write>,
     bytes: usize,
-    /// By namespace, the time of the last write that did not fit.
+    /// By namespace, the time of the last write that was dropped because the queue was full, in milliseconds since
+    /// 1970.
     dropped: BTreeMap<String, i64>,
 }
 
-/// What has left the queue. It stays here until the store has it, also if a flush fails or is cancelled.
+/// The encoded values that have left the queue, and are not in the store yet. They stay here until the store has them,
+/// also if a flush fails or is cancelled.
 #[derive(Default)]
 struct Outbox {
     values: Vec<(Key, Vec<u8>)>,
     bytes_since_pruning: usize,
 }
 
+/// Saves the value that a Secret had before each change or deletion, and answers queries for these values.
 pub struct EarlierSecrets {
     config: Config,
     started: Timestamp,
@@ -76,7 +83,8 @@ impl EarlierSecrets {
         }
     }
 
-    /// Takes note of a write of a Secret. It never waits.
+    /// Queues the value that a Secret had before `write`, to be stored in the background. It never waits: if the queue
+    /// is full, the value is dropped and the gap is recorded.
     pub fn record(&self, write: &Write) {
         let Some(before) = write.before.as_ref().filter(|_| !self.config.retention.is_zero()) else { return };
 
@@ -90,7 +98,7 @@ impl EarlierSecrets {
         self.queued.notify_one();
     }
 
-    /// Stores what is recorded and deletes what has expired, until `shutdown`; then it stores the rest.
+    /// Stores the queued values and deletes the expired ones, until `shutdown`. Then it stores the rest of the queue.
     pub async fn run(&self, store: &dyn Store, shutdown: &CancellationToken) {
         shutdown.run_until_cancelled(self.keep_storing(store)).await;
         if let Err(error) = self.flush(store).await {
@@ -148,7 +156,9 @@ impl EarlierSecrets {
         Ok(())
     }
 
-    /// An external etcd can accept a Secret and refuse its larger entry. Repeating that write would hold up all later ones.
+    /// Writes one earlier value to the store, or a gap marker if the store refuses the value as too large. An external
+    /// etcd can accept a Secret and refuse its larger history entry, and retrying that write would hold up all later
+    /// writes.
     async fn store_value(&self, store: &dyn Store, key: &Key, value: &[u8]) -> Result<(), storage::Error> {
         match store.write(self.put(key, value)).await {
             Err(storage::Error::Unavailable(why))
@@ -179,6 +189,7 @@ impl EarlierSecrets {
             );
             store.write(self.put(gap, b"{}")).await?;
         }
+
         for batch in pruning.deletions.chunks(BATCH) {
             futures::future::try_join_all(
                 batch.iter().map(|key| store.write(self.request(key, Change::Delete))),
@@ -188,14 +199,15 @@ impl EarlierSecrets {
         Ok(())
     }
 
-    /// The values that match the namespace, name, `since` and `only` of a query, all on one page. The caller has to
-    /// authorize this.
+    /// Returns the earlier values that match the query's namespace, name, `since` and `only`, all on one page. The
+    /// caller has to authorize the request.
     pub async fn read(&self, store: &dyn Store, query: &Query) -> Result<Page, storage::Error> {
         self.flush(store).await?;
 
         let mut page = Page { begins: self.begins(), ..Page::default() };
         let since = query.since.map_or(page.begins, |since| since.max(page.begins)).as_millisecond();
         page.begins = page.begins.max(self.since(store).await?.unwrap_or(self.started));
+
         let mut keys = self.keys(store, &query.namespace).await?;
         keys.retain(|key| {
             key.time >= since && (query.name.is_empty() || key.name == query.name || key.name == GAP)
@@ -230,7 +242,9 @@ impl EarlierSecrets {
         Ok(found.kvs.first().and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse().ok()))
     }
 
-    /// The retention alone would promise too much after an upgrade, or after it was raised.
+    /// Updates the stored time since which the earlier values are complete: at first this server's start, and later
+    /// just after `last_expired`. The retention alone would promise too much after an upgrade, or after the retention
+    /// was raised.
     async fn advance_since(
         &self,
         store: &dyn Store,
@@ -254,7 +268,7 @@ impl EarlierSecrets {
         Timestamp::now().checked_sub(self.config.retention).unwrap_or_default().max(Timestamp::UNIX_EPOCH)
     }
 
-    /// The keys of one namespace, or of all if it is empty.
+    /// Lists the keys of the stored values of one namespace, or of all namespaces if `namespace` is empty.
     async fn keys(&self, store: &dyn Store, namespace: &str) -> Result<Vec<Key>, storage::Error> {
         let prefix = self.config.prefix;
         let separator = if namespace.is_empty() { "" } else { "/" };
@@ -281,7 +295,8 @@ impl EarlierSecrets {
     }
 }
 
-/// The key and value for a write; `None` if it changed nothing that an undo would bring back.
+/// Returns the store key and the JSON history entry that save a Secret's value from before `write`. `None` for a
+/// creation, and for a write that changed nothing that an undo would restore.
 fn encode(write: Write) -> Option<(Key, Vec<u8>)> {
     let before = write.before?;
     let object = before.to_value().ok()?;
@@ -294,7 +309,8 @@ fn encode(write: Write) -> Option<(Key, Vec<u8>)> {
         Some(_) => Action::Changed,
     };
 
-    // As exact as the history's entry of the same write, which it replaces in the client.
+    // The time has the precision of the history's entry for the same write, because the client replaces that entry by
+    // this one.
     let time = write.time.as_millisecond();
     let entry = Entry {
         time: Timestamp::from_millisecond(time).ok()?,

@@ -1,4 +1,5 @@
-//! Keeps what users have added to a Compose project's objects through its undo, such as a site's password. Pure.
+//! Keeps the fields that users have added to a Compose project's objects, such as a site's password, when a change of
+//! the project is undone. Pure.
 
 use api::value::Read;
 use apimachinery::managed_fields::set;
@@ -10,10 +11,11 @@ use super::Steps;
 
 const SERVICE_LABEL: &str = "compose.isopod.io/service";
 
-/// An object, and some of its additions.
+/// The ID of an object, and some of the fields that users have added to it outside the Compose file.
 pub type Additions = (Id, Vec<Addition>);
 
-/// The `stored` state of an object, with the additions that `live` has got since. Notes those in `steps`.
+/// Returns the `stored` state of an object, plus the fields that users have added to `live` since. Records these fields
+/// in `steps.kept`, and the added fields that `stored` would cut off in `steps.lost`.
 pub(super) fn keep(stored: &Value, live: &Value, steps: &mut Steps) -> Value {
     let (mut cut, kept): (Vec<_>, Vec<_>) =
         additions::of(live).into_iter().partition(|addition| addition.is_set_in(stored));
@@ -29,7 +31,8 @@ pub(super) fn keep(stored: &Value, live: &Value, steps: &mut Steps) -> Value {
     earlier
 }
 
-/// The object gets the managers of `earlier` back, and an addition is known only by its manager.
+/// Merges the users' `managedFields` entries of `live` into `earlier`. The undo gives the object the managers of
+/// `earlier`, and an added field is recognized only by its manager.
 fn keep_managers(earlier: &mut Value, live: &Value) {
     let mut entries = earlier.list("metadata.managedFields").to_vec();
     for later in live.list("metadata.managedFields").iter().filter(|entry| additions::is_by_user(entry)) {
@@ -49,7 +52,8 @@ fn keep_managers(earlier: &mut Value, live: &Value) {
     earlier["metadata"]["managedFields"] = entries.into();
 }
 
-/// Notes the additions of the removed objects that no returning object of the same kind and service has.
+/// Records in `steps.lost` the fields that users have added to objects which the steps remove, unless a remaining or
+/// recreated object of the same kind and Compose service has these fields too.
 pub(super) fn note_removed(steps: &mut Steps) {
     for live in &steps.removals {
         let is_heir = |other: &&Value| {
@@ -63,7 +67,7 @@ pub(super) fn note_removed(steps: &mut Steps) {
     }
 }
 
-/// One line for each object.
+/// Lists the added fields for a message, with one indented line for each object.
 pub fn describe(objects: &[Additions]) -> String {
     let lines = objects.iter().map(|(id, added)| format!("\n  {id}: {}", additions::names(added)));
     lines.collect()

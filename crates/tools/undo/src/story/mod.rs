@@ -1,7 +1,7 @@
-//! An application's last change, and the steps that take it back. Pure.
+//! Groups the writes to an application's objects into changes, and finds the steps that undo a change. Pure.
 //!
-//! A change is what one command wrote. The writes of an undo are no change, so a repeated or interrupted undo finds the
-//! same state to return to, and does only what is left.
+//! A change is all that one command wrote. The writes of an undo do not count as a change, so a repeated or interrupted
+//! undo finds the same state to return to, and does only the remaining work.
 
 pub mod additions;
 pub mod project;
@@ -26,45 +26,51 @@ use crate::images::{UPDATE_BACKUP, UPDATE_RECORDS, with_replaced_images};
 use crate::plan::Revert;
 use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION};
 
-/// The field manager of `isopod update`, which waits between its writes.
+/// The field manager of `isopod update`, which the history records as the client of its writes.
 pub const UPDATE_CLIENT: &str = "isopod-update";
+/// The longest pause between two writes that still count as one update. An update waits for pods between its writes.
 const UPDATE_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(15);
 
-/// The past and the present of an application's objects.
+/// The recorded writes to an application's objects, together with the objects' present state.
 #[derive(Default)]
 pub struct Story {
-    /// Their writes, oldest first, each with the object as it found it.
+    /// The writes to the application's objects, oldest first, each with the object as it was before the write.
     pub entries: Vec<Entry>,
     pub live: BTreeMap<Id, Value>,
-    /// Whether the application is a Compose project. Only there does undo remove what a change has added.
+    /// True if the application is a Compose project. Only in a project does an undo remove the objects that a change
+    /// has added.
     pub is_project: bool,
 }
 
 /// The writes of one command of a user.
 pub struct Command {
-    /// Their positions in the story. There is at least one.
+    /// The command's writes, as indexes into [`Story::entries`]. There is at least one.
     pub writes: Vec<usize>,
-    /// The position of the write before which its undo returns. `None` if the next command has made it good, or if it
-    /// has itself only made the previous one good, as an `up` does after a `down`.
+    /// An index into [`Story::entries`]: undoing the command returns to the state just before that write. `None` for a
+    /// removal that the next command has reversed, such as a `down` before an `up`, and also for that next command if
+    /// the two together have changed nothing.
     pub returns_to: Option<usize>,
-    /// The objects that its undo changes.
+    /// The objects that the command has left different, and that its undo therefore changes.
     pub objects: BTreeSet<Id>,
 }
 
-/// The way back to an earlier state.
+/// The removals, creations and edits that return an application's objects to an earlier state.
 #[derive(Debug, Default)]
 pub struct Steps {
+    /// The live objects to delete.
     pub removals: Vec<Value>,
-    /// As they were stored. Those that are also among `removals` cannot be changed in place.
+    /// The objects to create, as the history has stored them. An object that cannot be changed in place is both here
+    /// and in `removals`.
     pub creations: Vec<Value>,
     pub reverts: Vec<Revert>,
-    /// What was added since, and stays.
+    /// The objects that were created after the earlier state, and that the undo leaves in place.
     pub added: Vec<Id>,
-    /// What users have added to a project's objects since, and stays.
+    /// The fields that users have added to a Compose project's objects after the earlier state, and that the undo
+    /// keeps.
     pub kept: Vec<Additions>,
-    /// What users have added to a project's objects, and these steps would drop.
+    /// The fields that users have added to a Compose project's objects, and that these steps would drop.
     pub lost: Vec<Additions>,
-    /// All objects of that state.
+    /// The application's objects in the state to which these steps lead, without the objects in `added`.
     pub outcome: Vec<Value>,
 }
 
@@ -103,8 +109,11 @@ fn continues(writes: &[&Entry], next: &Entry) -> bool {
     !is_repeated && next.time <= last.time + COMMAND_DURATION
 }
 
-/// How many of `writes` stay with their command, which `next` does not continue. If `next` only shows that by writing an
-/// object again, its own command may have begun earlier: at the longest pause since that object's first write.
+/// Returns how many of `writes` stay with their command, given that `next` belongs to a new command. The rest moves to
+/// the new command.
+///
+/// Usually all stay. But if `next` only reveals the new command by writing an object a second time, that command may
+/// have begun earlier. It is taken to begin after the longest pause since the object's previous write.
 fn end_of_command(writes: &[&Entry], next: &Entry) -> usize {
     let is_plain = |entry: &Entry| !project::is_by_compose(entry) && entry.client != UPDATE_CLIENT;
     let is_one_series =
@@ -122,14 +131,14 @@ fn sets(entry: &Entry, annotation: &str) -> bool {
     entry.changes.iter().any(|change| change.path.contains(annotation) && change.after.is_some())
 }
 
-/// Whether two states differ by more than a restart, a stop, or what the cluster assigns.
+/// Whether two states of an object differ by more than a restart, a stop, or the fields that the cluster assigns.
 fn differ(one: &Value, other: &Value) -> bool {
     let is_recreated = uid(one) != uid(other);
     if kind(one) == CLAIM {
         return is_recreated;
     }
 
-    let essence = |object: &Value| {
+    let comparable = |object: &Value| {
         let mut object = history::for_applying(project::without_run_state(object));
         remove(&mut object, "/spec/template/metadata/annotations", &["kubectl.kubernetes.io/restartedAt"]);
         if object.pointer("/spec/template/metadata/annotations") == Some(&serde_json::json!({})) {
@@ -143,7 +152,9 @@ fn differ(one: &Value, other: &Value) -> bool {
         }
         object
     };
-    is_withheld(one) || is_withheld(other) || !history::differences(essence(one), essence(other)).is_empty()
+    is_withheld(one)
+        || is_withheld(other)
+        || !history::differences(comparable(one), comparable(other)).is_empty()
 }
 
 /// Whether `live` cannot be changed into `earlier`.
@@ -157,7 +168,8 @@ fn must_be_replaced(earlier: &Value, live: &Value) -> bool {
 }
 
 impl Story {
-    /// An object just before the write at `position`, which was at `time`; `None` if it did not exist.
+    /// Returns the object `id` as it was just before the write at index `position`. `None` if the object did not exist
+    /// then, was being deleted, or was created after `time`.
     fn state(&self, id: &Id, position: usize, time: Timestamp) -> Option<&Value> {
         let is_of_object = |entry: &&Entry| {
             (&entry.name, &entry.kind, &entry.group, &entry.namespace)
@@ -171,7 +183,7 @@ impl Story {
         state.filter(|object| !is_terminating(object) && history::existed(object, time.as_millisecond()))
     }
 
-    /// The positions of the writes of each command, oldest first.
+    /// Groups the users' writes into commands, oldest first. Each command is a list of indexes into `entries`.
     fn commands(&self) -> Vec<Vec<usize>> {
         let mut commands: Vec<Vec<usize>> = Vec::new();
         for (position, entry) in self.entries.iter().enumerate().filter(|(_, entry)| is_by_user(entry)) {
@@ -195,19 +207,21 @@ impl Story {
         command.iter().map(|position| &self.entries[*position]).collect()
     }
 
-    /// The writes of a command, without those of the namespace.
+    /// The writes of a command, without its writes to the Namespace object itself.
     fn inner_writes(&self, command: &[usize]) -> Vec<&Entry> {
         let mut writes = self.writes(command);
         writes.retain(|write| !write.namespace.is_empty());
         writes
     }
 
-    /// Whether the command is a `down`, which only stops the services that have a user's additions.
+    /// Whether the command is a Compose `down`. A `down` need not delete anything: it only stops the services to which
+    /// a user has added fields.
     fn is_down(&self, command: &[usize]) -> bool {
         command.first().is_some_and(|first| project::begins_down(&self.entries[*first]))
     }
 
-    /// Whether `later` brings back what `earlier` has only taken away, as `up` does after `down`.
+    /// Whether the command `later` recreates objects that the command `earlier` has only removed, as `up` does after
+    /// `down`.
     fn reinstalls(&self, earlier: &[usize], later: &[usize]) -> bool {
         let is_up_after_down = self.is_down(earlier) && !self.is_down(later);
         let (earlier, later) = (self.inner_writes(earlier), self.inner_writes(later));
@@ -219,7 +233,7 @@ impl Story {
                 && returns.any(|write| write.action == Action::Created)
     }
 
-    /// The objects that differ after these writes.
+    /// Returns the objects that a command has left different. `command` has its writes, as indexes into `entries`.
     pub fn changed_objects(&self, command: &[usize]) -> BTreeSet<Id> {
         let (Some(&first), Some(&last)) = (command.first(), command.last()) else { return BTreeSet::new() };
 
@@ -236,8 +250,9 @@ impl Story {
         ids
     }
 
-    /// Whether the write at `last` has left these objects as an undo to the position `first` would. Objects that were
-    /// only added since may stay, but their presence alone shows no undo.
+    /// Whether the objects `ids` are, after the write at index `last`, as an undo to before the write at index `first`
+    /// would leave them. Objects that were only created in between may still exist, but if all objects are of that
+    /// sort, nothing shows an undo and the result is false.
     pub fn is_as_before(&self, ids: &BTreeSet<Id>, first: usize, last: usize) -> bool {
         let mut states = ids.iter().map(|id| {
             (self.state(id, first, self.entries[first].time), self.state(id, last + 1, Timestamp::MAX))
@@ -268,8 +283,8 @@ impl Story {
         self.entries.iter().map(timeline::id).chain(self.live.keys().cloned()).collect()
     }
 
-    /// The commands that have changed something, oldest first. A restart is not among them. If a command found the
-    /// application without workloads, its undo returns to before the command that removed them.
+    /// Returns the commands that have changed something, oldest first. A restart is no change. If a command found the
+    /// application without workloads, its undo returns to before the command that removed the workloads.
     pub fn changes(&self) -> Vec<Command> {
         let ids = self.ids();
         let mut commands = self.commands();
@@ -299,12 +314,14 @@ impl Story {
         changes
     }
 
-    /// The position of the write before which the undo of the last change returns.
+    /// Returns the index of the write just before which the undo of the last change returns. `None` if there is no
+    /// change to undo.
     pub fn last_change(&self) -> Option<usize> {
         self.changes().iter().rev().find_map(|command| command.returns_to)
     }
 
-    /// Whether `steps` would take back an undo, as one with `--to`. Then they complete none.
+    /// Whether `steps` would overwrite the writes of an earlier undo, such as an undo with `--to`. Such steps do not
+    /// complete that undo, but reverse it.
     pub fn is_reversal(&self, steps: &Steps) -> bool {
         let changed =
             steps.reverts.iter().filter(|revert| !revert.changes().is_empty()).map(|revert| &revert.live);
@@ -315,8 +332,8 @@ impl Story {
         })
     }
 
-    /// The way back to the state before the write at `position`, which is that of `time`.
-    /// If `only` is given, all other objects stay as they are.
+    /// Computes the steps that return the application to its state at `time`, which is just before the write at index
+    /// `position`. If `only` is given, all other objects stay as they are.
     pub fn steps(&self, position: usize, time: Timestamp, only: Option<&BTreeSet<Id>>) -> Steps {
         let mut steps = Steps::default();
         let mut settings = None;
@@ -343,12 +360,14 @@ impl Story {
             additions::note_removed(&mut steps);
         }
 
-        // Alone, other settings are the trace of an `up` that changed nothing.
+        // If only the project's settings differ, they are the trace of an `up` that changed nothing.
         let is_idle = steps.removals.is_empty() && steps.creations.is_empty() && steps.reverts.is_empty();
         steps.reverts.extend(settings.filter(|revert| !is_idle || has_manager(&revert.live, REVERT_MANAGER)));
         steps
     }
 
+    /// Adds to `steps` what is needed to return one object to its `stored` state. `live` is the object now, if it
+    /// exists.
     fn add_return(&self, stored: &Value, live: Option<&Value>, steps: &mut Steps) {
         let mut stored = live.map_or_else(|| stored.clone(), |live| with_replaced_images(stored, live));
         if let Some(live) = live.filter(|live| self.is_project && kind(live) != CLAIM) {

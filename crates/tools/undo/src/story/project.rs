@@ -1,4 +1,4 @@
-//! What is particular to the changes of a Compose project. Pure.
+//! The rules that apply only to the changes of a Compose project. Pure.
 
 use api::value::Read;
 use application::compose::{
@@ -14,10 +14,11 @@ use super::{Steps, Story};
 use crate::images::UPDATE_RECORDS;
 use crate::plan::Revert;
 
-/// The client of the writes of `isopod compose` that apply nothing.
+/// The client name that the history records for the writes of `isopod compose` that are not server-side applies, such
+/// as the writes of `down`.
 const COMPOSE_CLIENT: &str = "isopod";
 
-/// Whether an object belongs to the Compose project of its namespace. What `run` creates does not.
+/// Whether an object belongs to the Compose project of its namespace. The one-off objects of `compose run` do not.
 pub fn is_member(object: &Value) -> bool {
     let project = if kind(object) == NAMESPACE { name(object) } else { namespace(object) };
     let is_its = |deployer: Deployer| {
@@ -45,8 +46,9 @@ pub(super) fn begins_down(entry: &Entry) -> bool {
     begins_command(entry) && entry.client == COMPOSE_CLIENT
 }
 
-/// Whether a write belongs to the last `up` or `down`. Those wait for pods between any two writes, so time says nothing.
-/// The writes of `stop`, `start` and `restart` may count too, since they change nothing, unless they refresh a file.
+/// Whether the write `next` belongs to the last Compose `up` or `down`. Its time is ignored, because these commands may
+/// wait for pods between any two writes. The writes of `stop`, `start` and `restart` may count too, since they are no
+/// change, unless they refresh a file in a Secret.
 pub(super) fn continues_command(next: &Entry) -> bool {
     let refreshes_file = next.client == COMPOSE_CLIENT
         && next.action == Action::Changed
@@ -54,7 +56,8 @@ pub(super) fn continues_command(next: &Entry) -> bool {
     is_by_compose(next) && !refreshes_file
 }
 
-/// A workload as it is when `compose stop` has not stopped it.
+/// Returns a copy of the workload with the replicas that it had before `compose stop`, and without the mark of that
+/// stop.
 fn started(workload: &Value) -> Value {
     let mut started = workload.clone();
     if let Some(replicas) = annotation(workload, STOPPED).and_then(|replicas| replicas.parse::<u32>().ok()) {
@@ -64,7 +67,8 @@ fn started(workload: &Value) -> Value {
     started
 }
 
-/// An object without the fields that distinguish a stopped service from a running one, and one `up` from the next.
+/// Returns a copy of the object for comparisons, without the fields that distinguish a stopped service from a running
+/// one, or one `up` from the next.
 pub(super) fn without_run_state(object: &Value) -> Value {
     let mut object = started(object);
     remove(&mut object, "/metadata/annotations", &[REVISION_IMAGE, SITE, TAGGED_IMAGE]);
@@ -74,11 +78,14 @@ pub(super) fn without_run_state(object: &Value) -> Value {
     object
 }
 
+/// Whether the Compose service is stopped in `live`, but was not stopped in `earlier`.
 pub(super) fn must_start(earlier: &Value, live: &Value) -> bool {
     annotation(live, STOPPED).is_some() && annotation(earlier, STOPPED).is_none()
 }
 
-/// The state in which an object returns. A service that was stopped only for its update runs.
+/// Returns the state that an undo writes for an object: `stored`, with two adjustments for Compose. A service that runs
+/// now keeps running, even if `stored` has it stopped for its update. A workload keeps the latest record of the image
+/// that its tag meant.
 pub(super) fn returning_state(stored: &Value, live: Option<&Value>, story: &Story) -> Value {
     let is_running = live.is_some_and(|live| annotation(live, STOPPED).is_none());
     let mut earlier = if is_running { started(stored) } else { stored.clone() };
@@ -94,7 +101,8 @@ pub(super) fn returning_state(stored: &Value, live: Option<&Value>, story: &Stor
     earlier
 }
 
-/// Of a namespace, only the settings are the project's. Its labels may be an administrator's.
+/// Returns the edit that gives the `live` Namespace the project's settings annotation from `stored`. `None` if `stored`
+/// has no settings. The rest of the Namespace stays, because its labels may be an administrator's.
 pub(super) fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert> {
     annotation(stored, SETTINGS)?;
     let mut earlier = live.clone();
@@ -112,13 +120,14 @@ fn image(workload: &Value) -> &str {
     workload.list("spec.template.spec.containers").first().map_or("", |container| container.text("image"))
 }
 
-/// A pinned image without the part that differs between its versions.
+/// Strips from a pinned image the part that differs between its versions: the digest, or the tag of a local image.
 fn unpinned(image: &str) -> &str {
     let separator = if image.starts_with(LOCAL_PREFIX) { ':' } else { '@' };
     image.split_once(separator).map_or(image, |(reference, _)| reference)
 }
 
-/// Says what the next `up` will do, unless it keeps all that `steps` bring back. `position` is where they return to.
+/// Returns a warning that the Compose file still has the undone edits, so the next `up` would apply them again. `None`
+/// if the next `up` would keep the result of `steps`. `position` is the index of the first write that `steps` undo.
 pub fn file_warning(story: &Story, position: usize, steps: &Steps) -> Option<String> {
     let is_up = |entry: &Entry| entry.client == FIELD_MANAGER && !entry.namespace.is_empty();
     story.entries[position..].iter().find(|entry| is_up(entry))?;

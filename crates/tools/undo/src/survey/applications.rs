@@ -23,7 +23,7 @@ use crate::story::{Story, additions, project};
 use crate::target::{Deletion, includes};
 use crate::timeline::{self, COMMAND_DURATION, local};
 
-/// The `apiVersion` and kind of the objects that return together.
+/// The `apiVersion` and kind of each type of object that the undo of a whole application covers.
 const KINDS: [(&str, &str); 12] = [
     ("apps/v1", "Deployment"),
     ("apps/v1", "StatefulSet"),
@@ -43,7 +43,8 @@ fn is_project(application: &Application) -> bool {
     application.deployer.as_ref().is_some_and(|deployer| deployer.kind == DeployerKind::Compose)
 }
 
-/// Whether the object is one that the application's owner writes, as opposed to a controller or an issuer.
+/// Whether the object belongs to the application and is written by its user, as opposed to a controller or a
+/// certificate issuer.
 fn is_member(application: &Application, object: &Value) -> bool {
     if is_project(application) {
         return project::is_member(object);
@@ -65,8 +66,9 @@ fn is_made_by(application: &Application, object: &Value) -> bool {
     })
 }
 
-/// Helm keeps revisions of its own, and its next upgrade would start from the one that undo has taken back.
-/// `deletions` are those of its claims, and `records` are Helm's records of its revisions.
+/// Fails with advice if the application is a Helm release. Helm keeps revisions of its own, and its next upgrade would
+/// start from the revision that was undone. `deletions` are the deletions of the release's claims, and `records` are
+/// Helm's records of its revisions.
 fn refuse_release(application: &Application, deletions: &[Entry], records: &[Value]) -> Result<(), Error> {
     let Application { name, namespace, .. } = application;
     let Some(release) = application.deployer.as_ref() else { return Ok(()) };
@@ -101,7 +103,7 @@ fn refuse_release(application: &Application, deletions: &[Entry], records: &[Val
     Err(Error::Refused(format!("nothing was changed: Helm keeps the revisions of {release}. {remedy}")))
 }
 
-/// Fails unless the story has every earlier state, and no deletion is under way.
+/// Fails if a write in `story` lacks the object's earlier state, or if one of the objects is still being deleted.
 fn require_complete(story: &Story) -> Result<(), Error> {
     if let Some(object) = story.live.values().find(|object| is_terminating(object)) {
         return Err(still_terminating(object));
@@ -117,7 +119,8 @@ fn require_complete(story: &Story) -> Result<(), Error> {
 }
 
 impl Survey<'_> {
-    /// Whether the undo of this namespace is that of its Compose project. `entries` are the namespace's writes.
+    /// Whether the undo of the Namespace `live` is to be treated as the undo of its Compose project. `entries` are the
+    /// writes of the Namespace object.
     pub(super) fn means_project(target: &Target, entries: &[Entry], live: &Value) -> bool {
         if kind(live) != NAMESPACE || !project::is_member(live) {
             return false;
@@ -135,7 +138,8 @@ impl Survey<'_> {
         target.to.is_some() || !writes.rfind(|entry| timeline::is_users_change(entry)).is_some_and(is_foreign)
     }
 
-    /// Notes what is to be reverted and removed, and returns the deleted objects that are to come back.
+    /// Plans the undo of an existing application. Adds the objects to edit and to remove to the facts, and returns the
+    /// deleted objects that are to be recreated.
     pub(super) async fn read_application(
         &mut self,
         application: &Application,
@@ -144,8 +148,10 @@ impl Survey<'_> {
         let (to, reversal) = (target.to, target.reversal.as_ref());
         let deletions = self.deletions_of_released_claims(application).await?;
         refuse_release(application, &deletions, &self.records_of_release(application).await)?;
+
         let (story, others) = self.read_story(application).await?;
         require_complete(&story)?;
+
         let Application { name, namespace, .. } = application;
         let what = match &application.deployer {
             Some(deployer) if story.is_project => deployer.to_string(),
@@ -189,6 +195,7 @@ impl Survey<'_> {
                 additions::describe(&steps.kept)
             )));
         }
+
         let goes_forward =
             !reversal.is_some_and(|reversal| reversal.may_overwrite_undo) && story.is_reversal(&steps);
         if to.is_none() && (is_idle && steps.added.is_empty() || goes_forward) {
@@ -215,6 +222,7 @@ impl Survey<'_> {
             }
             _ => format!("Return {what} to its state at {}:", local(self.moment)),
         };
+
         if self.records.omits_secrets {
             self.check_secrets_reach(self.moment);
         }
@@ -232,7 +240,8 @@ impl Survey<'_> {
         Ok(steps.creations)
     }
 
-    /// Helm's records of the application's revisions. They only improve advice, so there are none if they cannot be read.
+    /// Reads Helm's records (Secrets) of the application's revisions. Returns an empty list if they cannot be read,
+    /// because they only improve advice.
     async fn records_of_release(&self, application: &Application) -> Vec<Value> {
         let release = application.deployer.as_ref().filter(|deployer| deployer.kind == DeployerKind::Helm);
         let Some(release) = release else { return Vec::new() };
@@ -243,7 +252,8 @@ impl Survey<'_> {
         self.api.list(&path).await.unwrap_or_default()
     }
 
-    /// The last deletion of each claim of a Helm release, as when that was uninstalled and installed again.
+    /// Returns the last deletion of each claim of the application, as when it was uninstalled and installed again.
+    /// Empty unless the application is a Helm release.
     async fn deletions_of_released_claims(&mut self, application: &Application) -> Result<Vec<Entry>, Error> {
         let is_release =
             application.deployer.as_ref().is_some_and(|deployer| deployer.kind == DeployerKind::Helm);
@@ -256,7 +266,8 @@ impl Survey<'_> {
         Ok(deletions)
     }
 
-    /// Returns what was deleted of an application that has no workload left, since the target's time.
+    /// Returns the objects to recreate for an application that has no workload left: all that was deleted since the
+    /// target's time, of the application and of the applications that it needs.
     pub(super) async fn read_deleted_application(
         &mut self,
         application: &Application,
@@ -294,7 +305,8 @@ impl Survey<'_> {
         Ok(deleted)
     }
 
-    /// Also returns the writes of the namespace's other objects of the same kinds.
+    /// Reads the recorded writes and the present state of the application's objects. Also returns the writes to the
+    /// namespace's other objects of the same kinds.
     pub(super) async fn read_story(
         &mut self,
         application: &Application,
@@ -345,7 +357,8 @@ impl Survey<'_> {
         Ok((Story { entries, live, is_project }, others))
     }
 
-    /// Names the objects of other applications that the command which began with `first` may have changed too.
+    /// Warns about the objects of other applications that the undone command may have changed too. `first` is the
+    /// command's first write, and `others` are the writes to objects outside the application.
     fn note_same_command(&mut self, first: &Entry, others: &[Entry]) {
         let mut named = BTreeSet::new();
         for entry in others.iter().filter(|entry| timeline::is_users_change(entry)) {
@@ -365,7 +378,8 @@ impl Survey<'_> {
         }
     }
 
-    /// Notes the first of the reverted or `returning` objects that a controller will overwrite or prune.
+    /// Sets `facts.deployer` if a deploying controller, such as Argo CD, will overwrite an edited object or prune one
+    /// of the `returning` objects. Only the first object with a deployer's marks is examined.
     pub(super) async fn read_deployer(&mut self, returning: &[Value]) {
         let prunes = |deployer: &Deployer| {
             matches!(
@@ -383,7 +397,8 @@ impl Survey<'_> {
         );
         let Some((object, marks)) = marked.next() else { return };
 
-        // Only the deployer's resource says whether it is paused, or a HelmChart. In doubt, the marks count.
+        // Only the deployer's own resource says whether it is paused, or is a HelmChart. If that resource is not found,
+        // the object's labels and annotations count.
         let scope = Some(namespace(object)).filter(|scope| !scope.is_empty());
         let listing = application::list(self.api, scope).await.unwrap_or_default();
         let owner = listing.applications.into_iter().find(|application| {

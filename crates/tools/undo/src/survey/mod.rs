@@ -37,17 +37,19 @@ use crate::timeline::{self, Goal, local};
 /// How far the clocks of servers may differ. Within this margin, revisions tell the order of writes.
 const CLOCK_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 
+/// The state of gathering the facts for one undo.
 struct Survey<'a> {
     api: &'a JsonApi,
     records: Records,
     facts: Facts,
     /// The time to which the undo returns.
     moment: Timestamp,
-    /// For the undo of a namespace, the first of a user's deletions that it takes back.
+    /// For the undo of a namespace or a deleted application: the first deletion by a user that is undone.
     first_deletion: Option<Entry>,
 }
 
-/// The past and the present of an application's objects, and how far back the history reaches.
+/// Reads the recorded writes and the present state of an application's objects. Also returns the earliest time that the
+/// history covers.
 pub async fn story_of(
     api: &JsonApi,
     records: Records,
@@ -59,6 +61,7 @@ pub async fn story_of(
     Ok((story, survey.records.begins))
 }
 
+/// Reads from the history and the cluster all facts that the plan for undoing `target` needs.
 pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<Facts, Error> {
     let mut survey = Survey {
         api,
@@ -128,7 +131,8 @@ impl Survey<'_> {
         Ok(timeline::last_deletion(&entries).and_then(|entry| entry.before.clone()))
     }
 
-    /// Notes what is to be reverted, and returns the deleted objects that are to come back.
+    /// Reads the history of a target that is a single object or a namespace. Adds the edits of existing objects to the
+    /// facts, and returns the deleted objects that are to be recreated.
     async fn read_past(&mut self, target: &Target) -> Result<Vec<Value>, Error> {
         let entries = self
             .records
@@ -138,7 +142,8 @@ impl Survey<'_> {
 
         let live = match entries.iter().rev().find_map(|entry| entry.before.as_ref()) {
             Some(known) => self.get(known).await?,
-            // An `up` of an earlier release may have left the namespace as it was.
+            // In Isopod 0.4.0 and earlier, `up` did not record each run on the namespace, so the history may have no
+            // write of it.
             None if target.is_namespace() => {
                 self.get(&core("Namespace", "", &target.name)).await?.filter(project::is_member)
             }
@@ -186,7 +191,8 @@ impl Survey<'_> {
         Ok(deleted)
     }
 
-    /// A mistyped name has no changes either, and must not pass for an object that needs none.
+    /// Fails if the target object did not exist at the requested time or, for a Secret, does not exist now. A mistyped
+    /// name has no changes either, and must not pass for an unchanged object.
     async fn check_exists(&self, target: &Target) -> Result<(), Error> {
         let Target { kind, namespace, name, to, .. } = target;
         if !names_secrets(kind) {
@@ -197,6 +203,7 @@ impl Survey<'_> {
         Ok(())
     }
 
+    /// Fails if the time of `--to` is in the future, or before the beginning of the history.
     fn check_reach(&self, target: &Target) -> Result<(), Error> {
         let (source, begins) = match self.records.secrets_begin.filter(|_| names_secrets(&target.kind)) {
             Some(begins) => ("earlier values of Secrets reach", begins),
@@ -213,7 +220,8 @@ impl Survey<'_> {
         }
     }
 
-    /// As [`Survey::read_past`], once it is known that the target returns to the state that `write` found.
+    /// Plans the return of the target to its state just before `write`. Adds the edit of an existing object to the
+    /// facts, and returns the deleted objects that are to be recreated.
     async fn return_to(
         &mut self,
         target: &Target,
@@ -225,6 +233,7 @@ impl Survey<'_> {
         let id = timeline::id(write);
         let unknown = || Error::Refused(format!("the history lacks a part of what happened to {id}"));
         let earlier = write.before.clone().ok_or_else(unknown)?;
+
         let action = if write.action.is_deletion() { "deletion" } else { "change" };
         self.facts.title = match target.to {
             Some(time) => format!("Return {id} to its state at {}:", local(time)),
@@ -259,13 +268,14 @@ impl Survey<'_> {
         Ok(deleted)
     }
 
-    /// The deletions in a namespace, or in all if it is empty: those shortly before `deletion` began, and those since.
+    /// Reads the other deletions in `namespace`, or in all namespaces if it is empty. Returns two lists: the deletions
+    /// shortly before `deletion` began, and the deletions since.
     async fn deletions_around(
         &mut self,
         namespace: &str,
         deletion: &Entry,
     ) -> Result<(Vec<Entry>, Vec<Entry>), Error> {
-        // An object that is marked already means that the history lacks the start of its deletion.
+        // If the object has a deletion timestamp already, the history lacks the start of its deletion.
         let marked: Option<Timestamp> = deletion
             .before
             .as_ref()
@@ -305,7 +315,7 @@ impl Survey<'_> {
         timeline::take_latest_runs(&mut dependents, &since);
 
         if !namespace(root).is_empty() {
-            // Who may not read the namespace learns of its absence when the creation fails.
+            // A user who may not read the namespace learns of its absence when the creation fails.
             let scope = core("Namespace", "", namespace(root));
             if matches!(self.api.live(&scope).await, Ok(None)) {
                 let scope = Id::of(&scope);
@@ -353,7 +363,8 @@ impl Survey<'_> {
         Ok(deleted)
     }
 
-    /// Leaves out the objects that `is_planned` selects.
+    /// Returns the objects that existed in the namespace `scope` at `time` and were deleted since, with the parts of
+    /// their Helm releases outside it. Objects of the namespace for which `is_planned` returns true are left out.
     async fn deleted_in_namespace_since(
         &mut self,
         scope: &str,
@@ -383,7 +394,8 @@ impl Survey<'_> {
         Ok(deleted)
     }
 
-    /// The history names the Secrets that lack values, unless they are encrypted. Then any doubt counts as a loss.
+    /// Adds a warning if the values that Secrets had at `time` may be missing. Normally the history names the Secrets
+    /// that lack values. With encrypted Secrets it does not, and then any doubt is added as a loss instead.
     fn check_secrets_reach(&mut self, time: Timestamp) {
         let mut reasons = std::mem::take(&mut self.records.secret_gaps);
         reasons.extend(match self.records.secrets_begin {
@@ -401,7 +413,8 @@ impl Survey<'_> {
         }
     }
 
-    /// Helm marks a release before it deletes anything, and refuses to upgrade one that has the mark.
+    /// Replaces each of Helm's release records in `deleted` by its state before `helm uninstall`. Helm marks a release
+    /// as uninstalling before it deletes anything, and refuses to upgrade a release with that mark.
     async fn rewind_releases(&mut self, deleted: &mut [Value]) -> Result<(), Error> {
         for record in
             deleted.iter_mut().filter(|object| releases::is_uninstalling(object) && !is_withheld(object))
@@ -420,7 +433,7 @@ impl Survey<'_> {
         let is_replaced = self.facts.removals.iter().any(|live| Id::of(live) == Id::of(&stored));
         let present = if is_replaced { Present::Absent } else { self.look_up(&stored).await? };
 
-        // Anybody can name a volume in a claim. Only one that was bound has a right to it.
+        // Anybody can name a volume in a claim. Only a claim that was bound has a right to the volume.
         if let Some(volume) = volumes::volume_of(&stored).filter(|_| stored["status"]["phase"] != "Pending") {
             let mut facts = self.read_volume(volume).await?;
             if let Some(live) = present.live() {
@@ -439,7 +452,8 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Notes the directory of a claim that was created again.
+    /// Sets `facts.successor` to the volume directory of `live`, a claim that was created again under a deleted claim's
+    /// name. Also reads the node's record of where that directory got its files.
     async fn read_successor(&self, live: &Value, facts: &mut VolumeFacts) -> Result<(), Error> {
         let Some(name) = volumes::volume_of(live) else { return Ok(()) };
         let volume = self.volume(name).await?.filter(|volume| volume.claim_uid() == uid(live));
@@ -459,7 +473,7 @@ impl Survey<'_> {
         self.api.find_object(None, name).await.map_err(cannot(format!("read persistentvolume/{name}")))
     }
 
-    /// What the directory's node has, or a sentence that says why that is unknown.
+    /// Lists the `local-path` volumes and the trash of the directory's node. The error is a sentence for the user.
     async fn list_volumes(&self, Directory { node, .. }: &Directory) -> Result<LocalVolumes, String> {
         let listing = LocalVolumes::read(self.api, node).await;
         listing.map_err(|error| format!("the node {node} does not list its volumes ({error})"))

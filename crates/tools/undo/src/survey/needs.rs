@@ -1,4 +1,4 @@
-//! Finds what the returning workloads need besides the objects that the user has named.
+//! Finds the objects that the recreated or edited workloads need, besides the objects that the user has named.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,9 @@ use crate::story::project;
 use crate::timeline::{self, COMMAND_DURATION};
 
 impl Survey<'_> {
-    /// Adds what the controllers of the returning custom resources deleted with them, and would make anew without its data.
+    /// Adds to `deleted` the objects that controllers deleted together with the custom resources in it. A controller
+    /// would otherwise create these objects anew, without their data. Claims with a doubtful connection become losses
+    /// or warnings instead.
     pub(super) async fn add_companions(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
         let resources: Vec<Value> = deleted.iter().filter(|object| is_custom(object)).cloned().collect();
         if resources.is_empty() {
@@ -74,14 +76,14 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Whether the claim that has the name of this deleted one also has its files.
+    /// Whether a claim exists under the name of the deleted `claim`, and has the deleted claim's files.
     async fn has_files_again(&self, claim: &Value) -> Result<bool, Error> {
         let Some(live) = self.get(claim).await? else { return Ok(false) };
         let Some(old) = volumes::volume_of(claim).filter(|old| volumes::volume_of(&live) != Some(old)) else {
             return Ok(true);
         };
 
-        // Who may not read volumes gets no proof.
+        // For a user who may not read volumes, there is no proof that the files are there.
         let mut facts = volumes::VolumeFacts::default();
         Ok(self.read_successor(&live, &mut facts).await.is_ok() && facts.is_refilled_from(old))
     }
@@ -96,7 +98,8 @@ impl Survey<'_> {
         parts
     }
 
-    /// Adds the deleted claims that the returning workloads mount. A StatefulSet would replace them by empty ones.
+    /// Adds to `deleted` the deleted claims that the recreated or edited workloads mount. A StatefulSet would otherwise
+    /// replace them by empty claims.
     pub(super) async fn add_needed_claims(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
         let is_only_revert = deleted.is_empty();
         let returning = recreate::select(deleted.clone()).objects;
@@ -115,7 +118,7 @@ impl Survey<'_> {
             }
 
             let entries = self.records.read(query(Category::Deletions, kind, namespace, name)).await?;
-            // A claim that was gone before the workload existed may be that of the namespace's previous tenant.
+            // A claim that was gone before the workload existed may have belonged to the namespace's previous tenant.
             let entries = timeline::lasting_until(claim.since, entries);
             match timeline::in_use_at(self.moment, &entries, live.as_ref()) {
                 Some(stored) => deleted.push(stored),
@@ -131,8 +134,8 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Adds the deleted ConfigMaps without which the pods would not start. Secrets and service accounts are only named,
-    /// because deleting those is how access is revoked.
+    /// Adds to `deleted` the deleted ConfigMaps without which the workloads' pods would not start. Missing Secrets and
+    /// service accounts only cause a warning, because deleting them is how access is revoked.
     pub(super) async fn add_needed_configuration(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
         let mut workloads = recreate::select(deleted.clone()).objects;
         workloads.extend(self.facts.reverts.iter().map(|revert| revert.earlier.clone()));
@@ -143,7 +146,7 @@ impl Survey<'_> {
                 let Id { kind, namespace, name, .. } = &id;
                 let live = match self.api.live(&core(kind, namespace, name)).await {
                     Ok(live) if live.as_ref().is_none_or(|live| has_manager(live, recreate::MANAGER)) => live,
-                    // The right to change a workload does not include that to read what it uses.
+                    // The right to change a workload does not include the right to read the objects that it uses.
                     _ => continue,
                 };
 
@@ -164,8 +167,9 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Names the ConfigMaps and Secrets whose newer values a reverted workload would run with. They are not reverted
-    /// unasked, because changing a password is how access is revoked.
+    /// Warns about each ConfigMap and Secret of `workload` that has changed after `since`, because the workload would
+    /// run with the newer values after the undo. For a Compose service this is a loss instead. The values are not
+    /// undone unasked, because changing a password is how access is revoked.
     pub(super) async fn note_changed_configuration(
         &mut self,
         workload: &Value,
@@ -208,8 +212,9 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Names the cluster-wide objects that went at the same time, as by one `kubectl delete -f`. They do not return
-    /// unasked: nothing proves that they belong to the namespace, and they may grant access to the whole cluster.
+    /// Warns about the cluster-wide objects that the same user deleted at the same time as the namespace's objects, as
+    /// with one `kubectl delete -f`. They are not recreated unasked: nothing proves that they belong to the namespace,
+    /// and they may grant access to the whole cluster.
     pub(super) async fn note_cluster_wide_deletions(&mut self, returning: &[Value]) -> Result<(), Error> {
         let Some(first) = &self.first_deletion else { return Ok(()) };
         let same_time = Query {
@@ -239,7 +244,8 @@ impl Survey<'_> {
     }
 }
 
-/// The first of these writes of a ConfigMap or Secret, unless `live` has the values from before it.
+/// Returns the first write in `entries` that changed or deleted a ConfigMap or Secret. `None` if there is none, or if
+/// `live` has the values from before that write again.
 fn lasting_change<'a>(entries: &'a [Entry], live: &Value) -> Option<&'a Entry> {
     let (first, before) = entries.iter().find_map(|entry| Some((entry, entry.before.as_ref()?)))?;
     ["data", "binaryData"].into_iter().any(|field| before[field] != live[field]).then_some(first)

@@ -18,7 +18,8 @@ use crate::records::names_secrets;
 use crate::timeline;
 
 impl Survey<'_> {
-    /// For `--values-from`, which needs no history.
+    /// Gathers the facts for `--values-from`: the Secret or ConfigMap named `copy`, and the target that gets its
+    /// values. This needs no history.
     pub(super) async fn read_copy(&mut self, target: &Target, copy: &str) -> Result<(), Error> {
         let kind = match target.kind.to_lowercase().as_str() {
             "cm" | "configmap" | "configmaps" => "ConfigMap",
@@ -47,7 +48,7 @@ impl Survey<'_> {
             written.filter(|object| has_values(object) || kind(object) == CLAIM).map(namespace).collect();
         let live = Live::read(self.api, namespaces).await?;
 
-        // Whoever names a single record wants it in the history that exists.
+        // A user who names a single Helm record wants it added to the revisions of the installed release.
         if deleted.len() > 1 {
             self.facts.warnings.extend(omit_installed_releases(deleted, &live.objects));
         }
@@ -60,8 +61,11 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// A claim may return without its workload. Then its present pods show which Secrets go with it, and those show which
-    /// of the other pods are its clients.
+    /// Adds to `facts.related` the pods that use the `deleted` claims, their clients, and the earlier Secrets and
+    /// ConfigMaps of both.
+    ///
+    /// A claim may be recreated without its workload. Its present pods then show which Secrets go with its data, and
+    /// these Secrets show which other pods are its clients.
     async fn read_values_of_claims(&mut self, deleted: &[Value], live: &Live) -> Result<(), Error> {
         let mut known: BTreeSet<Id> = deleted.iter().map(Id::of).collect();
         let (users, others): (Vec<&Value>, Vec<&Value>) = live
@@ -96,7 +100,8 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// The deleted Secrets and ConfigMaps whose names these pods use, each with the time of its deletion.
+    /// Returns the deleted predecessors of the Secrets and ConfigMaps that `pods` use now, each with the time of its
+    /// deletion. Skips the objects in `known`, and adds the others to it.
     async fn earlier_values(
         &mut self,
         pods: &[&Value],
