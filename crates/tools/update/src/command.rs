@@ -61,7 +61,7 @@ pub struct Arguments {
     consent: Consent,
 }
 
-/// What each step of a command needs.
+/// The configuration, registry logins and API client that each step of the command needs.
 struct Context<'a, U> {
     config: &'a Config,
     user: &'a U,
@@ -75,6 +75,7 @@ impl Arguments {
         if self.all {
             return self.update_all(&context).await;
         }
+
         let Some(name) = &self.application else { return self.list(&context).await };
         ensure!(
             self.consent.output.is_none() || self.consent.dry_run,
@@ -88,6 +89,7 @@ impl Arguments {
                 bail!("{error}{}", orphans::advice(&context.api, self.namespace.as_deref(), name).await)
             }
         };
+
         if application.is_deployed_by_other() {
             let mut plan = self.plan_images(&context, &survey, application).await;
             if let Some(advice) = helm::advice(&context.api, application, &plan.changes).await {
@@ -98,15 +100,17 @@ impl Arguments {
         self.update(&context, application).await
     }
 
-    /// One that fails does not keep the others from being updated. An image that is held or was taken back is no failure.
+    /// Runs `--all`: updates each application that has newer images, one after another. A failed update does not stop
+    /// the others. Skipping an image that a label holds back, or whose update was undone before, is no failure.
     async fn update_all(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
         let survey = context.survey(self.namespace.as_deref()).await?.complete()?;
         let applications = &survey.listing.applications;
         let unfinished = context.unfinished_updates().await?;
         let own =
             Vec::from_iter(applications.iter().filter(|application| !application.is_deployed_by_other()));
+
         let findings = context.check(&survey, &own, Extent::Digests).await;
-        // The later checks of this command then read no label again.
+        // With the results stored, the later checks of this command read no image label again.
         if !self.consent.dry_run {
             findings.store(&context.api).await;
         }
@@ -188,7 +192,8 @@ impl Arguments {
             .print_list(&items, || listing::text(&items, &advice) + &tag_advice)
     }
 
-    /// Reads all anew, because an earlier update of this command may have changed it.
+    /// Plans and runs the update of one application, or continues its interrupted update. Reads the cluster anew,
+    /// because an earlier update of the same command may have changed it.
     async fn update(&self, context: &Context<'_, impl UserLogins>, application: &Application) -> Result<()> {
         let Context { config, ref api, .. } = *context;
         let Application { namespace, name, .. } = application;
@@ -259,7 +264,8 @@ impl Arguments {
         finished.result
     }
 
-    /// Checks one application, and plans the changes of its images. `--all` lists the newer tags once, at its end.
+    /// Checks one application for newer images, and plans their changes. Adds notes on newer tags, except with `--all`,
+    /// which lists the newer tags once, at its end.
     async fn plan_images(
         &self,
         context: &Context<'_, impl UserLogins>,
@@ -342,7 +348,7 @@ impl<U: UserLogins> Context<'_, U> {
         update.finish(record).await
     }
 
-    /// The updates that are running or were interrupted. Empty if the user may not see that.
+    /// Returns the updates that are running or were interrupted. Empty if the user may not read the journal.
     async fn unfinished_updates(&self) -> Result<Vec<UpdateSummary>> {
         let jobs = match jobs::read(&self.api).await {
             Err(error) if error.code() == Some(403) => Vec::new(),
@@ -356,7 +362,8 @@ impl<U: UserLogins> Context<'_, U> {
         Ok(survey.with_nodes(self.api.list_all().await.unwrap_or_default()))
     }
 
-    /// A line for each application that has newer images, and that only its deployer may change.
+    /// Returns a line of advice for each application that has newer images, but that only its deployer (such as Helm)
+    /// may change.
     async fn advice_for_others(&self, survey: &Survey, answers: &Answers) -> Vec<String> {
         let mut lines = Vec::new();
         for application in survey.listing.applications.iter().filter(|other| other.is_deployed_by_other()) {
@@ -374,7 +381,8 @@ impl<U: UserLogins> Context<'_, U> {
         lines
     }
 
-    /// A paragraph for each application that has newer tags, after an empty line.
+    /// Returns text with a paragraph of advice for each application that has newer tags. Each paragraph begins with an
+    /// empty line.
     async fn advice_on_tags(&self, applications: &[Application], findings: &Findings) -> String {
         let mut text = String::new();
         for application in applications {

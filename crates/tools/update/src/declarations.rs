@@ -1,4 +1,5 @@
-//! Compose writes an image's volumes and health check into the service's pods. Only `compose up` can change those.
+//! Checks that a new image declares no other volumes or health check than the old one. Compose writes these
+//! declarations into the service's pods, and only `compose up` can change them.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ struct HealthCheck {
     test: Option<Vec<String>>,
 }
 
-/// Fails if a service's pod does not fit its new image. Both images must be on its node.
+/// Fails if the new image of a Compose service declares a new volume or changes the health check, which the service's
+/// pod would lack. Both images must be on the service's node.
 pub async fn check(api: &JsonApi, changes: &[Change]) -> Result<()> {
     for change in changes {
         let Some(node) = change.nodes.first() else { continue };

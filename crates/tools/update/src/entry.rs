@@ -1,4 +1,5 @@
-//! The update's entry in the journal, which holds its [`Record`] and is its lock.
+//! The update's entry in the journal, the ConfigMap that records each restore, update, move and undo. The entry holds
+//! the update's [`Record`], and locks the application against other changes.
 //!
 //! The journal is in `kube-system`, so the users of the application's namespace cannot tell an administrator's command
 //! what to restore.
@@ -19,14 +20,16 @@ use tokio::task::block_in_place;
 use crate::record::{Phase, Record};
 
 pub const ONLY_ADMINISTRATORS: &str = "only an administrator can update";
-/// The room for the records of all unfinished updates. The journal's ConfigMap holds 1 MiB, and restores need it too.
+/// The size limit for the records of all unfinished updates together. The journal's ConfigMap holds 1 MiB, and restores
+/// need room in it too.
 const RECORDS_BYTES_MAX: usize = 384 << 10;
 
 /// An update that its command has left unfinished.
 pub struct Interrupted {
     job: Job,
     pub record: Record,
-    /// Whether its pods have been held back ever since its backup.
+    /// True if the application's pods have been kept stopped ever since the update's backup, so that the backup is
+    /// still current.
     is_held: bool,
 }
 
@@ -53,7 +56,8 @@ impl Interrupted {
         let mut record: Record = apimachinery::object::typed(job.update.as_ref().unwrap_or_default())
             .with_context(|| format!("cannot read the unfinished update {}", job.id))?;
 
-        // The old pods have started again since such a backup, so it is no point of return.
+        // If the update has changed nothing, the old pods have started again since its backup. That backup must not be
+        // restored.
         if !has_changed(jobs, job) {
             record.backup = None;
         }
@@ -61,12 +65,14 @@ impl Interrupted {
         Ok(Some(Interrupted { job: job.clone(), record, is_held }))
     }
 
+    /// Returns the age of the update's backup, such as `3 days old`, if restoring it needs the user's consent again.
+    /// See [`Record::outdated_backup`].
     pub fn outdated_backup(&self) -> Option<String> {
         self.record.outdated_backup(Timestamp::now()).filter(|_| !self.is_held)
     }
 }
 
-/// The entries of the updates that are running or were interrupted.
+/// Returns the open journal entries of updates, each with its summary. These updates are running or were interrupted.
 pub fn unfinished(jobs: &[Job]) -> impl Iterator<Item = (&Job, UpdateSummary)> {
     jobs.iter().filter(|job| job.is_open).filter_map(|job| Some((job, UpdateSummary::of(job)?)))
 }
@@ -79,14 +85,15 @@ fn has_changed(jobs: &[Job], entry: &Job) -> bool {
     entry.has_changed || steps(jobs, entry).any(|step| step.has_changed)
 }
 
-/// The open entry of an update. Its methods block, so they need a runtime with several threads.
+/// The open journal entry of an update. Its methods block, so they need a runtime with several threads.
 pub struct UpdateEntry {
     api: Connection,
     entry: RefCell<Entry>,
 }
 
 impl UpdateEntry {
-    /// Opens the entry of a new update. The `members` are the application and its companions.
+    /// Opens the journal entry of a new update. `members` are the updated application and the applications whose data
+    /// is backed up with it. Fails if the application has another unfinished update.
     pub async fn open(api: Connection, record: &Record, members: &[&Application]) -> Result<UpdateEntry> {
         check_room(&jobs::read(&api).await?, "", record)?;
         let job = Job {
@@ -111,7 +118,8 @@ impl UpdateEntry {
         Ok(entry)
     }
 
-    /// Takes over the entry of an interrupted update.
+    /// Takes over the journal entry of an interrupted update. Fails if another command has continued the update
+    /// meanwhile.
     pub async fn resume(api: Connection, interrupted: &Interrupted) -> Result<UpdateEntry> {
         let jobs = jobs::read(&api).await?;
         let is_continued = |job: &Job| job.id == interrupted.job.id && job.update != interrupted.job.update;
@@ -135,28 +143,29 @@ impl UpdateEntry {
         self.entry.borrow().job().id.clone()
     }
 
-    /// Whether the application is the updated one, or is saved with it.
+    /// Whether `application` is the updated application, or is backed up with it.
     pub fn includes(&self, application: &Application) -> bool {
         self.entry.borrow().job().scopes.contains(&Scope::of(application))
     }
 
-    /// Must precede each change.
+    /// Fails if this command no longer holds the lock of the journal entry. Call it before each change to the cluster.
     pub fn check(&self) -> Result<()> {
         block_in_place(|| self.entry.borrow().check())
     }
 
-    /// False while the update can end without a trace in the application.
+    /// Whether the update or one of its steps has begun to change the application. While this is false, the update can
+    /// be cancelled without a trace.
     pub async fn has_changed(&self) -> Result<bool> {
         let jobs = jobs::read(&self.api).await?;
         Ok(has_changed(&jobs, self.entry.borrow().job()))
     }
 
-    /// Whether the update's rollback has begun to write files, and has not finished.
+    /// Whether the restore of the data after a failed update has begun to write files, and has not finished.
     pub async fn is_restoring(&self) -> Result<bool> {
         let jobs = jobs::read(&self.api).await.context("look for an unfinished restore")?;
         let entry = self.entry.borrow();
 
-        // The steps of versions up to 0.6.0 name only their command.
+        // In Isopod 0.6.0 and earlier, a step does not name its entry, so steps are matched by their command.
         let mut own = jobs.iter().filter(|job| job.command == entry.job().command);
         Ok(own.any(|job| job.has_changed && job.unfinished_places().next().is_some()))
     }
@@ -175,12 +184,13 @@ impl UpdateEntry {
         block_in_place(|| self.entry.borrow_mut().record(change)).context("record the update's progress")
     }
 
-    /// Lets the pods start that an interrupted attempt has left stopped.
+    /// Lets the pods start that an interrupted attempt at this update has left stopped.
     pub fn release_pods(&self) -> Result<()> {
         block_in_place(|| self.entry.borrow().release_steps())
     }
 
-    /// Ends the update. Without an `outcome`, it has changed nothing.
+    /// Closes the journal entry, and replaces its record by a summary. An `outcome` of `None` means that the update has
+    /// changed nothing.
     pub fn close(self, record: &Record, outcome: Option<UpdateOutcome>) -> Result<()> {
         let summary = json!(record.summary(outcome));
         let closing = || {
@@ -193,7 +203,8 @@ impl UpdateEntry {
     }
 }
 
-/// `id` is that of the record's own entry.
+/// Fails if `record` and the records of the other unfinished updates would together exceed [`RECORDS_BYTES_MAX`]. `id`
+/// is the ID of the record's own journal entry, which is not counted twice.
 fn check_room(jobs: &[Job], id: &str, record: &Record) -> Result<()> {
     let others = unfinished(jobs).filter(|(job, _)| job.id != id);
     let used: usize = others.map(|(job, _)| json!(job.update).to_string().len()).sum();

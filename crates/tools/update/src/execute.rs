@@ -1,4 +1,4 @@
-//! Carries out an approved update, and takes it back if the application does not answer.
+//! Carries out an approved update, and undoes it if the application does not answer.
 
 use std::time::Duration;
 
@@ -22,45 +22,51 @@ use crate::watch::{self, Outcome, Patience};
 use crate::workloads::{self, Ending, Version};
 use crate::{Config, jobs, notices};
 
-/// How long a Job waits for the stopped workloads that it does not name as its dependencies.
+/// The longest wait, before the first Job runs, for the unchanged workloads to start again after the backup. A Job may
+/// need them without naming them as dependencies.
 const RESTART_PATIENCE: Duration = Duration::from_secs(60);
 
+/// An approved update that is being carried out, with its open journal entry and the user's options.
 pub struct Update<'a> {
     pub config: &'a Config,
     pub api: &'a JsonApi,
     pub entry: UpdateEntry,
     pub consent: Consent,
     pub patience: Patience,
-    /// Whether only the images return after a failure.
+    /// True if a failure sets only the old images again, and does not restore the data.
     pub keeps_data: bool,
-    /// See [`Record::outdated_backup`]. Neither `--yes` nor an earlier answer covers the return of such data.
+    /// The age of a continued update's backup, such as `3 days old`, if it is outdated (see
+    /// [`Record::outdated_backup`]). Neither `--yes` nor an earlier answer covers restoring such a backup.
     pub outdated_backup: Option<String>,
-    /// Whether the user wants the old images back, whatever the new ones do.
+    /// True if the user has asked to undo the update, whether or not the new images work.
     pub is_given_up: bool,
 }
 
-/// How an update has ended. After any error instead, its entry is still open.
+/// How an update has ended, so that its journal entry can be closed. The strings are messages for the user. An update
+/// that stops with an error has no such value.
 enum Ended {
     Updated,
     /// The user has given the update up before its first change.
     Cancelled,
-    /// The application is no worse than before the update.
+    /// The update was undone, and the application is no worse than before it.
     TakenBack(String),
-    /// The old images are back, but the application does not answer.
+    /// The update was undone, but the application does not answer on the old images either.
     Failed(String),
+    /// The update was abandoned, because somebody else has changed one of its images.
     Superseded(String),
 }
 
-/// What a command has made of an update.
+/// The result of a command that has worked on an update, and the notice to send about it.
 pub struct Finished {
-    /// A success only if the application answers on the images that the user has asked for.
+    /// The command's result. It is a success only if the application answers on the images that the user has asked for.
     pub result: Result<()>,
-    /// For a notification. It continues a sentence that begins with the application's name.
+    /// The outcome for a notification, such as "is updated". It continues a sentence that begins with the application's
+    /// name.
     pub notice: &'static str,
 }
 
 impl Update<'_> {
-    /// Does what is left of a prepared update, and closes its entry.
+    /// Runs the remaining steps of a prepared update, and closes its journal entry.
     pub async fn finish(self, mut record: Record) -> Finished {
         let (api, timeout) = (self.api, Some(self.patience.wait_timeout));
         let mut notice = "";
@@ -78,7 +84,8 @@ impl Update<'_> {
         Finished { result, notice: if fails_check { FAILED } else { notice } }
     }
 
-    /// Ends the command after an error. The entry stays open, unless the application is still as it was.
+    /// Ends the command after `error`. The journal entry stays open, so that the update can be continued, unless the
+    /// update has not changed the application yet.
     pub async fn give_up(self, record: &Record, error: anyhow::Error) -> Finished {
         if self.entry.has_changed().await.unwrap_or(true) {
             return unfinished(record, &error);
@@ -98,6 +105,7 @@ impl Update<'_> {
             _ if record.phase == Phase::Restoring => Some(UpdateOutcome::ImagesAndDataTakenBack),
             _ => Some(UpdateOutcome::ImagesTakenBack),
         };
+
         if let Err(error) = self.entry.close(record, outcome) {
             return unfinished(record, &error);
         }
@@ -133,7 +141,7 @@ impl Update<'_> {
                 print_line!("the update was cancelled. It had changed nothing");
                 return Ok(Ended::Cancelled);
             }
-            // No new image has used the data, so only the images need to return.
+            // No new image has used the data, so only the images need to be undone.
             Phase::Preparing => self.enter(record, Phase::ReturningImages)?,
             Phase::Updating => {
                 self.entry.release_pods()?;
@@ -155,7 +163,7 @@ impl Update<'_> {
             Phase::ReturningData | Phase::Restoring
                 if self.keeps_data || self.outdated_backup.is_some() && !self.asks_for_data(record)? =>
             {
-                // The restore holds the pods back before the record learns of it.
+                // The restore stops the pods before the record's phase says so.
                 let has_begun = record.phase == Phase::Restoring || self.entry.is_restoring().await?;
                 ensure!(!has_begun, "the restore has begun, so it is too late to keep the data");
                 self.enter(record, Phase::ReturningImages)?;
@@ -193,7 +201,7 @@ impl Update<'_> {
         let application = survey.listing.applications.iter().find(|own| own.name == record.application);
         if let Some(application) = application.filter(|_| record.backup.is_some() && !record.jobs.is_empty())
         {
-            // A workload that does not return counts against the update later.
+            // A workload that does not start again counts against the update later.
             let wait_timeout = self.patience.wait_timeout.min(RESTART_PATIENCE);
             let patience = Patience { wait_timeout, watch: STEADY_FOR };
             watch::watch(self.api, &jobs::unaffected(application, record), Version::New, patience).await?;
@@ -235,6 +243,7 @@ impl Update<'_> {
         let is_running = changed.into_iter().any(|workload| workload.desired_pods > 0);
         let caveat = if is_running { "" } else { ", but no pod has tried the new images" };
         print_line!("{} is updated{caveat}:", record.application);
+
         let has_manifests = !is_project(&survey, record);
         for change in record.changes.iter().filter(|change| !change.is_internal()) {
             let versions = notices::describe(self.api, &record.namespace, change).await;
@@ -277,7 +286,7 @@ impl Update<'_> {
         workloads::start_waiting(self.api, record).await
     }
 
-    /// Exchanges the images while the restore holds the pods back.
+    /// Restores the data from the update's backup, and sets the old images while the restore keeps the pods stopped.
     fn restore(&self, check: &Check, record: &mut Record) -> Result<()> {
         let config = self.config.backups.as_ref().context("only root on a server can restore the data")?;
         let name = record.backup.as_deref().context("the record names no backup")?;
@@ -346,7 +355,8 @@ fn unfinished(record: &Record, error: &anyhow::Error) -> Finished {
     Finished { result, notice: UNFINISHED }
 }
 
-/// Whether the data is to return from `backup`. `age` is that of an outdated one.
+/// Asks the user whether to restore the data from `backup`, and returns the answer. `--yes` agrees without a question.
+/// If the backup is outdated, `age` is its age: then a person must answer, and `--yes` is an error.
 fn asks_for_data(
     terminal: &impl Terminal,
     consent: Consent,

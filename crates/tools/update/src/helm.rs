@@ -1,4 +1,5 @@
-//! Words the `helm upgrade` that gives a release its new images. The release's record shows which values have them.
+//! Builds the `helm upgrade` command that gives a release its new images. Helm's record of the release shows which
+//! chart values name the images.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -15,14 +16,15 @@ use terminal::{CommandLine, command};
 use crate::record::Change;
 use crate::reference::Reference;
 
-/// Whoever may write to the namespace can forge a record.
+/// The most bytes that are decompressed from Helm's record of a release. Whoever may write to the namespace can forge a
+/// record.
 const RECORD_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Release {
     chart: Chart,
-    /// The user's values.
+    /// The values with which the user has overridden the chart's defaults.
     config: Value,
 }
 
@@ -40,21 +42,23 @@ struct ChartMetadata {
     version: String,
 }
 
-/// `None` unless the application is a release of Helm's command line, and has changes.
+/// Returns a sentence with the `helm upgrade` command that applies `changes`. `None` if there are no changes, or if the
+/// application was not installed with Helm's command line.
 pub async fn advice(api: &JsonApi, application: &Application, changes: &[Change]) -> Option<String> {
     let deployer = application.deployer.as_ref().filter(|deployer| deployer.kind == DeployerKind::Helm)?;
-    let (name, home) = (deployer.name.as_deref()?, deployer.namespace.as_deref()?);
+    let (name, namespace) = (deployer.name.as_deref()?, deployer.namespace.as_deref()?);
     if changes.is_empty() {
         return None;
     }
 
     // Without the record, the user has to find the values.
-    let release = read(api, home, name).await.unwrap_or_default();
-    Some(release.advice(home, name, changes))
+    let release = read(api, namespace, name).await.unwrap_or_default();
+    Some(release.advice(namespace, name, changes))
 }
 
-async fn read(api: &JsonApi, home: &str, name: &str) -> Option<Release> {
-    let selection = Selection::namespace(home).with_labels(format!("owner=helm,status=deployed,name={name}"));
+async fn read(api: &JsonApi, namespace: &str, name: &str) -> Option<Release> {
+    let selection =
+        Selection::namespace(namespace).with_labels(format!("owner=helm,status=deployed,name={name}"));
     let record = api.list_objects::<Secret>(&selection).await.ok()?.pop()?;
     let packed = BASE64_STANDARD.decode(record.data?.remove("release")?.0).ok()?;
 
@@ -64,7 +68,7 @@ async fn read(api: &JsonApi, home: &str, name: &str) -> Option<Release> {
 }
 
 impl Release {
-    fn advice(&self, home: &str, name: &str, changes: &[Change]) -> String {
+    fn advice(&self, namespace: &str, name: &str, changes: &[Change]) -> String {
         let mut values = BTreeMap::new();
         flatten("", &self.chart.values, &mut values);
         flatten("", &self.config, &mut values);
@@ -82,13 +86,13 @@ impl Release {
 
         let ChartMetadata { name: chart, version } = &self.chart.metadata;
         let mut text = "With CHART as you installed it".to_owned();
-        let mut command = command!("helm upgrade -n", home, name, "CHART --reuse-values");
+        let mut command = command!("helm upgrade -n", namespace, name, "CHART --reuse-values");
         if !version.is_empty() {
             text += &format!(" (REPOSITORY/{chart}, or its directory)");
             command = command!(..command, "--version", version);
         }
         if has_unknown {
-            let get_values = command!("helm get values --all -n", home, name);
+            let get_values = command!("helm get values --all -n", namespace, name);
             text += &format!(", and the KEY of the image's tag from {get_values}");
         }
 
@@ -96,7 +100,8 @@ impl Release {
     }
 }
 
-/// Adds the strings and numbers in `value` by their dotted keys. Lists are left out, since Helm replaces them whole.
+/// Adds the strings and numbers in `value` to `values`, under their dotted keys below `key`. Lists are left out, since
+/// Helm replaces them whole.
 fn flatten(key: &str, value: &Value, values: &mut BTreeMap<String, String>) {
     match value {
         Value::Object(members) => {
@@ -111,14 +116,16 @@ fn flatten(key: &str, value: &Value, values: &mut BTreeMap<String, String>) {
     }
 }
 
-/// `1@sha256:…` for `nginx:1@sha256:…`.
+/// Returns the image's tag together with any digest, such as `1@sha256:…` for `nginx:1@sha256:…`. Empty if it has no
+/// tag.
 fn tag_of(image: &str) -> &str {
     let last = image.rsplit('/').next().unwrap_or_default();
     let has_tag = without_digest(last).contains(':');
     last.split_once(':').filter(|_| has_tag).map_or("", |(_, tag)| tag)
 }
 
-/// Each `KEY=VALUE` that gives the change's container its new image. Empty if the values do not show which.
+/// Returns the `KEY=VALUE` arguments for Helm that give the change's container its new image. Empty if `values` do not
+/// show which keys name the image.
 fn assignments_for(values: &BTreeMap<String, String>, change: &Change) -> Vec<String> {
     let Reference::Tag(image) = Reference::parse(&change.written) else { return Vec::new() };
     let new_tag = tag_of(&change.new);
@@ -157,7 +164,8 @@ fn assignments_for(values: &BTreeMap<String, String>, change: &Change) -> Vec<St
     assignments
 }
 
-/// The registry may be in another value.
+/// Whether `repository` is the name of `image` without its tag. It may lack the registry, which a chart can have in
+/// another value.
 fn is_repository_of(repository: &str, image: &str) -> bool {
     let name = without_digest(image);
     let name = name.strip_suffix(&format!(":{}", tag_of(name))).unwrap_or(name);

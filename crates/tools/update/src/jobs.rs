@@ -1,7 +1,9 @@
-//! The services of a Compose project that run once, such as a migration of its database. They are Jobs.
+//! Updates the services of a Compose project that run once, such as a migration of its database. These services are
+//! Jobs.
 //!
-//! A Job cannot be changed, so it is replaced, which runs it again. The record keeps the one that it replaces. A
-//! rollback recreates that Job without running it again: an old migration that meets newer data may destroy it.
+//! A Job cannot be changed, so the update replaces it, which runs it again. The update's record keeps the replaced Job.
+//! Undoing the update recreates that Job without running it again: an old migration that meets newer data may destroy
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -22,10 +24,12 @@ use crate::services::{prerequisites, runs_once};
 use crate::survey::Survey;
 use crate::workloads::{POLL_INTERVAL, STOP_TIMEOUT, Version};
 
-/// The parts of an update that must have succeeded, in this order, before the remaining workloads get their images.
+/// Splits off the stages of an update that must succeed, in this order, before the remaining workloads get their
+/// images. Each stage is a copy of `record` that is limited to some workloads.
 ///
-/// Each Job is a part, and so are the workloads that it depends on, if they change or were stopped for the backup. Nothing
-/// else is watched meanwhile: the old version of an application may well fail on migrated data.
+/// Each changed Job is a stage. Before it comes a stage with the workloads that it depends on, if they change or were
+/// stopped for the backup. Nothing else is watched meanwhile: the old version of an application may well fail on
+/// migrated data.
 pub fn stages(application: &Application, record: &Record) -> Vec<Record> {
     let is_changed = |workload: &&Workload| record.changes.iter().any(|change| change.is_of(workload));
     let stage = |workloads: &[&Workload]| {
@@ -38,7 +42,7 @@ pub fn stages(application: &Application, record: &Record) -> Vec<Record> {
         }
     };
 
-    // A Job has more prerequisites than any of those has.
+    // This sorts each Job after the Jobs that it depends on, because it has more prerequisites than any of them.
     let mut jobs =
         Vec::from_iter(application.workloads.iter().filter(|job| runs_once(job)).filter(is_changed));
     jobs.order_by_key(|job| prerequisites(application, job).len());
@@ -53,8 +57,9 @@ pub fn stages(application: &Application, record: &Record) -> Vec<Record> {
     stages
 }
 
-/// The workloads that can run again as soon as the data is released, and their ports other than web pages. A Job may
-/// need one of them without naming it, such as a database in another project.
+/// Returns a copy of `record` for watching only the workloads that neither change nor depend on a changed workload, and
+/// their ports other than web pages. These workloads can run again right after the backup. A Job may need one of them
+/// without naming it, such as a database in another project.
 pub fn unaffected(application: &Application, record: &Record) -> Record {
     let mut workloads = record.baseline.workloads.clone();
     for workload in &application.workloads {
@@ -75,10 +80,11 @@ pub fn unaffected(application: &Application, record: &Record) -> Record {
     }
 }
 
-/// The replicas of the changed workloads, if those must have no pods until a Job has run.
+/// Returns the changed workloads that must have no pods until the update's Jobs have run, such as `deployment/web`,
+/// each with its number of replicas. Empty if the update changes no Job.
 ///
-/// The hold on the data cannot keep them back, because the Job needs that data. Their old image must not run meanwhile,
-/// because a rollback would drop what it writes, and their new image needs the migrated data.
+/// These workloads are scaled to zero, because blocking access to the data would block the Job too. Their old image
+/// must not run meanwhile, because a restore would drop its writes, and their new image needs the migrated data.
 pub fn waiting_workloads(survey: &Survey, record: &Record) -> BTreeMap<String, i32> {
     let waits = |workload: &&Workload| {
         !record.jobs.is_empty()
@@ -102,7 +108,7 @@ pub async fn replace_running(api: &JsonApi, record: &Record) -> Result<()> {
     replace(api, &running, Version::New).await
 }
 
-/// The Jobs that the record changes, as they are now.
+/// Reads the Jobs that the record changes, as they are now. Fails if one of them was deleted.
 pub async fn read(api: &JsonApi, record: &Record) -> Result<Vec<Job>> {
     let changes = record.changes.iter().filter(|change| change.is_of_job());
     let mut jobs = Vec::new();
@@ -113,9 +119,10 @@ pub async fn read(api: &JsonApi, record: &Record) -> Result<Vec<Job>> {
     Ok(jobs)
 }
 
-/// Gives the record's Jobs a version, unless they have it. Also completes an interrupted replacement.
+/// Replaces the record's Jobs by Jobs with the old or new images, unless they have these images already. Also completes
+/// an interrupted replacement.
 ///
-/// On the way back, it leaves alone a Job to which somebody else has given another image.
+/// It leaves alone a Job that somebody else has replaced by a Job with another image.
 pub async fn replace(api: &JsonApi, record: &Record, version: Version) -> Result<()> {
     for stored in &record.jobs {
         let name = stored.metadata.name.as_deref().unwrap_or_default();
@@ -145,14 +152,15 @@ pub async fn replace(api: &JsonApi, record: &Record, version: Version) -> Result
                 run(api, &successor(stored, &changes)).await.with_context(|| format!("run {object}"))?
             }
             Version::Old => {
-                bring_back(api, stored, &changes).await.with_context(|| format!("bring back {object}"))?;
+                recreate_old(api, stored, &changes).await.with_context(|| format!("bring back {object}"))?;
             }
         }
     }
     Ok(())
 }
 
-/// Brings back, unchanged, each Job that an interrupted replacement has deleted, so that the project is whole again.
+/// Recreates, unchanged, each Job that an interrupted replacement has deleted, so that the Compose project is whole
+/// again.
 pub async fn complete_project(api: &JsonApi, record: &Record) -> Result<()> {
     for stored in &record.jobs {
         if api
@@ -160,7 +168,7 @@ pub async fn complete_project(api: &JsonApi, record: &Record) -> Result<()> {
             .await?
             .is_none()
         {
-            bring_back(api, stored, &[]).await?;
+            recreate_old(api, stored, &[]).await?;
         }
     }
     Ok(())
@@ -178,7 +186,7 @@ fn with_images(job: &Job, changes: &[&Change], version: Version) -> Job {
     job
 }
 
-/// A Job with the new images, and without what the cluster has assigned to the stored one.
+/// Returns a copy of the `stored` Job with the new images, and without the fields that the cluster has assigned.
 fn successor(stored: &Job, changes: &[&Change]) -> Job {
     let Job { metadata, spec, .. } = with_images(stored, changes, Version::New);
     let mut spec = JobSpec { selector: None, ..spec.unwrap_or_default() };
@@ -192,13 +200,15 @@ fn successor(stored: &Job, changes: &[&Change]) -> Job {
     Job { metadata, spec: Some(spec), status: None }
 }
 
-/// Returns once the Job and its pods are gone.
+/// Deletes the Job, and returns once it and its pods are gone. `version` is the version of the Job that will replace
+/// it.
 async fn delete(api: &JsonApi, record: &Record, job: &Job, version: Version) -> Result<()> {
     let path = Resource::of::<Job>()
         .object_path(Some(&record.namespace), job.metadata.name.as_deref().unwrap_or_default())?;
     let path = format!("{path}?fieldManager={MANAGER}");
     if version == Version::New {
-        // By this annotation, `isopod undo` tells the first write of an update from the last of the one before.
+        // By this annotation, `isopod undo` tells the first write of an update from the last write of the previous
+        // update.
         api.merge_patch(&path, &json!({"metadata": {"annotations": {UPDATE_BACKUP: record.backup}}})).await?;
     }
 
@@ -218,8 +228,9 @@ async fn run(api: &JsonApi, job: &Job) -> Result<()> {
     Ok(())
 }
 
-/// Creates the stored Job, which runs only if it had not finished. It records the images of `changes` as taken back.
-async fn bring_back(api: &JsonApi, stored: &Job, changes: &[&Change]) -> Result<()> {
+/// Recreates the `stored` Job with the old images. It runs only if it had not finished. The new images of `changes` are
+/// recorded on it as failed.
+async fn recreate_old(api: &JsonApi, stored: &Job, changes: &[&Change]) -> Result<()> {
     let mut job = with_images(stored, changes, Version::Old);
     if !changes.is_empty() {
         let failed = Vec::from_iter(changes.iter().map(|change| change.new.as_str()));

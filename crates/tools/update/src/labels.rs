@@ -7,8 +7,8 @@ const VERSION_LABELS: [&str; 2] = ["org.opencontainers.image.version", "org.labe
 const NAME_LABEL: &str = "org.opencontainers.image.ref.name";
 const VERSION_LENGTH_MAX: usize = 40;
 
-/// The version among the labels or annotations of an image of this name. `None` for a word such as `main`, and for the
-/// version of Ubuntu, which the images that are built on it inherit.
+/// Returns the version that `labels`, the labels or annotations of the image named `image`, declare. `None` if there is
+/// none, if it is a word such as `main`, or if it is the version of Ubuntu, which images inherit from that base.
 pub fn version_in(labels: &Value, image: &str) -> Option<String> {
     let version = VERSION_LABELS.iter().find_map(|label| labels[label].as_str())?;
     let is_of_base = labels[NAME_LABEL] == "ubuntu"
@@ -20,7 +20,8 @@ pub fn version_in(labels: &Value, image: &str) -> Option<String> {
     is_version.then(|| version.escape_debug().take(VERSION_LENGTH_MAX).collect())
 }
 
-/// The version of an image that a node has. Fails if the node lacks the image, or the user may not read its images.
+/// Reads the version label of an image on a node. Fails if the node lacks the image, or the user may not read the
+/// node's images.
 pub async fn read_on_node(api: &JsonApi, node: &str, image: &str) -> anyhow::Result<Option<String>> {
     let configuration: Value = image_transfer::read_configuration(api, node, image).await?;
     Ok(version_in(&configuration["config"]["Labels"], image))

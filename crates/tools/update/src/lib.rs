@@ -1,22 +1,25 @@
-//! `isopod update`: finds newer images, and installs them so that they can be taken back.
+//! `isopod update`: finds newer images, and installs them in a way that can be undone.
 //!
-//! `survey` finds the images that applications run, and `registry` asks where their tags point now, and which
-//! other tags there are. `newer_tags` chooses among those, `check` stores the result, and `listing` prints it.
+//! `survey` finds the images that applications run, and `registry` asks where their tags point now, and which other
+//! tags there are. `newer_tags` chooses the newer versions among these tags, `check` stores the result, and `listing`
+//! prints it.
 //!
-//! For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, `switch`
-//! saves the data and exchanges the images with the pods stopped, `jobs` runs a project's migrations, and `watch` judges
-//! the outcome. If that is bad, the old images are set while the restore holds the pods back, so neither version sees
-//! the other's data.
+//! For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, `switch` saves
+//! the data and exchanges the images with the pods stopped, `jobs` runs a project's migrations, and `watch` judges the
+//! outcome. If the application fails, the old images are set while the restore of the data keeps the pods stopped, so
+//! neither version sees the other's data.
 //!
-//! An update is one `entry` of the journal, which holds its `record`. Its stop and its rollback are steps of that entry.
-//! Nothing in the application changes before the entry is open, and each later step can be repeated.
+//! An update is one `entry` of the journal, the ConfigMap in `kube-system` that records each restore, update, move and
+//! undo. The entry holds the update's `record`: its plan and progress. Stopping the pods and restoring the data are
+//! steps of that entry. Nothing in the application changes before the entry is open, and each later step can be
+//! repeated.
 //!
 //! # Invariants
 //!
 //! - No pod of an old image runs between the last save of the data and the new images.
 //! - An old migration never runs again.
-//! - A newer tag is named, and never installed.
-//! - What could not be checked is unknown, never current.
+//! - A newer tag is only reported, and never installed.
+//! - An image that could not be checked counts as unknown, never as current.
 
 #![forbid(unsafe_code)]
 
@@ -50,28 +53,31 @@ mod workloads;
 pub use command::Arguments;
 pub use registry::{Login, NodeSettings};
 
-/// The cluster, and what this machine has of it.
+/// How an update reaches the cluster, the image registries and, on a server, the cluster's backup repository.
 pub struct Config {
     pub kube: kube::Config,
-    /// The name to show above a plan.
+    /// The cluster's name, which is shown above a plan.
     pub cluster: String,
-    /// `None` unless this is a server whose backup repository the user can reach.
+    /// Access to the backup repository. `None` unless this machine is a server whose repository the user can reach.
     pub backups: Option<backup::Config>,
     pub registries: NodeSettings,
 }
 
-/// Compose projects pull with the logins of the user who runs the command, which no pod has.
+/// Access to the registry logins of the user who runs the command, and to the images on this machine. Compose projects
+/// pull with these logins, which no pod has.
 #[allow(async_fn_in_trait, reason = "no caller needs Send")]
 pub trait UserLogins {
-    /// What `docker login` has saved for the image's registry.
+    /// Returns the login that `docker login` has saved for the image's registry, if there is one.
     async fn find(&self, image: &str) -> Option<Login>;
 
-    /// Pulls with that login. Does nothing without one, or if the node is another machine.
+    /// Pulls the image onto `node` with the user's login. Does nothing without a login, or if the node is another
+    /// machine.
     async fn pull(&self, node: &str, image: &str) -> anyhow::Result<()>;
 
-    /// The ID of the image that has this name on the node. `None` without one, or if the node is another machine.
+    /// Returns the ID of the image that is named `image` on `node`. `None` if the node has no such image, or is another
+    /// machine.
     async fn image_id(&self, node: &str, image: &str) -> anyhow::Result<Option<String>>;
 
-    /// Gives an image of the node a further name. Does nothing if the node is another machine.
+    /// Gives `image` on `node` the additional name `name`. Does nothing if the node is another machine.
     async fn tag(&self, node: &str, image: &str, name: &str) -> anyhow::Result<()>;
 }

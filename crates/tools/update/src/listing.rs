@@ -1,4 +1,4 @@
-//! The output of `isopod update` without a name.
+//! The list of images that `isopod update` prints if no application is named.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +12,7 @@ use crate::registry::Answers;
 use crate::survey::{ImageUse, State, Survey};
 use crate::tag_advice;
 
+/// One application in the list, with the state of each of its images.
 #[derive(Serialize)]
 pub struct Item<'a> {
     namespace: &'a str,
@@ -28,13 +29,13 @@ struct Image<'a> {
     #[serde(flatten)]
     state: State,
     image: &'a str,
-    /// Whether a failed update or an undo has taken the newer image back.
+    /// True if the newer image was installed before, and a failed update or an undo has removed it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_failed: bool,
-    /// The label of the image that runs.
+    /// The version in the labels of the running image, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
-    /// The label of the image to which the tag has moved.
+    /// The version in the labels of the image to which the tag has moved, if it has moved and the version is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     new_version: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -42,12 +43,13 @@ struct Image<'a> {
     /// Why newer tags may be missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     tags_problem: Option<String>,
-    /// The state for people. `None` if the image is current.
+    /// The text for `state` in the table. `None` if the image is current.
     #[serde(skip)]
     state_text: Option<String>,
 }
 
-/// `checks` has the results of the same check as `answers`.
+/// Returns an item for each application that has images. `answers` and `checks` must come from the same check for
+/// updates.
 pub fn items<'a>(survey: &'a Survey, answers: &Answers, checks: &Checks) -> Vec<Item<'a>> {
     let unchecked = StoredCheck::default();
     let item = |application: &'a Application| {
@@ -88,7 +90,9 @@ impl<'a> Image<'a> {
         }
     }
 
-    /// A text for each of its rows. A registry that has failed both questions is named once.
+    /// Returns the STATE column of each table row for this image: its state, its newer tags, and why tags may be
+    /// missing. If the requests for the digest and for the tags have failed for the same reason, that reason appears
+    /// once.
     fn row_texts(&self) -> impl Iterator<Item = String> {
         let tags = Some(&self.newer_tags).filter(|tags| !tags.is_empty());
         let tags = tags.map(|tags| format!("newer tags: {}", tag_advice::list(tags)));
@@ -119,8 +123,8 @@ fn describe(name: &str, state: &State, has_failed: bool, labels: &Labels) -> Opt
     })
 }
 
-/// Rows for each image that is not current or has newer tags, and a summary. `advice` is for the newer images of the
-/// applications that others deploy.
+/// Formats the list: a table of the images that are not current or have newer tags, and a summary. `advice` has the
+/// lines for the applications that another tool, such as Helm, deploys.
 pub fn text(items: &[Item<'_>], advice: &[String]) -> String {
     let mut rows = vec![["NAMESPACE", "APPLICATION", "DEPLOYER", "IMAGE", "STATE"].map(String::from)];
     for item in items {

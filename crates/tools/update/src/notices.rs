@@ -1,4 +1,5 @@
-//! Tells the cluster's notifier how an update has ended, and which versions are new. A notice quotes no error, as that may hold lines of a log.
+//! Tells the cluster's notifier how an update has ended, and which versions are new. A notice never quotes an error,
+//! because an error may contain lines of a log.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,8 @@ pub const FAILED: &str = "has failed its update";
 pub const TAKEN_BACK: &str = "has failed its update, which was taken back";
 pub const UNFINISHED: &str = "has failed its update, which is unfinished";
 
-/// `outcome` continues a sentence that begins with the application's name.
+/// Sends a notification that says how an application's update has ended, and lists its image changes. `outcome`
+/// continues a sentence that begins with the application's name, such as [`UPDATED`].
 pub async fn post_outcome(api: &JsonApi, application: &Application, outcome: &str, changes: &[Change]) {
     let mut lines = BTreeSet::new();
     for change in changes.iter().filter(|change| !change.is_internal()) {
@@ -34,7 +36,8 @@ pub async fn post(api: &JsonApi, subject: &str, text: &str) {
     }
 }
 
-/// Returns whether a notifier has the message. Only administrators may give it one, so a refusal is no failure.
+/// Sends a notification about new versions, and returns whether the notifier has accepted it. Only administrators may
+/// send notifications, so a refusal for lack of rights prints no warning.
 pub async fn post_news(api: &JsonApi, text: &str) -> bool {
     // The message would expire unsent, and its versions would count as announced once notifications are on.
     if notify::is_off(api).await {
@@ -48,7 +51,8 @@ pub async fn post_news(api: &JsonApi, text: &str) -> bool {
     false
 }
 
-/// Such as `ghost:6 from 6.7.0 to 6.7.1`. A version that no check has stored is read on the node.
+/// Describes an image change, such as `ghost:6 from 6.7.0 to 6.7.1`. A version that no check for updates has stored is
+/// read from the image on the node.
 pub async fn describe(api: &JsonApi, namespace: &str, change: &Change) -> String {
     let Change { old, new, nodes, .. } = change;
     let mut labels = read_labels(api, namespace).await;

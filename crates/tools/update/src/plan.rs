@@ -16,13 +16,16 @@ use crate::registry::Answers;
 use crate::services;
 use crate::survey::{ImageUse, State, Survey, has_ended, pull_policy};
 
-/// Whether an update can save the application's data.
+/// Whether an update can back up the application's data.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Backups {
+    /// This user on this machine can reach the backup repository.
     Here,
     /// The cluster has a repository, which this user or machine cannot reach.
     OutOfReach,
+    /// The cluster has no backup repository.
     Off,
+    /// The user has passed `--no-backup`.
     Declined,
 }
 
@@ -37,35 +40,37 @@ pub struct Choice {
     retry: bool,
 }
 
+/// The plan for updating one application, which the user is asked to approve.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Plan {
     pub namespace: String,
     pub application: String,
     pub changes: Vec<Change>,
-    /// What is backed up, and can return.
+    /// The claims and host paths that the update backs up, and can restore if it fails.
     pub data: ApplicationData,
-    /// Where an interrupted update has stopped.
+    /// The phase in which an interrupted update has stopped. `None` for a new update.
     interrupted: Option<Phase>,
-    /// Whether that update is to be taken back instead.
+    /// True if the interrupted update is to be undone instead of continued.
     #[serde(skip)]
     is_given_up: bool,
-    /// The backup of that update.
+    /// The name of the backup that the interrupted update has made, if any.
     backup: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
     warnings: Vec<String>,
-    /// Whether its deployer must make the changes.
+    /// True if another tool, such as Helm, deploys the application and must make the changes instead.
     is_deployed_by_other: bool,
     #[serde(skip)]
     refusal: Option<String>,
-    /// The versions by which the images are shown.
+    /// The version labels of images, which the printed plan shows in place of digests.
     #[serde(skip)]
     labels: Labels,
 }
 
 impl Plan {
-    /// The plan for the images. [`Plan::add_data`] completes it.
+    /// Plans the changes of the application's images, from the registries' `answers`. [`Plan::add_data`] completes the
+    /// plan.
     pub fn new(survey: &Survey, application: &Application, answers: &Answers, choice: &Choice) -> Plan {
         let mut plan = Plan {
             namespace: application.namespace.clone(),
@@ -143,6 +148,7 @@ impl Plan {
             plan.refusal =
                 Some("nothing was changed, and it is unknown whether the application is current".into());
         }
+
         if let Some(deployer) = application.deployer.as_ref().filter(|_| plan.is_deployed_by_other)
             && !plan.changes.is_empty()
         {
@@ -156,22 +162,23 @@ impl Plan {
         plan
     }
 
-    /// Shows the images by their versions, where they have labels.
+    /// Makes the printed plan show the images by their versions, where `labels` has them.
     pub fn with_labels(self, labels: Labels) -> Plan {
         Plan { labels, ..self }
     }
 
-    /// Adds a line for the reader.
+    /// Adds a `note:` line to the printed plan.
     pub fn note(&mut self, note: String) {
         self.notes.push(note);
     }
 
-    /// Whether the plan would change something, so that the data matters.
+    /// Whether the plan has image changes and is not refused. Only then does the application's data matter.
     pub fn acts(&self) -> bool {
         !self.changes.is_empty() && self.refusal.is_none()
     }
 
-    /// `left_out` has a sentence for each place of the application that is not in `data`.
+    /// Adds `data` to the plan if it can be backed up, and otherwise a warning or a refusal. `left_out` has a sentence
+    /// for each volume or host path of the application that is not in `data`, which becomes a warning.
     pub fn add_data(&mut self, backups: Backups, data: ApplicationData, left_out: Vec<String>) {
         self.warnings.extend(left_out.into_iter().map(|place| format!("this data cannot return: {place}")));
         let reason = match backups {
@@ -191,7 +198,7 @@ impl Plan {
         self.warnings.push(format!("the data cannot return, because {reason}. If the new version changes it, the old one may not read it"));
     }
 
-    /// Says why the data of other applications is, or is not, part of the update.
+    /// Adds notes and warnings that say why the data of other applications is, or is not, backed up with the update.
     pub fn add_dependencies(&mut self, members: &Members<'_>) {
         self.notes.extend(members.inclusions());
         self.warnings.extend(
@@ -201,7 +208,9 @@ impl Plan {
         );
     }
 
-    /// An image may know its database's name without any setting.
+    /// Warns about the other applications in the namespace that look like databases (a Service and data, but no
+    /// address), and whose data is not backed up. An image may know its database's name without any setting that shows
+    /// the dependency.
     pub fn warn_of_neighbours(&mut self, survey: &Survey, members: &Members<'_>) {
         let is_neighbour = |other: &&Application| {
             let is_server =
@@ -219,7 +228,8 @@ impl Plan {
         }
     }
 
-    /// `age` is that of an outdated backup.
+    /// Returns the plan for continuing the interrupted update in `record`. `age` is the age of its backup, if that
+    /// backup is outdated.
     pub fn continuing(record: &Record, age: Option<&str>) -> Plan {
         let warning = age
             .map(|age| format!("the backup is {age}, so its data returns only if you agree to that again"));
@@ -235,6 +245,8 @@ impl Plan {
         }
     }
 
+    /// Returns the plan for undoing the interrupted update in `record`. `age` is the age of its backup, if that backup
+    /// is outdated.
     pub fn taking_back(record: &Record, age: Option<&str>) -> Plan {
         Plan { is_given_up: true, ..Plan::continuing(record, age) }
     }
@@ -336,7 +348,7 @@ fn change(survey: &Survey, application: &Application, image: &ImageUse<'_>, from
     let ImageUse { workload, container, .. } = *image;
     let pods = survey.pods_of(workload).into_iter().filter(|pod| !has_ended(pod));
 
-    // Moving the tag would update the others at their next restart, without a backup.
+    // Moving the tag would update the other workloads with that tag at their next restart, without a backup.
     let follows_tag = |other: &Workload| {
         let mut unpinned = other.images.iter().filter(|theirs| !theirs.image.contains('@'));
         !application.contains(&other.object)
@@ -367,7 +379,8 @@ fn change(survey: &Survey, application: &Application, image: &ImageUse<'_>, from
     }
 }
 
-/// Why a change of the template would not bring the new image to all that use it.
+/// Returns the message that refuses the update, if changing the pod template would not bring the new image to all pods
+/// of the workload. `None` if nothing is in the way.
 fn obstacle(survey: &Survey, application: &Application, image: &ImageUse<'_>) -> Option<String> {
     let object = &image.workload.object;
     let stopped_prerequisite =

@@ -1,4 +1,4 @@
-//! Gets the images of an update onto the nodes, and keeps them there until it ends.
+//! Gets the images of an update onto the nodes, and keeps them there until the update ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,13 +12,15 @@ use crate::UserLogins;
 use crate::record::{Change, Record};
 use crate::survey::{Survey, find_container};
 
-/// The pause between two pulls with the user's login.
+/// The pause before a failed pull with the user's login is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(15);
 
+/// Which images of each change the nodes are to pull.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Wanted {
+    /// The old and the new image, each by its digest.
     OldAndNew,
-    /// The images under their bare tags, where [`Change::moves_tag`] says so.
+    /// The new image under its bare tag, for the changes that have [`Change::moves_tag`] set.
     Tags,
 }
 
@@ -31,7 +33,7 @@ impl Wanted {
     }
 }
 
-/// Returns once every node of the changed workloads has the images.
+/// Creates pods that pull the `wanted` images, and returns once every node of the changed workloads has these images.
 pub async fn provide(api: &JsonApi, survey: &Survey, record: &Record, wanted: Wanted) -> Result<()> {
     let policy = if wanted == Wanted::Tags { "Always" } else { "IfNotPresent" };
     let mut created = Vec::new();
@@ -69,7 +71,7 @@ pub async fn provide(api: &JsonApi, survey: &Survey, record: &Record, wanted: Wa
     Ok(())
 }
 
-/// Pulls with the user's own login, which no pod has.
+/// Pulls an image onto `node` with the user's own registry login, which no pod has. Retries after a failure.
 pub async fn as_user(user: &impl UserLogins, node: &str, image: &str) -> Result<()> {
     let pull = async || match user.pull(node, image).await {
         Ok(()) => Ok(Progress::Pulled),
@@ -78,7 +80,7 @@ pub async fn as_user(user: &impl UserLogins, node: &str, image: &str) -> Result<
     until_pulled(RETRY_PAUSE, pull).await
 }
 
-/// Deletes the pods that hold the images.
+/// Deletes the pods that [`provide`] has created, which keep the images on the nodes.
 pub async fn release(api: &JsonApi, record: &Record) -> Result<()> {
     pull::release(api, &record.namespace, &record.id()).await
 }

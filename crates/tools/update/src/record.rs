@@ -1,4 +1,5 @@
-//! The plan and progress of an update, from which a repeated command continues it. The update's `entry` stores it.
+//! The plan and progress of an update, from which a repeated command continues the update. It is stored in the update's
+//! journal entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +12,13 @@ use k8s_openapi::api::batch::v1::Job;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// By this name, `isopod undo` knows that the changes of several workloads belong together.
+/// The field manager of an update's writes. By this name, `isopod undo` knows that the changes of several workloads
+/// belong together.
 pub const MANAGER: &str = "isopod-update";
-/// For so long after the backup, the consent to an update includes the return of its data.
+/// For how many minutes after the backup the user's consent to an update also covers restoring that backup.
 const FRESH_MINUTES: i64 = 30;
 
-/// The new image of one container.
+/// The replacement of one container's image by an update. `kind` and `name` are those of the container's workload.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Change {
@@ -25,29 +27,31 @@ pub struct Change {
     pub container: String,
     /// The image as the template names it before the update.
     pub written: String,
-    /// The image that runs, with its digest.
+    /// The image that ran before the update, with its digest.
     pub old: String,
     pub new: String,
-    /// Where the workload's pods run.
+    /// The names of the nodes on which the workload's pods run.
     pub nodes: BTreeSet<String>,
-    /// Whether those nodes get the new image under its bare tag too, so that applying the manifest again keeps it.
+    /// True if the workload's nodes also pull the new image under its bare tag, so that applying the manifest again
+    /// keeps the new image.
     pub moves_tag: bool,
 }
 
-/// What worked before the update.
+/// The workloads and ports that worked before the update. They must work after it too.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Baseline {
-    /// Such as `deployment/web`.
+    /// The workloads that were ready and the Jobs that must succeed, each as `KIND/NAME`, such as `deployment/web`.
     pub workloads: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "WorkingPorts::is_empty")]
     pub ports: WorkingPorts,
-    /// Version 0.5.0 recorded the Services and addresses that worked, instead of the ports behind them.
+    /// The Services that worked. Only Isopod 0.5.0 recorded these and `addresses`, instead of the `ports` behind them.
     pub services: BTreeSet<String>,
     pub addresses: BTreeSet<String>,
 }
 
 impl Baseline {
-    /// Whether the port worked. A record of 0.5.0 shows only whether any address, or any Service, did.
+    /// Whether the port worked before the update. A record of Isopod 0.5.0 has no ports: the port then counts if its
+    /// workload worked, and any address (for a published port) or any Service did.
     pub fn includes(&self, port: &Port) -> bool {
         let recorded = if port.is_published { &self.addresses } else { &self.services };
         self.ports.open.contains(&port.key())
@@ -56,22 +60,28 @@ impl Baseline {
     }
 }
 
+/// How far an unfinished update has got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Phase {
-    /// No pod of a new image has used the data yet. Until the step that stops the pods has `has_changed`, the update can
-    /// be cancelled. Afterwards, that step holds the pods back until all workloads have their new images.
+    /// The update pulls images and backs up the data. No pod of a new image has used the data yet. Until the journal
+    /// step that stops the pods has set `has_changed`, the update can be cancelled. Afterwards, that step keeps the
+    /// pods stopped until all workloads have their new images.
     #[default]
     Preparing,
+    /// The new images are being started and watched.
     Updating,
+    /// The update is being undone by setting the old images. The data stays as it is.
     ReturningImages,
-    /// The user has agreed that the data returns too.
+    /// The update is being undone, and the user has agreed that the data is restored too.
     ReturningData,
-    /// The restore has held the pods back. Once it has let them go, the data belongs to the old version again.
+    /// The update is being undone, and the restore of the data has stopped the pods. Once the restore has released the
+    /// pods, the data belongs to the old version again.
     Restoring,
 }
 
-/// An unfinished update. Its stored form includes the fields of an [`UpdateSummary`], under the same names.
+/// The plan and progress of an unfinished update. Its stored form includes the fields of an [`UpdateSummary`], under
+/// the same names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Record {
@@ -79,15 +89,17 @@ pub struct Record {
     pub application: String,
     pub phase: Phase,
     pub changes: Vec<Change>,
-    /// The data that a rollback brings back. Empty if the update makes no backup.
+    /// The claims and host paths that the update backs up, and can restore if it fails. Empty if the update makes no
+    /// backup.
     pub data: ApplicationData,
+    /// The name of the backup from before the update. `None` until the backup is complete, or if the update makes none.
     pub backup: Option<String>,
     pub baseline: Baseline,
     /// The Jobs among the changes, as they were before the update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<Job>,
-    /// The workloads that are scaled to zero until the Jobs before them have run, such as `deployment/web`, each with
-    /// its usual number of replicas.
+    /// The workloads that are scaled to zero until the Jobs before them have run. Each key is a workload such as
+    /// `deployment/web`, and the value is its usual number of replicas.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub waiting: BTreeMap<String, i32>,
 }
@@ -97,7 +109,7 @@ impl Change {
         workload.object.kind == self.kind && workload.object.name == self.name
     }
 
-    /// Whether its workload has to be replaced, and then runs again.
+    /// Whether the changed workload is a Job. A Job cannot be edited, so it has to be replaced, and then runs again.
     pub fn is_of_job(&self) -> bool {
         self.kind == "Job"
     }
@@ -107,7 +119,7 @@ impl Change {
         self.container == application::compose::SEED_CONTAINER
     }
 
-    /// Such as `deployment/web`.
+    /// The changed workload as `KIND/NAME`, such as `deployment/web`.
     pub fn workload(&self) -> String {
         format!("{}/{}", self.kind.to_lowercase(), self.name)
     }
@@ -119,7 +131,7 @@ impl Record {
         Record { namespace: namespace.clone(), application: name.clone(), changes, data, ..Record::default() }
     }
 
-    /// What follows `isopod` in the command that continues the update.
+    /// The arguments after `isopod` in the command that continues the update.
     pub fn command(&self) -> Vec<String> {
         application::updates::command(&self.namespace, &self.application)
     }
@@ -128,7 +140,7 @@ impl Record {
         self.changes.iter().any(|change| change.is_of(workload))
     }
 
-    /// What stays in the journal once the update has ended.
+    /// Returns the summary that replaces this record in the journal once the update has ended.
     pub fn summary(&self, outcome: Option<UpdateOutcome>) -> UpdateSummary {
         let changes = self.changes.iter().filter(|change| !change.is_internal()).cloned();
         UpdateSummary {
@@ -147,8 +159,11 @@ impl Record {
         }
     }
 
-    /// For a command that continues this update: the age of its backup, if the application may have been in use since.
-    /// Once the restore has stopped the pods, they write nothing that it could take away.
+    /// Returns the age of the update's backup, such as `3 days old`, if it is at least [`FRESH_MINUTES`] old and the
+    /// application may have been in use since. A command that continues the update then asks again before restoring it.
+    ///
+    /// Returns `None` once the restore has stopped the pods, because they then write nothing that the restore could
+    /// remove.
     pub fn outdated_backup(&self, now: Timestamp) -> Option<String> {
         let backup = self
             .backup
@@ -166,7 +181,8 @@ impl Record {
         Some(format!("{} old", terminal::count(number as usize, unit)))
     }
 
-    /// Distinguishes its objects from those of other applications, whose names need not be valid for objects.
+    /// Returns a hash of the application's namespace and name, which distinguishes the update's helper pods from those
+    /// of other applications. The name itself need not be valid in an object's name.
     pub fn id(&self) -> String {
         format!("{:.16}", format!("{:x}", Sha256::digest(format!("{}/{}", self.namespace, self.application))))
     }

@@ -1,4 +1,4 @@
-//! What the workloads of a Compose project tell of its services: which run once, and which wait for which. Pure.
+//! Reads from the workloads of a Compose project which services run once, and which services wait for which. Pure.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use application::{Application, Readiness, Workload};
 use recovery::typed::annotation;
 use serde::Deserialize;
 
-/// On a workload: its service's `depends_on` as JSON.
+/// An annotation on a workload, with the `depends_on` of its Compose service as JSON.
 const CONDITIONS: &str = "compose.isopod.io/conditions";
 
 #[derive(Deserialize)]
@@ -15,7 +15,8 @@ struct Dependency {
     condition: String,
 }
 
-/// Whether it is the Job of a Compose service, and not one of `compose run`.
+/// Whether the workload is the Job of a Compose service, such as a migration. False for the one-off Jobs of
+/// `compose run`.
 pub fn runs_once(workload: &Workload) -> bool {
     let is_one_off = workload.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ONE_OFF));
     workload.object.kind == "Job" && workload.compose_service().is_some() && !is_one_off
@@ -27,7 +28,7 @@ fn depends_on(workload: &Workload) -> BTreeMap<String, Dependency> {
         .unwrap_or_default()
 }
 
-/// Whether another service waits for its success.
+/// Whether another Compose service depends on `job` with the condition `service_completed_successfully`.
 pub fn is_awaited(application: &Application, job: &Workload) -> bool {
     application.workloads.iter().flat_map(depends_on).any(|(service, dependency)| {
         Some(service.as_str()) == job.compose_service()
@@ -35,14 +36,15 @@ pub fn is_awaited(application: &Application, job: &Workload) -> bool {
     })
 }
 
-/// Whether an update fails unless the Job succeeds. One that has never ended may be a server.
+/// Whether an update fails unless `job` succeeds: it has completed before, or another service waits for it. Any other
+/// Job has never ended, and may be a server.
 pub fn must_succeed(application: &Application, job: &Workload) -> bool {
     runs_once(job)
         && job.readiness != Readiness::Stopped
         && (job.readiness == Readiness::Completed || is_awaited(application, job))
 }
 
-/// The workloads that it depends on, also by way of others.
+/// Returns the workloads that `workload` depends on through Compose's `depends_on`, directly or indirectly.
 pub fn prerequisites<'a>(application: &'a Application, workload: &Workload) -> Vec<&'a Workload> {
     let mut found: Vec<&Workload> = Vec::new();
     let mut pending = Vec::from_iter(depends_on(workload).into_keys());

@@ -1,4 +1,4 @@
-//! Which images an application runs, and how they compare with their tags.
+//! Finds the images that an application runs, and compares them with the images to which their tags point now.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,20 +17,20 @@ use crate::reference::{Reference, Tag};
 use crate::registry::{Answers, Running};
 use crate::services;
 
-/// The labels that keep Watchtower from updating a container, with their values.
-const HOLDS: [(&str, &str); 2] = [
+/// The Watchtower labels, as key and value, that exclude a container from updates. `isopod update` honours them too.
+const HOLD_LABELS: [(&str, &str); 2] = [
     ("com.centurylinklabs.watchtower.enable", "false"),
     ("com.centurylinklabs.watchtower.monitor-only", "true"),
 ];
 
-/// The applications, and the objects from which they are derived.
+/// The applications of one namespace or of the cluster, and the objects from which they are derived.
 #[derive(Default)]
 pub struct Survey {
     pub objects: Objects,
     pub listing: Listing,
-    /// By the names of the nodes. Empty unless they were read.
+    /// The CPU architecture of each node, by the node's name. Empty until [`Survey::with_nodes`] is called.
     pub architectures: BTreeMap<String, String>,
-    /// The nodes that are not ready. Empty unless the nodes were read.
+    /// The names of the nodes that are not ready. Empty until [`Survey::with_nodes`] is called.
     pub unready_nodes: BTreeSet<String>,
 }
 
@@ -39,15 +39,16 @@ pub struct ImageUse<'a> {
     pub workload: &'a Workload,
     pub container: &'a ContainerImage,
     pub reference: Reference,
-    /// What its pods run, oldest first.
+    /// The digests that the workload's pods run for this container, the oldest pod first.
     pub running: Vec<Running>,
-    /// Whether it is a Job's, and gets the image together with the lasting services that run it too.
+    /// True if the container is in a Job, and a long-running service of the application has the same tag. The Job then
+    /// gets the new image only together with that service.
     pub follows_others: bool,
-    /// The images of its workload that were taken back.
+    /// The images that a failed update or an undo has removed from the workload.
     failed: Vec<String>,
 }
 
-/// How an image compares with its tag.
+/// How a running image compares with the image to which its tag points in the registry now.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(tag = "state", rename_all = "camelCase")]
 pub enum State {
@@ -77,7 +78,8 @@ impl Survey {
         self
     }
 
-    /// Fails if a kind of object is unknown, so that nothing is decided on a part of an application.
+    /// Returns the survey, but fails if some kind of object could not be read, so that nothing is decided on a part of
+    /// an application.
     pub fn complete(self) -> Result<Survey> {
         match self.listing.unread.first() {
             Some(unread) => anyhow::bail!("cannot read the {}: {}", unread.resource, unread.reason),
@@ -89,7 +91,7 @@ impl Survey {
         self.listing.applications.iter().flat_map(|application| &application.workloads)
     }
 
-    /// Oldest first.
+    /// Returns the workload's pods, oldest first.
     pub fn pods_of(&self, workload: &Workload) -> Vec<&Pod> {
         let is_own = |pod: &&Pod| {
             pod.metadata.namespace.as_ref() == Some(&workload.object.namespace)
@@ -101,8 +103,9 @@ impl Survey {
         pods
     }
 
-    /// Without the init containers that Isopod adds. Of the Jobs, only those of a Compose project count that
-    /// another service waits for, or whose image a lasting service runs too.
+    /// Returns the image of each container of the application, without the init containers that Isopod adds. A Job
+    /// counts only if it is a Compose service, and another service waits for it or a long-running service has the same
+    /// image.
     pub fn images_of<'a>(&self, application: &'a Application) -> Vec<ImageUse<'a>> {
         let mut uses: Vec<ImageUse<'a>> = application
             .workloads
@@ -127,7 +130,7 @@ impl Survey {
             !image.is_of_job() || image.follows_others || services::is_awaited(application, image.workload)
         });
 
-        // A CronJob without pods would run what the application's other workloads run.
+        // A CronJob without pods would run the same digests as the application's other workloads with that image.
         for index in 0..uses.len() {
             let is_same = |other: &&ImageUse<'_>| other.container.image == uses[index].container.image;
             let known = uses.iter().filter(is_same).find(|other| !other.running.is_empty());
@@ -182,7 +185,8 @@ impl Survey {
         }
     }
 
-    /// Also those of the workload's predecessor, which `compose down` has noted.
+    /// Returns the images that a failed update or an undo has removed from the workload. That includes the failed
+    /// images of an earlier workload of the same name, which `compose down` has recorded on the namespace.
     fn failed_images(&self, workload: &Workload) -> Vec<String> {
         let ObjectRef { namespace, name, .. } = &workload.object;
         let mut namespaces = self.objects.namespaces.iter().map(|record| &record.metadata);
@@ -195,18 +199,22 @@ impl Survey {
 }
 
 impl ImageUse<'_> {
-    /// Whether the workload has had this digest, and an update or an undo has taken it back.
+    /// Whether the workload has had the image with this digest before, and a failed update or an undo has removed it.
     pub fn has_failed_with(&self, digest: &str) -> bool {
         self.failed.iter().any(|image| digest_in(image) == Some(digest))
     }
 
-    /// The label by which the workload is updated only if it is named. Compose's labels are annotations of the pods.
+    /// Returns the key of the Watchtower label that holds the workload back, if it has one. Such a workload is updated
+    /// only if the user names it. Compose's labels are annotations of the pod template.
     pub fn hold(&self) -> Option<&'static str> {
         let metadata = self.workload.template.metadata.as_ref()?;
-        HOLDS.into_iter().find(|(key, value)| annotation(metadata, key) == Some(*value)).map(|(key, _)| key)
+        HOLD_LABELS
+            .into_iter()
+            .find(|(key, value)| annotation(metadata, key) == Some(*value))
+            .map(|(key, _)| key)
     }
 
-    /// Whether this is the name of its workload, or of its Compose service.
+    /// Whether `name` is the name of the container's workload, or of its Compose service.
     pub fn is_of(&self, name: &str) -> bool {
         self.workload.object.name == name || self.workload.compose_service() == Some(name)
     }
@@ -215,7 +223,8 @@ impl ImageUse<'_> {
         self.workload.object.kind == "Job"
     }
 
-    /// `None` if asking a registry would be pointless.
+    /// Returns the tag whose present digest the registry is to be asked for. `None` if the image has no tag in a
+    /// registry, or if there is no running digest to compare with.
     pub fn tag_to_ask(&self) -> Option<&Tag> {
         match &self.reference {
             Reference::Tag(tag) if !self.running.is_empty() => Some(tag),
@@ -223,7 +232,8 @@ impl ImageUse<'_> {
         }
     }
 
-    /// Its tag, if that is a version in a registry. Newer tags matter also beside a digest, and without a pod.
+    /// Returns the image's tag if the image is from a registry and the tag names a version, so that newer tags are
+    /// worth listing. That also holds if the image is pinned to a digest, or has no pod.
     pub fn version_tag(&self) -> Option<Tag> {
         match Reference::parse(&self.container.image) {
             Reference::Tag(tag) if self.reference != Reference::Local && is_version(&tag.tag) => Some(tag),
@@ -231,8 +241,8 @@ impl ImageUse<'_> {
         }
     }
 
-    /// Whether an update may have been missed. That is not so if a label holds the image back, or if there is nothing
-    /// to compare because the workload is not meant to have a pod.
+    /// Whether the image could not be checked, so that an update may have been missed. False if a label holds the image
+    /// back, or if there is nothing to compare because the workload is not meant to have a pod.
     pub fn is_unchecked(&self, answers: &Answers) -> bool {
         let is_idle = self.running.is_empty() && self.workload.readiness >= Readiness::Ready;
         matches!(self.state(answers), State::Unknown { .. }) && self.hold().is_none() && !is_idle
@@ -275,7 +285,7 @@ pub fn pull_policy<'a>(workload: &'a Workload, container: &str) -> &'a str {
     container.and_then(|container| container.image_pull_policy.as_deref()).unwrap_or_default()
 }
 
-/// Those of init containers too.
+/// Returns the statuses of the pod's init containers and containers.
 pub fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let lists =
         pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);

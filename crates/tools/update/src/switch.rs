@@ -1,8 +1,8 @@
 //! Takes an update from the user's consent to the moment at which the new images may start.
 //!
-//! With a backup, the pods that use the data are stopped for its last part. They stay held until every workload has its
-//! new image and no old pod is left, so the backup has every write that the old version has acknowledged. Without a
-//! backup, nothing is stopped, and each workload rolls by its own strategy.
+//! With a backup, the pods that use the data are stopped for the backup's last part. They stay stopped until every
+//! workload has its new image and no old pod is left, so the backup has every write that the old version has
+//! acknowledged. Without a backup, nothing is stopped, and each workload rolls by its own strategy.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use crate::workloads::{self, Ending};
 use crate::{UserLogins, declarations, jobs, watch};
 
 impl Update<'_> {
-    /// Pulls the images, and records what works now. It changes nothing that runs.
+    /// Pulls the images, and stores in the record which workloads and ports work now. It changes nothing that runs.
     pub async fn prepare(&self, user: &impl UserLogins, record: &mut Record) -> Result<()> {
         let survey = self.survey_unchanged(record).await?;
         let members = self.members(&survey, record)?;
@@ -63,7 +63,8 @@ impl Update<'_> {
         Ok(())
     }
 
-    /// Brings a prepared update into the phase [`Phase::Updating`].
+    /// Moves a prepared update into the phase [`Phase::Updating`]. If the update has data to save, this backs it up and
+    /// sets the new images while the pods are stopped.
     pub async fn switch(&self, check: &Check, record: &mut Record) -> Result<()> {
         if record.backup.is_some() {
             self.exchange_images(record).await?;
@@ -101,6 +102,7 @@ impl Update<'_> {
             record.borrow_mut().backup = Some(backup.to_owned());
             self.entry.store(&record.borrow())
         };
+
         let switch = Switch {
             check,
             command,
@@ -119,8 +121,8 @@ impl Update<'_> {
         }
     }
 
-    /// Gives the workloads their new images while the data is held, and ends all pods of the old ones. That includes
-    /// pods without a volume, which would write to the database again as soon as that is released.
+    /// Gives the workloads their new images while no pod may use the data, and ends all pods of the old images. That
+    /// includes pods without a volume, which would write to the database again as soon as the database restarts.
     async fn exchange_images(&self, record: &Record) -> Result<()> {
         self.entry.check()?;
         let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
@@ -131,7 +133,8 @@ impl Update<'_> {
         self.entry.store(&Record { phase: Phase::Updating, ..record.clone() })
     }
 
-    /// Reads all namespaces. Fails if the images are no longer those from which the user has agreed to update.
+    /// Returns a survey of all namespaces. Fails if a container no longer has the image from which the user has agreed
+    /// to update.
     async fn survey_unchanged(&self, record: &Record) -> Result<Survey> {
         let own = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
         for change in &record.changes {
@@ -145,7 +148,7 @@ impl Update<'_> {
         Survey::read(self.api, None).await?.complete()
     }
 
-    /// The application, followed by those whose data is saved with it.
+    /// Returns the updated application, followed by the applications whose data is backed up with it.
     fn members<'s>(&self, survey: &'s Survey, record: &Record) -> Result<Vec<&'s Application>> {
         let own = backup::find_application(&survey.listing, Some(&record.namespace), &record.application)?;
         let all = survey.listing.applications.iter();
@@ -153,8 +156,8 @@ impl Update<'_> {
         Ok([own].into_iter().chain(companions).collect())
     }
 
-    /// The UIDs of the pods that belong to other applications. Such a pod only reads the data that can return, or has
-    /// mounted a directory above it.
+    /// Returns the UIDs of the pods of all applications that are not part of the update. If such a pod uses the
+    /// backed-up data, it only reads that data, or has mounted a directory above it.
     fn pods_of_others(&self, survey: &Survey) -> BTreeSet<String> {
         let others = survey.listing.applications.iter().filter(|other| !self.entry.includes(other));
         let workloads = others.flat_map(|other| &other.workloads);

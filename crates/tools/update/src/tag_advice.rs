@@ -9,12 +9,13 @@ use crate::helm;
 use crate::record::Change;
 use crate::reference::without_tag;
 
-/// Such as `1.2.9, 2.0.1 (major)`.
+/// Joins newer tags for display, such as `1.2.9, 2.0.1 (major)`.
 pub fn list(tags: &[NewerTag]) -> String {
     tags.iter().map(NewerTag::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The lines that say where each tag is written, and that advise a backup. Empty if no image has newer tags.
+/// Returns lines of advice that list each image's newer tags, say where to edit the tag, and advise a backup before a
+/// major version. Empty if no image has newer tags.
 pub async fn lines(api: &JsonApi, application: &Application, versions: &Versions) -> Vec<String> {
     let mut lines = Vec::new();
     for image in &versions.images {

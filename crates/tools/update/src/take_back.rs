@@ -1,4 +1,5 @@
-//! `isopod undo` of an application whose update is unfinished. Only the update's own rollback can close its entry.
+//! `isopod undo` of an application whose update is unfinished. It is in this crate because only the update's own code
+//! can undo such an update and close its journal entry.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::watch::Patience;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns false, and changes nothing, unless the application has an unfinished update.
+/// Undoes the application's unfinished update, if the user agrees. Returns false, and changes nothing, if the
+/// application has no such update or the user may not read the journal.
 pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<bool> {
     let api = &JsonApi::new(client::connect(config.kube.clone())?);
     let jobs = match jobs::read(api).await {
@@ -57,7 +59,7 @@ async fn roll_back(
         return Ok(());
     }
 
-    // A rollback starts its pods in their order, so it waits even if the user wants no check.
+    // The undo starts the pods in their order, so it has to wait even if the user wants no check.
     let wait_timeout = request.wait_timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(WAIT_TIMEOUT);
     let cannot_ask = consent.yes || !StandardStreams.is_interactive();
     let update = Update {

@@ -30,7 +30,7 @@ fn as_service(workload: &mut Value, depends_on: Value) {
     workload["metadata"]["annotations"] = json!({"compose.isopod.io/conditions": depends_on.to_string()});
 }
 
-/// A service of the project `home` that has run once.
+/// A completed Job that is a service of the Compose project `home`.
 pub fn job(name: &str, image: &str, depends_on: Value) -> Value {
     let mut job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"namespace": "home", "name": name},
         "spec": {"template": {"spec": {"containers": [{"name": "main", "image": image}]}}},
@@ -39,7 +39,8 @@ pub fn job(name: &str, image: &str, depends_on: Value) -> Value {
     job
 }
 
-/// `web` and its pod, `db` and its pod, and between them `migrate`, which has the image of `web`.
+/// A Compose project with the Deployments `web` and `db`, a pod of each, and the Job `migrate`. `web` depends on
+/// `migrate`, which has the same image and depends on `db`.
 pub fn project_with_migration() -> Vec<Value> {
     let mut objects =
         [deployment("web", "app:1", "app@sha256:old"), deployment("db", "db", "local")].concat();
@@ -53,7 +54,7 @@ pub fn survey(objects: &[Value]) -> Survey {
     Survey::new(Objects::from_values(objects))
 }
 
-/// `app:1` has moved from `sha256:old` to `sha256:new`.
+/// The registry's answer that `app:1` has moved from `sha256:old` to `sha256:new`, or an error unless `is_reachable`.
 pub fn answers(is_reachable: bool) -> Answers {
     let tag = Tag { registry: "docker.io".into(), repository: "library/app".into(), tag: "1".into() };
     let old = Running { digest: "sha256:old".into(), architecture: None };

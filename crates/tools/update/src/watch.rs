@@ -1,5 +1,6 @@
-//! Decides whether an update stays, from the verdicts on its applications. Taking it back costs what was written since
-//! the backup, so only a fault in what it has changed, or in what worked before, counts.
+//! Decides whether an update stays, from the health checks of its applications. Undoing the update costs the data that
+//! was written since the backup, so a fault counts only in a changed workload, or in a workload or port that worked
+//! before.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,16 +29,18 @@ pub struct Patience {
     pub watch: Duration,
 }
 
+/// The result of watching an application on the old or new images.
 pub enum Outcome {
-    /// Nothing is worse than before. Has the faults that the application had then too.
+    /// Nothing is worse than before the update. The strings describe the faults that the application had before too.
     Holds(Vec<String>),
-    /// What is wrong, a line each.
+    /// The application does not work on these images. Each string is a line that describes a problem.
     Fails(Vec<String>),
-    /// Somebody else has changed the image of this workload.
+    /// Somebody else has changed the image of the named workload, such as `deployment/web`.
     Superseded(String),
 }
 
-/// Finds out what works now. The `members` are the application and its companions.
+/// Finds the workloads and ports that work now, before the update. `members` are the updated application, followed by
+/// the applications that are backed up with it.
 pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baseline> {
     let now = Observation::make(api, &Scope::new(Some(&members[0].namespace), Depth::Ports)).await?;
     let mut baseline = Baseline::default();
@@ -59,12 +62,14 @@ pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baselin
             .for_each(|fault| terminal::note!("note: already before the update, {}", fault.text));
     }
 
-    // An image cannot break the way to its pod, and a proxy that is down must not cost the application its data.
+    // The URLs that answered this machine are left out. An image cannot break the route to its pod, and a proxy that is
+    // down must not cost the application its data.
     let ports = WorkingPorts { reached: BTreeSet::new(), ..ports.into_iter().collect() };
     Ok(Baseline { ports, ..baseline })
 }
 
-/// Waits until the application has answered on this version for long enough, or the patience has run out.
+/// Watches the application on the images of `version`, until it has answered for `patience.watch`, or has failed or run
+/// out of time. Returns which of these happened, or that somebody else has changed an image.
 pub async fn watch(api: &JsonApi, record: &Record, version: Version, patience: Patience) -> Result<Outcome> {
     let mut watch = Watch::new(patience.wait_timeout, patience.watch);
 
@@ -90,7 +95,8 @@ pub async fn watch(api: &JsonApi, record: &Record, version: Version, patience: P
     }
 }
 
-/// Also returns the faults of the application that do not count against the version.
+/// Observes the record's namespace once. Returns its survey, a sample with the faults that count against `version`, and
+/// the texts of the application's other faults, which do not count.
 async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<(Survey, Sample, Vec<String>)> {
     let scope = Scope::new(Some(&record.namespace), Depth::Ports);
     let now = Observation::make_again(api, &scope, &record.baseline.ports).await?;
@@ -134,14 +140,15 @@ fn is_watched(workload: &Workload, record: &Record, version: Version) -> bool {
     let has_worked = record.baseline.workloads.contains(&workload.object.to_string());
     let is_updated = version == Version::New && record.changes.iter().any(|change| change.is_of(workload));
 
-    // On the way back, a migration does not run again.
+    // When the update is undone, a migration does not run again.
     if workload.object.kind == "Job" {
         return has_worked && is_updated;
     }
     workload.desired_pods > 0 && (has_worked || is_updated)
 }
 
-/// A workload can be ready without having tried the version: a migration still runs, or a strategy spares old pods.
+/// Returns a fault if the workload looks ready without having tried the images of `version`: a migration still runs, or
+/// the update strategy has spared old pods.
 fn pending_change(
     survey: &Survey,
     workload: &Workload,
@@ -159,13 +166,15 @@ fn pending_change(
     Some(Fault::new(State::NotReady, &workload.object, format!("{} {text}", workload.object)))
 }
 
-/// Compares only the digests, because a webhook may give a pod the name of a mirror.
+/// Whether the pod's container has the change's image of `version`. Compares only the digests, because a webhook may
+/// give a pod the name of a mirror.
 fn runs(pod: &Pod, change: &Change, version: Version) -> bool {
     let container = pod.spec.as_ref().and_then(|spec| find_container(spec, &change.container));
     container.and_then(|container| digest_in(container.image.as_deref()?)) == digest_in(version.image(change))
 }
 
-/// Adds what `why` knows about the failing workloads, while their pods still exist.
+/// Returns the texts of the faults, followed by the diagnosis of `isopod why` for the failing workloads. It has to run
+/// while their pods still exist.
 async fn explain(api: &JsonApi, faults: Vec<Fault>) -> Vec<String> {
     let mut lines: Vec<String> = faults.iter().map(|fault| fault.text.clone()).collect();
     lines.extend(why::explain(api.clone(), faults).await);

@@ -19,9 +19,11 @@ use crate::record::{Change, MANAGER, Record};
 use crate::reference::Reference;
 use crate::survey::{Survey, find_container, pull_policy};
 
+/// How long to wait for the pods of a deleted Job to end.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Which image of a change is meant: the one from before the update, or the one that it installs.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Version {
     Old,
@@ -37,7 +39,8 @@ impl Version {
     }
 }
 
-/// The image that a change's container has in its template now.
+/// Returns the image that the change's container has in its pod template now. `None` if the workload or the container
+/// is gone.
 pub fn present_image<'a>(survey: &'a Survey, change: &Change) -> Option<&'a str> {
     let workload = survey.workloads().find(|workload| change.is_of(workload))?;
     let container = workload.images.iter().find(|image| image.container == change.container)?;
@@ -51,8 +54,9 @@ pub fn is_superseded(survey: &Survey, change: &Change) -> bool {
     !present_image(survey, change).is_some_and(is_known)
 }
 
-/// Records what a Compose service's tag means on its node now. An image that was pulled since the last `up` is older than
-/// the update's, but the next `up` would take it for a new one.
+/// Annotates each changed Compose workload with the ID of the image that its tag means on its node now. Otherwise the
+/// next `up` would take an image that was pulled since the last `up` for a new one, although it is older than the
+/// update's image.
 pub async fn record_tags(
     api: &JsonApi,
     user: &impl UserLogins,
@@ -73,8 +77,8 @@ pub async fn record_tags(
     Ok(())
 }
 
-/// Lets a project's tags mean the new images, as after a pull. Otherwise a service that `up` creates anew would run the
-/// old image on the new one's data.
+/// Points a Compose project's tags on its nodes at the new images, as a pull would. Otherwise a service that `up`
+/// creates anew would run the old image on the new image's data. A tag that other workloads use too stays.
 pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, record: &Record) -> Result<()> {
     let survey = Survey::read(api, None).await?.complete()?;
     let is_updated = |workload: &Workload| {
@@ -99,17 +103,20 @@ pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, record: &Record) -
     record_tags(api, user, &Vec::from_iter(updated.into_iter().cloned()), &changes).await
 }
 
-/// Leaves Jobs and the superseded containers alone. `survey` is that of the record's namespace.
+/// Sets the old or new images in the workloads that the record changes. Skips Jobs, and containers to which somebody
+/// else has given another image. `survey` must be of the record's namespace.
 pub async fn set_images(api: &JsonApi, survey: &Survey, record: &Record, version: Version) -> Result<()> {
     send_all(api, patches(survey, record, version)).await
 }
 
-/// Sets the new images, and scales the record's waiting workloads to zero in the same request.
+/// Sets the new images. In the same request, it scales to zero the workloads that have to wait for a Job
+/// ([`Record::waiting`]).
 pub async fn switch(api: &JsonApi, survey: &Survey, record: &Record) -> Result<()> {
     send_all(api, switch_patches(survey, record)).await
 }
 
-/// Fails if the cluster would refuse [`switch`], as by a policy on images. It changes nothing.
+/// Sends the patches of [`switch`] as a dry run. Fails if the cluster would refuse them, for example because of a
+/// policy on images.
 pub async fn try_switch(api: &JsonApi, survey: &Survey, record: &Record) -> Result<()> {
     for (workload, patch) in switch_patches(survey, record) {
         send(api, workload, &patch, "&dryRun=All").await?;
@@ -117,8 +124,8 @@ pub async fn try_switch(api: &JsonApi, survey: &Survey, record: &Record) -> Resu
     Ok(())
 }
 
-/// Gives the old digests to the containers that are about to be stopped, and pull their tag at every start. If the
-/// update is then cancelled, they would otherwise come back with the new image.
+/// Pins to their old digests the containers that have the pull policy `Always` and are about to be stopped for the
+/// backup. If the update is then cancelled, they would otherwise restart with the new image.
 pub async fn pin_old_images(api: &JsonApi, application: &Application, record: &Record) -> Result<()> {
     for (workload, patch) in pin_patches(application, record) {
         send(api, workload, &patch, "").await?;
@@ -140,7 +147,7 @@ fn pin_patches<'a>(application: &'a Application, record: &Record) -> Vec<(&'a Wo
             continue;
         }
 
-        // It is an update to the old image, which keeps the pull policy and records no failure.
+        // The patch is built as an update to the old image, which keeps the pull policy and records no failure.
         let to_old: Vec<Change> =
             changes.into_iter().map(|change| Change { new: change.old.clone(), ..change.clone() }).collect();
         let mut patch = patch(workload, &to_old.iter().collect::<Vec<_>>(), Version::New, None);
@@ -151,7 +158,7 @@ fn pin_patches<'a>(application: &'a Application, record: &Record) -> Vec<(&'a Wo
     patches
 }
 
-/// Gives their replicas back to those of the record's changed workloads that [`switch`] has scaled to zero.
+/// Scales the record's changed workloads that [`switch`] has scaled to zero up to their earlier number of replicas.
 pub async fn start_waiting(api: &JsonApi, record: &Record) -> Result<()> {
     if record.waiting.is_empty() {
         return Ok(());
@@ -200,7 +207,7 @@ async fn send_all(api: &JsonApi, patches: Vec<(&Workload, Value)>) -> Result<()>
     Ok(())
 }
 
-/// `options` continues the request's query.
+/// Sends a strategic merge patch to the workload. `options` is appended to the request's query, such as `&dryRun=All`.
 async fn send(api: &JsonApi, workload: &Workload, patch: &Value, options: &str) -> Result<()> {
     let request = http::Request::patch(format!("{}?fieldManager={MANAGER}{options}", workload.path()))
         .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
@@ -234,7 +241,7 @@ fn patch(workload: &Workload, changes: &[&Change], version: Version, backup: Opt
         patch = json!({"spec": {"jobTemplate": patch}});
     }
 
-    // What was taken back in the workload's other containers must stay away.
+    // The failed images of the workload's other containers stay recorded, so that no update installs them again.
     let is_of_other =
         |image: &&str| changes.iter().all(|change| without_digest(&change.new) != without_digest(image));
     let noted = annotation(&workload.metadata, FAILED_IMAGES).unwrap_or_default();
@@ -256,14 +263,15 @@ fn patch(workload: &Workload, changes: &[&Change], version: Version, backup: Opt
     patch
 }
 
-/// Which pods must end.
+/// Which pods [`end_pods`] ends, by the image that they run.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Ending {
-    /// For the switch to the new images.
+    /// The pods of the old images, other than the pods of Jobs. For the switch to the new images.
     Old,
-    /// For the way back. A pod from before the update may go on serving.
+    /// The pods of the new images. For an undo without the data, where a pod from before the update may go on serving.
     New,
-    /// For the way back with the data. The successor of such a pod would follow the tag, perhaps to the new image.
+    /// The pods of the new images, and the pods that name only the tag. For an undo that restores the data: the
+    /// successor of a pod with only the tag would follow that tag, perhaps to the new image.
     NewAndUnpinned,
 }
 
@@ -282,7 +290,8 @@ impl Ending {
     }
 }
 
-/// Returns once the chosen pods are gone, and nothing is left that would create others.
+/// Ends the pods of the record's workloads that `ending` selects. Returns once they are gone, and nothing is left that
+/// would create more such pods.
 pub async fn end_pods(api: &JsonApi, record: &Record, ending: Ending) -> Result<()> {
     let workload = |change: &Change| ObjectRef::new(&change.kind, &record.namespace, &change.name);
     let workloads: Vec<ObjectRef> = record.changes.iter().map(workload).collect();

@@ -1,6 +1,6 @@
 //! One check for updates: asks the registries, keeps the result in each namespace, and tells the notifier what is new.
 //!
-//! `results` merges what was found with what is stored (pure), and `store` writes it.
+//! `results` merges the new findings with the stored check (pure), and `store` writes the merged check.
 
 mod results;
 mod store;
@@ -24,21 +24,24 @@ use crate::registry::{self, Answers, NodeSettings, TagLists};
 use crate::survey::Survey;
 use crate::{UserLogins, labels, logins, notices};
 
+/// How many images have their labels read from the nodes at the same time.
 const LABELS_AT_ONCE: usize = 4;
-/// The labels that the nodes have not sent by then are read at the next check.
+/// How long a check waits for the nodes to send the labels of their images. The remaining labels are read at the next
+/// check.
 const NODES_TIMEOUT: Duration = Duration::from_secs(15);
-/// How many images a notification names.
+/// The most images that one notification about new versions lists.
 const NEWS_LINES_MAX: usize = 20;
 
 /// What to ask the registries.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Extent {
-    /// Only where the present tags point, which is all that an update installs.
+    /// Ask only for the digests to which the present tags point. An update installs nothing else.
     Digests,
+    /// Also list the repositories' tags, to find newer versions.
     DigestsAndTags,
 }
 
-/// What a check has found.
+/// The results of one check for newer images.
 pub struct Findings {
     pub answers: Answers,
     /// The stored results, with the new ones merged in.
@@ -48,7 +51,8 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Asks about the images of some of the survey's applications. It stores nothing.
+    /// Asks the registries and nodes about the images of `applications`, which must be from `survey`. It stores
+    /// nothing.
     pub async fn gather(
         api: &JsonApi,
         user: &impl UserLogins,
@@ -87,7 +91,8 @@ impl Findings {
         Findings { answers, checks, results }
     }
 
-    /// Stores the results, and returns the namespaces in which that has worked. A failure is only a warning.
+    /// Stores the results in each namespace's ConfigMap, and returns the namespaces in which that has worked. A failure
+    /// is only a warning.
     pub async fn store(&self, api: &JsonApi) -> BTreeSet<&str> {
         let edits = self.results.iter().map(|(namespace, results)| {
             (namespace.as_str(), |stored: &mut StoredCheck| results.merge_into(stored))
@@ -95,7 +100,7 @@ impl Findings {
         store::edit_all(api, edits, "isopod applications and the console will not show this result").await
     }
 
-    /// Stores the results, and has the notifier post the versions that wait and that it has not been given before.
+    /// Stores the results, and sends a notification about the available versions that have not been announced before.
     pub async fn store_and_announce(&self, api: &JsonApi, applications: &[Application]) {
         // Without a record of what was announced, every check would announce it again.
         let stored = self.store(api).await;
@@ -121,8 +126,8 @@ impl Findings {
     }
 }
 
-/// Reads the labels of the running images that no check has seen, each with its namespace. The nodes have these images,
-/// whereas Docker Hub would count a request for each as a pull.
+/// Reads from the nodes the version labels of the running images that no check has seen. Returns each label with the
+/// namespace that runs the image. The nodes are asked because Docker Hub would count each such request as a pull.
 async fn read_node_labels(
     api: &JsonApi,
     survey: &Survey,
@@ -138,8 +143,9 @@ async fn read_node_labels(
     read.take_until(tokio::time::sleep(NODES_TIMEOUT)).collect().await
 }
 
-/// The running images that no check has seen, by namespace and digest, each with a node to ask and its name there. A
-/// node that is not ready is not asked, because its requests would hold up all others.
+/// Finds the running images whose labels no check has seen. Returns a map from (namespace, digest) to (node to ask,
+/// name of the image on that node). A node that is not ready is not asked, because its requests would hold up all
+/// others.
 fn unread_labels(
     survey: &Survey,
     applications: &[&Application],

@@ -1,4 +1,4 @@
-//! Turns the registries' answers into what each namespace stores, and finds what is news. Pure.
+//! Turns the registries' answers into the check that each namespace stores, and finds the versions to announce. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,34 +12,38 @@ use crate::newer_tags::{merge_newer_tags, newer_tags};
 use crate::registry::{Answers, ListKey, TagLists};
 use crate::survey::{ImageUse, Survey};
 
-/// How many labels of images that no longer run a namespace keeps, for the history and for undo.
+/// How many version labels a namespace keeps of images that no longer run. The history and undo show versions with
+/// them.
 const EARLIER_LABELS_MAX: usize = 200;
-/// How many announced versions that no longer wait a namespace keeps, in case they wait again.
+/// How many announced versions a namespace remembers although they are no longer pending, so that they are not
+/// announced again if they become pending once more.
 const EARLIER_ANNOUNCEMENTS_MAX: usize = 100;
-/// Whoever may write to a namespace chooses the texts in its lines of a notification.
+/// The most characters in one line of a notification. Whoever may write to a namespace chooses the texts in its lines.
 const NEWS_LINE_LENGTH_MAX: usize = 300;
 
-/// What one check has found in one namespace.
+/// The findings of one check for updates in one namespace.
 #[derive(Debug, Default)]
 pub struct Results {
     time: Timestamp,
-    /// By the names in the pod templates, without their digests.
+    /// The result for each image, by its name in the pod templates without the digest.
     images: BTreeMap<String, ImageResult>,
     pub labels: Vec<Label>,
     /// The names and the digests of all images in the namespace. `None` if some workloads could not be read.
     in_use: Option<BTreeSet<String>>,
 }
 
-/// What one check has found about one tag. A question that was not asked leaves the stored answer as it is.
+/// The findings of one check about one tag. A field is `None` if its question was not asked, which leaves the stored
+/// answer as it is.
 #[derive(Debug, Default)]
 struct ImageResult {
-    /// Where the tag points, or why that is unknown. `outdated` is empty if the tag has not moved.
+    /// The digest to which the tag points, or why that is unknown. [`MovedTag::outdated`] is empty if the tag has not
+    /// moved.
     target: Option<Result<MovedTag, String>>,
-    /// The newer tags, and why some may be missing.
+    /// The newer tags and, if the repository's list of tags is incomplete, the reason.
     tags: Option<(Vec<NewerTag>, Option<String>)>,
 }
 
-/// The results for the namespaces of the applications that were asked about.
+/// Turns the registries' answers about `applications` into results, by namespace.
 pub fn by_namespace(
     survey: &Survey,
     applications: &[&Application],
@@ -107,7 +111,8 @@ impl Results {
         }
     }
 
-    /// Replaces what this check has answered, keeps the earlier findings where it has failed, and drops what is gone.
+    /// Merges these results into a namespace's `stored` check. New answers replace the stored ones, the earlier
+    /// findings stay where this check has failed, and images that are no longer in use are dropped.
     pub fn merge_into(&self, stored: &mut StoredCheck) {
         for (name, ImageResult { target, tags }) in &self.images {
             let image = stored.images.entry(name.clone()).or_default();
@@ -117,7 +122,7 @@ impl Results {
                 image.problem = target.as_ref().err().cloned();
             }
             if let Some(Ok(moved)) = target {
-                image.moved = merged(image.moved.take(), moved);
+                image.moved = merge_moved_tag(image.moved.take(), moved);
             }
             if let Some((newer, problem)) = tags {
                 // The stored tags may be in the part of the list that was not read.
@@ -144,8 +149,9 @@ impl Results {
     }
 }
 
-/// What was outdated stays so while the tag does. It may belong to an application that this check has left out.
-fn merged(earlier: Option<MovedTag>, found: &MovedTag) -> Option<MovedTag> {
+/// Merges the stored and the new finding about a moved tag. `None` if no digest is outdated. While the tag points to
+/// the same image, the stored outdated digests stay: they may belong to an application that this check has left out.
+fn merge_moved_tag(earlier: Option<MovedTag>, found: &MovedTag) -> Option<MovedTag> {
     let earlier = earlier.filter(|earlier| earlier.to == found.to);
     if found.outdated.is_empty() {
         return earlier;
@@ -156,9 +162,9 @@ fn merged(earlier: Option<MovedTag>, found: &MovedTag) -> Option<MovedTag> {
     Some(moved)
 }
 
-/// Drops the first items that are not needed, until at most `spare_max` of that kind are left.
-fn drop_oldest<T>(items: &mut Vec<T>, spare_max: usize, is_needed: impl Fn(&T) -> bool) {
-    let mut surplus = items.iter().filter(|item| !is_needed(item)).count().saturating_sub(spare_max);
+/// Drops the first items that are not needed, until at most `unneeded_max` unneeded items are left.
+fn drop_oldest<T>(items: &mut Vec<T>, unneeded_max: usize, is_needed: impl Fn(&T) -> bool) {
+    let mut surplus = items.iter().filter(|item| !is_needed(item)).count().saturating_sub(unneeded_max);
     items.retain(|item| {
         let is_dropped = surplus > 0 && !is_needed(item);
         surplus -= usize::from(is_dropped);
@@ -166,12 +172,14 @@ fn drop_oldest<T>(items: &mut Vec<T>, spare_max: usize, is_needed: impl Fn(&T) -
     });
 }
 
-/// The versions that the notifier has not been given yet.
+/// The available versions of images, and the text that announces those which have not been announced yet.
 #[derive(Debug, Default)]
 pub struct News {
-    /// Such as `blog/blog: ghost:6.7.1 can be updated to 6.7.4, 7.0.1 (major)`.
+    /// A notification line for each image with unannounced versions, such as
+    /// `blog/blog: ghost:6.7.1 can be updated to 6.7.4, 7.0.1 (major)`.
     pub lines: Vec<String>,
-    /// All versions that wait, by namespace, as [`StoredCheck::announced`] names them.
+    /// All versions that are available and not installed, announced or not, by namespace. They are named as in
+    /// [`StoredCheck::announced`].
     pub waiting: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -202,8 +210,8 @@ impl News {
     }
 }
 
-/// The versions that wait for an image, each with the name under which it is announced once, and a text for people. A
-/// rebuild of the running version is no new version.
+/// Returns the versions to which an image can be updated. Each is a pair of the key under which its announcement is
+/// recorded, and a text for people. A rebuild of the running version is no new version.
 fn new_versions(image: &ImageVersion) -> Vec<(String, String)> {
     let repository = crate::reference::without_tag(&image.image);
     let mut versions = Vec::new();
@@ -227,7 +235,7 @@ fn new_versions(image: &ImageVersion) -> Vec<(String, String)> {
     versions
 }
 
-/// Records that all versions that wait in a namespace have been announced.
+/// Records in a namespace's `stored` check that the available versions in `waiting` have been announced.
 pub fn mark_announced(stored: &mut StoredCheck, waiting: &BTreeSet<String>) {
     let new: Vec<String> = waiting.iter().filter(|key| !stored.announced.contains(key)).cloned().collect();
     stored.announced.extend(new);

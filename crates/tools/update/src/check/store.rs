@@ -1,4 +1,4 @@
-//! Writes the ConfigMap with a namespace's last check.
+//! Writes the ConfigMap that holds a namespace's last check for updates.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use client::{JsonApi, Resource};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
-/// How often a write is tried while other checks write too.
+/// How many times a write of the ConfigMap is tried if it conflicts with other checks.
 const ATTEMPTS: usize = 5;
 
 /// Changes the stored check of each namespace, and returns the namespaces in which that has worked. For the others, it

@@ -1,7 +1,8 @@
 //! Decides which tags of a repository are newer versions of the one that runs. Pure.
 //!
-//! Tags follow no standard, so only tags of the same *form* are compared: the same text before and after the version, and
-//! as many numbers in it. `16-alpine` leads to `17-alpine`, but neither to `17`, `17.2-alpine` nor `18beta1-alpine`.
+//! Tags follow no standard, so only tags of the same *form* are compared: the same text before and after the version,
+//! and as many numbers in it. `16-alpine` leads to `17-alpine`, but neither to `17`, `17.2-alpine` nor
+//! `18beta1-alpine`.
 
 #[cfg(test)]
 mod tests;
@@ -11,20 +12,24 @@ use std::ops::RangeInclusive;
 
 use application::versions::NewerTag;
 
-/// How far a major version may be from the one before it. MariaDB went from 5 to 10, whereas a tag 14.3.9 beside 5.1.2 is
-/// an accident of packaging. Large numbers, which count builds, may grow by half.
+/// The largest jump from one major version to the next that counts as plausible. MariaDB went from 5 to 10, whereas a
+/// tag 14.3.9 beside 5.1.2 is an accident of packaging. Large numbers, which count builds, may instead grow by half.
 const MAJOR_STEP_MAX: u64 = 6;
-/// From here on, a number is a date or a build's number, unless the running tag has as large a number in its place.
+/// The smallest number in a tag that is taken for a date or a build number instead of a version. Such a tag is ignored,
+/// unless the running tag has a similarly large number in the same position.
 const STAMP_MIN: u64 = 100_000;
 const YEARS: RangeInclusive<u64> = 2000..=2099;
-/// The lengths of an abbreviated or full hash of a commit.
+/// The possible lengths of an abbreviated or full commit hash.
 const HASH_LENGTHS: RangeInclusive<usize> = 7..=64;
-/// The words of a suffix whose number counts rebuilds, as in `-ls250` and `-r5`, or names a base that gets replaced.
+/// The words in a tag's suffix whose number may change between newer tags. The number counts rebuilds, as in `-ls250`
+/// and `-r5`, or is the version of a base that gets replaced, as in `-alpine3.20`.
 const COUNTERS: [&str; 4] = ["ls", "r", "alpine", "k3s"];
 const PRERELEASES: [&str; 5] = ["alpha", "beta", "rc", "a", "b"];
-/// These mark a prerelease only with a number. Without one, a word such as `dev` names a channel or a variant.
+/// The words that mark a prerelease only if a number follows, as in `-dev3`. Without a number, a word such as `dev`
+/// names a channel or a variant.
 const NUMBERED_PRERELEASES: [&str; 5] = ["dev", "ea", "m", "pre", "preview"];
-/// Grafana's fixes follow their release as `1.2.3-security-01`.
+/// The text that marks a security fix of a release, as in Grafana's `1.2.3-security-01`. Such a tag counts as newer
+/// than `1.2.3`.
 const SECURITY_FIX: &str = "-security-";
 
 /// A tag that names a version, such as `v1.2.3-r5`.
@@ -45,8 +50,9 @@ pub fn is_version(tag: &str) -> bool {
     Version::parse(tag).is_some()
 }
 
-/// The newest tags of the same form as `running`, the nearest first: the newest of its minor version, the newest of its
-/// major version, and the newest of all. Each is named only if it is higher than the one before.
+/// Returns up to three of `tags` that are newer than `running` and have the same form, the nearest first: the newest of
+/// its minor version, the newest of its major version, and the newest of all. Each is included only if it is higher
+/// than the one before.
 pub fn newer_tags(running: &str, tags: &[String]) -> Vec<NewerTag> {
     let Some(running) = Version::parse(running) else { return Vec::new() };
     let mut family: Vec<(&String, Version<'_>)> =
@@ -62,8 +68,8 @@ pub fn newer_tags(running: &str, tags: &[String]) -> Vec<NewerTag> {
     newest_of_each_step(&running, candidates)
 }
 
-/// Merges the results of [`newer_tags`] for two parts of a repository's tags. Each part has shown its own major versions
-/// to be plausible, which the few tags in the results could not show again.
+/// Merges the results of [`newer_tags`] for two parts of a repository's tags. Major versions are not checked for
+/// plausibility again: each part has passed that check, and the few tags in the results would be too few to pass it.
 pub fn merge_newer_tags(running: &str, first: &[NewerTag], second: &[NewerTag]) -> Vec<NewerTag> {
     let Some(running) = Version::parse(running) else { return Vec::new() };
     let tags = first.iter().chain(second).map(|newer| &newer.tag);
@@ -95,12 +101,14 @@ enum Step {
     Minor,
     /// Another minor version below 1.0, which by convention may change anything.
     Breaking,
-    /// Another major version, or another month: a date does not say how much has changed.
+    /// Another major version or, in a version that begins with a year, another month. A date does not say how much has
+    /// changed.
     Major,
 }
 
-/// The first numbers that continue the running version's without a leap. After a leap, a number counts only if the
-/// repository has it both alone and with a minor version, as `26` and `26.1`. A stray tag has no such aliases.
+/// Returns the major versions among `candidates` that follow the running one without an implausible leap. After a leap,
+/// a major version counts only if the repository has it both alone and with a minor version, as `26` and `26.1`. A
+/// stray tag has no such aliases.
 fn plausible_majors(
     running: &Version<'_>,
     candidates: &[&(&String, Version<'_>)],
@@ -134,7 +142,8 @@ impl<'a> Version<'a> {
         starts.find_map(|start| Version::parse_at(tag, start))
     }
 
-    /// Reads the tag as one whose numbers begin at `start`. After a word, one number is no version, as in `pr-123`.
+    /// Parses `tag` as a version whose numbers begin at the byte offset `start`. A single number after a word, as in
+    /// `pr-123`, is no version unless it is a date.
     fn parse_at(tag: &'a str, start: usize) -> Option<Version<'a>> {
         let (prefix, text) = tag.split_at(start);
         let word = prefix.strip_suffix('v').unwrap_or(prefix);
@@ -155,7 +164,7 @@ impl<'a> Version<'a> {
         Some(Version { prefix, numbers, is_padded, suffix, counters, is_prerelease })
     }
 
-    /// Orders the versions of one form.
+    /// Returns the sort key that orders versions of the same form, the newest last.
     fn rank(&self) -> (&[u64], bool, &[u64]) {
         (&self.numbers, !self.is_prerelease, &self.counters)
     }
