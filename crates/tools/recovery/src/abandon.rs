@@ -1,8 +1,8 @@
 //! Ends an unfinished restore without doing the rest of its work, as when its namespace has been deleted since. An
 //! update or an undo can be ended in this way once its application is gone.
 //!
-//! No pod starts on half-written files because of that. A restore whose half-written places are in use cannot be
-//! abandoned, and the other half-written places stay held.
+//! Abandoning never lets a pod start on half-written files. A restore cannot be abandoned while one of its half-written
+//! places (volumes and host paths) is in use. The other half-written places stay held, so pods wait for them.
 
 use anyhow::{Result, bail, ensure};
 use application::Storage;
@@ -17,14 +17,15 @@ use crate::roots::{HostPath, Root};
 use crate::wait::Wait;
 use crate::{cancel, holds};
 
-/// The plan to abandon an entry of the journal.
+/// The plan to abandon an entry of the journal: to end an unfinished restore, update or undo without doing the rest of
+/// its work.
 pub struct Abandonment {
-    /// The entry and its steps, as far as they are unfinished.
+    /// The unfinished jobs among the entry and its steps.
     jobs: Vec<Job>,
 }
 
 impl Abandonment {
-    /// Fails unless `id` names an unfinished entry that can be abandoned.
+    /// Plans to abandon the journal entry `id`. Fails unless the entry is unfinished and can be abandoned.
     pub fn plan(api: &Connection, id: &str) -> Result<Abandonment> {
         let plan = Abandonment::choose(Journal::load(api)?.jobs, id)?;
         let entry = plan.jobs.iter().find(|job| job.id == id).unwrap_or(&plan.jobs[0]);
@@ -46,6 +47,7 @@ impl Abandonment {
                 );
             }
         }
+
         Ok(plan)
     }
 
@@ -63,7 +65,7 @@ impl Abandonment {
         self.jobs.iter().any(Job::is_of_backup_restore)
     }
 
-    /// What must be locked meanwhile: the entry and its places.
+    /// The things to lock while the entry is abandoned: the entry itself, and its volumes and host paths.
     pub fn extent(&self) -> Extent {
         let places = self.jobs.iter().flat_map(|job| job.places.clone()).collect();
         let id = self.jobs.first().map(|job| job.entry_id().to_owned()).unwrap_or_default();
@@ -75,7 +77,7 @@ impl Abandonment {
         changing.flat_map(|job| job.unfinished_places().map(move |place| (job, place)))
     }
 
-    /// A sentence for each consequence.
+    /// Describes the plan to the user, with a sentence for each consequence.
     pub fn steps(&self) -> Vec<String> {
         let command = self.jobs.last().map(|job| job.command.join(" ")).unwrap_or_default();
         let done = if self.is_restore() { "restored" } else { "changed" };
@@ -89,6 +91,7 @@ impl Abandonment {
         [end].into_iter().chain(held).collect()
     }
 
+    /// Ends the entry in the journal. Its half-written volumes and host paths stay held, and the others are released.
     pub fn run(self, api: &Connection, lock: &Lock) -> Result<()> {
         lock.check()?;
         let mut journal = Journal::load(api)?;
@@ -113,7 +116,8 @@ impl Abandonment {
     }
 }
 
-/// The step in which an update stops its pods has no source. It changes only objects.
+/// Whether the job may have written files. The step in which an update stops its pods has not: it changes only objects,
+/// and is recognized by having no source.
 fn has_written_files(job: &Job) -> bool {
     let is_of_update = job.part_of.is_some() && job.command.first().is_some_and(|word| word == "update");
     job.has_changed && (!is_of_update || job.source.is_some())

@@ -1,7 +1,8 @@
-//! Gives a claim or host path files from its node's trash, for `isopod undo` and `isopod trash restore`.
+//! Restores the files of a claim or host path from its node's trash, for `isopod undo` and `isopod trash restore`.
 //!
-//! It needs no repository, and runs on any machine. The node records the work, and refuses backups and restores of a
-//! half-changed place. No claim is deleted and no workload is scaled, so a controller that deploys them has nothing to undo.
+//! This needs no repository, and runs on any machine. The node records the work, and refuses backups and restores of a
+//! half-changed place (volume or host path). No claim is deleted and no workload is scaled, so a controller that
+//! deploys them has nothing to undo.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,7 +28,8 @@ use crate::volumes::{Volume, judge_directory};
 use crate::wait::Wait;
 use crate::{holds, say};
 
-/// Files in a node's trash, and the place that gets them. The node has confirmed that they fit.
+/// A planned restore from the trash: files in a node's trash, and the volume or host path that gets them. The node has
+/// confirmed that the files fit there.
 pub struct Return {
     root: Root,
     request: BringBack,
@@ -35,12 +37,12 @@ pub struct Return {
 }
 
 impl Return {
-    /// For replaced files of a host path.
+    /// Plans to restore the replaced files `name`, which are in the trash of `node`, to the host path `path`.
     pub fn to_host_path(api: &Connection, node: &str, name: &str, path: &str) -> Result<Return> {
         Return::new(api, name, Root::Host(HostPath { node: node.into(), path: path.into() }))
     }
 
-    /// For replaced files of a CSI or NFS volume.
+    /// Plans to restore the replaced files `name` to the CSI or NFS volume `volume`, through a mount on `node`.
     pub fn to_mounted(api: &Connection, node: &str, name: &str, volume: &str) -> Result<Return> {
         let volume = find_volume(api, node, volume)?
             .with_context(|| format!("{name} was deleted with the volume {volume}"))?;
@@ -53,7 +55,8 @@ impl Return {
         Return::new(api, name, Root::Volume(volume))
     }
 
-    /// For a deleted volume's `directory`, or replaced files. `None` unless the claim has another `local-path` volume.
+    /// Plans to restore `directory`, which has a deleted volume's files or replaced files, to a claim in the namespace
+    /// `scope`. `None` unless the claim is bound to a `local-path` volume that `directory` was not made for.
     pub fn to_claim(
         api: &Connection,
         node: &str,
@@ -75,7 +78,7 @@ impl Return {
         Return::new(api, directory, Root::Volume(volume)).map(Some)
     }
 
-    /// For the files that a job has replaced, and that their nodes keep.
+    /// Plans to restore all files that `job` has replaced, and that their nodes keep in the trash.
     pub fn of_job(api: &Connection, job: &Job) -> Result<Vec<Return>> {
         let mut returns = Vec::new();
         for Place { key, label, node, path, claim, kept, .. } in &job.places {
@@ -102,6 +105,7 @@ impl Return {
             .iter()
             .filter_map(Volume::of)
             .any(|other| other.directory() == name);
+
         let request = BringBack {
             name: name.into(),
             place: root.place(),
@@ -112,7 +116,8 @@ impl Return {
         Ok(Return { files: check_fit(api, &root, &request)?, root, request })
     }
 
-    /// Fails, now and once the pods have stopped, if the place would get a mix of two states.
+    /// Forbids a restore that would mix two states: old files from the trash, and other files that were written since.
+    /// Fails if that would happen now, and makes the node test it again once the pods have stopped.
     pub fn refuse_mix(&mut self, api: &Connection) -> Result<()> {
         self.request.refuses_mix = true;
         if self.files.is_exact {
@@ -123,12 +128,13 @@ impl Return {
         check_fit(api, &self.root, &self.request).map(drop)
     }
 
-    /// Whether an interrupted command has left pods waiting for the place.
+    /// Whether pods already wait for the target volume or host path, as an interrupted command leaves them.
     pub fn is_awaited(&self, api: &Connection) -> Result<bool> {
         holds::is_held(api, &self.root.in_journal())
     }
 }
 
+/// Fails unless the requested files can be restored to `root` now. Returns the node's record of the files.
 fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Replaced> {
     if let Root::Volume(volume) = root
         && root.mounted().is_none()
@@ -136,10 +142,11 @@ fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Repla
         let live = api.get_object::<PersistentVolume>(None, volume.name()).wait()?;
         ensure!(live.path() == volume.path(), "{root} has moved meanwhile. Repeat the command");
     }
+
     let files = client::check_bring_back(api.connect(root.node())?, request)
         .with_context(|| format!("cannot bring back the files of {root}"))?;
 
-    // Only the files that a restore has displaced can take back its unfinished work.
+    // An unfinished restore can be undone only with the files that it has displaced.
     let journal = Journal::load(api)?;
     let is_half_written =
         journal.unfinished_job(&root.key()).is_some_and(|job| job.has_changed && !job.is_from_trash);
@@ -151,14 +158,15 @@ fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Repla
     Ok(files)
 }
 
-/// The name of the files that a job has displaced from a place so far, if it has begun with that place.
+/// The name in the trash of the files that a job has displaced from `place` (a volume or host path) so far. `None` if
+/// the job has not begun with that place.
 fn find_kept(api: &Connection, place: &Place) -> Result<Option<String>> {
     let (None, Some(before)) = (&place.kept, &place.kept_before) else { return Ok(place.kept.clone()) };
     let listing = LocalVolumes::read(api, &place.node).wait()?;
     Ok(listing.replaced_in(place).find(|name| !before.contains(name)))
 }
 
-/// Completes the record of an interrupted job with what its nodes have kept.
+/// Returns a copy of an interrupted job, completed with the names under which its nodes keep the replaced files.
 pub fn with_kept_files(api: &Connection, job: &Job) -> Result<Job> {
     let mut job = job.clone();
     for place in job.places.iter_mut().filter(|place| !place.is_finished) {
@@ -169,7 +177,8 @@ pub fn with_kept_files(api: &Connection, job: &Job) -> Result<Job> {
     Ok(job)
 }
 
-/// Stores the outcome of [`with_kept_files`], so that [`run`] recognizes the way back from the whole job.
+/// Replaces the job `earlier` in the journal with `completed`, the result of [`with_kept_files`]. [`run`] can then
+/// recognize that a restore of those files undoes the whole job.
 pub fn record_kept_files(api: &Connection, earlier: &Job, completed: &Job) -> Result<()> {
     let _lock = crate::lock::take_as_client(api, &[], earlier.extent())?;
     let mut journal = Journal::load(api)?;
@@ -185,7 +194,8 @@ fn find_volume(api: &Connection, node: &str, volume: &str) -> Result<Option<Volu
     Ok(live.map(|live| Volume::stored(&live).mounted_on(Some(node))))
 }
 
-/// Mounts each volume on the node that has the record of its replaced files.
+/// Mounts each volume on the node that has the record of its replaced files. The mounts last until the returned holders
+/// are dropped.
 fn mount_all<'a, 'v>(
     api: &'a Connection,
     volumes: impl IntoIterator<Item = &'v Volume>,
@@ -205,7 +215,7 @@ fn users(api: &Connection, returns: &[Return]) -> Result<Vec<Pod>> {
     holds::refuse_static_pods(&pods).map(|()| pods)
 }
 
-/// A sentence for each thing that [`run`] would do.
+/// Describes the plan to the user, with a sentence for each thing that [`run`] would do.
 pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
     let mut steps = Vec::new();
     for Return { root, files, .. } in returns {
@@ -231,16 +241,18 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
     Ok(steps)
 }
 
-/// A command that does more than bring back files, so that its job cannot be taken back alone.
+/// The larger command that a restore from the trash is a part of. That command does more than restore files, so the
+/// restore's job cannot be undone alone.
 #[derive(Clone, Copy)]
 pub struct LargerCommand<'a> {
-    /// The ID of its open entry, if it has one.
+    /// The ID of the larger command's open journal entry. `None` if it has no entry.
     pub entry: Option<&'a str>,
-    /// Whether it has changed something that the present files no longer fit. The job then cannot be cancelled.
+    /// True if the larger command has already changed something that the present files no longer fit. The restore's job
+    /// then cannot be cancelled.
     pub has_changed: bool,
 }
 
-/// Stops the pods, and has the nodes move the files. Returns the pods that it has stopped.
+/// Carries out restores from the trash: stops the pods, and has the nodes move the files. Returns the stopped pods.
 pub fn run(
     api: &Connection,
     check: &Check,
@@ -261,8 +273,8 @@ pub fn run(
     let command = words.chain(names.iter().copied()).map(str::to_owned).collect();
 
     let journal = Journal::load(api)?;
-    let taken_back = journal.jobs.iter().rfind(|job| job.names_in_trash() == names);
-    let kind = match taken_back {
+    let undone = journal.jobs.iter().rfind(|job| job.names_in_trash() == names);
+    let kind = match undone {
         _ if part_of.is_some() => Kind::Step,
         Some(_) => Kind::WayBack,
         None => Kind::Restore,
@@ -271,7 +283,7 @@ pub fn run(
     let roots = returns.iter().map(|planned| &planned.root).collect();
     let mut work = Work::new(kind, command, roots, Stop::AllPods);
     let has_all_names = |job: &&Job| job.is_finished() || job.is_taken_back_by_id() && !job.awaits_names();
-    work.takes_back = taken_back.filter(has_all_names).map(|job| job.id.as_str());
+    work.takes_back = undone.filter(has_all_names).map(|job| job.id.as_str());
     work.job.part_of = part_of.and_then(|command| command.entry).map(str::to_owned);
     work.job.is_from_trash = true;
     work.job.has_changed = part_of.is_some_and(|command| command.has_changed)
@@ -281,8 +293,8 @@ pub fn run(
     Ok(pods.into_iter().map(Value::from).collect())
 }
 
-/// For a `name` that has left the trash: whether the nodes have finished its restore after the command was interrupted.
-/// If so, this ends that restore.
+/// Ends an interrupted restore of the files `name`, which have left the trash, if the nodes have finished the work by
+/// themselves. Returns true if there was such a restore, and it is now finished.
 pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Result<bool> {
     let find_job = || {
         let is_wanted = |job: &Job| {
@@ -297,7 +309,8 @@ pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Resu
     Ok(find_job()?.is_none())
 }
 
-/// Each node releases the paths that it has filled, so that a lost answer leaves no pod waiting.
+/// Has the nodes move the files from the trash into their volumes and host paths, and records the displaced files in
+/// `job`. Each node releases the paths that it has filled, so that a lost answer leaves no pod waiting.
 fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()> {
     for (position, Return { root, request, files }) in returns.iter().enumerate() {
         let later = job.places[position + 1..].iter().filter(|later| later.node == root.node());
@@ -318,7 +331,8 @@ fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()>
     Ok(())
 }
 
-/// Records the way back to the first of the states that a node has kept of a place.
+/// Records in `place` the name of the first `displaced` files, which an undo restores. If `place` has such a name
+/// already, the files are from between two attempts, and the user only gets a note.
 pub fn note_displaced(place: &mut Place, displaced: &[Replaced]) {
     for files in displaced {
         if place.kept.is_none() {
@@ -333,7 +347,8 @@ pub fn note_displaced(place: &mut Place, displaced: &[Replaced]) {
     }
 }
 
-/// Erases the replaced files of a host path, or those in a CSI or NFS `volume`.
+/// Erases the replaced files `name` from a node's trash. `volume` names the CSI or NFS volume that has the files, and
+/// is `None` if the node itself has them.
 pub fn erase(api: &Connection, node: &str, name: &str, volume: Option<&str>) -> Result<()> {
     let volume = volume.map(|volume| find_volume(api, node, volume)).transpose()?.flatten();
     let _holders = mount_all(api, &volume)?;

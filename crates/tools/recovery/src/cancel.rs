@@ -1,4 +1,4 @@
-//! Ends the jobs that have changed nothing, and lets their pods start again.
+//! Cancels the journal's jobs that have changed nothing, and lets their pods start again.
 
 use anyhow::Result;
 use application::holders::CHANGES;
@@ -10,13 +10,14 @@ use crate::lock::{Extent, IfBusy, Lock, Share};
 use crate::records::is_forbidden;
 use crate::{holds, rebind};
 
-/// Releases the paths of a job's unfinished places, except for those that another job in `journal` holds too.
+/// Lets pods mount the paths of a job's unfinished places (volumes and host paths) again, except for the paths that
+/// another job in `journal` holds too.
 pub(crate) fn release_paths(api: &Connection, job: &Job, journal: &Journal) -> Result<()> {
     let others = journal.jobs.iter().filter(|other| other.id != job.id);
     let others: Vec<&Place> = others.flat_map(Job::unfinished_places).collect();
 
     for place in job.unfinished_places() {
-        // A restored snapshot can bring back a job whose node is gone.
+        // A restored snapshot can contain a job whose node is gone.
         if !place.held.is_empty() && api.node(&place.node)?.is_some() {
             holds::release_paths(api, place, &others)?;
         }
@@ -24,29 +25,32 @@ pub(crate) fn release_paths(api: &Connection, job: &Job, journal: &Journal) -> R
     Ok(())
 }
 
-/// Lets pods use a job's unfinished places.
+/// Lets pods use the volumes and host paths that a job has not finished.
 pub(crate) fn release_places(api: &Connection, job: &Job, journal: &Journal) -> Result<()> {
     release_paths(api, job, journal)?;
     job.unfinished_places().try_for_each(|place| holds::release_claim(api, place))
 }
 
-/// Releases the places of a job that has changed nothing, and puts it into `journal` as a change of nothing.
+/// Cancels a job that has changed nothing: lets pods use its volumes and host paths again, and marks the job as
+/// cancelled in `journal`. The caller saves the journal.
 pub(crate) fn cancel(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
     release_places(api, job, journal)?;
 
-    // It keeps its position among the changes, however late it is cancelled.
+    // The job keeps its position among the changes, however late it is cancelled.
     let time = journal.find(&job.id).map_or(job.time, |stored| stored.time);
     journal.replace(Job { time, ..job.clone() }.cancelled());
     Ok(())
 }
 
-/// Ends what interrupted commands have left, as far as that needs no decision. It leaves running commands alone.
+/// Cleans up after interrupted commands, as far as that needs no decision by the user. It completes a saved rebinding
+/// of volumes, and ends jobs that have changed nothing or have no work left. Running commands are left alone.
 pub fn clean_up(api: &Connection, lock: &Lock) -> Result<()> {
     rebind::complete(api, lock)?;
     end_abandoned_jobs(api, |_| true)
 }
 
-/// As [`clean_up`], on any machine. Only a server can end a move.
+/// As [`clean_up`], for a command on any machine. It skips moves and rebindings, which only a server can end, and does
+/// nothing if the user lacks the rights.
 pub(crate) fn clean_up_as_client(api: &Connection) -> Result<()> {
     match end_abandoned_jobs(api, |job| job.kind != Kind::Move) {
         Err(error) if is_forbidden(&error) => Ok(()),
@@ -54,15 +58,16 @@ pub(crate) fn clean_up_as_client(api: &Connection) -> Result<()> {
     }
 }
 
-/// Whether [`clean_up`] has work with the job, unless its command still runs. A node that gets files from its trash
-/// releases them itself, even if its command has gone.
+/// Whether [`clean_up`] can end the job or a part of it, provided that the job's command no longer runs. A restore from
+/// the trash counts, because the node releases the restored paths itself, even if the command has gone.
 fn may_be_ended(job: &Job, journal: &Journal) -> bool {
     journal.can_cancel(job)
         || journal.can_close(job)
         || job.is_from_trash && job.unfinished_places().next().is_some()
 }
 
-/// A job that cannot be ended must not keep other commands from their work.
+/// Ends the jobs that `is_chosen` selects, if their commands are gone and [`may_be_ended`] allows it. A job that cannot
+/// be ended causes only a warning, because it must not keep other commands from their work.
 fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Result<()> {
     let mut candidates = Journal::load(api)?.jobs;
     candidates.retain(|job| !job.is_finished() && is_chosen(job));
@@ -81,6 +86,7 @@ fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Res
         let Some(job) = journal.find(&candidate.id).filter(|job| may_be_ended(job, &journal)).cloned() else {
             continue;
         };
+
         let ended = match journal.can_cancel(&job) {
             true => cancel(api, &mut journal, &job),
             false if journal.can_close(&job) => {
@@ -97,6 +103,7 @@ fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Res
     Ok(())
 }
 
+/// Marks each of the job's places (volumes and host paths) as finished once its node has released it.
 fn finish_released_places(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
     for released in job.unfinished_places() {
         if !holds::is_held(api, released)? {

@@ -7,11 +7,14 @@ use serde_json::Value;
 use crate::object::{CLAIM, Id, STATEFUL_SET, created, kind, name, namespace};
 use crate::references::pod_specs;
 
+/// The most replicas of a StatefulSet for which claims are listed.
 const REPLICAS_MAX: u64 = 1000;
 
+/// A claim that the pods of a workload mount.
 pub struct NeededClaim {
     pub id: Id,
-    /// Whether it had a pod, and the workload would put an empty claim in its place.
+    /// True if the claim belongs to a StatefulSet's replica that had a pod. If such a claim is missing, the StatefulSet
+    /// creates an empty claim in its place.
     pub would_be_replaced: bool,
     /// When the workload was created.
     pub since: Timestamp,

@@ -21,11 +21,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELAY_BUFFER_BYTES: usize = 256 << 10;
 const EXEC_ERROR_BYTES_MAX: u64 = 500;
 
-/// It dereferences to the client for objects. Its own methods reach nodes, and block.
+/// A connection to a cluster. It dereferences to the API client for objects. Its own methods block, and most of them
+/// reach nodes through the API server.
 #[derive(Clone)]
 pub struct Connection {
     api: JsonApi,
-    /// For the connections that must not share the fate of the first: those of copies and of locks.
+    /// The client configuration, for opening further connections. File copies and lock renewals use their own
+    /// connections, so that they do not stall or fail with the main connection.
     pub config: kube::Config,
 }
 
@@ -43,7 +45,7 @@ fn proxy(node: &str, route: &str) -> Result<String> {
 
 impl Connection {
     pub fn new(config: kube::Config) -> Result<Connection> {
-        // By this name, `isopod history` tells a move or a restore from what a user may want to undo.
+        // By this user agent, `isopod history` tells a move or a restore from the changes that a user may want to undo.
         let mut named = config.clone();
         named.headers.push((header::USER_AGENT, header::HeaderValue::from_static("isopod-backup")));
         Ok(Connection { api: JsonApi::new(client::connect(named)?), config })
@@ -53,6 +55,7 @@ impl Connection {
         Ok(self.api.find_object(None, name).wait()?)
     }
 
+    /// Gets the node `name`, and fails unless it exists and is Ready.
     pub fn ready_node(&self, name: &str) -> Result<Node> {
         let node =
             self.node(name)?.with_context(|| format!("there is no node {name}. Name another with --to"))?;
@@ -64,8 +67,9 @@ impl Connection {
         Ok(LocalVolumes::read(&self.api.with_timeout(LISTING_TIMEOUT), node).wait()?)
     }
 
-    /// Whether a kubelet with a certificate of this cluster is at the node's address. One that has lost its server refuses
-    /// the request, or stays silent while it tries to ask that server. Any other program fails the handshake at once.
+    /// Whether a kubelet with a certificate of this cluster is at the node's address. A kubelet that has lost its
+    /// server counts too: it refuses the request, or stays silent while it tries to ask that server. Any other program
+    /// fails the handshake at once.
     pub fn kubelet_answers(&self, node: &Node) -> Result<bool> {
         let request = http::Request::get(proxy(node.name(), "healthz")?).body(Vec::new().into())?;
         let Ok(response) = within(PROBE_TIMEOUT, self.api.kube().send(request)) else {
@@ -74,12 +78,12 @@ impl Connection {
         Ok(matches!(response?.status().as_u16(), 200 | 401 | 403 | 500))
     }
 
-    /// The UID of the namespace `kube-system`, which a restore of the whole cluster keeps.
+    /// The cluster's ID: the UID of the namespace `kube-system`, which a restore of the whole cluster keeps.
     pub fn cluster_id(&self) -> Result<String> {
         Ok(self.api.get_object::<Namespace>(None, "kube-system").wait()?.uid().to_owned())
     }
 
-    /// A connection for one request of `volume_copy::client`.
+    /// Opens a stream to the node's kubelet, through the API server, for one request of `volume_copy::client`.
     pub fn connect(&self, node: &str) -> Result<UnixStream> {
         let connecting = async {
             let request = http::Request::post(proxy(node, "volumeCopies")?)
@@ -112,6 +116,7 @@ impl Connection {
             });
             Ok(ours)
         };
+
         within(REQUEST_TIMEOUT, connecting).flatten().with_context(|| format!("cannot use node {node}"))
     }
 
@@ -145,6 +150,7 @@ impl Connection {
     }
 }
 
+/// Whether the kubelet's port accepts a TCP connection at one of the node's internal addresses.
 fn kubelet_listens(node: &Node) -> bool {
     let endpoint =
         node.status.as_ref().and_then(|status| status.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref());

@@ -1,4 +1,5 @@
-//! The journal entry that a restore, update, move or undo opens before its first change, and closes last.
+//! Opens and closes an entry: the journal's record of one whole restore, update, move or undo. A command opens its
+//! entry before its first change, and closes the entry last.
 
 use anyhow::{Result, ensure};
 use application::jobs::Job;
@@ -12,21 +13,24 @@ use crate::records::is_forbidden;
 use crate::volumes::short_hash;
 use crate::{cancel, holds};
 
-/// An open entry of the journal, and the lock on its scopes. If it is dropped without [`Entry::close`], the entry stays
+/// An open entry of the journal (the record of one whole restore, update, move or undo), with the lock on its scopes
+/// (the applications or namespaces that it changes). If this value is dropped without [`Entry::close`], the entry stays
 /// open as unfinished work, until the server sees that it has changed nothing.
 ///
 /// Opening, recording and closing block, so async code calls them through `block_in_place`.
 pub struct Entry {
     api: Connection,
     job: Job,
-    /// `None` for a user who may not take the lock or write the journal. The entry is then not stored.
+    /// The lock on the entry's scopes. `None` if the user may not take the lock or write the journal. The entry is then
+    /// not stored.
     share: Option<Share>,
     interruptible: Interruptible,
 }
 
 impl Entry {
-    /// Waits for the commands that have locked any of `job`'s scopes, and opens an entry for it. `job` needs its kind,
-    /// command and scopes. This continues an interrupted entry that has `job`'s ID, or else the same command.
+    /// Opens a journal entry for `job`, after waiting for the commands that have locked any of its scopes (applications
+    /// or namespaces). `job` needs its kind, command and scopes. An interrupted entry is continued instead if it has
+    /// `job`'s ID, or else the same command.
     pub fn open(api: &Connection, job: Job) -> Result<Entry> {
         Entry::open_if(api, job, |_| Ok(()))
     }
@@ -36,6 +40,7 @@ impl Entry {
         Entry::open_if(api, job, |job| lock.refuse_outdated_plan(job))
     }
 
+    /// Opens the entry, unless `admit` fails. `admit` runs once the scopes are locked.
     fn open_if(api: &Connection, mut job: Job, admit: impl FnOnce(&Job) -> Result<()>) -> Result<Entry> {
         let before = Journal::load_if_allowed(api)?;
         let mut share = lock::take_as_client(api, &job.command, job.extent())?;
@@ -58,6 +63,7 @@ impl Entry {
                 job.id
             );
         }
+
         share.iter_mut().try_for_each(|share| share.add_job(api, &job.id))?;
 
         if let Some(earlier) = journal.find(&job.id) {
@@ -77,46 +83,48 @@ impl Entry {
         }
     }
 
+    /// The entry's present state, as the journal records it.
     pub fn job(&self) -> &Job {
         &self.job
     }
 
-    /// False for a user who may not write the journal.
+    /// Whether the entry is stored in the journal. False if the user may not write the journal.
     pub fn is_stored(&self) -> bool {
         self.share.is_some()
     }
 
-    /// Fails if this command may no longer change the entry's scopes.
+    /// Fails if this command has lost its lock on the entry's scopes (applications or namespaces), and so may no longer
+    /// change them.
     pub fn check(&self) -> Result<()> {
         self.share.iter().try_for_each(Share::verify)
     }
 
-    /// Stores a change of the entry, such as `has_changed` or an update's progress.
+    /// Applies `change` to the entry and writes the entry to the journal, for example to set `has_changed` or an
+    /// update's progress.
     pub fn record(&mut self, change: impl FnOnce(&mut Job)) -> Result<()> {
         change(&mut self.job);
         self.save(|_| ())
     }
 
-    /// Ends the entry, and releases its scopes. If neither it nor any of its steps has changed anything, it stays as a
-    /// cancelled one.
+    /// Marks the entry as finished in the journal, and unlocks its scopes. If neither the entry nor any of its steps
+    /// has changed anything, the entry is recorded as cancelled.
     pub fn close(mut self) -> Result<()> {
         let journal = Journal::load_if_allowed(&self.api)?;
         let has_changed = journal.has_changed(&self.job);
         (self.job.is_open, self.job.has_changed, self.job.is_cancelled) = (false, has_changed, !has_changed);
 
-        let taken_back =
-            self.job.takes_back.as_ref().filter(|_| self.job.has_changed && !self.job.has_failed);
-        self.save(|journal| taken_back.into_iter().for_each(|id| journal.close_superseded(id)))
+        let undone = self.job.takes_back.as_ref().filter(|_| self.job.has_changed && !self.job.has_failed);
+        self.save(|journal| undone.into_iter().for_each(|id| journal.close_superseded(id)))
     }
 
-    /// As [`Entry::close`], with a last change of the entry in the same write.
+    /// As [`Entry::close`], but first applies `change` to the entry, within the same write to the journal.
     pub fn close_with(mut self, change: impl FnOnce(&mut Job)) -> Result<()> {
         change(&mut self.job);
         self.close()
     }
 
-    /// Finishes the steps that an interrupted attempt has left, so that their pods start. The caller must know that
-    /// those steps have written no files.
+    /// Ends the unfinished steps that an interrupted attempt has left in this entry, so that the pods on their volumes
+    /// and host paths start. The caller must know that those steps have written no files.
     pub fn release_steps(&self) -> Result<()> {
         let mut journal = Journal::load(&self.api)?;
         let steps: Vec<Job> =
@@ -143,6 +151,7 @@ impl Entry {
         Ok(())
     }
 
+    /// Writes the entry to the journal. `change_others` edits other jobs within the same write.
     fn save(&self, change_others: impl FnOnce(&mut Journal)) -> Result<()> {
         self.interruptible.update(&self.job);
         let Some(share) = &self.share else { return Ok(()) };
@@ -155,8 +164,9 @@ impl Entry {
     }
 }
 
-/// Whether `job` is the command of an open entry again. The caller has locked the scopes, so that entry is abandoned.
-/// An update is continued only by its ID, because a new plan must not replace its record.
+/// Whether `job` repeats the command of the open entry `earlier`, on overlapping scopes. The caller has locked the
+/// scopes, so the command of `earlier` no longer runs. An update never counts: it is continued only by its ID, because
+/// a new plan must not replace its record.
 fn repeats(job: &Job, earlier: &Job) -> bool {
     let scopes = |job: &Job| Extent::of_scopes(job.scopes.iter().cloned());
     earlier.is_open
@@ -165,7 +175,8 @@ fn repeats(job: &Job, earlier: &Job) -> bool {
         && scopes(job).overlaps(&scopes(earlier))
 }
 
-/// Keeps what an earlier attempt has recorded, unless `job` says otherwise.
+/// Copies into `job` the progress that an earlier attempt has recorded. A source, undo target or update that `job`
+/// already has is kept.
 fn inherit(job: &mut Job, earlier: Job) {
     job.has_changed |= earlier.has_changed;
     job.began = earlier.began.or(job.began);

@@ -1,8 +1,8 @@
-//! Why objects could not be written.
+//! The errors of writing objects to the cluster.
 
 use client::ApiError;
 
-/// Why one step has failed.
+/// Why one step, such as writing an object or restarting a pod, has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     #[error(transparent)]
@@ -15,11 +15,12 @@ pub enum Failure {
     NotReady,
     #[error("a pod has not stopped in time")]
     NotStopped,
-    /// An object of the same name is in the way.
+    /// An existing object of the same name is in the way. The text says why.
     #[error("{0}")]
     Occupied(&'static str),
 }
 
+/// Why a change of objects has failed, as the user reads it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot {action}: {error}")]
@@ -32,7 +33,7 @@ pub enum Error {
     Overwritten(String),
 }
 
-/// Names the action that a failed request was for, as in "cannot read pod/web".
+/// Returns a function for `map_err` that adds the failed action to an error, as in "cannot read pod/web".
 pub fn cannot<E: Into<Failure>>(action: String) -> impl FnOnce(E) -> Error {
     |error| Error::Cluster { action, error: error.into() }
 }

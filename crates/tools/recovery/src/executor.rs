@@ -1,11 +1,12 @@
 //! The one sequence in which restores, undo, updates, the trash and moves change files that pods use.
 //!
-//! It locks the places, writes the job to the journal, holds the places, stops their pods, lets the caller save what is
-//! there and then write, and releases the places. The caller's [`Check`] then asks the application.
+//! The executor locks the places (volumes and host paths), and writes the job to the journal. It then holds the places,
+//! so that no pod starts on them, and stops their pods. The caller saves the present files and writes the new files,
+//! and the executor releases the places. The caller's [`Check`] then tests whether the application answers.
 //!
-//! Until the journal says that a job has changed something, it can be cancelled: by its own command after a failure,
-//! or by [`clean_up`], which the server runs. Afterwards, pods wait until another job has
-//! finished the places: the same command again, or its way back.
+//! Until the journal says that a job has changed something, the job can be cancelled: by its own command after a
+//! failure, or by [`clean_up`], which the server runs. Afterwards, pods wait until another job has finished the places:
+//! the same command again, or its undo.
 
 use std::collections::BTreeSet;
 
@@ -28,26 +29,32 @@ use crate::volumes::short_hash;
 use crate::wait::Wait;
 use crate::{holds, mounts, pods, rebind, say};
 
+/// Runs the jobs that change files in volumes and host paths, and keeps pods off the files meanwhile.
 pub struct Executor<'a> {
     api: &'a Connection,
     check: &'a Check,
-    permit: Permit<'a>,
+    runs_on: RunsOn<'a>,
 }
 
-enum Permit<'a> {
+/// Where the command runs. That decides how the executor detects an outdated plan, and recreates stopped pods.
+enum RunsOn<'a> {
+    /// The command runs on a server, with this lock.
     Server(&'a Lock),
-    /// Has the journal as it was when the command last looked at the places.
+    /// The command can run on any machine. The value is the journal as it was when the command last looked at the
+    /// volumes and host paths, to detect changes by other commands.
     Client(Journal),
 }
 
-/// What the executor keeps while it runs a job.
-struct Running {
-    /// The lock on the job's places. `None` for a user who may not take it, and so must not write the journal either.
+/// The lock and the signal handling that the executor keeps while it runs a job.
+struct RunningJob {
+    /// The lock on the job's places (volumes and host paths). `None` if the user may not take the lock, and so must not
+    /// write the journal either.
     share: Option<Share>,
     interruptible: Interruptible,
 }
 
-impl Running {
+impl RunningJob {
+    /// Saves the journal, after verifying that the lock is still held. Does nothing without a lock.
     fn save(&self, api: &Connection, journal: &mut Journal) -> Result<()> {
         let Some(share) = &self.share else { return Ok(()) };
         share.verify()?;
@@ -55,37 +62,41 @@ impl Running {
     }
 }
 
-/// Which of the pods that use a job's places have to stop.
+/// Which of the pods that use a job's places (volumes and host paths) have to stop.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Stop {
     AllPods,
-    /// For places that lack their files. The other pods are waiting for those.
+    /// Stops only running pods. This suits volumes and host paths that lack their files, where pending pods are already
+    /// waiting for the missing files.
     RunningPods,
-    /// The places are not held either. Each step leaves a working state, so the job can be cancelled at any moment: a
-    /// single file appears whole, and a move saves a `rebind::Rebinding`.
+    /// Stops no pods, and lets new pods start too. This suits jobs in which each step leaves a working state, so that
+    /// they can be cancelled at any moment: a single file appears whole, and a move saves a `rebind::Rebinding`.
     NoPods,
 }
 
-/// What an earlier job has left in the places.
+/// The state in which a job finds the files of its places (volumes and host paths), after any earlier job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Found {
-    /// The application's own files.
+    /// The files are the application's own. No interrupted job has half written them.
     Untouched,
-    /// The files that an interrupted attempt at the same work has half written.
+    /// An interrupted attempt at the same work has half written the files.
     OwnAttempt,
-    /// The files that another command has half written.
+    /// Another command has half written the files.
     OtherAttempt,
 }
 
-/// A job that has yet to run.
+/// A job that the executor has yet to run, with the volumes and host paths to change and the pods to stop.
 pub struct Work<'a> {
-    /// It has a place for each of the `roots`, and no ID yet.
+    /// The job's record for the journal. It lists a place for each of the `roots`, and has no ID yet.
     pub job: Job,
+    /// The volumes and host paths that the job changes.
     pub roots: Vec<&'a Root>,
     pub stop: Stop,
-    /// The ID of the job that it takes back as a whole. That one stays in the journal, but releases its places.
+    /// The ID of the earlier job that this job undoes as a whole, if any. The earlier job stays in the journal, but its
+    /// volumes and host paths are released.
     pub takes_back: Option<&'a str>,
-    /// The UIDs of pods that keep running although they use the places. That suits only a job that writes no files.
+    /// The UIDs of pods that keep running although they use the job's volumes or host paths. Sparing pods suits only a
+    /// job that writes no files.
     pub spared_pods: BTreeSet<String>,
 }
 
@@ -103,18 +114,24 @@ impl<'a> Work<'a> {
 }
 
 impl<'a> Executor<'a> {
+    /// Makes an executor for a command that runs on a server. Its first job fails if another command has changed the
+    /// job's volumes or host paths since `lock` was made.
     pub fn on_server(api: &'a Connection, check: &'a Check, lock: &'a Lock) -> Executor<'a> {
-        Executor { api, check, permit: Permit::Server(lock) }
+        Executor { api, check, runs_on: RunsOn::Server(lock) }
     }
 
-    /// For a command that can run on any machine. A job fails if another one has changed its places since this call.
+    /// Makes an executor for a command that can run on any machine, and first cleans up after interrupted commands. A
+    /// job fails if another job has changed its volumes or host paths since this call.
     pub fn as_client(api: &'a Connection, check: &'a Check) -> Result<Executor<'a>> {
         cancel::clean_up_as_client(api)?;
-        Ok(Executor { api, check, permit: Permit::Client(Journal::load_if_allowed(api)?) })
+        Ok(Executor { api, check, runs_on: RunsOn::Client(Journal::load_if_allowed(api)?) })
     }
 
-    /// `save` runs once the pods have stopped, and must change none of the files. Both steps record in the job where
-    /// the replaced files are.
+    /// Runs a job: locks its volumes and host paths, stops their pods, calls `save` and then `write`, and lets the pods
+    /// start again.
+    ///
+    /// `save` preserves the present files, and must change none of them. `write` writes the new files. Both record in
+    /// the job where the replaced files are.
     pub fn run(
         &self,
         work: Work<'_>,
@@ -123,6 +140,7 @@ impl<'a> Executor<'a> {
     ) -> Result<()> {
         let Work { mut job, roots, stop, takes_back, spared_pods } = work;
         let api = self.api;
+
         if stop != Stop::NoPods {
             mounts::check_nodes(api, roots.iter().copied())?;
             let mut users = holds::users_of(api, &roots)?;
@@ -138,17 +156,19 @@ impl<'a> Executor<'a> {
         }
 
         let mut journal = Journal::load_if_allowed(api)?;
-        // Pods may wait for a place without a job, as for a lost disk. Cancelling would let them start on it.
+        // Pods may wait for a place that no job has, such as a lost disk. Cancelling this job would let them start on
+        // the place, so the job counts as having changed something.
         for place in job.places.iter().filter(|place| !place.held.is_empty() || place.path.is_empty()) {
             job.has_changed =
                 job.has_changed || journal.unfinished(&place.key).is_none() && holds::is_held(api, place)?;
         }
+
         let found = take_over(&mut journal, &mut job)?;
         share.iter_mut().try_for_each(|share| share.add_job(api, &job.id))?;
 
-        let lock = if let Permit::Server(lock) = self.permit { Some(lock) } else { None };
+        let lock = if let RunsOn::Server(lock) = self.runs_on { Some(lock) } else { None };
         let interruptible = Interruptible::new(api, &job, share.is_some(), lock)?;
-        let running = &Running { share, interruptible };
+        let running = &RunningJob { share, interruptible };
         self.record(running, &mut journal, &job)?;
 
         let steps = || {
@@ -156,6 +176,7 @@ impl<'a> Executor<'a> {
                 job.places.iter().try_for_each(|place| holds::hold(api, place))?;
                 self.stop_pods(running, &job, &roots, stop, &spared_pods)?;
             }
+
             save(&mut job, found)?;
             if job.keeps_on_nodes {
                 note_earlier_files(api, &mut job)?;
@@ -166,15 +187,17 @@ impl<'a> Executor<'a> {
             write(&mut job)?;
             self.release(running, &mut journal, &mut job, takes_back)
         };
+
         match steps() {
-            Ok(()) => self.offer_way_back(running, &journal, &job),
-            Err(error) => return Err(self.give_up(running, &mut journal, &job, stop, error)),
+            Ok(()) => self.offer_undo(running, &journal, &job),
+            Err(error) => return Err(self.handle_failure(running, &mut journal, &job, stop, error)),
         }
         Ok(())
     }
 
-    /// Waits for the commands that use the job's places, and fails if one of them has outdated the plan. A job that is an
-    /// entry by itself also locks its applications.
+    /// Locks the job's places (volumes and host paths), after waiting for the commands that use them. Fails if one of
+    /// those commands has outdated the plan. A job that is not a step of an entry also locks its applications. Returns
+    /// `None` if the user may not take the lock.
     fn lock_places(&self, job: &mut Job) -> Result<Option<Share>> {
         let api = self.api;
         if job.part_of.is_none() && job.scopes.is_empty() && !lock::has_scopes(api)? {
@@ -182,15 +205,16 @@ impl<'a> Executor<'a> {
         }
         let share = lock::take_as_client(api, &job.command, job.extent())?;
 
-        match &self.permit {
-            Permit::Server(lock) => lock.refuse_outdated_plan(job)?,
-            Permit::Client(planned_on) => {
+        match &self.runs_on {
+            RunsOn::Server(lock) => lock.refuse_outdated_plan(job)?,
+            RunsOn::Client(planned_on) => {
                 Journal::load_if_allowed(api)?.refuse_changes_since(planned_on, job)?
             }
         }
         Ok(share)
     }
 
+    /// The applications that the job concerns, as scopes to lock. Empty if the user may not list them.
     fn applications_of(&self, job: &Job) -> Result<BTreeSet<Scope>> {
         // The users of a host path can be in any namespace.
         let claims: Option<BTreeSet<&str>> =
@@ -209,16 +233,17 @@ impl<'a> Executor<'a> {
             .collect())
     }
 
-    fn record(&self, running: &Running, journal: &mut Journal, job: &Job) -> Result<()> {
+    fn record(&self, running: &RunningJob, journal: &mut Journal, job: &Job) -> Result<()> {
         running.interruptible.update(job);
         journal.put(job);
         running.save(self.api, journal)
     }
 
-    /// Pods without a controller are created again at once, and wait for the places like all others.
+    /// Stops the pods that use `roots`, as `stop` selects them. Pods without a controller are created again at once,
+    /// and wait for the volumes and host paths like all other pods.
     fn stop_pods(
         &self,
-        running: &Running,
+        running: &RunningJob,
         job: &Job,
         roots: &[&Root],
         stop: Stop,
@@ -231,8 +256,8 @@ impl<'a> Executor<'a> {
 
         let part_of = Some(job.part_of.as_ref().unwrap_or(&job.id).clone());
         let successors = rebind::Rebinding { part_of, ..rebind::Rebinding::for_pods(api, &users)? };
-        if let Permit::Server(lock) = self.permit {
-            // A cluster has only one such record, so it is left to other commands unless this job needs it.
+        if let RunsOn::Server(lock) = self.runs_on {
+            // A cluster has only one record for a rebinding, so leave it to other commands unless this job needs it.
             if !successors.pods.is_empty() || !successors.jobs.is_empty() {
                 successors.save(api, lock)?;
             }
@@ -250,14 +275,16 @@ impl<'a> Executor<'a> {
         mounted.try_for_each(|volume| mounts::await_handover(api, volume))
     }
 
+    /// Records the job as finished, and lets pods use its places again. The places of the undone job `takes_back` are
+    /// released too.
     fn release(
         &self,
-        running: &Running,
+        running: &RunningJob,
         journal: &mut Journal,
         job: &mut Job,
         takes_back: Option<&str>,
     ) -> Result<()> {
-        if let Permit::Server(lock) = self.permit {
+        if let RunsOn::Server(lock) = self.runs_on {
             rebind::complete(self.api, lock)?;
         }
 
@@ -277,11 +304,13 @@ impl<'a> Executor<'a> {
         }
         running.save(self.api, journal)?;
 
-        // Last, because a repeated restore would write an unfinished volume again, whatever pods have put there.
+        // Claims are released last, because a repeated restore would write an unfinished volume again, whatever pods
+        // have put there.
         job.places.iter().try_for_each(|place| holds::release_claim(self.api, place))
     }
 
-    fn offer_way_back(&self, running: &Running, journal: &Journal, job: &Job) {
+    /// Prints the command that restores the files that the job has replaced, if there is such a command.
+    fn offer_undo(&self, running: &RunningJob, journal: &Journal, job: &Job) {
         let is_recorded = running.share.is_some();
         let way_back = if is_recorded { job.way_back(&journal.jobs) } else { job.way_back_from_trash() };
         let Some(command) = way_back else { return };
@@ -290,10 +319,11 @@ impl<'a> Executor<'a> {
         self.check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
     }
 
-    /// Cancels a job that has changed nothing. Adds to the error what has become of the pods.
-    fn give_up(
+    /// Handles a job's failure. A job that has changed nothing is cancelled, and any other job stays unfinished.
+    /// Returns `error` with a note on what has become of the pods.
+    fn handle_failure(
         &self,
-        running: &Running,
+        running: &RunningJob,
         journal: &mut Journal,
         job: &Job,
         stop: Stop,
@@ -303,20 +333,21 @@ impl<'a> Executor<'a> {
             if let Err(also) = self.record(running, journal, job) {
                 terminal::note!("warning: failed to record how far the restore has come: {also:#}");
             }
-            self.offer_way_back(running, journal, job);
+            self.offer_undo(running, journal, job);
             return error.context(
                 "the restore is unfinished, and pods wait for it. Remove the cause and repeat the command",
             );
         }
 
-        let cancelled = match self.permit {
-            Permit::Server(lock) => rebind::complete(self.api, lock),
-            Permit::Client(_) => Ok(()),
+        let cancelled = match self.runs_on {
+            RunsOn::Server(lock) => rebind::complete(self.api, lock),
+            RunsOn::Client(_) => Ok(()),
         };
         let cancelled = cancelled
             .and_then(|()| running.share.iter().try_for_each(Share::verify))
             .and_then(|()| cancel(self.api, journal, job))
             .and_then(|()| running.save(self.api, journal));
+
         match cancelled {
             Ok(()) if stop == Stop::NoPods && job.kind != Kind::Move => error,
             Ok(()) => error.context("no file was changed, and the pods start again"),
@@ -327,7 +358,8 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// After an interruption, this distinguishes the job's replaced files from those of earlier ones.
+/// Records in the job which replaced files the nodes already keep for its places. After an interruption, that list
+/// distinguishes the files that this job has replaced from the files of earlier jobs.
 fn note_earlier_files(api: &Connection, job: &mut Job) -> Result<()> {
     for place in job.places.iter_mut().filter(|place| place.kept.is_none() && place.kept_before.is_none()) {
         let listing = LocalVolumes::read(api, &place.node).wait()?;
@@ -345,7 +377,8 @@ fn warn_of_missing_controller(pod: &Pod) {
     );
 }
 
-/// Gives the job its ID, and those of its places that earlier jobs have left unfinished.
+/// Gives the job its ID, and lets it take over any of its places (volumes and host paths) that earlier jobs have left
+/// unfinished. Returns the state in which those jobs have left the files.
 fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
     job.id = format!("replaced-{:.10}", short_hash(&[&Timestamp::now().to_string(), &job.command.join(" ")]));
 
@@ -377,6 +410,7 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
             continued = Some(earlier.clone());
         }
     }
+
     let is_own = |place: &Place| job.places.iter().any(|own| own.key == place.key);
     let mut replaced = journal.jobs.clone();
     replaced.retain(|earlier| earlier.unfinished_places().any(is_own));
@@ -398,12 +432,13 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
             job.id = earlier.id;
         }
     }
+
     job.has_changed |= found != Found::Untouched;
     Ok(found)
 }
 
 /// Fails if `earlier` is the step in which an update exchanges images, unless that update is the entry `own_entry`.
-/// That step writes no files, so no restore can complete it, and its end would start the new images unwatched.
+/// That step writes no files, so no restore can complete it, and ending it would start the new images unwatched.
 fn refuse_stop_of_update(
     journal: &Journal,
     earlier: &Job,
@@ -421,21 +456,22 @@ fn refuse_stop_of_update(
     bail!("{label} keeps its files, because {update}. {}{}", update.advice(), way_back.unwrap_or_default())
 }
 
-/// Whether a job does the work of an earlier one again, and so keeps its way back. The user may have added a flag, or
-/// chosen another backup.
+/// Whether `job` repeats the work of `earlier`, and so inherits the replaced files with which `earlier` can be undone.
+/// The user may have added a flag, or chosen another backup.
 fn continues(job: &Job, earlier: &Job) -> bool {
-    let has = |job: &Job, place: &Place| job.places.iter().any(|own| own.key == place.key);
+    let has_place = |job: &Job, place: &Place| job.places.iter().any(|own| own.key == place.key);
     let is_forward = |job: &Job| job.kind != Kind::WayBack && !job.is_from_trash;
 
     let is_same_work = earlier.command == job.command
         || is_forward(job)
             && is_forward(earlier)
-            && (earlier.command.is_empty() || job.places.iter().all(|place| has(earlier, place)));
-    is_same_work && earlier.unfinished_places().all(|place| has(job, place))
+            && (earlier.command.is_empty() || job.places.iter().all(|place| has_place(earlier, place)));
+    is_same_work && earlier.unfinished_places().all(|place| has_place(job, place))
 }
 
-/// Closes the entry of a `step` whose places `successor` has taken over or taken back, if that was all of the entry's
-/// work. An update has images to set too, and the restore of a namespace or an application has objects to create.
+/// Closes the journal entry that `step` belongs to, after `successor` has taken over or undone the step's volumes and
+/// host paths. The entry stays open if it has other work: an update has images to set too, and the restore of a
+/// namespace or an application has objects to create.
 fn close_entry_of(journal: &mut Journal, step: &Job, successor: &Job) {
     let Some(id) = step.part_of.as_ref().filter(|_| step.part_of != successor.part_of) else { return };
     let Some(mut entry) = journal.find(id).filter(|entry| entry.is_open).cloned() else { return };
@@ -443,8 +479,8 @@ fn close_entry_of(journal: &mut Journal, step: &Job, successor: &Job) {
     let is_of_applications = entry.scopes.iter().all(|scope| matches!(scope, Scope::Application { .. }));
     let has_only_files =
         entry.subjects.iter().all(|subject| step.places.iter().any(|place| place.label == *subject));
-    let is_taken_back = successor.kind == Kind::WayBack || successor.takes_back.is_some();
-    let is_superseded = entry.update.is_none() && is_of_applications && (has_only_files || is_taken_back);
+    let is_undone = successor.kind == Kind::WayBack || successor.takes_back.is_some();
+    let is_superseded = entry.update.is_none() && is_of_applications && (has_only_files || is_undone);
 
     // The step may move to the successor's entry, and the server would then cancel this entry as a change of nothing.
     entry.has_changed |= step.has_changed;
@@ -454,8 +490,8 @@ fn close_entry_of(journal: &mut Journal, step: &Job, successor: &Job) {
     }
 }
 
-/// Makes sure that the check covers every application that waits for the job. After an undo or a restore, the pods that
-/// the job releases must start.
+/// Adds to the health `check` every application that waits for the job's volumes, host paths or values. After an undo
+/// or a restore, the check also demands that the pods which the job releases start.
 pub fn cover(api: &Connection, check: &Check, job: &Job) -> Result<()> {
     if check.promise() == Promise::Recovers {
         job.places.iter().filter_map(Place::storage).for_each(|storage| check.require_users(storage));
@@ -470,6 +506,7 @@ pub fn cover(api: &Connection, check: &Check, job: &Job) -> Result<()> {
             check.cover(namespace).wait()?;
         }
     }
+
     job.values
         .iter()
         .try_for_each(|values| check.cover(&values.namespace).wait())

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::object::{Id, SECRET, kind, namespace};
 use crate::values::differ;
 
-/// Whether this is Helm's record of a release.
+/// Whether the object is a Secret or ConfigMap in which Helm records a revision of a release.
 pub fn is_record(object: &Value) -> bool {
     match kind(object) {
         SECRET => object["type"] == "helm.sh/release.v1",
@@ -16,8 +16,9 @@ pub fn is_record(object: &Value) -> bool {
     }
 }
 
-/// The newest revision among a release's `records` that was deployed, not counting the last one. A rollback without a
-/// revision would go to the last but one, even if that has failed.
+/// The revision for a `helm rollback`: the newest one among a release's `records` that was deployed, not counting the
+/// last revision. `None` if there is none. A `helm rollback` without a revision would go to the last but one, even if
+/// that has failed.
 pub fn revision_before_last(records: &[Value]) -> Option<u64> {
     let number = |record: &Value| record["metadata"]["labels"]["version"].as_str()?.parse::<u64>().ok();
     let was_deployed = |record: &&Value| {
@@ -28,8 +29,9 @@ pub fn revision_before_last(records: &[Value]) -> Option<u64> {
     records.iter().filter(was_deployed).filter_map(number).filter(|revision| *revision < last).max()
 }
 
-/// Drops from `saved` the records of the releases that have other records now, and returns a sentence for each release.
-/// A record that equals a saved one does not count: an interrupted command may have created it.
+/// Removes from `saved` the Helm records of each release that has other records in `live`, so that an installed release
+/// keeps its history. Returns a note for the user about each such release. A live record that equals a saved record
+/// does not count, because an interrupted command may have created it.
 pub fn omit_installed_releases(saved: &mut Vec<Value>, live: &[Value]) -> Vec<String> {
     let release = |record: &Value| {
         let name = record["metadata"]["labels"]["name"].as_str().filter(|_| is_record(record))?;

@@ -1,7 +1,7 @@
 //! Keeps pods off volumes and host paths while their files change.
 //!
-//! A node refuses to mount a held path, also after a reboot, so the successors of stopped pods wait. A CSI or NFS
-//! volume has no path, and is held by an annotation on its claim.
+//! A hold is a mark that keeps pods from starting. A node refuses to mount a held path, also after a reboot, so the
+//! successors of stopped pods wait. A CSI or NFS volume has no path, and is held by an annotation on its claim.
 
 use std::path::Path;
 
@@ -17,35 +17,39 @@ use crate::typed::{Claim, PersistentVolume, Pod};
 use crate::volumes::{Volume, host_mounts};
 use crate::wait::{Wait, unless_frozen};
 
+/// Tells a node whether, and until when, it must keep pods from mounting `path`.
 pub fn set_on_path(api: &Connection, node: &str, path: &str, hold: Hold) -> Result<()> {
     let connection = api.connect(node)?;
     unless_frozen(|| client::hold(connection, Path::new(path), hold))
         .with_context(|| format!("cannot set whether pods on node {node} may use {path}"))
 }
 
-/// The claim that is held in place of a path.
+/// The namespace and name of the claim of a CSI or NFS volume, which has no path to hold. `None` for a host path, or
+/// for a volume with a path.
 fn mounted_claim(place: &Place) -> Option<(&str, &str)> {
     let (namespace, name) = place.claim.as_ref().filter(|_| place.path.is_empty())?;
     Some((namespace, name))
 }
 
+/// Keeps pods from starting on a place (a volume or host path) until the place is released.
 pub(crate) fn hold(api: &Connection, place: &Place) -> Result<()> {
     place.held.iter().try_for_each(|path| set_on_path(api, &place.node, path, Hold::UntilReleased))?;
     mounted_claim(place).map_or(Ok(()), |claim| mounts::set_restoring(api, claim, true))
 }
 
-/// Releases a place's paths, except for those that one of the `others` holds too.
+/// Lets pods mount the paths that `place` holds again, except for the paths that one of the `others` holds too.
 pub(crate) fn release_paths(api: &Connection, place: &Place, others: &[&Place]) -> Result<()> {
     let is_shared = |path| others.iter().any(|other| other.node == place.node && other.held.contains(path));
     let mut own = place.held.iter().filter(|path| !is_shared(*path));
     own.try_for_each(|path| set_on_path(api, &place.node, path, Hold::Released))
 }
 
+/// Lets pods start on the claim of a CSI or NFS volume again. Does nothing for other volumes and for host paths.
 pub(crate) fn release_claim(api: &Connection, place: &Place) -> Result<()> {
     mounted_claim(place).map_or(Ok(()), |claim| mounts::set_restoring(api, claim, false))
 }
 
-/// Whether pods wait for the place to get its files.
+/// Whether the place (a volume or host path) is held, so that pods wait for it to get its files.
 pub fn is_held(api: &Connection, place: &Place) -> Result<bool> {
     Ok(match mounted_claim(place) {
         Some(claim) => crate::rebind::find_claim(api, claim)?.as_ref().is_some_and(mounts::is_restoring),
@@ -53,12 +57,14 @@ pub fn is_held(api: &Connection, place: &Place) -> Result<bool> {
     })
 }
 
-/// Whether a claim still exists once its pods are stopped.
+/// Whether a claim will still exist once its pods are stopped. False if it is being deleted, or is a pod's ephemeral
+/// volume.
 pub fn outlasts_pods(claim: &Claim) -> bool {
     !claim.is_terminating() && !claim.is_controlled_by("Pod")
 }
 
-/// The pods that write to one of the roots, or mount it or a part of it.
+/// The pods that write to one of `roots` (volumes or host paths), or that mount one of them or a part of one. Pods that
+/// have ended are left out.
 pub fn users_of(api: &Connection, roots: &[&Root]) -> Result<Vec<Pod>> {
     let volumes: Vec<Volume> =
         api.list_all::<PersistentVolume>().wait()?.iter().map(Volume::stored).collect();
@@ -78,7 +84,8 @@ pub fn users_of(api: &Connection, roots: &[&Root]) -> Result<Vec<Pod>> {
     Ok(pods)
 }
 
-/// Whether a pod can write to `root`: directly, through a directory above or within it, or through `volumes`.
+/// Whether a pod can write to `root` (a volume or host path): directly, through a directory above or within it, or
+/// through the claim of one of `volumes`.
 pub fn writes_to(pod: &Pod, root: &Root, volumes: &[Volume]) -> bool {
     let has_claim = matches!(root, Root::Volume(volume) if volume.is_used_by(pod))
         || volumes.iter().any(|volume| volume.is_used_by(pod));
@@ -86,7 +93,7 @@ pub fn writes_to(pod: &Pod, root: &Root, volumes: &[Volume]) -> bool {
     pod.is_on(root.node()) && (has_claim || has_mount)
 }
 
-/// Deleting a static pod's object would not stop it.
+/// Fails if one of `pods` is a static pod, because deleting a static pod's object would not stop it.
 pub(crate) fn refuse_static_pods(pods: &[Pod]) -> Result<()> {
     if let Some(pod) = pods.iter().find(|pod| pod.is_controlled_by("Node")) {
         anyhow::bail!("the static pod {} uses the files. Move its manifest away first", pod.name());
@@ -94,7 +101,8 @@ pub(crate) fn refuse_static_pods(pods: &[Pod]) -> Result<()> {
     Ok(())
 }
 
-/// The place's own path, and those above it through which the pods can write to it.
+/// The paths that no pod may mount while `place` (a volume or host path) changes: its own path, and the directories
+/// above it through which `pods` can write to it. Empty for a CSI or NFS volume.
 pub(crate) fn paths_to_hold(place: &Place, pods: &[Pod]) -> Vec<String> {
     if place.path.is_empty() {
         return Vec::new();

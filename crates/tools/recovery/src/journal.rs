@@ -1,4 +1,6 @@
-//! Writes the journal, whose entries [`application::jobs`] defines. Several commands write it at once, each its own jobs.
+//! Reads and writes the journal: the ConfigMap in which restores, updates, moves and undos record their work as jobs,
+//! which [`application::jobs`] defines. Several commands can write the journal at once, and each writes only its own
+//! jobs.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +15,18 @@ use crate::connection::Connection;
 use crate::records;
 use crate::wait::Wait;
 
-/// Every verdict on an application reads the journal. This is room for about 200 restores.
+/// The most bytes of finished jobs that the journal keeps, enough for about 200 restores. The journal must stay small,
+/// because every assessment of an application's health reads it.
 const FINISHED_BYTES_MAX: usize = 128 << 10;
 
+/// A command's working copy of the journal, the ConfigMap in which restores, updates, moves and undos record their work
+/// as jobs. Edits reach the cluster only through [`Journal::save`].
 #[derive(Default)]
 pub struct Journal {
-    /// The oldest first.
+    /// All jobs, the oldest first.
     pub jobs: Vec<Job>,
-    /// The jobs as they were read or last saved. Only differences from these are written, so other commands' jobs stay.
+    /// The jobs as they were read or last saved. [`Journal::save`] writes only the differences between `jobs` and this
+    /// list, so it does not overwrite other commands' jobs.
     known: Vec<Job>,
 }
 
@@ -36,7 +42,7 @@ impl Journal {
         Ok(jobs.with_context(|| format!("read the ConfigMap kube-system/{CONFIG_MAP}"))?.into())
     }
 
-    /// As [`Journal::load`], but empty for a user who may not read it.
+    /// As [`Journal::load`], but returns an empty journal if the user may not read the ConfigMap.
     pub(crate) fn load_if_allowed(api: &Connection) -> Result<Journal> {
         match Journal::load(api) {
             Err(error) if records::is_forbidden(&error) => Ok(Journal::default()),
@@ -48,28 +54,31 @@ impl Journal {
         self.jobs.iter().find(|job| job.id == id)
     }
 
+    /// The jobs that are steps of the entry with this ID.
     pub(crate) fn steps_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Job> {
         self.jobs.iter().filter(move |step| step.part_of.as_deref() == Some(id))
     }
 
-    /// Whether the job or any of its steps has changed something. A rebinding alone may only have restarted pods.
+    /// Whether the job or any of its steps has changed something. A step that is a rebinding (a replacement of volumes,
+    /// claims or pods) does not count, because it may only have restarted pods.
     pub fn has_changed(&self, job: &Job) -> bool {
         job.has_changed || self.steps_of(&job.id).any(|step| step.has_changed && step.rebinding.is_none())
     }
 
-    /// Whether the job is unfinished, and ending it would leave everything as it was before. An entry ends after its
-    /// steps.
+    /// Whether the job can be cancelled: it is unfinished, and ending it would leave everything as it was before. An
+    /// entry can be cancelled only once all its steps have ended.
     pub fn can_cancel(&self, job: &Job) -> bool {
         !job.is_finished() && !self.has_changed(job) && self.steps_of(&job.id).all(Job::is_finished)
     }
 
-    /// Whether the job is an open entry that needs only to be closed once its command is gone. That holds for a move whose
-    /// steps have ended, because its volumes are then whole on one node or the other.
+    /// Whether the job is an open entry that can simply be closed once its command is gone. That is true only of a
+    /// volume move whose steps have all ended, because each of its volumes is then complete on the old or the new node.
     pub fn can_close(&self, job: &Job) -> bool {
         job.kind == Kind::Move && job.is_open && self.steps_of(&job.id).all(Job::is_finished)
     }
 
-    /// Closes an open entry whose work another command has taken back or taken over, unless a step is still unfinished.
+    /// Closes the open entry `id`, whose work another command has undone or taken over. Does nothing while one of the
+    /// entry's steps is unfinished.
     pub fn close_superseded(&mut self, id: &str) {
         let Some(entry) = self.find(id).filter(|entry| entry.is_open) else { return };
         if self.steps_of(id).all(Job::is_finished) {
@@ -78,10 +87,11 @@ impl Journal {
         }
     }
 
-    /// Fails with [`Outdated`] if a command has changed a part of `job`'s extent since the journal was as in `earlier`.
-    /// The entry that `job` is a step of does not count.
+    /// Fails with [`Outdated`] if another command has changed any of `job`'s applications, volumes or paths since
+    /// `earlier` was read. Changes by the entry that `job` is a step of do not count.
     pub(crate) fn refuse_changes_since(&self, earlier: &Journal, job: &Job) -> Result<()> {
         let extent = job.extent();
+
         let outdates = |other: &&Job| {
             other.has_changed
                 && other.rebinding.is_none()
@@ -90,7 +100,7 @@ impl Journal {
                 && other.extent().overlaps(&extent)
         };
 
-        // The steps of an entry that was killed have changed its scopes too.
+        // The steps of an entry whose command was killed count as changes to that entry's scopes too.
         let entries = self.jobs.iter().filter(|other| other.is_open);
         let with_steps: Vec<Job> = entries
             .flat_map(|entry| {
@@ -103,21 +113,25 @@ impl Journal {
         }
     }
 
-    /// The job that has begun to write to the volume or host path with this key, and has not released it.
+    /// The job that has begun work on the place (volume or host path) with this key, and has not released the place.
+    /// `None` if there is no such job.
     pub fn unfinished_job(&self, key: &str) -> Option<&Job> {
         self.jobs.iter().find(|job| job.unfinished_places().any(|place| place.key == key))
     }
 
-    /// What [`Journal::unfinished_job`] has recorded of that place.
+    /// The record that an unfinished job has of the place (volume or host path) with this key. `None` if no job has
+    /// left the place unfinished.
     pub fn unfinished(&self, key: &str) -> Option<&Place> {
         self.unfinished_places().find(|place| place.key == key)
     }
 
+    /// The places (volumes and host paths) of all jobs that have yet to release them.
     pub fn unfinished_places(&self) -> impl Iterator<Item = &Place> {
         self.jobs.iter().flat_map(Job::unfinished_places)
     }
 
-    /// Counts the chosen places as finished, without releasing them. Returns them as they were.
+    /// Marks the unfinished places (volumes and host paths) that `is_chosen` selects as finished, without letting pods
+    /// use them again. Returns their records as they were before.
     pub fn abandon(&mut self, is_chosen: impl Fn(&Job, &Place) -> bool) -> Vec<Place> {
         let mut abandoned = Vec::new();
         for job in &mut self.jobs {
@@ -131,7 +145,7 @@ impl Journal {
         abandoned
     }
 
-    /// Adds a job as the newest, in place of its earlier state.
+    /// Adds `job` as the newest job, with the present time. An earlier state of the same job is removed.
     pub fn put(&mut self, job: &Job) {
         self.remove(&job.id);
         self.jobs.push(Job { time: Timestamp::now(), ..job.clone() });
@@ -141,7 +155,8 @@ impl Journal {
         self.jobs.retain(|job| job.id != id);
     }
 
-    /// As [`Journal::put`], but the job keeps its time and position.
+    /// Replaces the job with the same ID. Unlike [`Journal::put`], this keeps the job's time and position. An unknown
+    /// job is added as the newest.
     pub(crate) fn replace(&mut self, job: Job) {
         match self.jobs.iter_mut().find(|other| other.id == job.id) {
             Some(stored) => *stored = job,
@@ -149,14 +164,16 @@ impl Journal {
         }
     }
 
-    /// Takes the files in these backups out of the trash. Their jobs have no way back afterwards.
+    /// Removes the jobs' references to the backups with these names. The replaced files in those backups then no longer
+    /// appear in the trash, and the jobs can no longer be undone.
     pub fn forget_backups(&mut self, names: &[&str]) {
         for job in &mut self.jobs {
             job.backup.take_if(|backup| names.contains(&backup.name.as_str()));
         }
     }
 
-    /// Stores all changes at once, and learns what other commands have stored meanwhile.
+    /// Writes all local changes to the journal's ConfigMap in one request. Afterwards, `self` also has the jobs that
+    /// other commands have stored meanwhile.
     pub fn save(&mut self, api: &Connection) -> Result<()> {
         let status = records::load(api, EARLIER_CONFIG_MAP)?.unwrap_or_default();
         let has_earlier_jobs = !jobs::of_earlier_release(&status).is_empty();
@@ -165,7 +182,8 @@ impl Journal {
             let record = records::load(api, CONFIG_MAP)?;
             let stored = record.as_ref().map(jobs::stored_in).unwrap_or_default();
             let mut merged = self.applied_to(&stored, has_earlier_jobs);
-            // An earlier release's job is finished only while the journal says so, until its own record has gone.
+            // No job is dropped while the record of Isopod 0.5.0 or earlier exists. A job in that record counts as
+            // finished only while the journal says so.
             if !has_earlier_jobs {
                 merged.drop_old_jobs(Timestamp::now());
             }
@@ -188,7 +206,8 @@ impl Journal {
         Ok(())
     }
 
-    /// The `stored` jobs with this command's changes. The jobs of version 0.5.0 are known without being stored.
+    /// Returns the `stored` jobs with this command's changes applied. If `has_earlier_jobs` is true, unchanged jobs
+    /// that are not stored are added too: Isopod 0.5.0 and earlier kept their jobs in another ConfigMap.
     fn applied_to(&self, stored: &[Job], has_earlier_jobs: bool) -> Journal {
         let mut merged = Journal::from(stored.to_vec());
         for removed in self.known.iter().filter(|known| self.find(&known.id).is_none()) {
@@ -209,11 +228,12 @@ impl Journal {
                 (None, _) => {}
             }
         }
+
         merged.jobs.order_by_key(|job| job.time);
         merged
     }
 
-    /// A merge patch for the ConfigMap's data.
+    /// Returns the merge patch that changes the ConfigMap's data from the `stored` jobs to this journal's jobs.
     fn changes_from(&self, stored: &[Job]) -> Map<String, Value> {
         let removed = stored.iter().filter(|old| self.jobs.iter().all(|job| job.id != old.id));
         let changed = self.jobs.iter().filter(|job| !stored.contains(job));
@@ -222,7 +242,8 @@ impl Journal {
         removals.chain(changed.map(|job| (job.id.clone(), json!(job).to_string().into()))).collect()
     }
 
-    /// Removes finished entries together with their steps, the oldest first. The newest entry stays however large it is.
+    /// Removes the finished entries that have expired or exceed [`FINISHED_BYTES_MAX`], together with their steps, the
+    /// oldest first. The newest entry is never removed for its size.
     fn drop_old_jobs(&mut self, now: Timestamp) {
         let mut entries: BTreeMap<&str, Vec<&Job>> = BTreeMap::new();
         for job in &self.jobs {
@@ -239,11 +260,14 @@ impl Journal {
                 dropped.push(job.entry_id().to_owned());
             }
         }
+
         self.jobs.retain(|job| !dropped.iter().any(|id| id == job.entry_id()));
     }
 }
 
-/// Two commands can each end a part of a third one's job. This adds to `stored` what `own` has ended since `known`.
+/// Merges two concurrent edits of one job, because two commands can each end a part of a third command's job. `known`
+/// is the job as this command read it, and `own` is this command's edit. The places, the backup and the open state that
+/// `own` has ended are ended in `stored` too.
 fn merge_endings(stored: &mut Job, known: &Job, own: &Job) {
     let had_ended = |key: &str| known.unfinished_places().all(|place| place.key != key);
     for ended in own.places.iter().filter(|place| place.is_finished && !had_ended(&place.key)) {
@@ -263,7 +287,8 @@ fn merge_endings(stored: &mut Job, known: &Job, own: &Job) {
     }
 }
 
-/// The error of a plan that another job has outdated. It has that job's command.
+/// The error that a command's plan is outdated, because another command has changed the same things meanwhile. The
+/// field has that other command's arguments.
 #[derive(Debug)]
 pub struct Outdated(Vec<String>);
 

@@ -1,16 +1,16 @@
-//! What backups, restores, undo, updates and the trash share: the means to bring back files and objects.
+//! The code that backups, restores, undo, updates and the trash share to restore files and objects.
 //!
 //! A command plans, opens an [`entry`] in the [`journal`], makes its changes, and closes the entry. The [`executor`]
-//! changes the files in places that exist, as a step of that entry, and keeps pods away through [`holds`]. The crate
-//! `backup` gives it files from a repository, and [`bring_back`] from a node's trash. An entry that stays open is
-//! continued by its command, taken back, or ended through [`abandon`].
+//! changes the files in places (volumes and host paths) that exist, as a step of that entry, and keeps pods away
+//! through [`holds`]. The crate `backup` gives the executor files from a repository, and [`bring_back`] gives it files
+//! from a node's trash. An entry that stays open is continued by its command, undone, or ended through [`abandon`].
 //!
-//! Files are in [`roots`]: volumes and host paths. A command reaches them through a [`connection`], and those of CSI and
-//! NFS volumes through [`mounts`]. That code blocks, and its errors are sentences for the user. [`rebind`] replaces
-//! PersistentVolumes, and [`lock`] keeps commands from harming each other.
+//! Files are in [`roots`]: volumes and host paths. A command reaches them through a [`connection`], and the files of
+//! CSI and NFS volumes through [`mounts`]. That code blocks, and its errors are sentences for the user. [`rebind`]
+//! replaces PersistentVolumes, and [`lock`] keeps commands from harming each other.
 //!
-//! Objects are read through [`typed`], which keeps them whole. [`recreate`] creates deleted ones again, and [`values`]
-//! gives Secrets and ConfigMaps earlier values. [`pull`] gets images onto nodes.
+//! Objects are read through [`typed`], which keeps all their fields. [`recreate`] creates deleted objects again, and
+//! [`values`] gives Secrets and ConfigMaps earlier values. [`pull`] gets images onto nodes.
 //!
 //! # Invariants
 //!
@@ -18,7 +18,7 @@
 //!   Secrets or other objects. A command with a single job needs no other entry. Only the snapshot of a whole cluster
 //!   comes earlier, because no API server runs yet.
 //! - The journal says that an entry has changed something before it does. Until then, the entry can be cancelled.
-//! - No node erases replaced files by itself, except those that 0.5.0 has set aside.
+//! - No node erases replaced files by itself, except the files that Isopod 0.5.0 has put among the deleted volumes.
 
 #![forbid(unsafe_code)]
 
@@ -59,7 +59,8 @@ pub mod wait;
 pub mod workloads;
 pub mod writes;
 
-/// Prints a line, which may hold names that pods or nodes have chosen.
+/// Formats and prints a line for the user. The line is made safe for a terminal first, because it may contain names
+/// that pods or nodes have chosen.
 #[macro_export]
 macro_rules! say {
     ($($argument:tt)*) => {

@@ -1,4 +1,4 @@
-//! What a kubelet says about its `local-path` directories.
+//! A kubelet's listing of its `local-path` directories and its trash.
 
 use application::jobs::Place;
 use client::path::segment;
@@ -6,12 +6,15 @@ use client::{ApiError, JsonApi};
 use serde::Deserialize;
 use volume_copy::aside::VOLUME_PREFIX;
 
+/// A kubelet's listing of its `local-path` directories and its trash.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct LocalVolumes {
+    /// The volume directories that are not in the trash.
     pub volumes: Vec<ListedDirectory>,
+    /// The directories of deleted volumes.
     pub trash: Vec<ListedDirectory>,
-    /// The replaced files that do not expire.
+    /// The files that restores have replaced, and that the node keeps without an expiry.
     pub replaced: Vec<ListedDirectory>,
 }
 
@@ -20,10 +23,12 @@ pub struct LocalVolumes {
 pub struct ListedDirectory {
     pub name: String,
     pub path: String,
-    /// Where it has got its files, if they are not its own.
+    /// The origin of the directory's files, if a restore or a move has put them there. `None` if they are its own.
     pub receipt: Option<String>,
-    /// Where replaced files are from, unless their name has the claim.
+    /// For replaced files of a host path, that path. Replaced files of a `local-path` volume have the claim in their
+    /// name instead.
     pub host_path: Option<String>,
+    /// For replaced files of a CSI or NFS volume, the name of that PersistentVolume.
     pub persistent_volume: Option<String>,
 }
 
@@ -32,18 +37,18 @@ impl LocalVolumes {
         api.get_as(&format!("/api/v1/nodes/{}/proxy/localVolumes", segment(node)?)).await
     }
 
-    /// The route of one directory.
+    /// The API path of one volume directory of a node.
     pub fn route(node: &str, directory: &str) -> Result<String, ApiError> {
         Ok(format!("/api/v1/nodes/{}/proxy/localVolumes/{}", segment(node)?, segment(directory)?))
     }
 
-    /// Takes a directory out of the trash.
+    /// Has a node take a deleted volume's directory out of its trash. Returns the restored directory.
     pub async fn restore(api: &JsonApi, node: &str, directory: &str) -> Result<ListedDirectory, ApiError> {
         api.request(http::Method::POST, &format!("{}/restore", LocalVolumes::route(node, directory)?), None)
             .await
     }
 
-    /// The names of the files that restores have replaced in a place, the oldest first.
+    /// The names of the files that restores have replaced in `place` (a volume or host path), the oldest first.
     pub fn replaced_in(&self, place: &Place) -> impl Iterator<Item = String> {
         let is_from_place = |files: &&ListedDirectory| match &place.claim {
             None => files.host_path.as_ref() == Some(&place.path),
@@ -56,13 +61,13 @@ impl LocalVolumes {
         self.replaced.iter().filter(is_from_place).map(|files| files.name.clone())
     }
 
-    /// The directory of this name, unless it is in the trash.
+    /// The volume directory with this name. `None` if the node lacks it, or has it only in the trash.
     pub fn find(&self, directory: &str) -> Option<&ListedDirectory> {
         self.volumes.iter().find(|listed| listed.name == directory)
     }
 }
 
-/// The end of a directory's name, such as `shop_db`.
+/// The claim's namespace and name at the end of a volume directory's name, such as `shop_db` in `pvc-1_shop_db`.
 fn claim_in(directory: &str) -> Option<&str> {
     Some(directory.split_once('_')?.1)
 }

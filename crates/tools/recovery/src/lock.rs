@@ -1,7 +1,8 @@
 //! Keeps backups, restores, updates, moves and deletions from harming each other.
 //!
-//! A command locks an [`Extent`] after the user's consent: its entry locks applications or namespaces, and the executor
-//! locks volumes and paths. Commands on different extents run side by side.
+//! A command locks an [`Extent`] (a set of applications, namespaces, volumes and paths) after the user's consent. Its
+//! journal entry locks the scopes, which are applications or namespaces, and the executor locks volumes and paths.
+//! Commands on different extents run side by side.
 //!
 //! A command that has the [`TransferLock`] never waits for a scope, because an update waits for that lock with its
 //! scopes locked.
@@ -26,22 +27,28 @@ use crate::records::is_forbidden;
 use crate::server::LocalServer;
 use crate::wait::Wait;
 
+/// The name of the Lease in `kube-system` that backs the [`TransferLock`].
 const TRANSFERS: &str = "isopod-backup-transfers";
 
-/// The locks of a command that runs on a server. Its clones share them.
+/// The locks that a command on a server holds against other backups, restores, updates and moves. Clones of this value
+/// share the locks, which are released when the last clone is dropped.
 #[derive(Clone)]
 pub struct Lock {
     api: Connection,
     state: Arc<State>,
-    /// Signs the record of a rebinding.
+    /// The key that signs the journal's record of a rebinding (a replacement of volumes, claims or pods). It is made
+    /// from the key of the cluster's CA, which only servers have.
     pub journal_key: hmac::Key,
 }
 
 struct State {
     /// The journal as it was before the command made its plan.
     planned_on: Mutex<Journal>,
+    /// True once the plan has been found to be up to date, just before the command's first change.
     has_begun: AtomicBool,
+    /// A lock for each extent that the command has locked through this value.
     shares: Mutex<Vec<Share>>,
+    /// The lock on the journal's record of a rebinding. `None` while this command has no rebinding in progress.
     rebinding: Mutex<Option<Share>>,
 }
 
@@ -51,14 +58,15 @@ impl Lock {
         Lock::take_extent(api, server, Extent::cluster())
     }
 
+    /// Locks `extent`, after waiting for the commands that have locked any part of it.
     pub fn take_extent(api: &Connection, server: LocalServer<'_>, extent: Extent) -> Result<Lock> {
         release_killed_predecessor(api, server, CHANGES, "lock")?;
         let share = Share::take(api, CHANGES, &[], extent)?;
-        Ok(Lock::reserve(api, server)?.with(share))
+        Ok(Lock::reserve(api, server)?.with_share(share))
     }
 
-    /// For a command that first plans and asks. This locks nothing, but notes the state of the journal, so that
-    /// [`Lock::refuse_outdated_plan`] can tell what has happened since.
+    /// Returns a `Lock` that locks nothing yet, for a command that first makes a plan and asks the user. It notes the
+    /// state of the journal, so that [`Lock::refuse_outdated_plan`] can tell whether other commands have run since.
     pub fn reserve(api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
         release_killed_predecessor(api, server, CHANGES, "lock")?;
         let secret =
@@ -72,7 +80,7 @@ impl Lock {
         })
     }
 
-    /// Takes the [`TransferLock`] and locks `extent`. It does not keep either while it waits for the other.
+    /// Takes the [`TransferLock`] and locks `extent`. It never holds one of the two while it waits for the other.
     pub fn take_with_transfers(
         api: &Connection,
         server: LocalServer<'_>,
@@ -82,7 +90,7 @@ impl Lock {
         loop {
             await_idle(api, extent)?;
             let transfers = TransferLock::take(api, server)?;
-            // Only now, so that the commands that it has waited for do not outdate its plan.
+            // The journal is read only now, so that the commands that this one has waited for do not outdate its plan.
             let lock = Lock::reserve(api, server)?;
             if lock.try_add(extent.clone())? {
                 return Ok((transfers, lock));
@@ -90,24 +98,25 @@ impl Lock {
         }
     }
 
-    fn with(self, share: Share) -> Lock {
+    fn with_share(self, share: Share) -> Lock {
         unpoisoned(&self.state.shares).push(share);
         self
     }
 
-    /// Also locks `extent`, unless a running command has a part of it. Returns whether it has.
+    /// Locks `extent` in addition, without waiting. Returns false if a running command has locked a part of `extent`.
     pub fn try_add(&self, extent: Extent) -> Result<bool> {
         let share = Share::try_take(&self.api, CHANGES, &[], extent, IfBusy::GiveUp)?;
         Ok(share.map(|share| unpoisoned(&self.state.shares).push(share)).is_ok())
     }
 
-    /// Whether the command has begun to carry out its plan.
+    /// Whether the command has begun to carry out its plan, that is, whether [`Lock::refuse_outdated_plan`] has passed.
     pub fn is_taken(&self) -> bool {
         self.state.has_begun.load(Ordering::Relaxed)
     }
 
-    /// Removes the holders that a backup's snapshot has brought back, such as that backup itself. A command that runs on
-    /// this machine keeps its locks, because it may be another attempt at the same restore.
+    /// Removes the stale lock holders that a restored cluster snapshot has in its Leases, such as the backup that made
+    /// the snapshot. A command that runs on this machine keeps its locks, because it may be another attempt at the same
+    /// restore.
     pub fn remove_restored(api: &Connection) -> Result<()> {
         for name in [CHANGES, TRANSFERS] {
             lease::remove(api, name, |holder| holder.is_alive() != Some(true)).wait()?;
@@ -115,14 +124,14 @@ impl Lock {
         Ok(())
     }
 
-    /// Fails if this command has lost one of the extents that it has locked here.
+    /// Renews the locks that this value holds, and fails if the command has lost one of them. It takes no new lock.
     pub fn check(&self) -> Result<()> {
         unpoisoned(&self.state.shares).iter().try_for_each(Share::verify)?;
         unpoisoned(&self.state.rebinding).iter().try_for_each(Share::verify)
     }
 
-    /// Fails if another command has changed a part of `job`'s extent since [`Lock::reserve`]. The caller has locked that
-    /// extent, and is about to make its first change.
+    /// Fails if another command has changed any of `job`'s applications, volumes or paths since [`Lock::reserve`]. The
+    /// caller has locked them, and is about to make its first change. After one success, later calls check nothing.
     pub fn refuse_outdated_plan(&self, job: &Job) -> Result<()> {
         if !self.is_taken() {
             let journal = Journal::load(&self.api)?;
@@ -132,19 +141,22 @@ impl Lock {
         Ok(())
     }
 
-    /// Notes the state of the journal anew, for a command that makes another plan.
+    /// Reads the journal again, so that [`Lock::refuse_outdated_plan`] counts only changes from now on. A command calls
+    /// this before it makes another plan.
     pub fn plan_again(&self) -> Result<()> {
         let journal = Journal::load(&self.api)?;
         *unpoisoned(&self.state.planned_on) = journal;
         Ok(())
     }
 
-    /// Whether this command has saved a rebinding, and not completed it.
+    /// Whether this command has locked the record of a rebinding (a replacement of volumes, claims or pods). It keeps
+    /// that lock from saving a rebinding until it has completed the rebinding.
     pub(crate) fn has_rebinding(&self) -> bool {
         unpoisoned(&self.state.rebinding).is_some()
     }
 
-    /// Locks the record of a rebinding until [`Lock::release_rebinding`]. Returns whether it has.
+    /// Locks the journal's record of a rebinding (a replacement of volumes, claims or pods) until
+    /// [`Lock::release_rebinding`]. Returns false if it has given up because another command has that lock.
     pub(crate) fn take_rebinding(&self, if_busy: IfBusy) -> Result<bool> {
         let share = Share::try_take(&self.api, CHANGES, &[], Extent::of_record(Record::Rebinding), if_busy)?;
         *unpoisoned(&self.state.rebinding) = share.ok();
@@ -155,13 +167,14 @@ impl Lock {
         unpoisoned(&self.state.rebinding).take();
     }
 
-    /// Releases the whole cluster in a way that shows later whether another command, of any release, has locked a part.
+    /// Releases a backup's lock on the whole cluster, so that other commands can run while the backup uploads. The
+    /// returned [`Loan`] can tell later whether another command, of any Isopod version, has taken a lock meanwhile.
     pub fn lend(self, api: &Connection) -> Result<Loan> {
         let (held, _) = lease::read(api, CHANGES).wait()?;
         self.check()?;
         drop(self);
 
-        // If the release has failed, the next command joins the holders without leaving a trace.
+        // If this command has failed to unlock the Lease, the next command joins its holders without leaving a trace.
         let is_released = is_unused_since(&held, &lease::read(api, CHANGES).wait()?.0);
         Ok(Loan::Offered(is_released.then(|| Box::new(held))))
     }
@@ -171,8 +184,9 @@ fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Version 0.6.0 holds a Lease in its server's name, and locks a file there. If the file is free, its command was
-/// killed, and nobody has to wait for the Lease to expire.
+/// Frees the Lease `name` if a killed command of Isopod 0.6.0 on this server still holds it. That version holds a Lease
+/// in its server's name, and also locks `file` on the server. If the file is not locked, the command was killed, and
+/// nobody has to wait for the Lease to expire.
 fn release_killed_predecessor(
     api: &Connection,
     server: LocalServer<'_>,
@@ -187,13 +201,14 @@ fn release_killed_predecessor(
     Ok(())
 }
 
-/// Waits until no other command has locked any part of `extent`, but locks nothing. A plan that is made in the middle of
-/// another command's changes would be refused as outdated.
+/// Waits until no other command has locked any part of `extent`, but locks nothing. A plan that is made in the middle
+/// of another command's changes would be refused as outdated.
 pub fn await_idle(api: &Connection, extent: &Extent) -> Result<()> {
     lease::await_turn(api, CHANGES, extent, None, IfBusy::Wait).map(drop)
 }
 
-/// Locks `extent` for a command that can run on any machine. `None` if the user lacks the right.
+/// Locks `extent` for a command that can run on any machine, after waiting for the commands that have locked a part of
+/// it. Warns and returns `None` if the user lacks the right to take the Lease.
 pub fn take_as_client(api: &Connection, command: &[String], extent: Extent) -> Result<Option<Share>> {
     static WARNING: Once = Once::new();
 
@@ -211,14 +226,16 @@ pub fn take_as_client(api: &Connection, command: &[String], extent: Extent) -> R
     }
 }
 
-/// Releases all locks of this process, which is about to exit. Other machines would else wait for them to expire.
+/// Releases all locks of this process, which is about to exit. Otherwise, commands on other machines would wait for the
+/// locks to expire.
 pub(crate) fn release_all(api: &Connection) {
     for name in [CHANGES, TRANSFERS] {
         let _ = lease::release(api, name, Holder::is_this_process).wait();
     }
 }
 
-/// Whether this process has locked a scope, as an open entry does.
+/// Whether this process has locked a scope (such as an application or a namespace), as it does while it has an open
+/// journal entry.
 pub(crate) fn has_scopes(api: &Connection) -> Result<bool> {
     match lease::read(api, CHANGES).wait() {
         Err(error) if error.code() == Some(403) => Ok(false),
@@ -226,15 +243,19 @@ pub(crate) fn has_scopes(api: &Connection) -> Result<bool> {
     }
 }
 
-/// What a backup has of the [`Lock`] while it uploads or prunes.
+/// The state of a backup's [`Lock`] while the backup uploads or prunes. The backup usually releases the lock for that
+/// time, so that a restore does not have to wait.
 pub enum Loan {
-    /// Has the Lease as it was before, unless another command may have taken it at once.
+    /// The backup has released the lock. The value is the Lease from before the release, to detect later use. It is
+    /// `None` if the Lease was not unused right after the release, so that another command may have taken it.
     Offered(Option<Box<Lease>>),
+    /// The backup has kept the lock.
     Refused(Box<Lock>),
 }
 
 impl Loan {
-    /// Fails with [`Overtaken`] if another command has had the lock, and so may have changed volumes.
+    /// Fails with [`Overtaken`] if another command has taken the lock since the backup released it, and so may have
+    /// changed volumes. If the backup has kept the lock, this fails only if the lock was lost.
     pub fn check_unused(&self, api: &Connection) -> Result<()> {
         let held = match self {
             Loan::Offered(held) => held.as_ref(),
@@ -246,20 +267,22 @@ impl Loan {
         Ok(())
     }
 
-    /// Locks the status of the backups. It does not wait for a restore that has begun meanwhile.
+    /// Ends the loan, and returns a lock that lets the backup write the status of the backups. If the cluster's lock
+    /// was released, only that status is locked again, so this does not wait for a restore that has begun meanwhile.
     pub fn end(self, api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
         match self {
-            Loan::Offered(_) => Ok(Lock::reserve(api, server)?.with(take_status(api)?)),
+            Loan::Offered(_) => Ok(Lock::reserve(api, server)?.with_share(take_status(api)?)),
             Loan::Refused(lock) => Ok(*lock),
         }
     }
 }
 
-/// Locks the status of the backups, for a command that reads it and writes it back.
+/// Locks the record with the status of the backups, for a command that reads the record and writes it back.
 pub fn take_status(api: &Connection) -> Result<Share> {
     Share::take(api, CHANGES, &[], Extent::of_record(Record::BackupStatus))
 }
 
+/// Whether the Lease is free `now`, and no command has taken it since it was in the state `held`.
 fn is_unused_since(held: &Lease, now: &Lease) -> bool {
     let transitions = |lease: &Lease| lease.spec.as_ref().and_then(|spec| spec.lease_transitions);
     application::holders::stored_in(now).is_empty()
@@ -267,7 +290,7 @@ fn is_unused_since(held: &Lease, now: &Lease) -> bool {
         && transitions(now) == transitions(held)
 }
 
-/// The error of [`Loan::check_unused`].
+/// The error that another command has taken the lock during a backup. [`Loan::check_unused`] returns it.
 #[derive(Debug)]
 pub struct Overtaken;
 
@@ -277,28 +300,31 @@ impl std::fmt::Display for Overtaken {
     }
 }
 
-/// Lets one backup, move or deletion of backups run at a time in a cluster. Restores do without it.
+/// The lock that lets only one backup, volume move or deletion of backups run at a time in a cluster. Restores do not
+/// take it.
 pub struct TransferLock(Share);
 
 impl TransferLock {
     pub fn take(api: &Connection, server: LocalServer<'_>) -> Result<TransferLock> {
         release_killed_predecessor(api, server, TRANSFERS, "transfers.lock")?;
 
-        // A backup of version 0.6.0 keeps this lock while it waits for the scopes of all other commands.
-        let if_busy = if has_scopes(api)? { IfBusy::WaitForThisRelease } else { IfBusy::Wait };
+        // A backup by Isopod 0.6.0 keeps this lock while it waits for the scopes of all other commands.
+        let if_busy = if has_scopes(api)? { IfBusy::WaitUnlessLegacy } else { IfBusy::Wait };
         match Share::try_take(api, TRANSFERS, &[], Extent::cluster(), if_busy)? {
             Ok(share) => Ok(TransferLock(share)),
             Err(holder) => bail!("{holder} is running. Repeat the command once that has ended"),
         }
     }
 
-    /// Whether a command seems to have it. One that was killed stays in the Lease, but does not renew it.
+    /// Whether a running command seems to hold the transfer lock. A killed command stays listed in the Lease, but does
+    /// not count, because it no longer renews its lock.
     pub fn is_in_use(api: &Connection) -> bool {
         let Ok((_, holders)) = lease::read(api, TRANSFERS).wait() else { return false };
         let is_recent = |holder: &Holder| holder.renewed > jiff::Timestamp::now() - SILENCE_MAX;
         holders.iter().any(|holder| holder.is_alive().unwrap_or_else(|| is_recent(holder)))
     }
 
+    /// Renews the transfer lock, and fails if this command has lost it.
     pub fn check(&self) -> Result<()> {
         self.0.verify()
     }

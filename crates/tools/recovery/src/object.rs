@@ -20,7 +20,7 @@ pub const SERVICE: (&str, &str) = ("", "Service");
 pub const STATEFUL_SET: (&str, &str) = ("apps", "StatefulSet");
 pub const VOLUME: (&str, &str) = ("", "PersistentVolume");
 
-/// Names an object, whatever its version and UID. It is displayed as `configmap/settings`.
+/// The identity of an object, independent of its API version and UID. It is displayed as `configmap/settings`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id {
     pub group: String,
@@ -45,7 +45,7 @@ impl fmt::Display for Id {
     }
 }
 
-/// Enough of an object of the core group to get it.
+/// Makes a stub of an object in the core API group, with just enough fields to fetch the real object.
 pub fn core(kind: &str, namespace: &str, name: &str) -> Value {
     serde_json::json!({"apiVersion": "v1", "kind": kind, "metadata": {"namespace": namespace, "name": name}})
 }
@@ -88,6 +88,7 @@ pub fn is_terminating(object: &Value) -> bool {
     !object["metadata"]["deletionTimestamp"].is_null()
 }
 
+/// Whether the object is a custom resource, that is, not of a built-in kind.
 pub fn is_custom(object: &Value) -> bool {
     let (group, kind) = kind(object);
     let version = object.text("apiVersion").rsplit('/').next().unwrap_or_default();

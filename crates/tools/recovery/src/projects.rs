@@ -1,4 +1,4 @@
-//! What backups know of Compose projects: their files, and the node to which all their pods are tied.
+//! Compose projects, as backups and moves see them: their files, and the node to which all their pods are tied.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,25 +20,27 @@ use crate::volumes::{Volume, equals, host_mounts};
 use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
 use crate::workloads::Workload;
 
-/// Whether a pod or its template is that of a Compose service.
+/// Whether a pod or a pod template belongs to a Compose service.
 pub fn is_service(pod: &Pod) -> bool {
     pod.label(GROUP_LABEL).is_some()
 }
 
-/// Says why a project's settings cannot be read. It leaves out the error's text, which can quote the annotation.
+/// The message for a Compose project's settings that cannot be parsed. It leaves out the error's text, which can quote
+/// the annotation.
 pub fn malformed_settings(error: &serde_json::Error) -> String {
     format!("the namespace's annotation {SETTINGS} is malformed at column {}", error.column())
 }
 
-/// Records on a node of this machine that a file belongs to the project in `namespace`, so that backups save it.
+/// Records in this machine's data directory that `file` belongs to the Compose project in `namespace`, so that backups
+/// save the file.
 pub fn declare_project_file(data_dir: &Path, namespace: &str, file: &str) -> Result<()> {
     let records = data_dir.join(host_paths::RECORDS);
     host_paths::declare(Path::new(file), namespace, &records)
         .with_context(|| format!("write to {}", records.display()))
 }
 
-/// The settings of the `stored` namespace, if `compose down --volumes` has taken them from the `live` one. Without them,
-/// backups would not save the bind mounts of the restored services.
+/// The Compose settings of the `stored` namespace, if `compose down --volumes` has removed them from the `live`
+/// namespace. Otherwise `None`. Without the settings, backups would not save the bind mounts of the restored services.
 pub fn forgotten_settings<'a>(stored: &'a Namespace, live: &Namespace) -> Option<&'a str> {
     let is_down = live.annotation(LAST_COMMAND).is_some_and(|command| command.starts_with("down "));
     let is_forgotten =
@@ -48,13 +50,14 @@ pub fn forgotten_settings<'a>(stored: &'a Namespace, live: &Namespace) -> Option
         .filter(|settings| is_forgotten && live.annotation(SETTINGS) != Some(*settings))
 }
 
+/// Writes a Compose project's settings to the annotation of its namespace.
 pub fn store_settings(api: &Connection, namespace: &str, settings: &str) -> Result<()> {
     let scope = api.get_object::<Namespace>(None, namespace).wait()?;
     api.patch_object(&scope, &json!({"metadata": {"annotations": {SETTINGS: settings}}})).wait()?;
     Ok(())
 }
 
-/// The services of all projects that run only once.
+/// The Jobs of all Compose projects, which stand for the services that run only once.
 pub fn jobs(api: &Connection) -> Result<Vec<Job>> {
     let mut jobs = api.list_all::<Job>().wait()?;
     jobs.retain(|job| {
@@ -67,13 +70,13 @@ pub fn jobs(api: &Connection) -> Result<Vec<Job>> {
     Ok(jobs)
 }
 
-/// Those that have not ended. Each would fail for good if its pod were merely stopped.
+/// The Jobs of Compose services that have an active pod. Each Job would fail for good if its pod were merely stopped.
 pub fn running_jobs(api: &Connection) -> Result<Vec<Job>> {
     let is_active = |job: &Job| job.status.as_ref().is_some_and(|status| status.active > Some(0));
     Ok(jobs(api)?.into_iter().filter(is_active).collect())
 }
 
-/// The node affinity that ties a pod to one node, as a project's pods have it.
+/// The node affinity that ties a pod to `node`, in the form that a Compose project's pods have.
 pub fn affinity_for(node: &str) -> NodeAffinity {
     let term =
         NodeSelectorTerm { match_fields: Some(vec![equals("metadata.name", node)]), match_expressions: None };
@@ -81,7 +84,8 @@ pub fn affinity_for(node: &str) -> NodeAffinity {
     NodeAffinity { required_during_scheduling_ignored_during_execution: required, ..NodeAffinity::default() }
 }
 
-/// The namespaces of the projects that follow the `moving` volumes to `target`. Fails if one would leave files behind.
+/// The namespaces of the Compose projects that must follow the `moving` volumes to the node `target`. Fails if a
+/// project would leave files behind: a host path, or another of the `bound` volumes.
 pub fn following(
     workloads: &[Workload],
     moving: &[Volume],
@@ -108,18 +112,21 @@ pub fn following(
                 mount.path
             );
         }
+
         for volume in bound.iter().filter(is_own) {
             ensure!(
                 volume.node() == target || moving.iter().any(|other| other.name() == volume.name()),
                 "the Compose project {project} also has {volume}. Name that claim too"
             );
         }
+
         projects.insert(project.to_owned());
     }
     Ok(projects)
 }
 
-/// Ties a project's services to another node. It can be repeated. Jobs cannot be changed, and stay as they are.
+/// Ties the services of the Compose project in `namespace` to another node. The call can be repeated safely. Jobs
+/// cannot be changed, and stay as they are.
 pub fn repin(api: &Connection, namespace: &str, node: &str) -> Result<()> {
     let scope = api.find_object::<Namespace>(None, namespace).wait()?.unwrap_or_default();
     let Some(settings) = scope.annotation(SETTINGS) else { return Ok(()) };
@@ -154,7 +161,7 @@ pub fn repin(api: &Connection, namespace: &str, node: &str) -> Result<()> {
         Ok(stale.is_empty())
     })?;
 
-    // The settings of a later release keep the keys that this one does not know.
+    // The settings are edited as plain JSON, so that keys which a later release has added are kept.
     let mut settings: serde_json::Map<String, Value> = serde_json::from_str(settings)?;
     if let Some(Value::String(former)) = settings.insert("node".into(), node.into())
         && api.node(&former)?.is_some()

@@ -1,7 +1,8 @@
 //! Gets images onto nodes, and keeps them there.
 //!
-//! A pod does that, so the kubelet uses the workload's own credentials. Its containers have a command that does not
-//! exist, and nothing of the images runs. As long as the pod is there, its node does not collect them as unused.
+//! A pod pulls the images, so that the kubelet uses the workload's own credentials. The pod's containers have a command
+//! that does not exist, so nothing in the images runs. As long as the pod exists, its node does not collect the images
+//! as unused.
 
 use std::time::Duration;
 
@@ -13,31 +14,35 @@ use tokio::time::{Instant, sleep};
 
 use crate::typed::Pod;
 
-/// Its value names the command that has created the pod.
+/// The label of a pod that pulls images. Its value is the ID of the command that has created the pod.
 const LABEL: &str = "isopod.io/update";
-/// containerd 1.6 never gives up on a download that has stalled.
+/// How long a pull may take in all. A limit is needed, because containerd 1.6 never gives up on a stalled download.
 const PULL_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
-/// For the scheduler and the kubelet to take the pod.
+/// How long the scheduler and the kubelet may take to accept the pod that pulls, and to report its containers.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// For how long a pull that fails is repeated. The kubelet does that after 10, 30 and 70 seconds.
+/// For how long after its first failure a pull is retried. The kubelet retries after 10, 30 and 70 seconds.
 const RETRIED_FOR: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// An image to pull.
 pub struct Image<'a> {
     pub name: &'a str,
-    /// An `imagePullPolicy`.
+    /// The `imagePullPolicy` with which the image is pulled.
     pub policy: &'a str,
-    /// Those of the container that will run it.
+    /// The resources of the container that will run the image. They are requested only if the pod is refused without
+    /// them, as under a quota.
     pub resources: Option<&'a ResourceRequirements>,
 }
 
-/// A pod that pulls images.
+/// The description of a pod that only pulls images onto a node.
 pub struct Puller<'a> {
     pub namespace: &'a str,
-    /// What [`release`] finds it by.
+    /// The label value by which [`release`] finds and deletes the pod.
     pub id: &'a str,
-    /// That of the workload's pods, whose credentials and choice of nodes it takes over.
+    /// The spec of the workload's pods. The pod that pulls takes its credentials and its choice of nodes from this
+    /// spec.
     pub spec: &'a PodSpec,
+    /// The node that gets the images. With `None`, the scheduler chooses.
     pub node: Option<&'a str>,
     pub images: &'a [Image<'a>],
 }
@@ -54,7 +59,8 @@ impl Puller<'_> {
         Pod::new(stored?)
     }
 
-    /// It meets the strictest Pod Security level.
+    /// Builds the manifest of the pod that pulls, with the images' resources if `has_resources` is true. The pod meets
+    /// the strictest Pod Security level.
     fn pod(&self, has_resources: bool) -> Value {
         let spec = self.spec;
         let containers = self.images.iter().enumerate().map(|(number, image)| {
@@ -98,7 +104,7 @@ pub async fn finish(api: &JsonApi, pod: &Pod) -> Result<()> {
     until_pod_has_pulled(Instant::now(), async || read(api, pod).await).await
 }
 
-/// As [`finish`], for a pod with one image. Returns its `imageID`.
+/// As [`finish`], for a pod with one image. Returns the `imageID` that the node reports for the image.
 pub async fn image_id(api: &JsonApi, pod: &Pod) -> Result<String> {
     finish(api, pod).await?;
 
@@ -117,7 +123,7 @@ async fn read(api: &JsonApi, pod: &Pod) -> Result<Pod> {
     api.refresh(pod).await?.context("the pod that pulls was deleted")
 }
 
-/// Deletes the pods that hold the images.
+/// Deletes the pods that a [`Puller`] with this `id` has created, so that nodes may collect the images again.
 pub async fn release(api: &JsonApi, namespace: &str, id: &str) -> Result<()> {
     let pods = Resource::of::<v1::Pod>().path(Some(namespace));
     let selector = client::path::query_value(&format!("{LABEL}={id}"));
@@ -127,30 +133,32 @@ pub async fn release(api: &JsonApi, namespace: &str, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// A pod shows its last failure throughout the next attempt, however long that downloads. So a failure counts only
-/// when it appears.
+/// Polls a pod through `read` until it has pulled all its images. A pod shows its last failure throughout the next
+/// attempt, however long that attempt downloads. So a failure counts only when it first appears.
 async fn until_pod_has_pulled(began: Instant, mut read: impl AsyncFnMut() -> Result<Pod>) -> Result<()> {
     let mut shown = Progress::UnderWay;
-    let look = async || {
+    let poll = async || {
         let previous = std::mem::replace(&mut shown, progress(&read().await?, began.elapsed())?);
         Ok(if shown == previous { Progress::UnderWay } else { shown.clone() })
     };
-    until_pulled(POLL_INTERVAL, look).await
+    until_pulled(POLL_INTERVAL, poll).await
 }
 
+/// The state of an image pull.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Progress {
     Pulled,
     UnderWay,
-    /// The latest attempt has failed with this message, and another follows.
+    /// The latest attempt to pull has failed with this message, and another attempt follows.
     Failing(String),
 }
 
-/// Looks again after each `pause`, and gives up when an attempt fails a minute or more after the first failure.
-pub async fn until_pulled(pause: Duration, mut look: impl AsyncFnMut() -> Result<Progress>) -> Result<()> {
+/// Calls `poll` after each `pause` until the images are pulled. Gives up when an attempt fails a minute or more after
+/// the first failure.
+pub async fn until_pulled(pause: Duration, mut poll: impl AsyncFnMut() -> Result<Progress>) -> Result<()> {
     let mut first_failure: Option<Instant> = None;
     loop {
-        match (look().await?, first_failure) {
+        match (poll().await?, first_failure) {
             (Progress::Pulled, _) => return Ok(()),
             (Progress::UnderWay, _) => {}
             (Progress::Failing(message), None) => {
@@ -163,7 +171,8 @@ pub async fn until_pulled(pause: Duration, mut look: impl AsyncFnMut() -> Result
     }
 }
 
-/// Fails if one of the pod's images will not arrive.
+/// Reads the progress of the pull from the pod's status. Fails if one of the images will not arrive, or if `waited`
+/// exceeds the time limit.
 fn progress(pod: &Pod, waited: Duration) -> Result<Progress> {
     let spec = pod.spec();
     let node = spec.node_name.as_deref().unwrap_or("any node");
@@ -235,13 +244,13 @@ mod tests {
     async fn a_pull_may_fail_for_a_minute_however_late_its_first_failure_is() {
         for (failing_seconds, succeeds) in [(0..1, true), (600..659, true), (0..62, false)] {
             let began = Instant::now();
-            let look = async || match began.elapsed().as_secs() {
+            let poll = async || match began.elapsed().as_secs() {
                 second if second < failing_seconds.start => Ok(Progress::UnderWay),
                 second if second < failing_seconds.end => Ok(Progress::Failing("refused".into())),
                 _ => Ok(Progress::Pulled),
             };
 
-            assert_eq!(until_pulled(POLL_INTERVAL, look).await.is_ok(), succeeds, "{failing_seconds:?}");
+            assert_eq!(until_pulled(POLL_INTERVAL, poll).await.is_ok(), succeeds, "{failing_seconds:?}");
         }
     }
 

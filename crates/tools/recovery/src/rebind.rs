@@ -1,7 +1,8 @@
 //! Points claims at directories on other nodes, or at new volumes.
 //!
-//! A PersistentVolume's path and node are immutable, so it is deleted and created again under its name; its claim stays.
-//! The [`Rebinding`] is saved in the journal first. Whoever takes the lock next completes it.
+//! A PersistentVolume's path and node are immutable, so the volume is deleted and created again under its name, while
+//! its claim stays. The [`Rebinding`] is saved in the journal first. If its command is interrupted, the next command
+//! that takes the lock completes the rebinding.
 
 mod claims;
 mod stored;
@@ -14,7 +15,7 @@ pub use claims::NewClaim;
 use pod_rules::placement;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use stored::Stored;
+use stored::StoredRebinding;
 pub use stored::{EARLIER_CONFIG_MAP, is_pending};
 
 use crate::connection::Connection;
@@ -25,32 +26,34 @@ use crate::typed::{Claim, Job, Node, PersistentVolume, Pod};
 use crate::volumes::Volume;
 use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
 
-/// The objects that must exist once some volumes, claims or pods have been replaced.
+/// A planned replacement of PersistentVolumes, claims or pods, given as the objects that must exist afterwards. It is
+/// saved in the journal, so that it can be completed after an interruption.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Rebinding {
-    /// The ID of the journal's entry that it is a step of.
+    /// The ID of the journal entry that this rebinding is a step of. `None` if it belongs to no entry.
     #[serde(skip)]
     pub part_of: Option<String>,
-    /// The volumes as they must be.
+    /// The PersistentVolumes as they must be after the rebinding.
     pub volumes: Vec<Volume>,
-    /// Volumes without a claim, for directories that are no longer needed. Their reclaim policy applies.
-    /// Each is the other copy of the entry at its position in `volumes`.
+    /// PersistentVolumes without a claim, for the directories that are no longer needed, so that their reclaim policy
+    /// applies. Each points to the other copy of the files of the volume at the same index in `volumes`.
     pub released: Vec<Volume>,
-    /// Pods that no controller would create again.
+    /// The stopped pods that the rebinding must create again, because they have no controller.
     pub pods: Vec<Pod>,
-    /// The namespaces of the Compose projects that run wherever their `volumes` are.
+    /// The namespaces of the Compose projects whose services must be tied to the node of their `volumes`.
     #[serde(default)]
     pub projects: Vec<String>,
     /// The Jobs of Compose services that were running. Each is replaced, because a Job can neither resume nor move.
     #[serde(default)]
     pub jobs: Vec<Job>,
-    /// The claims that give up their volumes.
+    /// The claims that are deleted and created again, so that they get new volumes.
     #[serde(default)]
     pub claims: Vec<NewClaim>,
 }
 
 impl Rebinding {
-    /// What no controller would create again after the deletion of these pods.
+    /// Makes the rebinding that recreates what no controller would after the deletion of `pods`: the pods without a
+    /// controller, and the running Jobs of Compose services.
     pub fn for_pods(api: &Connection, pods: &[Pod]) -> Result<Rebinding> {
         let bare = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
         let mut jobs = crate::projects::running_jobs(api)?;
@@ -63,12 +66,13 @@ impl Rebinding {
         stored::load(api, &lock.journal_key)?.iter().map(Rebinding::parse).collect()
     }
 
-    fn parse(stored: &Stored) -> Result<Rebinding> {
+    fn parse(stored: &StoredRebinding) -> Result<Rebinding> {
         let parsed = stored.text.as_deref().map(serde_json::from_str).transpose();
-        Ok(parsed.with_context(|| stored.failure())?.unwrap_or_default())
+        Ok(parsed.with_context(|| stored.error_context())?.unwrap_or_default())
     }
 
-    /// Writes it to the journal, in place of its earlier state.
+    /// Writes the rebinding to the journal, in place of its earlier state. The first call locks the rebinding's record,
+    /// and completes any rebinding that an interrupted command has left there.
     pub fn save(&self, api: &Connection, lock: &Lock) -> Result<()> {
         if !lock.has_rebinding() {
             lock.take_rebinding(IfBusy::Wait)?;
@@ -79,9 +83,10 @@ impl Rebinding {
         stored::save(api, &lock.journal_key, serde_json::to_string(self)?, self.part_of.as_deref())
     }
 
-    /// Never gives up a copy unless the other one is there: a restored snapshot can bring back the rebinding of a move that
-    /// has long been completed. `exists` is `None` if the node cannot tell.
-    fn adapt(&mut self, exists: impl Fn(&Volume) -> Option<bool>) {
+    /// Adapts the rebinding to the directories that really exist, so that it never gives up a copy of a volume unless
+    /// the other copy is there. A restored snapshot can contain the rebinding of a move that has long been completed.
+    /// `exists` returns `None` if the node cannot tell.
+    fn adapt_to_existing_copies(&mut self, exists: impl Fn(&Volume) -> Option<bool>) {
         for (kept, mut other) in self.volumes.iter_mut().zip(std::mem::take(&mut self.released)) {
             match (exists(kept), exists(&other)) {
                 (_, Some(false)) => {}
@@ -105,13 +110,14 @@ impl Rebinding {
     }
 }
 
+/// The pods that use the claim of one of `volumes`, and have not ended.
 pub fn users(api: &Connection, volumes: &[Volume]) -> Result<Vec<Pod>> {
     let mut pods = api.list_all::<Pod>().wait()?;
     pods.retain(|pod| volumes.iter().any(|volume| volume.is_used_by(pod)));
     Ok(pods)
 }
 
-/// Stops the pods on the volumes of a saved rebinding, until [`complete`].
+/// Stops the pods that use the volumes of a saved rebinding, and keeps new pods off the volumes until [`complete`].
 ///
 /// Their controllers' new pods wait for the claims, so no workload has to be scaled down.
 pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, rebinding: &mut Rebinding) -> Result<()> {
@@ -131,8 +137,8 @@ pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, rebinding: &mut R
     stop_all(api, check, &pods)
 }
 
-/// Makes the cluster match the saved rebinding, if there is one, and removes that from the journal. The rebinding of
-/// another running command stays.
+/// Carries out the saved rebinding (a replacement of volumes, claims or pods), if there is one, and removes it from the
+/// journal. The rebinding of another running command is left alone.
 pub fn complete(api: &Connection, lock: &Lock) -> Result<()> {
     if lock.has_rebinding() || is_pending(api)? && lock.take_rebinding(IfBusy::GiveUp)? {
         complete_locked(api, lock)?;
@@ -144,18 +150,19 @@ pub fn complete(api: &Connection, lock: &Lock) -> Result<()> {
 fn complete_locked(api: &Connection, lock: &Lock) -> Result<()> {
     for stored in stored::load(api, &lock.journal_key)? {
         let mut rebinding = Rebinding::parse(&stored)?;
-        rebinding.adapt(|volume| {
+        rebinding.adapt_to_existing_copies(|volume| {
             volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
         });
 
         lock.check()?;
-        apply(api, rebinding).with_context(|| stored.failure())?;
+        apply(api, rebinding).with_context(|| stored.error_context())?;
         stored.remove(api)?;
     }
     Ok(())
 }
 
-/// Makes the cluster match a rebinding, which need not have been saved.
+/// Carries out a rebinding: replaces its claims and PersistentVolumes, and creates its Jobs and pods again. The
+/// rebinding need not have been saved.
 pub fn apply(api: &Connection, rebinding: Rebinding) -> Result<()> {
     claims::replace(api, &rebinding.claims, &rebinding.pods)?;
 
@@ -194,11 +201,11 @@ pub fn apply(api: &Connection, rebinding: Rebinding) -> Result<()> {
         );
     }
     // Where no volume has moved, a pod returns to the node that has its host paths.
-    let place = |pod| if rebinding.volumes.is_empty() { pod } else { unassigned(pod) };
-    recreate(api, rebinding.pods.into_iter().map(place)).map(drop)
+    let with_placement = |pod| if rebinding.volumes.is_empty() { pod } else { unassigned(pod) };
+    recreate(api, rebinding.pods.into_iter().map(with_placement)).map(drop)
 }
 
-/// Creates those of the stored objects that do not exist. Returns how many it has created.
+/// Creates each of the `stored` objects that does not exist. Returns how many objects it has created.
 pub fn recreate(api: &Connection, stored: impl IntoIterator<Item = impl Into<Value>>) -> Result<usize> {
     let selection = crate::recreate::select(stored.into_iter().map(Into::into).collect());
     let report = crate::recreate::create(api, &selection.objects).wait();
@@ -214,7 +221,7 @@ pub fn recreate(api: &Connection, stored: impl IntoIterator<Item = impl Into<Val
     Ok(report.created.len())
 }
 
-/// Waits until this very Job and its pods are gone.
+/// Deletes exactly this Job, by its UID, and waits until the Job and its pods are gone.
 fn delete_job(api: &Connection, job: &Job) -> Result<()> {
     api.delete_object(job, json!({"propagationPolicy": "Foreground"})).wait()?;
 
@@ -225,11 +232,12 @@ fn delete_job(api: &Connection, job: &Job) -> Result<()> {
     })
 }
 
+/// Creates the PersistentVolume. An existing volume of that name is replaced, unless it has the same node and path.
 fn install(api: &Connection, volume: &Volume) -> Result<()> {
     let live = api.find_object::<PersistentVolume>(None, volume.name()).wait()?;
     let live = live.filter(|live| !live.is_terminating()).map(Volume);
     if live.is_some_and(|live| (live.node(), live.path()) == (volume.node(), volume.path())) {
-        // An interrupted `withdraw` may have removed them.
+        // An interrupted `withdraw` may have removed the finalizers.
         return patch_volume(
             api,
             volume.name(),
@@ -243,12 +251,12 @@ fn install(api: &Connection, volume: &Volume) -> Result<()> {
     Ok(())
 }
 
-/// Sends a merge patch to a PersistentVolume. Returns whether that exists.
+/// Sends a merge patch to a PersistentVolume. Returns false if the volume does not exist.
 pub fn patch_volume(api: &Connection, name: &str, patch: Value) -> Result<bool> {
     Ok(api.patch_named::<PersistentVolume>(None, name, &patch).wait()?)
 }
 
-/// As [`patch_volume`], for a claim.
+/// Sends a merge patch to a claim. Returns false if the claim does not exist.
 pub fn patch_claim(api: &Connection, (namespace, name): (&str, &str), patch: Value) -> Result<bool> {
     Ok(api.patch_named::<Claim>(Some(namespace), name, &patch).wait()?)
 }
@@ -257,8 +265,8 @@ pub fn find_claim(api: &Connection, (namespace, name): (&str, &str)) -> Result<O
     Ok(api.find_object(Some(namespace), name).wait()?)
 }
 
-/// Deletes a PersistentVolume but not its directory, which the provisioner deletes only under its finalizer. No pod can
-/// start on the claim then.
+/// Deletes a PersistentVolume, but not its directory: the finalizers are removed first, and the provisioner deletes a
+/// directory only under its finalizer. No pod can start on the volume's claim afterwards.
 pub fn withdraw(api: &Connection, volume: &Volume) -> Result<()> {
     // A controller adds its own finalizer again until the deletion has begun.
     wait_until(&format!("the PersistentVolume {} is gone", volume.name()), CONTROLLER_TIMEOUT, || {
@@ -286,13 +294,14 @@ fn await_binding(api: &Connection, volume: &Volume) -> Result<()> {
     })
 }
 
-/// The pod without its node, so that the scheduler puts it where its volumes are.
+/// Returns the pod without its `nodeName`, so that the scheduler puts it where its volumes are.
 pub fn unassigned(mut pod: Pod) -> Pod {
     pod.edit(|pod| pod.spec.get_or_insert_default().node_name = None);
     pod
 }
 
-/// Why the pod's own rules keep it off a node.
+/// A sentence that says why the pod's node selector, affinity or tolerations keep it off `node`. `None` if the pod may
+/// run there.
 pub fn obstacle(pod: &Pod, node: &Node) -> Option<String> {
     let tolerations = pod.spec().tolerations.as_deref().unwrap_or_default();
 
@@ -331,7 +340,8 @@ mod tests {
                 released: vec![volume("new")],
                 ..Rebinding::default()
             };
-            rebinding.adapt(|volume| if volume.path() == "old" { has_old } else { Some(true) });
+            rebinding
+                .adapt_to_existing_copies(|volume| if volume.path() == "old" { has_old } else { Some(true) });
             let released = rebinding.released.first().map(|other| other.reclaim_policy());
             assert_eq!((rebinding.volumes[0].path(), released), (kept, policy));
         }

@@ -7,12 +7,15 @@ use serde_json::{Value, json};
 
 use crate::wait::Wait;
 
+/// The namespace of these ConfigMaps, in the form that the client's methods take.
 pub const SYSTEM: Option<&str> = Some("kube-system");
 
+/// Reads the ConfigMap `name` in `kube-system`. `None` if it does not exist.
 pub fn load(api: &JsonApi, name: &str) -> Result<Option<ConfigMap>> {
     api.find_object(SYSTEM, name).wait().with_context(|| format!("read the ConfigMap kube-system/{name}"))
 }
 
+/// The value under `key` in a ConfigMap's data.
 pub fn entry<'a>(record: &'a ConfigMap, key: &str) -> Option<&'a str> {
     record.data.as_ref()?.get(key).map(String::as_str)
 }
@@ -22,7 +25,8 @@ pub(crate) fn is_forbidden(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ApiError>().and_then(ApiError::code) == Some(403)
 }
 
-/// As [`store`], on top of the ConfigMap that was `read`. Returns false if another command has written it since.
+/// As [`store`], but only if the ConfigMap is still as it was `read`, where `None` means that it did not exist. Returns
+/// false if another command has written the ConfigMap since.
 pub(crate) fn store_if_unchanged(
     api: &JsonApi,
     name: &str,
@@ -46,7 +50,8 @@ pub(crate) fn store_if_unchanged(
     }
 }
 
-/// Sets the keys in `data`, removes those that are null there, and creates the ConfigMap if need be.
+/// Patches the ConfigMap `name` in `kube-system`, and returns the result. It sets the keys in `data`, removes the keys
+/// that are null there, and creates the ConfigMap if need be.
 pub fn store(api: &JsonApi, name: &str, data: Value) -> Result<ConfigMap> {
     let collection = client::Resource::of::<ConfigMap>().path(SYSTEM);
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});

@@ -8,7 +8,8 @@ use serde_json::Value;
 use crate::object::{Id, controller, is_custom, kind, namespace};
 use crate::recreate::select::is_finished_job;
 
-/// The places where a workload may describe the pods that it will run.
+/// The fields in which a workload may have the spec of the pods that it will run. Fields that it lacks are null. The
+/// list is empty for a Deployment's ReplicaSet and for a finished Job.
 pub fn pod_specs(workload: &Value) -> Vec<&Value> {
     // An old revision runs no pods.
     if controller(workload).map(kind) == Some(("apps", "Deployment")) || is_finished_job(workload) {
@@ -24,19 +25,21 @@ pub fn pod_specs(workload: &Value) -> Vec<&Value> {
 /// One use of a ConfigMap, a Secret or a service account.
 pub struct Reference<'a> {
     pub id: Id,
-    /// Empty unless a variable takes a single key.
+    /// The key that an environment variable takes from the object. Empty if the use is not of a single key.
     pub key: &'a str,
     pub is_optional: bool,
-    /// Whether a running container misses changes, as with variables and `subPath` mounts.
+    /// True if a running container does not see changes to the object, as with environment variables and `subPath`
+    /// mounts.
     pub is_read_once: bool,
 }
 
-/// The objects without which the pods cannot start.
+/// The ConfigMaps, Secrets and service accounts without which a workload's pods cannot start.
 pub fn required(workload: &Value) -> BTreeSet<Id> {
     references(workload).into_iter().filter(|used| !used.is_optional).map(|used| used.id).collect()
 }
 
-/// Leaves out pull Secrets, and what a controller puts into each namespace.
+/// Lists each use of a ConfigMap, Secret or service account by a workload's pods. It leaves out image pull Secrets, and
+/// the objects that a controller puts into each namespace.
 pub fn references<'a>(workload: &'a Value) -> Vec<Reference<'a>> {
     let mut references = Vec::new();
     if is_custom(workload) {

@@ -1,4 +1,4 @@
-//! Makes the pods follow their workloads.
+//! Deletes the pods and objects that a workload's controller would not replace in time after a change or an undo.
 
 use std::time::{Duration, Instant};
 
@@ -17,16 +17,16 @@ use crate::recreate::outcome::spared_pods;
 use crate::typed::Pod;
 use crate::writes::REVERT_MANAGER;
 
-/// For a controller to notice a change.
+/// How long to wait for a controller to notice a change to its workload.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a deletion may take beyond its pods' grace period.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the pods of a version that is taken back may take to end.
+/// How long the pods of a replaced version may take to end during an undo.
 const VERSION_END_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Deletes the unready pods that a StatefulSet has of another revision than its template's. Its controller would wait
-/// for them to become ready before it replaces them. Other kinds of workloads need nothing.
+/// Deletes a StatefulSet's unready pods that are of another revision than its template. The controller would wait for
+/// those pods to become ready before it replaces them. Does nothing for other kinds of workloads.
 pub async fn replace_stuck_pods(api: &JsonApi, workload: &Id) -> Result<(), ApiError> {
     if (workload.group.as_str(), workload.kind.as_str()) != STATEFUL_SET {
         return Ok(());
@@ -47,10 +47,11 @@ pub async fn replace_stuck_pods(api: &JsonApi, workload: &Id) -> Result<(), ApiE
     };
 
     let pods = match api.list_in::<Pod>(&workload.namespace).await {
-        // The right to change a workload does not include that to see its pods.
+        // The right to change a workload does not include the right to list its pods.
         Err(ApiError::Refused { code: 403, .. }) => Vec::new(),
         pods => pods?,
     };
+
     for pod in pods.iter().filter(|pod| is_stuck(pod, &set)) {
         tracing::debug!(pod = pod.name(), "deleting an unready pod of another revision");
         api.delete_object(pod, Value::Null).await?;
@@ -67,10 +68,11 @@ fn is_stuck(pod: &Pod, set: &StatefulSet) -> bool {
         && !pod.is_ready()
 }
 
-/// Ends the pods of a version that is taken back. `is_outgoing` gets one of the `workloads`, and the spec of its pod.
+/// Ends the pods of a version whose deployment is being undone. `is_outgoing` gets one of the `workloads` and the spec
+/// of one of its pods, and returns true if the pod is of that version.
 ///
-/// Returns once those pods are gone, and nothing is left that would create others. A rollout alone would keep them
-/// until the old version's pods are ready, which wait for their data.
+/// Returns once those pods are gone, and nothing is left that would create more of them. A rollout alone would keep
+/// them until the old version's pods are ready, and the old version's pods wait for their data.
 pub async fn end_pods(
     api: &JsonApi,
     workloads: &[ObjectRef],
@@ -87,6 +89,7 @@ pub async fn end_pods(
     Ok(())
 }
 
+/// Makes one pass of [`end_pods`] over the ReplicaSets, Jobs and pods. Returns true if nothing was left to end.
 async fn try_ending(
     api: &JsonApi,
     workloads: &[ObjectRef],
@@ -137,7 +140,7 @@ async fn try_ending(
 
     for pod in api.list_in::<Pod>(namespace).await?.iter().filter(|pod| !pod.has_ended()) {
         if workload_of(&owners, &pod.metadata).is_some_and(|workload| is_outgoing(workload, pod.spec())) {
-            // Without a grace period, the object would go before its containers.
+            // Without a grace period, the pod's object would be removed before its containers have ended.
             let grace = pod.spec().termination_grace_period_seconds.unwrap_or(30).max(1);
             api.delete_object(pod, json!({"gracePeriodSeconds": grace})).await?;
             is_done = false;
@@ -146,7 +149,8 @@ async fn try_ending(
     Ok(is_done)
 }
 
-/// Whether the controllers of the workloads have seen their present templates. Those of Jobs do not say.
+/// Whether the controllers of the workloads have observed their present generations. Jobs and CronJobs are skipped,
+/// because their status does not tell.
 async fn have_controllers_followed(api: &JsonApi, workloads: &[ObjectRef]) -> Result<bool, ApiError> {
     for ObjectRef { kind, namespace, name } in
         workloads.iter().filter(|workload| !workload.kind.ends_with("Job"))
@@ -163,7 +167,7 @@ async fn have_controllers_followed(api: &JsonApi, workloads: &[ObjectRef]) -> Re
     Ok(true)
 }
 
-/// Deletes these very objects, and waits until they and their pods are gone.
+/// Deletes exactly these objects, by their UIDs, and waits until they and their pods are gone.
 pub async fn remove(api: &JsonApi, objects: &[&Value]) -> Result<(), Failure> {
     for object in objects {
         let policy = if object.has("spec.template") { "Foreground" } else { "Background" };

@@ -11,7 +11,8 @@ use volume_copy::{Place, host_paths};
 use crate::server::LocalServer;
 use crate::volumes::{Volume, short_hash};
 
-/// On a PersistentVolume: the directory of its StorageClass, if that has one of its own.
+/// The annotation of a PersistentVolume that has the base directory of its StorageClass on the nodes. It is set only if
+/// the class has a directory of its own.
 pub const NODE_PATH: &str = "isopod.io/node-path";
 
 /// A directory or a single file of a node's machine.
@@ -22,7 +23,7 @@ pub struct HostPath {
 }
 
 impl HostPath {
-    /// Stands for it in tags and file names. No PersistentVolume has such a name.
+    /// A key that identifies the host path in tags and file names. No PersistentVolume can have such a name.
     pub fn key(&self) -> String {
         let last = Path::new(&self.path).file_name().unwrap_or_default().to_string_lossy();
         let last = last.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.', "-");
@@ -36,6 +37,7 @@ impl fmt::Display for HostPath {
     }
 }
 
+/// A volume or host path, which a backup saves as a file tree of its own.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Root {
     Volume(Volume),
@@ -64,12 +66,14 @@ impl Root {
         }
     }
 
-    /// Its volume, if that has no path of its own and must be mounted.
+    /// The root's volume, if that is a CSI or NFS volume, which has no path of its own and must be mounted. Otherwise
+    /// `None`.
     pub fn mounted(&self) -> Option<&Volume> {
         self.volume().filter(|volume| volume.needs_mount())
     }
 
-    /// Stands for it in the inventory.
+    /// The key that identifies the root in a backup's inventory and in the journal: the PersistentVolume's name, or the
+    /// [`HostPath::key`].
     pub fn key(&self) -> String {
         match self {
             Root::Volume(volume) => volume.name().to_owned(),
@@ -77,11 +81,12 @@ impl Root {
         }
     }
 
-    /// The node and the path, also of a volume.
+    /// The node and the path at which the root's files are, whether the root is a volume or a host path.
     pub fn location(&self) -> HostPath {
         HostPath { node: self.node().to_owned(), path: self.path().to_owned() }
     }
 
+    /// The root in the form in which requests to its node name it.
     pub fn place(&self) -> Place {
         match self {
             Root::Volume(volume) if volume.needs_mount() => Place::Mounted(volume.name().into()),
@@ -90,6 +95,7 @@ impl Root {
         }
     }
 
+    /// The root as a place, the form in which a job of the journal records it.
     pub fn in_journal(&self) -> jobs::Place {
         jobs::Place {
             key: self.key(),
@@ -104,7 +110,7 @@ impl Root {
         }
     }
 
-    /// The name of its top directory in the repository.
+    /// The name of the root's top directory in the backup repository.
     pub fn stored_name(&self) -> String {
         match self {
             Root::Volume(volume) => volume.file().trim_end_matches(".tar").to_owned(),
@@ -112,7 +118,8 @@ impl Root {
         }
     }
 
-    /// Lets this server's own kubelet serve a host path that no pod mounts. Whoever can do this can read the path anyway.
+    /// If the root is a host path on this server, allows the server's kubelet to serve that path although no pod mounts
+    /// it. Whoever can write this permission can read the path anyway.
     pub fn admit_if_local(&self, server: LocalServer<'_>) -> Result<()> {
         if matches!(self, Root::Host(host) if host.node == server.node_name) {
             host_paths::allow(Path::new(self.path()), &server.data_dir.join(host_paths::RECORDS))
@@ -131,7 +138,8 @@ impl fmt::Display for Root {
     }
 }
 
-/// How to ask a node for a new directory of this volume, so that it lies where the volume's StorageClass says.
+/// The name under which to ask a node for the volume's new `directory`. It is prefixed with the base directory of the
+/// volume's StorageClass, if the class has one, so that the node creates the directory there.
 pub fn name_on_node(volume: &Volume, directory: &str) -> String {
     let class_directory = volume.annotation(NODE_PATH).unwrap_or_default();
     Path::new(class_directory).join(directory).to_string_lossy().into_owned()

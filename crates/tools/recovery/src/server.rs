@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use data_dir::BACKUP_STATE;
 
+/// The Isopod server on whose machine this command runs.
 #[derive(Clone, Copy)]
 pub struct LocalServer<'a> {
     pub data_dir: &'a Path,
@@ -13,7 +14,7 @@ pub struct LocalServer<'a> {
 }
 
 impl LocalServer<'_> {
-    /// Creates [`BACKUP_STATE`] if it is missing.
+    /// Returns the server's directory for the state of backups, [`BACKUP_STATE`], and creates it if it is missing.
     pub fn state_dir(self) -> Result<PathBuf> {
         let directory = self.data_dir.join(BACKUP_STATE);
         std::fs::create_dir_all(self.data_dir)

@@ -4,7 +4,8 @@ use std::path::Path;
 
 pub use application::is_machine_interface as is_interface;
 
-/// The operating system, and the state of container engines.
+/// The directories that belong to the machine with everything in them: the operating system, and the state of container
+/// engines.
 const SYSTEM_TREES: [&str; 12] = [
     "/bin",
     "/boot",
@@ -19,17 +20,19 @@ const SYSTEM_TREES: [&str; 12] = [
     "/var/lib/isopod",
     "/var/lib/rancher",
 ];
-/// Applications may have directories within these.
+/// The directories that belong to the machine themselves, although applications may have directories within them.
 const SYSTEM_DIRECTORIES: [&str; 6] = ["/", "/root", "/tmp", "/var", "/var/lib", "/var/tmp"];
 
-/// Whether a backup or restore touches the path only if it is named exactly.
+/// Whether the path belongs to the machine rather than to an application. A backup or restore touches such a path only
+/// if the user names it exactly.
 pub fn is_system(path: &str) -> bool {
     is_interface(path)
         || SYSTEM_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
         || SYSTEM_DIRECTORIES.iter().any(|directory| Path::new(path) == Path::new(directory))
 }
 
-/// Whether files there can let someone log in or run commands as a user of the machine, as `~/.ssh` and crontabs do.
+/// Whether files at `path` can let someone log in or run commands as a user of the machine, as `~/.ssh` and crontabs
+/// do.
 pub fn controls_accounts(path: &str) -> bool {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     match parts[..] {
@@ -42,7 +45,8 @@ pub fn controls_accounts(path: &str) -> bool {
     }
 }
 
-/// Whether a user who has named `chosen` has asked for `path`.
+/// Whether a user who has named `chosen` has asked for `path`: it is the same path, or lies within `chosen` and is no
+/// system path.
 pub fn is_chosen_by(path: &str, chosen: &Path) -> bool {
     Path::new(path) == chosen
         || chosen.is_absolute() && Path::new(path).starts_with(chosen) && !is_system(path)

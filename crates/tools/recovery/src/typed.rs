@@ -1,7 +1,8 @@
-//! Objects of known kinds, which are read through their types and stay whole.
+//! Typed views of objects that lose none of the objects' fields.
 //!
-//! A type drops the fields that it does not know, such as those of a later Kubernetes. What is stored and created again
-//! must keep them, so a [`Whole`] has the JSON too, and sends and stores only that.
+//! A Rust type drops the fields that it does not know, such as the fields of a later Kubernetes. An object that is
+//! stored and created again must keep them. So a [`Whole`] also has the object's JSON, and sends and stores only the
+//! JSON.
 
 use std::ops::Deref;
 use std::sync::LazyLock;
@@ -23,14 +24,16 @@ pub type Pod = Whole<v1::Pod>;
 
 /// The provisioner of volumes that are directories of a node.
 pub const LOCAL_PATH: &str = "rancher.io/local-path";
-/// On a PersistentVolume: its provisioner.
+/// The annotation of a PersistentVolume that names its provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// On a `local-path` volume: its node.
+/// The annotation of a `local-path` PersistentVolume that names its node.
 pub const VOLUME_NODE: &str = "local.path.provisioner/selected-node";
-/// Only under this finalizer does the provisioner delete a volume's directory.
+/// The provisioner's finalizer on a PersistentVolume. The provisioner deletes a volume's directory only while the
+/// volume has this finalizer.
 pub const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
-/// An object with all its fields. It dereferences to its typed view.
+/// An object of the type `K` together with its complete JSON, so that fields which `K` does not know are not lost. It
+/// dereferences to `K`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Whole<K> {
     typed: Box<K>,
@@ -50,12 +53,12 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
         Ok(Whole { typed: Box::new(client::view(&json)?), json })
     }
 
-    /// `None` if the object is of another kind.
+    /// Decodes `object` as a `K`. `None` if the object is of another kind.
     pub fn of(object: &Value) -> Result<Option<Whole<K>>, ApiError> {
         (crate::object::kind(object) == (K::GROUP, K::KIND)).then(|| Whole::new(object.clone())).transpose()
     }
 
-    /// The objects of this kind.
+    /// Decodes the `objects` that are of the kind `K`, and skips the others.
     pub fn among(objects: &[Value]) -> Result<Vec<Whole<K>>, ApiError> {
         objects.iter().filter_map(|object| Whole::of(object).transpose()).collect()
     }
@@ -68,7 +71,7 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
     pub fn edit(&mut self, change: impl FnOnce(&mut K)) {
         let before = json!(self.typed);
         change(&mut self.typed);
-        carry_over(&before, &json!(self.typed), &mut self.json);
+        apply_differences(&before, &json!(self.typed), &mut self.json);
     }
 
     pub fn name(&self) -> &str {
@@ -79,7 +82,7 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
         self.typed.metadata().namespace.as_deref().unwrap_or_default()
     }
 
-    /// Its namespace and name.
+    /// The object's namespace and name.
     pub fn key(&self) -> (&str, &str) {
         (self.namespace(), self.name())
     }
@@ -96,7 +99,7 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
         annotation(self.typed.metadata(), key)
     }
 
-    /// Sets an annotation, or removes it.
+    /// Sets the annotation `key`, or removes it if `value` is `None`.
     pub fn annotate(&mut self, key: &str, value: Option<&str>) {
         self.edit(|object| {
             let annotations = object.metadata_mut().annotations.get_or_insert_default();
@@ -111,7 +114,7 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
         self.typed.metadata().owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
     }
 
-    /// Whether its controller is of this kind.
+    /// Whether the object's controller, among its owner references, is of this kind.
     pub fn is_controlled_by(&self, kind: &str) -> bool {
         self.controller().is_some_and(|owner| owner.kind == kind)
     }
@@ -121,15 +124,15 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
     }
 }
 
-/// Makes in `whole` the changes that lead from `before` to `after`.
-fn carry_over(before: &Value, after: &Value, whole: &mut Value) {
+/// Applies to `whole` the differences between `before` and `after`. Fields that only `whole` has are kept.
+fn apply_differences(before: &Value, after: &Value, whole: &mut Value) {
     match (before, after, whole) {
         _ if before == after => {}
         (Value::Object(before), Value::Object(after), Value::Object(whole)) => {
             whole.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
             for (key, value) in after.iter().filter(|(key, value)| before.get(*key) != Some(*value)) {
                 let field = whole.entry(key.as_str()).or_insert(Value::Null);
-                carry_over(before.get(key).unwrap_or(&Value::Null), value, field);
+                apply_differences(before.get(key).unwrap_or(&Value::Null), value, field);
             }
         }
         (_, _, whole) => *whole = after.clone(),
@@ -196,7 +199,7 @@ impl Pod {
         self.node() == Some(node)
     }
 
-    /// With the init containers.
+    /// The pod's containers, including its init containers.
     pub fn containers(&self) -> impl Iterator<Item = &Container> {
         self.spec().containers.iter().chain(self.spec().init_containers.iter().flatten())
     }
@@ -205,7 +208,7 @@ impl Pod {
         self.spec().volumes.as_deref().unwrap_or_default()
     }
 
-    /// Those of init containers too.
+    /// The statuses of the pod's containers, including its init containers.
     pub fn statuses(&self) -> impl Iterator<Item = &ContainerStatus> {
         let lists = self
             .status
@@ -223,7 +226,7 @@ impl Pod {
         self.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
     }
 
-    /// Whether a container has been started, and so has its volumes.
+    /// Whether the pod is in the phase `Running` or has a running container, and so has mounted its volumes.
     pub fn is_running(&self) -> bool {
         self.phase() == "Running" || self.running_containers().next().is_some()
     }
@@ -237,13 +240,14 @@ impl Pod {
         conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
     }
 
-    /// Whether its node has written it, for a static pod.
+    /// Whether this is a mirror pod, which a kubelet creates for a static pod.
     pub fn is_mirror(&self) -> bool {
         self.annotation("kubernetes.io/config.mirror").is_some()
     }
 
-    /// Whether the pod serves its machine, and is made to start on new ones, so that its host paths hold no application's
-    /// files. That is a DaemonSet's pod, or one that an operator gives the machine's whole file system, as Longhorn does.
+    /// Whether the pod is a node agent: it serves its machine and is made to start on new machines, so its host paths
+    /// have no application's files. That is a DaemonSet's pod, or a pod that an operator gives the machine's whole file
+    /// system, as Longhorn does.
     pub fn is_node_agent(&self) -> bool {
         let Some(owner) = self.controller() else { return false };
 
@@ -255,18 +259,18 @@ impl Pod {
 }
 
 impl Claim {
-    /// Empty until it has a volume, or waits for a certain one.
+    /// The claim's `spec.volumeName`. Empty unless the claim is bound, or waits for a certain volume.
     pub fn volume_name(&self) -> &str {
         self.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
     }
 
-    /// With an empty name, it takes any volume.
+    /// Sets the claim's `spec.volumeName`. An empty name clears the field, so that the claim takes any volume.
     pub fn set_volume_name(&mut self, name: &str) {
         let name = (!name.is_empty()).then(|| name.to_owned());
         self.edit(|claim| claim.spec.get_or_insert_default().volume_name = name);
     }
 
-    /// The name of its StorageClass.
+    /// The name of the claim's StorageClass. Empty if it has none.
     pub fn class(&self) -> &str {
         self.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default()
     }
@@ -286,18 +290,19 @@ impl PersistentVolume {
         self.spec.as_ref().unwrap_or(&EMPTY)
     }
 
-    /// The namespace and name of its claim. Both are empty if it has none.
+    /// The namespace and name of the volume's claim. Both are empty if the volume has no `claimRef`.
     pub fn claim(&self) -> (&str, &str) {
         let Some(claim) = &self.spec().claim_ref else { return ("", "") };
         (claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref().unwrap_or_default())
     }
 
-    /// Empty unless it has been bound.
+    /// The UID in the volume's `claimRef`. Empty unless the volume has been bound.
     pub fn claim_uid(&self) -> &str {
         self.spec().claim_ref.as_ref().and_then(|claim| claim.uid.as_deref()).unwrap_or_default()
     }
 
-    /// Gives it a `claimRef` without a UID, which binds the next claim of that name and never counts as released.
+    /// Reserves the volume for a claim, through a `claimRef` without a UID. The volume then binds the next claim of
+    /// that name, and never counts as released.
     pub fn reserve_for(&mut self, (namespace, name): (&str, &str)) {
         let claim = ObjectReference {
             api_version: Some("v1".into()),
@@ -321,13 +326,13 @@ impl PersistentVolume {
         self.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
     }
 
-    /// `None` unless it is a `local-path` volume.
+    /// The node that has the volume's directory. `None` unless this is a `local-path` volume.
     pub fn local_path_node(&self) -> Option<&str> {
         let is_local_path = self.annotation(PROVISIONED_BY) == Some(LOCAL_PATH);
         self.annotation(VOLUME_NODE).filter(|node| is_local_path && !node.is_empty())
     }
 
-    /// Empty unless it is a directory or a device of a node.
+    /// The path of a `local` or `hostPath` volume on its node. Empty for other volumes.
     pub fn path(&self) -> &str {
         let spec = self.spec();
         let host_path = spec.host_path.as_ref().map(|source| source.path.as_str());
@@ -344,7 +349,7 @@ impl PersistentVolume {
         });
     }
 
-    /// The last part of its path.
+    /// The last component of the volume's path, which is the name of its directory.
     pub fn directory(&self) -> &str {
         self.path().rsplit('/').next().unwrap_or_default()
     }

@@ -22,10 +22,11 @@ use crate::typed::{
 };
 
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
-/// As a label or an annotation of a claim, with the value `true` or `false`.
+/// The label or annotation with which a claim or volume opts in to backups (`true`) or out of them (`false`).
 const BACKUP: &str = "isopod.io/backup";
 const VELERO_EXCLUDE: &str = "velero.io/exclude-from-backup";
-/// On a PersistentVolume: `NODE:PATH` of the directory that a restore has replaced, because its node seemed lost.
+/// The annotation of a PersistentVolume that names its former directory, as `NODE:PATH`. A restore has replaced that
+/// directory because its node seemed lost.
 pub const LEFT_BEHIND: &str = "isopod.io/left-behind";
 const FILE_NAME_BYTES_MAX: usize = 255;
 
@@ -42,7 +43,7 @@ impl std::ops::Deref for Volume {
 }
 
 impl Volume {
-    /// `None` unless it is a `local-path` volume.
+    /// Converts a PersistentVolume as [`Volume::stored`] does. `None` unless it is a `local-path` volume.
     pub fn of(object: &PersistentVolume) -> Option<Volume> {
         object.local_path_node().map(|_| Volume::stored(object))
     }
@@ -52,7 +53,8 @@ impl Volume {
         Ok(Volume::of(&PersistentVolume::new(object.clone())?))
     }
 
-    /// A `local-path` volume that takes the files of a host path. It has yet to be placed and to get a claim.
+    /// Makes a `local-path` volume that takes the files of a host path, or of a CSI or NFS volume. The new volume
+    /// has no path and no claim yet.
     pub fn for_copy(name: &str, node: &str) -> Volume {
         let annotations = [(PROVISIONED_BY, LOCAL_PATH), (VOLUME_NODE, node)];
         let metadata = ObjectMeta {
@@ -61,6 +63,7 @@ impl Volume {
             finalizers: Some(vec![PROVISIONER_FINALIZER.into()]),
             ..ObjectMeta::default()
         };
+
         let size = k8s_openapi::apimachinery::pkg::api::resource::Quantity("1Pi".into());
         let spec = v1::PersistentVolumeSpec {
             access_modes: Some(vec!["ReadWriteOnce".into()]),
@@ -76,7 +79,8 @@ impl Volume {
         Volume(v1::PersistentVolume { metadata, spec: Some(spec), status: None }.into())
     }
 
-    /// Keeps what it takes to create the object again.
+    /// Copies a PersistentVolume with only the fields that are needed to create it again: its spec, name, labels,
+    /// annotations and finalizers.
     pub fn stored(object: &PersistentVolume) -> Volume {
         let mut stored = object.clone();
         stored.edit(|volume| {
@@ -88,11 +92,13 @@ impl Volume {
         Volume(stored)
     }
 
+    /// The node through which the volume's files are reached. Empty if the volume has no such annotation.
     pub fn node(&self) -> &str {
         self.annotation(VOLUME_NODE).unwrap_or_default()
     }
 
-    /// Whether it is a CSI or NFS file system, which a node has only while a pod mounts it. Its path is empty.
+    /// Whether the volume is a CSI or NFS file system, which a node has only while a pod mounts it. The path of such a
+    /// volume is empty.
     pub fn needs_mount(&self) -> bool {
         (self.spec().csi.is_some() || self.spec().nfs.is_some()) && !self.is_block_device()
     }
@@ -101,26 +107,29 @@ impl Volume {
         self.spec().volume_mode.as_deref() == Some("Block")
     }
 
-    /// Whether its StorageClass has made it, and can make another.
+    /// Whether the volume was provisioned dynamically, so that its StorageClass can make another volume.
     pub fn is_provisioned(&self) -> bool {
         self.annotation(PROVISIONED_BY).is_some()
     }
 
-    /// Whether it is NFS, or existing storage that a CSI driver shares among machines. Either may be a whole NAS.
+    /// Whether the volume is a network share: NFS, or existing storage that a CSI driver shares among machines. Either
+    /// may be a whole NAS.
     pub fn is_share(&self) -> bool {
         let is_shared =
             self.access_modes().iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
         self.spec().nfs.is_some() || self.needs_mount() && is_shared && !self.is_provisioned()
     }
 
-    /// The same volume, with the node through which its files are reached, or without one.
+    /// A copy of the volume that names `node` as the node through which its files are reached. With `None`, the copy
+    /// names no node.
     pub fn mounted_on(&self, node: Option<&str>) -> Volume {
         let mut object = self.0.clone();
         object.annotate(VOLUME_NODE, node);
         Volume(object)
     }
 
-    /// The node and the path in [`LEFT_BEHIND`].
+    /// The node and the path of the volume's former directory, from the annotation [`LEFT_BEHIND`]. `None` if no
+    /// restore has left a directory behind.
     pub fn left_behind(&self) -> Option<(&str, &str)> {
         self.annotation(LEFT_BEHIND)?.split_once(':')
     }
@@ -140,25 +149,27 @@ impl Volume {
         size.map_or(0, |size| size.value().max(0) as u64)
     }
 
-    /// A name for its directory, of the provisioner's form. With a suffix, no earlier copy on a node is taken for it.
+    /// Makes a name for a new directory of the volume, in the provisioner's form `VOLUME_NAMESPACE_CLAIM`. The `suffix`
+    /// follows the volume's name, so that no earlier copy on a node is mistaken for the new directory.
     pub fn new_directory(&self, suffix: &str) -> String {
         let (namespace, claim) = self.claim();
         format!("{}{suffix}_{namespace}_{claim}", self.name()).chars().take(FILE_NAME_BYTES_MAX).collect()
     }
 
-    /// Whether the provisioner, a move or a restore has named that directory for this volume's claim.
+    /// Whether the name of `directory` ends with this volume's claim, as the provisioner, a move and a restore name
+    /// directories.
     pub fn is_named_in(&self, directory: &str) -> bool {
         let (namespace, claim) = self.claim();
         directory.ends_with(&format!("_{namespace}_{claim}"))
     }
 
-    /// The name of its archive in the repository.
+    /// The name of the volume's archive in the backup repository.
     pub fn file(&self) -> String {
         let (namespace, claim) = self.claim();
         format!("{namespace}_{claim:.100}_{}.tar", &short_hash(&[self.name()])[..8])
     }
 
-    /// The same volume in a directory of another node.
+    /// A copy of the volume that points to the directory `path` on `node`, and has the node affinity for that node.
     pub fn placed(&self, node: &Node, path: &Path) -> Volume {
         let host = node.label(HOSTNAME).unwrap_or(node.name());
         let term =
@@ -172,7 +183,7 @@ impl Volume {
         placed
     }
 
-    /// Whether its node affinity allows the node.
+    /// Whether the volume's node affinity allows `node`.
     pub fn may_be_on(&self, node: &Node) -> bool {
         let required = self.spec().node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref());
         let labels = node.metadata.labels.clone().unwrap_or_default();
@@ -180,7 +191,7 @@ impl Volume {
         required.is_none_or(|required| required.node_selector_terms.iter().any(matches))
     }
 
-    /// Whether the pod has the volume's claim, and has not ended.
+    /// Whether the pod uses the volume's claim, and has not ended.
     pub fn is_used_by(&self, pod: &Pod) -> bool {
         claims_of(pod).any(|claim| claim == self.claim())
     }
@@ -198,7 +209,8 @@ impl fmt::Display for Volume {
     }
 }
 
-/// Judges a directory that a node has, which need not be in the volume's place.
+/// Decides from its name whether a node's `directory` has the files of the `wanted` volume, or another volume's files.
+/// The directory need not be at the volume's path.
 pub fn judge_directory(wanted: &Volume, directory: &str) -> Verdict {
     // Another provisioner may not have named the directory after its volume.
     if directory.rsplit('/').next() == Some(wanted.directory()) {
@@ -207,12 +219,13 @@ pub fn judge_directory(wanted: &Volume, directory: &str) -> Verdict {
     judge(Occupant::Volume { wanted: wanted.name(), backup: None, directory, receipt: None })
 }
 
-/// The requirement that a node's label or field has this value.
+/// A node selector requirement that the node's label or field `key` has this value.
 pub fn equals(key: &str, value: &str) -> NodeSelectorRequirement {
     NodeSelectorRequirement { key: key.into(), operator: "In".into(), values: Some(vec![value.into()]) }
 }
 
-/// With those that a Compose service mounts from other projects.
+/// The namespace and name of each claim that a pod uses, including the claims that a Compose service mounts from other
+/// projects. A pod that has ended uses none.
 pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&str, &str)> {
     let volumes = pod.volumes().iter().filter(|_| !pod.has_ended());
     volumes.filter_map(|volume| match &volume.persistent_volume_claim {
@@ -221,17 +234,18 @@ pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Takes the metadata of a claim or a PersistentVolume, as [`has_opted_out`] does.
+/// Whether a claim or a PersistentVolume with this metadata asks to be included in backups.
 pub fn has_opted_in(owner: &ObjectMeta) -> bool {
     [label(owner, BACKUP), annotation(owner, BACKUP)].contains(&Some("true"))
 }
 
+/// Whether an object with this metadata asks to be left out of backups, with Isopod's marker or Velero's label.
 pub fn has_opted_out(owner: &ObjectMeta) -> bool {
     [label(owner, BACKUP), annotation(owner, BACKUP)].contains(&Some("false"))
         || label(owner, VELERO_EXCLUDE) == Some("true")
 }
 
-/// 32 hexadecimal digits that follow from the parts.
+/// The first 32 hexadecimal digits of the SHA-256 hash of `parts`.
 pub fn short_hash(parts: &[&str]) -> String {
     format!("{:.32x}", Sha256::digest(parts.join("\n")))
 }
@@ -245,12 +259,13 @@ pub fn normalized(path: &str) -> String {
 pub struct HostMount {
     pub path: String,
     pub is_writable: bool,
-    /// Whether it is declared as a socket or a device.
+    /// True if the `hostPath` volume's type is a socket or a device.
     pub is_special: bool,
 }
 
 impl HostMount {
-    /// Whether it shows files of `root`. Agents that mount the whole machine do not count.
+    /// Whether the mount gives access to files of the host path `root`, because it lies within `root` or above it. A
+    /// system directory above `root` does not count, so agents that mount the whole machine are left out.
     pub fn reaches(&self, root: &str) -> bool {
         let is_within = !root.is_empty() && Path::new(&self.path).starts_with(root);
         is_within || Path::new(root).starts_with(&self.path) && !is_system(&self.path)
@@ -274,7 +289,8 @@ pub fn host_mounts(pod: &Pod) -> Vec<HostMount> {
     pod.volumes().iter().filter_map(mount).collect()
 }
 
-/// The kind, and the path or else the name, of the network volumes that a pod's spec names directly and writes to.
+/// The network volumes that a pod's spec names directly, without a claim, and mounts for writing. Each item has the
+/// kind (`share`, `nfs` or `iscsi`), and the remote path or else the volume's name.
 pub fn writable_on_network(pod: &Pod) -> impl Iterator<Item = (&'static str, &str)> {
     pod.volumes().iter().filter(|volume| is_written(pod, volume)).filter_map(|volume| {
         let (kind, path, read_only) = match (&volume.flex_volume, &volume.nfs, &volume.iscsi) {
@@ -293,13 +309,15 @@ pub fn writable_on_network(pod: &Pod) -> impl Iterator<Item = (&'static str, &st
     })
 }
 
-/// The lasting storage that a pod's spec names directly and mounts for writing, such as `hostPath /srv`.
+/// Describes the persistent storage that a pod's spec names directly, without a claim, and mounts for writing. An
+/// example is `hostPath /srv`.
 pub fn writable_without_claim(pod: &Pod) -> Vec<String> {
     let on_host = host_mounts(pod).into_iter().filter(|mount| mount.is_writable);
     let on_network = writable_on_network(pod).map(|(kind, path)| format!("{kind} {path}"));
     on_host.map(|mount| format!("hostPath {}", mount.path)).chain(on_network).collect()
 }
 
+/// Whether the volume has lost its claim, and its reclaim policy is about to delete it.
 pub fn is_being_reclaimed(volume: &PersistentVolume) -> bool {
     matches!(volume.phase(), "Released" | "Failed") && volume.reclaim_policy() == "Delete"
 }

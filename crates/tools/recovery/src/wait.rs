@@ -1,4 +1,4 @@
-//! Blocking, for threads that belong to a Tokio runtime.
+//! Blocks on futures and conditions, in threads that belong to a Tokio runtime.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use tokio::runtime::Handle;
 
+/// How long a command waits for a controller to act, for example to bind a claim or to remove an object.
 pub const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -19,6 +20,7 @@ thread_local! {
     static HAS_FROZEN_OTHERS: Cell<bool> = const { Cell::new(false) };
 }
 
+/// Lets blocking code wait for a future.
 pub trait Wait: Future + Sized {
     /// Blocks until the future has its output.
     fn wait(self) -> Self::Output {
@@ -28,7 +30,8 @@ pub trait Wait: Future + Sized {
 
 impl<F: Future> Wait for F {}
 
-/// Calls `call`. After [`freeze_other_threads`], this neither begins a call nor returns from one.
+/// Calls `call` and returns its result, unless another thread has called [`freeze_other_threads`]. In that case, this
+/// thread blocks for ever, before or after the call.
 pub(crate) fn unless_frozen<T>(call: impl FnOnce() -> T) -> T {
     let must_stop = || IS_FROZEN.load(Ordering::SeqCst) && !HAS_FROZEN_OTHERS.get();
 
@@ -44,7 +47,8 @@ pub(crate) fn unless_frozen<T>(call: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Stops all other threads for good at their next request, so that the caller can end their work undisturbed.
+/// Stops all other threads for good at their next API or node request, so that the caller can end their work
+/// undisturbed after a signal.
 pub(crate) fn freeze_other_threads() {
     HAS_FROZEN_OTHERS.set(true);
     IS_FROZEN.store(true, Ordering::SeqCst);
@@ -55,11 +59,13 @@ pub(crate) fn freeze_other_threads() {
     }
 }
 
+/// Blocks until `work` has its output, and fails if that takes longer than `limit`.
 pub fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
     let outcome = tokio::time::timeout(limit, work).wait();
     outcome.ok().with_context(|| format!("no answer within {} s", limit.as_secs()))
 }
 
+/// Polls `is_done` until it returns true. Fails after `limit`, with `what` as the awaited condition in the message.
 pub fn wait_until(what: &str, limit: Duration, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
     let began = Instant::now();
     while !is_done()? {

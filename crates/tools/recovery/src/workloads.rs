@@ -11,24 +11,24 @@ use crate::object::{self, is_custom, kind};
 use crate::typed::Pod;
 use crate::wait::Wait;
 
-/// Where a pod or a workload has the spec of a pod.
+/// The JSON pointers at which a pod or a workload can have a pod spec.
 pub const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
 
 /// A pod, or an object that makes pods.
 #[derive(Clone, Debug)]
 pub struct Workload {
     pub object: Value,
-    /// The pod itself, or the template with the object's namespace.
+    /// The object as a pod: the pod itself, or a workload's pod template with the workload's namespace.
     pub pod: Pod,
 }
 
 impl Workload {
-    /// `None` if the object describes no pod.
+    /// Reads an object as a workload. `None` if the object is no pod and has no pod template.
     pub fn of(object: &Value) -> Result<Option<Workload>> {
         let Some(template) = pod_template(object) else { return Ok(None) };
         let mut pod = match kind(object) {
             ("", "Pod") => object.clone(),
-            _ if is_custom(object) => usual_parts(template),
+            _ if is_custom(object) => parsable_template(template),
             _ => json!({"metadata": template["metadata"], "spec": template["spec"]}),
         };
 
@@ -36,11 +36,13 @@ impl Workload {
         Ok(Some(Workload { object: object.clone(), pod: Pod::new(pod)? }))
     }
 
+    /// The pods and workloads among `objects`.
     pub fn among(objects: &[Value]) -> Result<Vec<Workload>> {
         objects.iter().filter_map(|object| Workload::of(object).transpose()).collect()
     }
 
-    /// The workloads that keep their files while they have no pod.
+    /// Lists the cluster's Deployments, StatefulSets and CronJobs: the workloads that keep their files while they have
+    /// no pod.
     pub fn read_lasting(api: &JsonApi) -> Result<Vec<Workload>> {
         let mut objects = Vec::new();
         for path in ["/apis/apps/v1/deployments", "/apis/apps/v1/statefulsets", "/apis/batch/v1/cronjobs"] {
@@ -61,7 +63,8 @@ impl Workload {
         kind(&self.object) == ("", "Pod")
     }
 
-    /// Its pod, unless that is made to start on new machines as a DaemonSet's is, or it is a Deployment's revision.
+    /// The workload's pod or template, if its host paths can have an application's files. `None` for a DaemonSet or
+    /// another node agent, which is made to start on new machines, and for a Deployment's ReplicaSet.
     pub fn pod_with_files(&self) -> Option<&Pod> {
         let owner = object::controller(&self.object).map(|owner| kind(owner).1);
         (kind(&self.object).1 != "DaemonSet" && owner != Some("Deployment") && !self.pod.is_node_agent())
@@ -69,17 +72,18 @@ impl Workload {
     }
 }
 
-/// A pod itself, or the template of a workload.
+/// The object itself if it is a pod, or else its pod template. `None` if it has no template.
 pub fn pod_template(object: &Value) -> Option<&Value> {
     let mut templates =
-        POD_SPECS.into_iter().filter_map(|place| object.pointer(place.strip_suffix("/spec")?));
+        POD_SPECS.into_iter().filter_map(|pointer| object.pointer(pointer.strip_suffix("/spec")?));
     templates.find(|template| template["spec"]["containers"].is_array())
 }
 
-/// A custom resource may give a pod's field names another meaning. That must neither hide its other fields, such as its
-/// host paths, nor prevent a restore.
-fn usual_parts(template: &Value) -> Value {
-    fn fitting<T: DeserializeOwned>(fields: &Value) -> Value {
+/// Returns a custom resource's pod template without the fields that do not parse as a pod's fields. A custom resource
+/// may give those field names another meaning. That must neither hide its other fields, such as its host paths, nor
+/// prevent a restore.
+fn parsable_template(template: &Value) -> Value {
+    fn parsable_fields<T: DeserializeOwned>(fields: &Value) -> Value {
         let mut fields = fields.as_object().cloned().unwrap_or_default();
         fields.retain(|key, value| client::view::<T>(&json!({key.as_str(): value})).is_ok());
         fields.into()
@@ -88,10 +92,17 @@ fn usual_parts(template: &Value) -> Value {
     let mut spec = template["spec"].clone();
     for list in ["containers", "initContainers", "volumes"] {
         for item in spec[list].as_array_mut().into_iter().flatten() {
-            *item = if list == "volumes" { fitting::<v1::Volume>(item) } else { fitting::<Container>(item) };
+            *item = if list == "volumes" {
+                parsable_fields::<v1::Volume>(item)
+            } else {
+                parsable_fields::<Container>(item)
+            };
         }
     }
-    json!({"metadata": fitting::<ObjectMeta>(&template["metadata"]), "spec": fitting::<PodSpec>(&spec)})
+    json!({
+        "metadata": parsable_fields::<ObjectMeta>(&template["metadata"]),
+        "spec": parsable_fields::<PodSpec>(&spec),
+    })
 }
 
 #[cfg(test)]

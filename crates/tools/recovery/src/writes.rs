@@ -6,18 +6,20 @@ use serde_json::Value;
 use crate::error::Failure;
 use crate::object::uid;
 
-/// The field manager of a revert, until the fields are handed back. The history shows it as the client.
+/// The field manager under which an undo writes, until it hands the fields back to their earlier managers. The history
+/// shows this name as the client.
 pub const REVERT_MANAGER: &str = "isopod-undo";
 
-/// How often an update is tried while other writers get in between.
+/// The most attempts at an update that keeps conflicting with other writers.
 const UPDATE_ATTEMPTS: usize = 20;
 
 pub async fn create(api: &JsonApi, object: &Value, manager: &str) -> Result<Value, ApiError> {
     api.post(&format!("{}?fieldManager={manager}", api.collection_of(object).await?), object).await
 }
 
-/// Writes what `edit` makes of `live`, unless that changes nothing. After a conflict, `edit` gets the newer state of the
-/// same object. `subresource` is empty or begins with a slash.
+/// Applies `edit` to the object `live` and writes the result, unless the edit changes nothing. Returns the object as it
+/// is afterwards. After a conflict, `edit` gets the newer state of the same object. `subresource` is empty or begins
+/// with a slash.
 pub async fn update(
     api: &JsonApi,
     mut live: Value,

@@ -21,23 +21,25 @@ use crate::lock::{self, Lock};
 use crate::rebind::{self, Rebinding};
 use crate::{cancel, wait};
 
-/// An entry comes before its steps.
-static RUNNING: Mutex<Vec<Running>> = Mutex::new(Vec::new());
+/// The jobs that this process runs, for the signal handler to end. A journal entry comes before its steps.
+static RUNNING: Mutex<Vec<RunningJob>> = Mutex::new(Vec::new());
 
 /// A job that this process runs.
-struct Running {
+struct RunningJob {
     number: u64,
     api: Connection,
     runtime: Handle,
     job: Job,
-    /// False if the user may not write the journal.
+    /// Whether the job is stored in the journal. False if the user may not write the journal.
     is_stored: bool,
     lock: Option<Lock>,
-    /// The pods without a controller that a client has stopped. A server has them in the journal.
+    /// The stopped pods and Jobs that no controller would create again, so that the signal handler must. Only a client
+    /// sets this field, because a server saves them in the journal.
     successors: Option<Rebinding>,
 }
 
-/// Makes signals end a job in good order, until this is dropped.
+/// A guard that registers a job with the signal handler, so that a signal ends the job in good order. Dropping the
+/// guard unregisters the job.
 pub(crate) struct Interruptible(u64);
 
 impl Interruptible {
@@ -46,7 +48,7 @@ impl Interruptible {
         signals::listen(end_command)?;
 
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let added = Running {
+        let added = RunningJob {
             number,
             api: api.clone(),
             runtime: Handle::current(),
@@ -59,7 +61,7 @@ impl Interruptible {
         Ok(Interruptible(number))
     }
 
-    /// Must precede each write of the job to the journal.
+    /// Gives the signal handler the job's new state. This must precede each write of the job to the journal.
     pub fn update(&self, job: &Job) {
         self.edit(|own| own.job.clone_from(job));
     }
@@ -68,7 +70,7 @@ impl Interruptible {
         self.edit(|own| own.successors = successors);
     }
 
-    fn edit(&self, edit: impl FnOnce(&mut Running)) {
+    fn edit(&self, edit: impl FnOnce(&mut RunningJob)) {
         wait::unless_frozen(|| running().iter_mut().find(|own| own.number == self.0).map(edit));
     }
 }
@@ -79,11 +81,12 @@ impl Drop for Interruptible {
     }
 }
 
-fn running() -> MutexGuard<'static, Vec<Running>> {
+fn running() -> MutexGuard<'static, Vec<RunningJob>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs in a thread of its own, and the process exits when it returns.
+/// Handles a signal: stops the command's other threads, ends its jobs, tells the user what is left, and releases the
+/// locks. It runs in a thread of its own, and the process exits when it returns.
 fn end_command() {
     wait::freeze_other_threads();
     let running = std::mem::take(&mut *running());
@@ -103,7 +106,7 @@ fn end_command() {
 }
 
 /// Cancels the jobs that have changed nothing, and returns the journal as it is afterwards.
-fn settle(running: &[Running]) -> Result<Journal> {
+fn settle(running: &[RunningJob]) -> Result<Journal> {
     let api = &running[0].api;
     let is_stored = running.iter().all(|own| own.is_stored);
     let mut journal = if is_stored { Journal::load(api)? } else { Journal::default() };
@@ -112,7 +115,8 @@ fn settle(running: &[Running]) -> Result<Journal> {
     }
 
     for own in running.iter().rev() {
-        // The holds go first, because a pod without a controller returns only once its predecessor has stopped.
+        // Release the holds first, because a pod without a controller is recreated only once its predecessor has
+        // stopped.
         if let Some(job) = journal.find(&own.job.id).filter(|job| journal.can_cancel(job)).cloned() {
             cancel::cancel(api, &mut journal, &job)?;
         }
@@ -138,7 +142,7 @@ fn settle(running: &[Running]) -> Result<Journal> {
     Ok(journal)
 }
 
-/// What the user reads about the interrupted `job`.
+/// The lines that tell the user the state of the interrupted `job`, and how to continue, undo or abandon it.
 fn report(job: &Job, journal: &Journal) -> Vec<String> {
     let mut own = journal.jobs.clone();
     own.retain(|other| other.entry_id() == job.entry_id());

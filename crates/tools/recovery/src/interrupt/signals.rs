@@ -6,8 +6,9 @@ use anyhow::{Context, Result};
 use futures::stream::{self, StreamExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// From now on, the first signal calls `end` in another thread, and then ends the process. A second SIGINT or SIGTERM
-/// ends it at once. SIGHUP never does, because a closed terminal sends it several times.
+/// Installs the signal handlers, unless they are installed already. The first signal calls `end` in another thread, and
+/// then ends the process. A second SIGINT or SIGTERM ends the process at once. A second SIGHUP does not, because a
+/// closed terminal sends it several times.
 pub fn listen(end: fn()) -> Result<()> {
     static IS_LISTENING: Mutex<bool> = Mutex::new(false);
     let mut is_listening = IS_LISTENING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -35,7 +36,7 @@ pub fn listen(end: fn()) -> Result<()> {
             std::process::exit(status)
         });
 
-        // Both a terminal and sudo pass on one Ctrl-C.
+        // Both a terminal and sudo pass on the same Ctrl-C, so a signal that follows at once does not count.
         let repeated_after = tokio::time::Instant::now() + std::time::Duration::from_millis(500);
         while let Some(later) = signals.next().await {
             if later != SignalKind::hangup() && tokio::time::Instant::now() > repeated_after {
@@ -43,12 +44,13 @@ pub fn listen(end: fn()) -> Result<()> {
             }
         }
     };
+
     std::thread::Builder::new().name("signals".into()).spawn(move || runtime.block_on(receive))?;
     *is_listening = true;
     Ok(())
 }
 
-/// A handler for an ignored signal would undo `nohup`.
+/// Whether this process ignores the signal. Such a signal gets no handler, because a handler would defeat `nohup`.
 fn is_ignored(kind: SignalKind) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -1,4 +1,5 @@
-//! Takes, renews and releases a share of a Lease, in the format of [`application::holders`].
+//! Takes, renews and releases a share of a Lease: one command's lock, listed among the Lease's holders in the format of
+//! [`application::holders`].
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -15,9 +16,11 @@ use crate::connection::Connection;
 use crate::records::SYSTEM;
 use crate::wait::Wait;
 
-/// A command must not hang at its end because the API is unavailable. Its share then expires.
+/// The timeout of each request that releases a lock. A command must not hang at its end because the API is unavailable.
+/// Its lock then expires instead.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Any writer of a Lease removes a holder that was last renewed this long ago. No clock is that wrong by drift.
+/// How long after its last renewal a lock holder on another machine is removed from a Lease at first sight. Drift
+/// cannot make a clock wrong by that much.
 const FORGOTTEN_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// What a command does if a running command has locked a part of the extent that it wants.
@@ -25,17 +28,20 @@ const FORGOTTEN_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 pub enum IfBusy {
     Wait,
     GiveUp,
-    /// Waits, unless the other command is of version 0.6.0.
-    WaitForThisRelease,
+    /// Waits, but gives up if the other command is of Isopod 0.6.0, which records no process in the Lease.
+    WaitUnlessLegacy,
 }
 
-/// This process's lock on an [`Extent`]. It is released when it is dropped, which is safe in async code too.
+/// This process's lock on an [`Extent`] (a set of applications, namespaces, volumes and paths), recorded in a Lease.
+/// The lock is released when this value is dropped, which is safe in async code too.
 ///
 /// The shares of one process never wait for each other, so a command can call the code of another command.
 pub struct Share {
+    /// The name of the Lease in `kube-system`.
     name: &'static str,
     holder: Holder,
-    /// Asks the thread for an immediate renewal. Closing the channel ends the thread.
+    /// Asks the renewing thread for an immediate renewal. Each request carries the channel for its answer, which is
+    /// true if the lock is still held. Closing this channel ends the thread.
     renewals: Option<mpsc::Sender<mpsc::Sender<Result<bool, ApiError>>>>,
     renewer: Option<JoinHandle<()>>,
 }
@@ -47,7 +53,8 @@ impl Share {
         share.map_err(|holder| anyhow::anyhow!("{holder} has the lock"))
     }
 
-    /// As [`Share::take`]. The inner error is the running command that it has given up on.
+    /// As [`Share::take`], but `if_busy` decides whether to wait. If it gives up, the inner error is the running
+    /// command that has locked a part of `extent`.
     pub fn try_take(
         api: &Connection,
         name: &'static str,
@@ -64,6 +71,7 @@ impl Share {
             extent,
             ..Holder::default()
         };
+
         if let Some(other) = await_turn(api, name, &holder.extent, Some(&holder), if_busy)? {
             return Ok(Err(Box::new(other)));
         }
@@ -73,7 +81,8 @@ impl Share {
         Ok(Ok(Share { name, holder, renewals: Some(renewals), renewer: Some(renewer) }))
     }
 
-    /// Records that this command runs the job with this ID. Waits if another command does.
+    /// Extends the lock to the journal's job with this ID, so that other commands see that this command runs the job.
+    /// Waits while another command runs that job.
     pub fn add_job(&mut self, api: &Connection, id: &str) -> Result<()> {
         if self.holder.extent.job.as_deref() != Some(id) {
             self.verify()?;
@@ -83,7 +92,8 @@ impl Share {
         Ok(())
     }
 
-    /// Renews the share, and fails if another command has taken this one for dead.
+    /// Renews the lock now. Fails if the lock is lost, because another command has considered this command dead and
+    /// removed it from the Lease.
     pub fn verify(&self) -> Result<()> {
         let (answer, answered) = mpsc::channel();
         if let Some(renewals) = &self.renewals {
@@ -106,13 +116,15 @@ impl Drop for Share {
     }
 }
 
-/// Such as `backup create`. Flags are left out, because their values can be secret.
+/// The words of this process's command line before the first flag, such as `backup create`. Flags are left out, because
+/// their values can be secret.
 fn own_subcommand() -> Vec<String> {
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     words.take_while(|word| !word.starts_with('-')).collect()
 }
 
-/// The thread has its own runtime and connection, so that neither blocking code nor a copy delays a renewal.
+/// Starts the thread that renews the holder `id` in the Lease `name`, and that releases the lock once `requests` is
+/// closed. The thread has its own runtime and connection, so that neither blocking code nor a copy delays a renewal.
 fn spawn_renewer(
     config: kube::Config,
     name: &'static str,
@@ -139,12 +151,13 @@ fn spawn_renewer(
                 let _ = answer.send(outcome);
             }
         }
+
         let _ = runtime.block_on(release(&api, name, |holder| holder.id == id));
     };
     Ok(std::thread::Builder::new().name("lease".into()).spawn(renew)?)
 }
 
-/// Returns false if the Lease no longer lists the holder.
+/// Renews the holder `id` in the Lease `name`. Returns false if the Lease no longer lists that holder.
 async fn renew(api: &JsonApi, name: &str, id: &str) -> Result<bool, ApiError> {
     loop {
         let (lease, mut holders) = read(api, name).await?;
@@ -176,8 +189,8 @@ pub async fn remove(api: &JsonApi, name: &str, is_chosen: impl Fn(&Holder) -> bo
     }
 }
 
-/// Waits until no other command has locked any part of `extent`, and then adds `own` to the holders. Returns the
-/// running command that it has given up on, if any.
+/// Waits until no other command has locked any part of `extent`, and then adds `own`, if given, to the Lease's holders.
+/// Returns `None` on success. If `if_busy` makes it give up, it returns the running command that is in the way.
 pub fn await_turn(
     api: &Connection,
     name: &str,
@@ -215,11 +228,11 @@ pub fn await_turn(
         };
 
         let gives_up =
-            if_busy == IfBusy::GiveUp || if_busy == IfBusy::WaitForThisRelease && other.process.is_none();
+            if_busy == IfBusy::GiveUp || if_busy == IfBusy::WaitUnlessLegacy && other.process.is_none();
         if gives_up && observer.is_running(other) {
             return Ok(Some(other.clone()));
         }
-        // Most holders of a record are done before the next look.
+        // Say nothing during the first polls: most commands that lock a record are done before the next poll.
         if observer.polls(other) > 1 && announced.replace(other.id.clone()).as_ref() != Some(&other.id) {
             terminal::note!("waiting for {} to end", terminal::printable(&other.to_string()));
         }
@@ -227,21 +240,26 @@ pub fn await_turn(
     }
 }
 
-/// Tells running holders from killed ones by watching their renewals. It compares no clocks of different machines.
+/// Tells running lock holders from killed ones by watching their renewals over several polls of a Lease. It does not
+/// rely on the clocks of different machines to agree.
 #[derive(Default)]
 struct Observer {
-    seen: Vec<Seen>,
+    seen: Vec<ObservedHolder>,
 }
 
-struct Seen {
+/// The observations of one lock holder.
+struct ObservedHolder {
     holder: Holder,
+    /// How many polls have followed the poll that first showed the holder.
     polls: u32,
-    /// How many polls have shown no renewal. Time that the store takes to answer does not count against the holder.
+    /// How many polls in a row have shown no renewal by the holder. Polls are counted instead of time, so that a slow
+    /// store does not count against the holder.
     silent_polls: u32,
 }
 
 impl Observer {
-    /// Takes note of one poll. Returns whether it has removed any of the `holders`.
+    /// Records one poll of the Lease, and removes the killed commands from `holders`. Returns whether it has removed
+    /// any.
     fn remove_dead(&mut self, holders: &mut Vec<Holder>, lease: &Lease) -> bool {
         let earlier = std::mem::take(&mut self.seen);
         let seconds = lease.spec.as_ref().and_then(|spec| spec.lease_duration_seconds).unwrap_or(0);
@@ -253,7 +271,7 @@ impl Observer {
             let polls = before.map_or(0, |seen| seen.polls + 1);
             let unchanged = before.filter(|seen| seen.holder.renewed == holder.renewed);
             let silent_polls = unchanged.map_or(0, |seen| seen.silent_polls + 1);
-            self.seen.push(Seen { holder: holder.clone(), polls, silent_polls });
+            self.seen.push(ObservedHolder { holder: holder.clone(), polls, silent_polls });
 
             let is_forgotten = Timestamp::now().duration_since(holder.renewed) > FORGOTTEN_AFTER;
             holder.is_alive().unwrap_or(!is_forgotten && POLL_INTERVAL * silent_polls < silence_max)
@@ -265,21 +283,22 @@ impl Observer {
         self.seen.iter().find(|seen| seen.holder.id == holder.id).map_or(0, |seen| seen.polls)
     }
 
-    /// Whether the holder has shown that it runs.
+    /// Whether the holder is known to run: its process is alive on this machine, or a poll has shown a renewal.
     fn is_running(&self, holder: &Holder) -> bool {
         holder.is_alive() == Some(true)
             || self.seen.iter().any(|seen| seen.holder.id == holder.id && seen.silent_polls < seen.polls)
     }
 }
 
-/// A Lease and its holders. One that does not exist is empty.
+/// Reads the Lease `name` and its holders. A Lease that does not exist is returned as an empty Lease without holders.
 pub async fn read(api: &JsonApi, name: &str) -> Result<(Lease, Vec<Holder>), ApiError> {
     let lease: Lease = api.find_object(SYSTEM, name).await?.unwrap_or_default();
     let holders = holders::stored_in(&lease);
     Ok((lease, holders))
 }
 
-/// Returns false if another command has written the Lease since it was read.
+/// Stores `holders` in the Lease, and creates the Lease if need be. Returns false if another command has written the
+/// Lease since it was read.
 async fn write(api: &JsonApi, name: &str, mut lease: Lease, holders: &[Holder]) -> Result<bool, ApiError> {
     holders::store_in(&mut lease, holders, Timestamp::now());
     let collection = client::Resource::of::<Lease>().path(SYSTEM);

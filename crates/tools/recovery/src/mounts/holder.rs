@@ -1,5 +1,5 @@
-//! The pod that mounts a volume for a command, so that scheduling, attaching and the driver's secrets work as for any
-//! application.
+//! The holder: a pod that mounts a volume for a command, so that scheduling, attaching and the driver's secrets work as
+//! for any application.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -22,14 +22,16 @@ use crate::volumes::{Volume, claims_of};
 use crate::wait::Wait;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that lacks it mounts the volume all the same.
+/// The image of a holder pod. A node that lacks the image mounts the volume all the same.
 const IMAGE: &str = "isopod.local/pause:1";
-/// An annotation that changes for as long as the holder's command runs.
+/// The annotation of a holder pod that its command keeps changing, to show that the command still runs.
 const HEARTBEAT: &str = "isopod.io/heartbeat";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
+/// How often a server looks for holder pods whose heartbeat has not changed since its last look.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(120);
 
-/// A pod that keeps a claim's volume mounted until this is dropped. Servers delete those of a killed command.
+/// A pod that keeps a claim's volume mounted for this command, until this value is dropped. Servers delete the holder
+/// pods of a killed command.
 pub struct Holder<'a> {
     api: &'a Connection,
     pod: Pod,
@@ -37,8 +39,9 @@ pub struct Holder<'a> {
 }
 
 impl<'a> Holder<'a> {
-    /// Without a `node`, it runs beside the claim's other pods, because most volumes attach to one node only. If
-    /// there are none, a new volume is made where the claim's `stored_user` could run.
+    /// Creates a pod that mounts `claim`. Without a `node`, the pod runs beside the claim's other pods, because most
+    /// volumes attach to one node only. If there are no such pods, a new volume is made where `stored_user`, the
+    /// claim's pod in the backup, could run.
     pub fn start(
         api: &'a Connection,
         claim: &Claim,
@@ -68,7 +71,8 @@ impl<'a> Holder<'a> {
         Ok(Holder { api, pod, heartbeats })
     }
 
-    /// Fails if a quota or a policy refuses a holder for this claim, which need not exist. It changes nothing.
+    /// Fails if a quota or a policy would refuse a pod that mounts this claim. The claim need not exist. This is a dry
+    /// run, and changes nothing.
     pub fn check_admission(api: &Connection, (scope, claim): (&str, &str)) -> Result<()> {
         // A namespace that has yet to be restored cannot be asked.
         if !super::has_default_account(api, scope)? {
@@ -94,6 +98,7 @@ impl<'a> Holder<'a> {
         }
     }
 
+    /// The volume's mount on the holder's node. `None` while the volume is not mounted yet.
     fn find_mount(&self) -> Result<Option<Mount>> {
         let api = self.api;
         let pod = api.refresh(&self.pod).wait()?.context("the pod that was to mount it has been deleted")?;
@@ -107,7 +112,8 @@ impl<'a> Holder<'a> {
             return Ok(None);
         }
 
-        // Until its own mount is there, the node offers that of another pod. That must do if there can be only one.
+        // Until the holder's own mount is there, the node offers another pod's mount. That must do if only one pod can
+        // mount the claim.
         let waiting =
             pod.statuses().find_map(|status| status.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
         if !pod.is_running()
@@ -140,12 +146,13 @@ impl Drop for Holder<'_> {
     }
 }
 
+/// Creates `pod` through `send`. If that is forbidden, it tries once more with resource limits.
 fn create<T>(mut pod: Pod, send: impl Fn(&Pod) -> Result<T>) -> Result<T> {
     let created = send(&pod).or_else(|error| {
         if !matches!(error.downcast_ref(), Some(ApiError::Refused { code: 403, .. })) {
             return Err(error);
         }
-        // A quota demands limits. Without one, they could only collide with a LimitRange or a full node.
+        // A quota demands limits. Without a quota, limits could only collide with a LimitRange or a full node.
         let resources = client::view(&json!({"limits": {"cpu": "100m", "memory": "32Mi"}}))?;
         pod.edit(|pod| pod.spec.get_or_insert_default().containers[0].resources = Some(resources));
         send(&pod)
@@ -153,7 +160,8 @@ fn create<T>(mut pod: Pod, send: impl Fn(&Pod) -> Result<T>) -> Result<T> {
     created.context("cannot create a pod that mounts it")
 }
 
-/// The holder of an interrupted command would keep a volume for one pod from the repeated command.
+/// Deletes the holder pods that interrupted commands have left on `claim`. Such a pod would keep the repeated command
+/// from mounting a `ReadWriteOncePod` volume.
 fn delete_predecessors(api: &Connection, claim: &Claim, pods: &[Pod]) -> Result<()> {
     let holds_it = |pod: &&Pod| is_holder(pod) && claims_of(pod).any(|(_, used)| used == claim.name());
     for pod in pods.iter().filter(holds_it) {
@@ -163,7 +171,8 @@ fn delete_predecessors(api: &Connection, claim: &Claim, pods: &[Pod]) -> Result<
     Ok(())
 }
 
-/// It meets the Pod Security level `restricted`, and has no `fsGroup`, which would change the files.
+/// Builds the pod that mounts a claim for a command. The pod meets the Pod Security level `restricted`, and has no
+/// `fsGroup`, which would change the files.
 fn holder_pod(
     (scope, claim): (&str, &str),
     is_bound: bool,
@@ -188,6 +197,7 @@ fn holder_pod(
         };
         spec.tolerations = Some(ready_nodes.iter().flat_map(Node::taints).map(tolerate).collect());
     }
+
     match node {
         Some(node) if is_bound => spec.node_name = Some(node.into()),
         // Only the scheduler starts the provisioning.
@@ -209,7 +219,8 @@ async fn send_heartbeats(api: JsonApi, pod: Pod) {
     }
 }
 
-/// Runs within each server. A holder whose command was killed would keep its volume from other nodes and pods.
+/// Keeps deleting the holder pods (which mount a volume for a command) whose heartbeat has stopped. This runs within
+/// each server, and never returns. A holder whose command was killed would keep its volume from other nodes and pods.
 pub async fn delete_abandoned(client: &Client) -> Result<()> {
     let holders = client.informer_selected::<v1::Pod>(Selection::all().with_labels(HOLDER));
     let mut earlier = BTreeSet::new();

@@ -22,49 +22,58 @@ use crate::typed::{Claim, Node, Pod};
 use crate::volumes::{Volume, claims_of, short_hash};
 use crate::wait::{Wait, wait_until};
 
+/// How long a command waits for a node to mount a volume.
 pub const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
-/// On a PersistentVolume: the [`volume_copy::occupant::path_receipt`] of its last restore. No node can keep that, because
-/// the volume may move.
+/// The annotation of a PersistentVolume that has the receipt of its last restore: a
+/// [`volume_copy::occupant::path_receipt`], which says which saved file system's files the volume has got. No node can
+/// keep the receipt, because the volume may move.
 const RECEIPT: &str = "isopod.io/restore-receipt";
-/// The top directory of every ext4, XFS, Btrfs or ZFS file system has a fixed inode number up to this one.
+/// The highest inode number that can mean the top directory of a file system. The top directory of every ext4, XFS,
+/// Btrfs or ZFS file system has a fixed inode number up to this value.
 const TOP_INODE_MAX: u64 = 256;
 
+/// Whether the pod only keeps a volume mounted for a command, as a [`Holder`] does.
 pub fn is_holder(pod: &Pod) -> bool {
     pod.label(HOLDER).is_some()
 }
 
-/// Whether pods wait until a restore has dealt with this claim.
+/// Whether the claim is marked as waiting for a restore, so that no pod starts on it.
 pub fn is_restoring(claim: &Claim) -> bool {
     claim.annotation(RESTORING).is_some()
 }
 
-/// The pod whose node is likeliest to have the volume of a claim.
+/// Among the `pods` that use a claim, the pod whose node is likeliest to have the volume mounted. `None` if no
+/// scheduled application pod uses the claim.
 pub fn best_user<'a>(claim: (&str, &str), pods: &'a [Pod]) -> Option<&'a Pod> {
     let placed = pods.iter().filter(|pod| !is_holder(pod) && pod.node().is_some());
     let users = placed.filter(|pod| claims_of(pod).any(|used| used == claim));
     users.max_by_key(|pod| (!pod.is_terminating(), pod.is_running(), pod.is_ready()))
 }
 
-/// A new namespace admits no pod before a controller has given it that account.
+/// Whether the namespace `scope` has its service account `default`. A new namespace admits no pod before a controller
+/// has created that account.
 pub fn has_default_account(api: &Connection, scope: &str) -> Result<bool> {
     Ok(api.find_object::<ServiceAccount>(Some(scope), "default").wait()?.is_some())
 }
 
-/// A volume that a node has mounted.
+/// A CSI or NFS volume that a node has mounted.
 pub struct Mount {
-    /// With that node.
+    /// The volume, annotated with the node that has mounted it.
     pub volume: Volume,
+    /// The node's report on the mounted directory.
     pub state: HostPathState,
 }
 
 impl Mount {
-    /// `None` unless the volume's node has it mounted. A dead mount is an error.
+    /// Asks the volume's node for its mount of the volume. `None` if the node has not mounted it. A dead mount is an
+    /// error.
     pub fn find(api: &Connection, volume: Volume) -> Result<Option<Mount>> {
         let state = find_mounted(api.connect(volume.node())?, volume.name())?;
         Ok(state.exists.then_some(Mount { volume, state }))
     }
 
-    /// The mount of one of the claim's own pods.
+    /// Finds the volume's mount in one of the application pods that use its claim. `None` if no suitable pod has it
+    /// mounted.
     pub fn of_user(api: &Connection, volume: &Volume) -> Result<Option<Mount>> {
         let pods = api.list_in::<Pod>(volume.claim().0).wait()?;
         // A Job's pod may well end before the copy does.
@@ -77,13 +86,15 @@ impl Mount {
         }
     }
 
-    /// For a backup: the mount of a running pod, or else that of a new holder.
+    /// Gets a mount from which a backup can read the volume. It uses a running pod's mount, or else starts a holder pod
+    /// and adds that to `holders`.
     pub fn borrow<'a>(api: &'a Connection, volume: &Volume, holders: &mut Vec<Holder<'a>>) -> Result<Mount> {
         ensure!(!is_restoring(&claim_of(api, volume)?), "it waits for a restore");
         Mount::of_user(api, volume)?.map_or_else(|| Mount::hold(api, volume, None, holders), Ok)
     }
 
-    /// A mount that outlasts the claim's pods, until `holders` are dropped.
+    /// Mounts the volume through a new holder pod, which it adds to `holders`. The mount outlasts the claim's own pods,
+    /// until `holders` are dropped.
     pub fn hold<'a>(
         api: &'a Connection,
         volume: &Volume,
@@ -96,11 +107,14 @@ impl Mount {
         Ok(mount)
     }
 
+    /// The receipt of the volume's last restore, which says which saved file system's files it has got. `None` if the
+    /// volume has no receipt.
     pub fn receipt(&self) -> Option<&str> {
         self.volume.annotation(RECEIPT)
     }
 
-    /// Distinguishes the file system from any other, also from a new one under the same name or address.
+    /// A string that distinguishes the mounted file system from any other, also from a new file system under the same
+    /// name or address.
     pub fn identity(&self) -> String {
         let spec = self.volume.spec();
         let (csi, nfs) = (spec.csi.clone().unwrap_or_default(), spec.nfs.clone().unwrap_or_default());
@@ -109,8 +123,9 @@ impl Mount {
         identity::with_witnesses(format!("{:.16}-{directory}", short_hash(&address)), &self.state.witnesses)
     }
 
-    /// The identities that this file system must have had if it has the files of the `saved` one: that one's own, or the
-    /// one to which they were restored.
+    /// The identities that show that this volume still has the files of the backed-up file system with the identity
+    /// `saved`. The list has `saved` itself, preceded by the identity of the file system to which those files were
+    /// restored, if the volume's receipt records such a restore.
     pub fn expected_identities<'a>(&'a self, saved: &'a str) -> Vec<&'a str> {
         let receipt = self.receipt().and_then(|receipt| receipt.split_once(" from "));
         let receipt = receipt.filter(|(_, origin)| {
@@ -120,7 +135,8 @@ impl Mount {
         receipt.map(|(restored, _)| restored).into_iter().chain([saved]).collect()
     }
 
-    /// False for a share that is a whole file system, because a new one at its address has the same [`identity::base`].
+    /// Whether the [`identity::base`] alone identifies this file system. False for a network share that is a whole file
+    /// system, because a new file system at the same address has the same base.
     pub fn has_unique_identity(&self) -> bool {
         let inode = self.state.identity.as_deref().and_then(|identity| identity.parse::<u64>().ok());
         !self.state.is_network || inode.is_none_or(|inode| inode > TOP_INODE_MAX)
@@ -131,23 +147,26 @@ fn is_for_one_pod(access_modes: &[String]) -> bool {
     access_modes.iter().any(|mode| mode == "ReadWriteOncePod")
 }
 
+/// Gets the claim that is bound to `volume`, and fails if there is none.
 pub fn claim_of(api: &Connection, volume: &Volume) -> Result<Claim> {
     let claim = find_claim(api, volume.claim())?.filter(|claim| claim.volume_name() == volume.name());
     claim.context("no claim has the volume any longer")
 }
 
+/// Records on a PersistentVolume which saved file system's files it has got. `None` removes that record.
 pub fn set_receipt(api: &Connection, volume: &Volume, receipt: Option<String>) -> Result<()> {
     let patch = json!({"metadata": {"annotations": {RECEIPT: receipt}}});
     patch_volume(api, volume.name(), patch).map(drop)
 }
 
-/// Keeps pods from starting on a claim, or lets them again.
+/// Keeps pods from starting on a claim if `is_restoring` is true, and lets them start again if it is false.
 pub fn set_restoring(api: &Connection, claim: (&str, &str), is_restoring: bool) -> Result<()> {
     let patch = json!({"metadata": {"annotations": {RESTORING: is_restoring.then_some("true")}}});
     patch_claim(api, claim, patch).map(drop)
 }
 
-/// Fails if one of the roots is mounted, and a node would start pods on it in spite of [`set_restoring`].
+/// Fails if one of `roots` is a CSI or NFS volume, and some node's Isopod is too old to obey [`set_restoring`]. That
+/// node would start pods on the volume during the restore.
 pub fn check_nodes<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Root>) -> Result<()> {
     let Some(volume) = roots.into_iter().find_map(Root::mounted) else { return Ok(()) };
     for node in api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()) {
@@ -163,14 +182,16 @@ pub fn check_nodes<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Roo
     Ok(())
 }
 
-/// Waits for the holder of a volume whose pods were stopped. It may have had to wait for their end.
+/// Waits until the holder pod has mounted a volume whose application pods were stopped. The holder may have had to wait
+/// for those pods to end.
 pub fn await_handover(api: &Connection, volume: &Volume) -> Result<()> {
     wait_until(&format!("{volume} is mounted"), MOUNT_TIMEOUT, || {
         Ok(Mount::find(api, volume.clone())?.is_some())
     })
 }
 
-/// A node that gives up a mount can only close the connection. This asks it why.
+/// Returns the real cause of a failed copy if a CSI or NFS volume among `roots` has lost its mount, and otherwise
+/// `error`. A node that gives up a mount can only close the connection, so this asks the node for the reason.
 pub fn explain(api: &Connection, roots: &[Root], error: anyhow::Error) -> anyhow::Error {
     let mut volumes = roots.iter().filter_map(Root::mounted);
     let cause = volumes.find_map(|volume| match Mount::find(api, volume.clone()) {

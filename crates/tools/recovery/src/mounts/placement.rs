@@ -1,5 +1,6 @@
-//! Has a holder scheduled like an application's pod that does not exist yet, such as a StatefulSet's second replica. A
-//! new volume may be tied to its holder's node for good. Pure.
+//! Schedules a holder (the pod that mounts a volume for a command) like an application's pod that does not exist yet,
+//! such as a StatefulSet's second replica. This matters because a new volume may be tied to its holder's node for good.
+//! Pure.
 
 use k8s_openapi::api::core::v1::{PodAffinityTerm, WeightedPodAffinityTerm};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -8,11 +9,13 @@ use crate::rebind::obstacle;
 use crate::typed::{Node, Pod};
 use crate::volumes::{HOSTNAME, short_hash};
 
-/// The labels that say for which pod, and for which workload, a holder stands.
+/// The label of a holder pod that identifies the application pod for which the holder stands in.
 const POD: &str = "isopod.io/holder-for-pod";
+/// The label of a holder pod that identifies the workload of the application pod for which the holder stands in.
 const WORKLOAD: &str = "isopod.io/holder-for-workload";
 
-/// Lets other holders be placed in relation to this one.
+/// Labels a holder pod with the application pod `user` that it stands in for, and with that pod's workload. Other
+/// holders can then be scheduled in relation to this holder.
 pub fn label(holder: &mut Pod, user: &Pod) {
     let workload = user.controller().map_or(user.name(), |owner| owner.name.as_str());
     let labels =
@@ -24,7 +27,9 @@ fn term(topology: &str, label_selector: Option<LabelSelector>) -> PodAffinityTer
     PodAffinityTerm { topology_key: topology.into(), label_selector, ..PodAffinityTerm::default() }
 }
 
-/// Puts a labelled holder on a node that `user` may run on, with that pod's other volumes, and apart from other replicas.
+/// Gives a holder pod the scheduling rules of the application pod `user`. The holder then runs on a node that `user`
+/// may run on, with the holders of that pod's other volumes, and apart from other replicas. [`label`] must have been
+/// called first.
 pub fn imitate(holder: &mut Pod, user: &Pod, ready_nodes: &[Node]) {
     let holders_with = |key: &str, topology: &str| {
         let labels = [(key.to_owned(), holder.label(key).unwrap_or_default().to_owned())];

@@ -1,4 +1,5 @@
-//! Other claims that have some of a volume's files. A restore neither stops their pods nor holds them back.
+//! Finds other claims whose volumes have some of the same files as a restored volume. A restore neither stops the pods
+//! of those claims nor keeps them from starting.
 
 use std::path::Path;
 
@@ -11,7 +12,8 @@ use crate::typed::{PersistentVolume, Pod};
 use crate::volumes::Volume;
 use crate::wait::Wait;
 
-/// Whether `other` is another PersistentVolume through which a claim has some of the files of `volume`.
+/// Whether `other` is a different, bound PersistentVolume that has some of the files of `volume`: an overlapping NFS
+/// export, or the same CSI volume.
 pub fn shares_files(volume: &PersistentVolume, other: &PersistentVolume) -> bool {
     let (own, theirs) = (volume.spec(), other.spec());
     let on_nfs = own.nfs.as_ref().zip(theirs.nfs.as_ref()).is_some_and(|(own, theirs)| {
@@ -24,7 +26,8 @@ pub fn shares_files(volume: &PersistentVolume, other: &PersistentVolume) -> bool
     volume.name() != other.name() && other.phase() == "Bound" && (on_nfs || on_csi)
 }
 
-/// Returns a warning for each other claim whose files change with those of `roots`. Fails if one of them has a pod.
+/// Returns a warning for each other claim whose files would change together with the files of `roots`. Fails if such a
+/// claim is used by a pod that the restore does not stop.
 pub fn check<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Root>) -> Result<Vec<String>> {
     let written = Vec::from_iter(roots.into_iter().filter_map(Root::mounted));
     if written.is_empty() {

@@ -15,21 +15,23 @@ use crate::typed::{Claim, Namespace, Pod};
 use crate::volumes::claims_of;
 use crate::wait::Wait;
 
-/// Keeps the old claim until the moment of its replacement. Otherwise a StatefulSet would create an empty one during an
-/// interruption, and start its pod on that.
+/// The finalizer that keeps an old claim until the moment of its replacement. Otherwise a StatefulSet would create an
+/// empty claim during an interruption, and start its pod on that claim.
 const FINALIZER: &str = "isopod.io/new-volume";
-/// A quota counts the deleted claim for a moment longer.
-const CREATION_PATIENCE: Duration = Duration::from_secs(20);
+/// For how long the creation of a new claim is retried. A quota counts the deleted claim for a moment longer.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// A claim that replaces an existing claim of the same name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NewClaim {
-    /// The UID of the claim that has to go.
+    /// The UID of the old claim, which has to be deleted.
     pub replaces: String,
     pub claim: Claim,
 }
 
-/// The caller creates the `bare_pods` again.
+/// Deletes the old claims, stops their pods, and creates the new `claims`. A pod without a controller is stopped only
+/// if it is among `bare_pods`, which the caller creates again, or if it only holds the volume for a command.
 pub fn replace(api: &Connection, claims: &[NewClaim], bare_pods: &[Pod]) -> Result<()> {
     // No pod is scheduled on a claim that is being deleted, so no successor follows the old volume to its node.
     let mut deleted = Vec::new();
@@ -48,7 +50,7 @@ pub fn replace(api: &Connection, claims: &[NewClaim], bare_pods: &[Pod]) -> Resu
     stop_for_journal(api, &pods)?;
 
     for new in claims {
-        let deadline = Instant::now() + CREATION_PATIENCE;
+        let deadline = Instant::now() + CREATION_TIMEOUT;
         while let Err(error) = new.create(api) {
             if Instant::now() > deadline {
                 return Err(error).with_context(|| format!("cannot create the claim {} again", new.label()));
@@ -64,6 +66,7 @@ impl NewClaim {
         format!("{}/{}", self.claim.namespace(), self.claim.name())
     }
 
+    /// Sets the old claim's volume to `Retain`, and requests the deletion of the claim, which a finalizer delays.
     /// Returns false if the old claim is gone already.
     fn begin_deletion(&self, api: &Connection) -> Result<bool> {
         let found = find_claim(api, self.claim.key())?;
@@ -82,11 +85,12 @@ impl NewClaim {
         Ok(true)
     }
 
+    /// Lets the deletion of the old claim finish, and creates the new claim unless its namespace is gone or going.
     fn create(&self, api: &Connection) -> Result<()> {
         let scope = api.find_object::<Namespace>(None, self.claim.namespace()).wait()?;
 
         if let Some(live) = find_claim(api, self.claim.key())? {
-            // A StatefulSet may have been quicker to create it.
+            // A StatefulSet may have been quicker to create the new claim.
             if live.uid() != self.replaces {
                 return patch_claim(
                     api,

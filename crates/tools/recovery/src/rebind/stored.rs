@@ -1,8 +1,9 @@
-//! Keeps the text of an unfinished rebinding in the journal, as a step of its command's entry.
+//! Keeps the JSON of an unfinished rebinding (a replacement of volumes, claims or pods) in the journal, as a step of
+//! its command's entry.
 //!
-//! A rebinding is carried out as an administrator, so the right to write a ConfigMap must not suffice to make one, or to
-//! repeat one. A server therefore signs the text together with the UID of the [`SEAL`], and deletes the seal once the
-//! rebinding is complete. Nobody can create an object with that UID again.
+//! A rebinding is carried out as an administrator, so the right to write a ConfigMap must not suffice to forge or
+//! replay a rebinding. A server therefore signs the text together with the UID of the [`SEAL`], and deletes the seal
+//! once the rebinding is complete. Nobody can create an object with that UID again.
 
 use anyhow::{Context, Result, ensure};
 use application::jobs::{Job, Signed};
@@ -16,29 +17,36 @@ use crate::journal::Journal;
 use crate::records::{self, SYSTEM};
 use crate::wait::Wait;
 
-/// The ConfigMap in which versions up to 0.6.0 keep a rebinding. It is its own seal.
+/// The name of the ConfigMap in which Isopod 0.6.0 and earlier keep a rebinding, instead of the journal. The signature
+/// of such a rebinding covers the UID of this same ConfigMap.
 pub const EARLIER_CONFIG_MAP: &str = "isopod-volume-move";
-/// An empty ConfigMap. Version 0.6.0 would delete it as a completed rebinding if it had the earlier name.
+/// The name of the seal: an empty ConfigMap whose UID is signed with a rebinding, so that deleting the seal invalidates
+/// the signature. It differs from [`EARLIER_CONFIG_MAP`], because Isopod 0.6.0 would delete an empty ConfigMap of that
+/// name as a completed rebinding.
 const SEAL: &str = "isopod-journal-seal";
-/// The ID of the job. There is only one, because every holder of the lock first completes its predecessor's.
+/// The ID of the journal's job that has the rebinding. One ID suffices, because every command that takes the lock first
+/// completes its predecessor's rebinding.
 const JOB: &str = "rebinding";
 
-/// A rebinding that has been saved, and not removed.
-pub struct Stored {
-    /// `None` if nothing is left to do.
+/// A rebinding that has been saved and not removed, with a verified signature.
+pub struct StoredRebinding {
+    /// The rebinding as JSON. `None` if nothing is left to do but to remove its record.
     pub text: Option<String>,
+    /// The name of the ConfigMap whose UID is signed with the text.
     seal: &'static str,
 }
 
-/// Whether a command is in the middle of a rebinding, or was interrupted there.
+/// Whether a rebinding (a replacement of volumes, claims or pods) is saved and not completed. Its command is either
+/// still running, or was interrupted.
 pub fn is_pending(api: &Connection) -> Result<bool> {
     let is_in_journal = Journal::load(api)?.jobs.iter().any(|job| job.rebinding.is_some());
     Ok(is_in_journal || records::load(api, EARLIER_CONFIG_MAP)?.is_some())
 }
 
+/// Signs a rebinding's JSON `text`, and writes it to the journal as a step of the entry `part_of`.
 pub fn save(api: &Connection, key: &hmac::Key, text: String, part_of: Option<&str>) -> Result<()> {
     let seal = records::store(api, SEAL, json!({}))?;
-    let signature = BASE64_STANDARD.encode(hmac::sign(key, message(&seal, &text).as_bytes()));
+    let signature = BASE64_STANDARD.encode(hmac::sign(key, signed_message(&seal, &text).as_bytes()));
 
     let mut journal = Journal::load(api)?;
     let entry = journal.jobs.iter().find(|job| Some(&*job.id) == part_of);
@@ -55,53 +63,63 @@ pub fn save(api: &Connection, key: &hmac::Key, text: String, part_of: Option<&st
     journal.save(api)
 }
 
-/// The rebinding of a version up to 0.6.0 and the journal's, as far as they exist. Fails unless a server has signed them.
-pub fn load(api: &Connection, key: &hmac::Key) -> Result<Vec<Stored>> {
+/// Reads the saved rebindings: first the one that Isopod 0.6.0 or earlier has left in its own ConfigMap, then the one
+/// in the journal, as far as they exist. Fails unless a server has signed them.
+pub fn load(api: &Connection, key: &hmac::Key) -> Result<Vec<StoredRebinding>> {
     let mut found = Vec::new();
     if let Some(earlier) = records::load(api, EARLIER_CONFIG_MAP)? {
         let signature = records::entry(&earlier, "signature").unwrap_or_default().to_owned();
         let signed = records::entry(&earlier, "journal").map(|text| Signed { text: text.into(), signature });
-        found.push(Stored::verified(EARLIER_CONFIG_MAP, signed.map(|signed| (signed, earlier)), key)?);
+        found.push(StoredRebinding::verified(
+            EARLIER_CONFIG_MAP,
+            signed.map(|signed| (signed, earlier)),
+            key,
+        )?);
     }
 
     let job = Journal::load(api)?.jobs.into_iter().find(|job| job.id == JOB);
     if let Some(job) = job {
-        found.push(Stored::verified(SEAL, job.rebinding.zip(records::load(api, SEAL)?), key)?);
+        found.push(StoredRebinding::verified(SEAL, job.rebinding.zip(records::load(api, SEAL)?), key)?);
     }
     Ok(found)
 }
 
-fn message(seal: &ConfigMap, text: &str) -> String {
+fn signed_message(seal: &ConfigMap, text: &str) -> String {
     format!("{}\n{text}", seal.metadata.uid.as_deref().unwrap_or_default())
 }
 
-impl Stored {
-    fn verified(name: &'static str, sealed: Option<(Signed, ConfigMap)>, key: &hmac::Key) -> Result<Stored> {
+impl StoredRebinding {
+    fn verified(
+        name: &'static str,
+        sealed: Option<(Signed, ConfigMap)>,
+        key: &hmac::Key,
+    ) -> Result<StoredRebinding> {
         let Some((Signed { text, signature }, seal)) = sealed else {
-            return Ok(Stored { text: None, seal: name });
+            return Ok(StoredRebinding { text: None, seal: name });
         };
 
         let signature = BASE64_STANDARD.decode(signature).unwrap_or_default();
-        let is_genuine = hmac::verify(key, message(&seal, &text).as_bytes(), &signature).is_ok();
-        let stored = Stored { text: Some(text), seal: name };
+        let is_genuine = hmac::verify(key, signed_message(&seal, &text).as_bytes(), &signature).is_ok();
+        let stored = StoredRebinding { text: Some(text), seal: name };
         ensure!(
             is_genuine,
             "{}: no server wrote it, or the cluster's CA has changed since. Create those of its volumes that are yours, \
              and delete the ConfigMap kube-system/{name}",
-            stored.failure()
+            stored.error_context()
         );
         Ok(stored)
     }
 
-    /// The beginning of an error's message.
-    pub fn failure(&self) -> String {
+    /// The beginning of the message for an error in completing this rebinding.
+    pub fn error_context(&self) -> String {
         let config_map = if self.seal == SEAL { application::jobs::CONFIG_MAP } else { self.seal };
         format!("cannot complete the change of volumes in the ConfigMap kube-system/{config_map}")
     }
 
-    /// The seal goes first, so that no interruption leaves a signature valid for a second use.
+    /// Removes the completed rebinding from the cluster. The seal (the ConfigMap whose UID was signed) is deleted
+    /// first, so that no interruption leaves a signature valid for a second use.
     pub fn remove(self, api: &Connection) -> Result<()> {
-        api.delete_named::<ConfigMap>(SYSTEM, self.seal).wait().with_context(|| self.failure())?;
+        api.delete_named::<ConfigMap>(SYSTEM, self.seal).wait().with_context(|| self.error_context())?;
         if self.seal != SEAL {
             return Ok(());
         }

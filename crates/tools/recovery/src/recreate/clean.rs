@@ -1,11 +1,12 @@
-//! From a stored object to the request that creates it. Pure.
+//! Turns a stored object into the request that creates it again. Pure.
 
 use serde_json::Value;
 
 use super::select::is_finished_job;
 use crate::object::{CLAIM, JOB, LAST_APPLIED, POD, SECRET, controller, copy, is_custom, kind, remove};
 
-/// The object without owners, field managers and what the cluster assigned.
+/// Returns the stored object as a request to create it: without owners, field managers and the fields that the cluster
+/// assigned.
 pub fn for_creation(stored: &Value) -> Value {
     let mut object = history::for_applying(stored.clone());
     copy(stored, &mut object, "/metadata/annotations", &[LAST_APPLIED, "deployment.kubernetes.io/revision"]);
@@ -14,9 +15,9 @@ pub fn for_creation(stored: &Value) -> Value {
         CLAIM => copy(stored, &mut object, "/spec", &["volumeName"]),
         // Admission computes these, and refuses values that differ from its own.
         POD => remove(&mut object, "/spec", &["priority", "overhead"]),
-        // It must start no pod until its status says that it has finished.
+        // The Job must start no pod until its status says that it has finished.
         JOB if is_finished_job(stored) => object["spec"]["suspend"] = true.into(),
-        // It returns for `kubectl rollout undo`. Its Deployment decides which revision runs.
+        // The ReplicaSet is restored for `kubectl rollout undo`. Its Deployment decides which revision runs.
         ("apps", "ReplicaSet") if controller(stored).map(kind) == Some(("apps", "Deployment")) => {
             object["spec"]["replicas"] = 0.into();
         }
@@ -33,8 +34,9 @@ pub fn for_creation(stored: &Value) -> Value {
     object
 }
 
-/// Programs such as Patroni keep their Service's addresses themselves. By now, a pod's address may be that of another
-/// pod, and in a copy it is that of the original's database.
+/// Removes the addresses of pods from an Endpoints object or an EndpointSlice. Programs such as Patroni maintain their
+/// Service's addresses themselves. By now, a stored address may belong to another pod, and in a copy of the namespace
+/// it belongs to the original's database.
 fn remove_addresses_of_pods(object: &mut Value) {
     let remove_from = |owner: &mut Value, field: &str| {
         if let Some(addresses) = owner.get_mut(field).and_then(Value::as_array_mut) {
@@ -51,7 +53,9 @@ fn remove_addresses_of_pods(object: &mut Value) {
     }
 }
 
-/// The status with which a custom resource returns. Its generations count from 1 again, and its operator has seen none.
+/// The status to give a restored custom resource: its stored status, with each `observedGeneration` set to 0. The new
+/// object's generations count from 1 again, and its operator has seen none of them. `None` for a built-in kind, or if
+/// no status was stored.
 pub fn returning_status(stored: &Value) -> Option<Value> {
     let mut status = stored.get("status").filter(|status| status.is_object() && is_custom(stored))?.clone();
     let reset = |part: &mut Value| {
@@ -65,7 +69,7 @@ pub fn returning_status(stored: &Value) -> Option<Value> {
     Some(status)
 }
 
-/// Lets the cluster choose a Service's addresses and node ports.
+/// Removes a Service's cluster IPs and node ports, so that the cluster allocates new ones.
 pub fn release_allocations(service: &mut Value) {
     if service["spec"]["clusterIP"] != "None" {
         remove(service, "/spec", &["clusterIP", "clusterIPs"]);

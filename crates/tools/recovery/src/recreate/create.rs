@@ -15,36 +15,39 @@ use crate::object::{
 };
 use crate::writes;
 
-/// The field manager of an object from its creation until it is complete. By it, a second run recognizes what an
-/// interrupted one left.
+/// The field manager of a recreated object from its creation until it has its owners and earlier managers back. A
+/// second run recognizes by this name the objects that an interrupted run has left incomplete.
 pub const MANAGER: &str = "isopod-restore";
 
-/// For how long after the last creation a refusal is retried that a new definition or webhook explains.
+/// For how long after the last successful creation a refused creation is retried. A new CustomResourceDefinition or
+/// webhook may need that long to take effect.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const ACCOUNT_FIELDS: [&str; 3] = ["secrets", "imagePullSecrets", "automountServiceAccountToken"];
 const ACCOUNT_METADATA: [&str; 2] = ["labels", "annotations"];
 
+/// The outcome of [`create`] for each object.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Created, or completed after an interrupted run.
+    /// The objects that were created, or completed after an interrupted run.
     pub created: Vec<Id>,
-    /// These existed, and were left as they are.
+    /// The objects that existed already, and were left as they are.
     pub existing: Vec<Id>,
     pub failed: Vec<(Id, Failure)>,
-    /// Workloads and webhooks that were not tried, because something failed that they may need.
+    /// The workloads and webhooks that were not created, because an object that they may need has failed.
     pub held_back: Vec<Id>,
-    /// Sentences about what came back differently.
+    /// Sentences for the user about objects that were restored with differences, such as a Service with a new address.
     pub notes: Vec<String>,
 }
 
-/// Whether [`create`] has work to do on `live`, the object that has the name of `stored` now.
+/// Whether [`create`] has yet to complete `live`, the object that now has the name of `stored`. That is so if an
+/// interrupted run has created `live`, or if `live` is a blank default service account.
 pub fn is_unfinished(stored: &Value, live: &Value) -> bool {
     uid(stored) != uid(live)
         && (has_manager(live, MANAGER) || is_blank_account(live) && !is_blank_account(stored))
 }
 
-/// Whether this is the account `default` as a controller puts it into each new namespace.
+/// Whether the object is the service account `default`, unchanged since a controller put it into a new namespace.
 fn is_blank_account(object: &Value) -> bool {
     kind(object) == ("", "ServiceAccount")
         && name(object) == "default"
@@ -52,8 +55,8 @@ fn is_blank_account(object: &Value) -> bool {
         && ACCOUNT_METADATA.iter().all(|field| object["metadata"][field].is_null())
 }
 
-/// Creates the objects of a [`Selection`](super::Selection) that do not exist. It goes on after a failure, but then starts
-/// no workload that might miss its data. It can be interrupted and repeated at any point.
+/// Creates the objects of a [`Selection`](super::Selection) that do not exist. It goes on after a failure, but then
+/// starts no workload that might miss its data. It can be interrupted and repeated at any point.
 pub async fn create(api: &JsonApi, objects: &[Value]) -> Report {
     let mut report = Report::default();
     let (webhooks, others): (Vec<&Value>, Vec<&Value>) =
@@ -71,12 +74,12 @@ pub async fn create(api: &JsonApi, objects: &[Value]) -> Report {
         report.held_back.extend(webhook_ids);
     }
 
-    // These stay unfinished, so that the run which creates their owners completes them.
+    // These objects stay unfinished, so that the run which creates their owners completes them.
     report.created.extend(unfinished.iter().map(|(stored, _)| Id::of(stored)));
     report
 }
 
-/// Stored objects, each with the live one that is yet to be completed.
+/// Pairs of a stored object and its live counterpart, which has yet to get its owners and field managers back.
 type Unfinished<'a> = Vec<(&'a Value, Value)>;
 
 async fn create_all<'a>(api: &JsonApi, objects: Vec<&'a Value>, report: &mut Report) -> Unfinished<'a> {
@@ -92,10 +95,11 @@ async fn create_all<'a>(api: &JsonApi, objects: Vec<&'a Value>, report: &mut Rep
         }
 
         let mut outcome = create_one(api, stored, &mut report.notes).await;
-        while outcome.as_ref().is_err_and(may_pass) && last_creation.elapsed() < SETTLE_TIMEOUT {
+        while outcome.as_ref().is_err_and(is_transient) && last_creation.elapsed() < SETTLE_TIMEOUT {
             tokio::time::sleep(RETRY_INTERVAL).await;
             outcome = create_one(api, stored, &mut report.notes).await;
         }
+
         match outcome {
             Ok(Some(live)) => {
                 last_creation = Instant::now();
@@ -117,7 +121,8 @@ async fn create_all<'a>(api: &JsonApi, objects: Vec<&'a Value>, report: &mut Rep
     unfinished
 }
 
-/// Returns the objects that have to wait, because an owner has failed or is among the `later` ones.
+/// Gives the `unfinished` objects their owners and field managers back. Returns the objects that have to wait, because
+/// one of their owners has failed, was held back, or is among the objects that are created `later`.
 async fn complete_all<'a>(
     api: &JsonApi,
     unfinished: Unfinished<'a>,
@@ -149,9 +154,9 @@ async fn complete_all<'a>(
     waiting
 }
 
-/// Whether the object that was just created has been deleted or replaced, and its saved owner is back. An operator that
-/// finds an object without an owner may prefer to make its own. A claim or a Secret never counts, because a
-/// new one has lost the files, or the password that they need.
+/// Whether the object that was just created can be left to its operator: it has been deleted or replaced, and its saved
+/// owner exists again. An operator that finds an object without an owner may prefer to make its own. A claim or a
+/// Secret never counts, because a new claim lacks the files, and a new Secret lacks the password that the files need.
 async fn is_left_to_owner(api: &JsonApi, stored: &Value, created_uid: &str) -> bool {
     let is_replaced =
         |live: Option<Value>| live.is_none_or(|live| uid(&live) != created_uid || is_terminating(&live));
@@ -162,14 +167,15 @@ async fn is_left_to_owner(api: &JsonApi, stored: &Value, created_uid: &str) -> b
         && present_owners(api, stored).await.is_ok_and(|owners| !owners.is_empty())
 }
 
-fn may_pass(error: &Failure) -> bool {
+fn is_transient(error: &Failure) -> bool {
     matches!(
         error,
         Failure::Api(ApiError::NotServed { .. } | ApiError::Refused { code: 404 | 409 | 429 | 500.., .. })
     )
 }
 
-/// Returns the object if it is to be completed, and `None` if it is somebody else's or is complete.
+/// Creates a stored object unless it exists. Returns the live object if that has yet to get its owners and field
+/// managers back, and `None` if it is complete or is somebody else's.
 async fn create_one(
     api: &JsonApi,
     stored: &Value,
@@ -184,8 +190,8 @@ async fn create_one(
     restore_status(api, stored, live, notes).await.map(Some)
 }
 
-/// Gives a custom resource its status back, unless its operator was quicker. That comes before any object gets its owners:
-/// an operator may rebuild a missing status only from objects that have none.
+/// Gives a custom resource its status back, unless its operator has already written a status. This happens before any
+/// object gets its owners, because an operator may rebuild a missing status only from objects that have no owners.
 async fn restore_status(
     api: &JsonApi,
     stored: &Value,
@@ -267,6 +273,7 @@ async fn complete(api: &JsonApi, stored: &Value, mut live: Value) -> Result<(), 
         hand_back(stored, live, MANAGER);
         Ok(())
     };
+
     let outcome = match writes::update(api, live, "", MANAGER, attach).await {
         Ok(live) => writes::update(api, live, "", MANAGER, release).await,
         failed => failed,
@@ -279,11 +286,11 @@ async fn complete(api: &JsonApi, stored: &Value, mut live: Value) -> Result<(), 
     }
 }
 
-/// The owner references of `stored` with the UIDs that the owners have now. Owners that are gone or going are left out,
-/// because the garbage collector would delete the object again.
+/// The owner references of `stored`, with the UIDs that the owners have now. Owners that are gone or being deleted are
+/// left out, because the garbage collector would delete the object again.
 async fn present_owners(api: &JsonApi, stored: &Value) -> Result<Vec<Value>, Failure> {
     let mut references = Vec::new();
-    // A pod owns a claim only in order to take it along when it ends.
+    // A pod owns a claim only so that the claim is deleted with the pod.
     for reference in owners(stored).iter().filter(|owner| kind(stored) != CLAIM || kind(owner) != POD) {
         let wanted = json!({
             "apiVersion": reference["apiVersion"],
@@ -304,7 +311,8 @@ async fn present_owners(api: &JsonApi, stored: &Value) -> Result<Vec<Value>, Fai
     Ok(references)
 }
 
-/// A controller may have adopted the object already.
+/// Adds owner references to `live`. It skips a reference that `live` already has, and a second controller, because a
+/// controller may have adopted the object already.
 fn add_owners(live: &mut Value, references: &[Value]) {
     for reference in references {
         let is_listed = owners(live).iter().any(|owner| owner["uid"] == reference["uid"]);

@@ -1,19 +1,21 @@
 //! Gives fields back to the managers that had them. Pure.
 //!
-//! A write owns the fields that it changes, whatever `managedFields` it sends. Only a second write, which changes nothing
-//! else, can hand them over. Without it, the next server-side apply would conflict and would prune nothing.
+//! A write owns the fields that it changes, whatever `managedFields` it sends. Only a second write, which changes
+//! nothing else, can hand the fields over. Without that second write, the next server-side apply would conflict and
+//! would prune nothing.
 
 use api::value::Read;
 use serde_json::{Value, json};
 
 use crate::object::owners;
 
-/// Sets the managers of `live` to those of `stored`, and keeps those that only `live` has, except for `own`.
+/// Sets the `managedFields` of `live` to the entries of `stored`, so that the earlier field managers own their fields
+/// again. Entries that only `live` has are kept, except for the entries of the manager `own`.
 pub fn hand_back(stored: &Value, live: &mut Value, own: &str) {
     let mut entries = stored.list("metadata.managedFields").to_vec();
     entries.retain(|entry| entry["subresource"] != "status");
     for entry in &mut entries {
-        follow_owners(entry, stored, live);
+        update_owner_uids(entry, stored, live);
     }
 
     for entry in live.list("metadata.managedFields") {
@@ -32,8 +34,9 @@ pub fn hand_back(stored: &Value, live: &mut Value, own: &str) {
     }
 }
 
-/// Owner references are tracked by their UIDs, which are new.
-fn follow_owners(entry: &mut Value, stored: &Value, live: &Value) {
+/// Rewrites the owner references in a `managedFields` entry from the UIDs in `stored` to the UIDs in `live`. The entry
+/// tracks owner references by UID, and recreated owners have new UIDs.
+fn update_owner_uids(entry: &mut Value, stored: &Value, live: &Value) {
     let Some(Value::Object(fields)) = entry.pointer_mut("/fieldsV1/f:metadata/f:ownerReferences") else {
         return;
     };

@@ -1,8 +1,8 @@
 //! Creates objects again from the JSON in which they were stored, for an undo or from a backup.
 //!
 //! 1. [`select`] picks the objects that need to be created, and orders them.
-//! 2. For a copy, [`move_to_namespace`] rewrites them.
-//! 3. [`create`] creates those that do not exist, and gives them their owners and field managers back.
+//! 2. For a copy of a namespace, [`move_to_namespace`] rewrites the objects.
+//! 3. [`create`] creates the missing objects, and gives them their owners and field managers back.
 //!
 //! Volumes' data is the caller's business, and must be in place before the last step. A claim keeps its
 //! `spec.volumeName`, so it waits for that volume and never gets a new, empty one. A PersistentVolume among the objects

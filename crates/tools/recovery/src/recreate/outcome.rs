@@ -1,4 +1,4 @@
-//! Checks what became of objects that were brought back: whether claims have their volumes.
+//! Checks the outcome for restored objects, such as whether claims have their volumes.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,8 @@ use crate::typed::Claim;
 const BINDING_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Waits until the claims are bound to the volumes that they name. Returns those that are not.
+/// Waits until the claims are bound to the volumes that they name. Returns the claims that are still unbound at the
+/// timeout.
 pub async fn await_binding(api: &JsonApi, claims: &[Claim]) -> Result<Vec<Id>, ApiError> {
     let began = Instant::now();
     let mut unbound = Vec::new();
@@ -30,7 +31,7 @@ pub async fn await_binding(api: &JsonApi, claims: &[Claim]) -> Result<Vec<Id>, A
     Ok(unbound)
 }
 
-/// Whether `live` has the volume that `claim` names, and is not about to lose it.
+/// Whether the `live` claim is bound to the volume that `claim` names, and is not being deleted.
 pub fn is_bound(claim: &Claim, live: &Claim) -> bool {
     live.phase() == "Bound" && live.volume_name() == claim.volume_name() && !live.is_terminating()
 }
@@ -44,12 +45,13 @@ pub fn keeps_pods(object: &Value) -> bool {
     }
 }
 
-/// Whether the object has pods, now or on occasion.
+/// Whether the object is a pod or runs pods, either all the time or on occasion, as a CronJob does.
 pub fn is_workload(object: &Value) -> bool {
     keeps_pods(object) || kind(object).0 == "batch"
 }
 
-/// How many pods of an earlier revision the strategy leaves on purpose.
+/// How many of a StatefulSet's pods its update strategy deliberately leaves at an earlier revision: the partition, or
+/// `i32::MAX` for `OnDelete`.
 pub fn spared_pods(set: &StatefulSet) -> i32 {
     match &set.spec.update_strategy {
         Some(strategy) if strategy.type_.as_deref() == Some("OnDelete") => i32::MAX,

@@ -31,8 +31,9 @@ pub fn move_to_namespace(objects: &mut Vec<Value>, from: &str, to: &str) {
     }
 }
 
-/// A custom resource's status may name what the original has outside the cluster. So its copy starts without one, and
-/// with claims that its operator can adopt.
+/// Detaches an object in the copy of a namespace from the original's operator state. A custom resource loses its
+/// status, which may name things that the original has outside the cluster. A claim loses its custom owners, so that
+/// the copy's operator can adopt it.
 fn detach_from_operator(object: &mut Value) {
     if is_custom(object) && has_reported_status(object) {
         remove(object, "", &["status"]);

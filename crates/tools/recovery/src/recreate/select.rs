@@ -12,43 +12,50 @@ use crate::object::{
     is_terminating, kind, name, namespace, owners, uid,
 };
 
-/// Chains of owners are followed only so far, since they may be cycles.
+/// The most owners that are followed in a chain of owner references, since a chain may be a cycle.
 const OWNER_DEPTH_MAX: usize = 16;
 
 /// Why an object is not created again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The cluster makes such objects itself, such as the pods of a Deployment.
+    /// The cluster creates such objects itself, as it does the pods of a Deployment.
     Generated,
-    /// It had done its work, and would do it a second time.
+    /// The pod or Job had done its work, and would do the work a second time.
     Finished,
-    /// It was already being deleted.
+    /// The object was already being deleted when it was stored.
     Terminating,
 }
 
+/// Stored objects, divided into the objects to create again and the objects to skip.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    /// As they were stored, in the order of their creation.
+    /// The objects to create, as they were stored, in the order in which they must be created.
     pub objects: Vec<Value>,
     pub skipped: Vec<(Id, Reason)>,
 }
 
-/// The order of creation. Owners come after what they own: an operator that missed its Secret or its claim would make a
-/// new password or an empty volume.
+/// The stages in which stored objects are created again, in order. Owners come after the objects that they own: an
+/// operator that missed its Secret or its claim would make a new password or an empty volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
+    /// Namespaces and CustomResourceDefinitions.
     Scope,
+    /// Service accounts and roles.
     Account,
     Volume,
-    /// The last stage of what no workload may start without.
+    /// Claims, Secrets, ConfigMaps and NetworkPolicies. If an object of this or an earlier stage fails, no workload is
+    /// created.
     Prerequisite,
     Other,
+    /// ReplicaSets and ControllerRevisions.
     Revision,
     Workload,
     Custom,
-    /// A quota refuses everything until its usage is counted, and may be lower than what existed.
+    /// ResourceQuotas. They come late, because a quota refuses everything until its usage is counted, and may be lower
+    /// than the usage that existed.
     Quota,
-    /// A webhook refuses requests until its server runs, also those that would bring that server back.
+    /// Admission webhook configurations. They come last, because a webhook refuses requests until its server runs,
+    /// including the requests that would restore that server.
     Webhook,
 }
 
@@ -79,7 +86,8 @@ fn has_condition(object: &Value, types: [&str; 2]) -> bool {
         .any(|condition| condition["status"] == "True" && types.contains(&condition.text("type")))
 }
 
-/// A finished Job returns as finished. If it were left out, the next `kubectl apply` would run it again.
+/// Whether the object is a Job that has completed or failed. Such a Job is restored with its finished status, and does
+/// not run. If it were left out, the next `kubectl apply` would run it again.
 pub fn is_finished_job(object: &Value) -> bool {
     kind(object) == JOB && has_condition(object, ["Complete", "Failed"])
 }
@@ -102,11 +110,11 @@ fn reason_to_skip(object: &Value, services_with_selectors: &BTreeSet<Id>) -> Opt
             services_with_selectors.contains(&Id::new(SERVICE, namespace(object), name(object)))
         }
         ("discovery.k8s.io", "EndpointSlice") => controller.is_some(),
-        // `isopod update` pulls its images with these, and nothing would delete one that came back.
+        // `isopod update` pulls its images with these pods, and nothing would delete such a pod once it is restored.
         POD if object["metadata"]["labels"]["isopod.io/update"].is_string() => true,
         POD => controller.is_some() || annotation(object, "kubernetes.io/config.mirror").is_some(),
         JOB => controller == Some(("batch", "CronJob")),
-        // The claim of an ephemeral volume is named after its pod. One that a StatefulSet gave up is not.
+        // The claim of an ephemeral volume is named after its pod. A claim that a StatefulSet gave up is not.
         CLAIM => owners(object)
             .iter()
             .any(|owner| kind(owner) == POD && name(object).starts_with(&format!("{}-", owner.text("name")))),
@@ -128,7 +136,8 @@ fn reason_to_skip(object: &Value, services_with_selectors: &BTreeSet<Id>) -> Opt
     }
 }
 
-/// Picks the objects to create, and orders them. Each needs its `apiVersion` and `kind`, and should have its status.
+/// Picks the stored objects to create again, and orders them. Each object needs its `apiVersion` and `kind`, and should
+/// have its status.
 pub fn select(stored: Vec<Value>) -> Selection {
     let services_with_selectors: BTreeSet<Id> = stored
         .iter()

@@ -11,7 +11,8 @@ pub(crate) use {server::with_api, store::with_store};
 
 use crate::object::{NAMESPACE, VOLUME, kind, name, uid};
 
-/// An object from `APIVERSION KIND NAME`, in the namespace `shop` if its kind has one. Its UID is its name.
+/// Makes a test object from `fields` and a `head` of the form `APIVERSION KIND NAME`. The object is in the namespace
+/// `shop`, unless it is a Namespace or a PersistentVolume. Its UID is its name.
 pub fn object(head: &str, mut fields: Value) -> Value {
     let words: Vec<&str> = head.split(' ').collect();
     fields["apiVersion"] = words[0].into();

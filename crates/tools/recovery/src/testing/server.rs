@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::connection::Connection;
 
-/// Runs `work` against a server whose `answer` gets each request's method, path and body, and returns an object or a
-/// status code.
+/// Runs `work` against a fake API server. The server calls `answer` with each request's method, path and body, and
+/// `answer` returns an object or an error's status code.
 pub fn with_api<T>(
     mut answer: impl FnMut(&str, &str, Value) -> Result<Value, u16> + Send + 'static,
     work: impl FnOnce(&Connection) -> T,
@@ -21,6 +21,7 @@ pub fn with_api<T>(
             if method == "STOP" {
                 return;
             }
+
             let (code, body) = match answer(&method, &path, body) {
                 Ok(object) => (200, object),
                 Err(code) => (code, json!({"kind": "Status", "status": "Failure", "code": code})),

@@ -1,4 +1,4 @@
-//! Reads the present values, replaces them, and restarts pods.
+//! Reads the present Secrets and ConfigMaps, replaces their values, and restarts pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use crate::typed::Pod;
 use crate::writes;
 use crate::writes::REVERT_MANAGER;
 
-/// How long a pod may take to go after its grace period.
+/// How long a pod may take to disappear after its grace period has ended.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -42,7 +42,7 @@ impl Live {
     }
 }
 
-/// `None` if the user may not list them.
+/// Lists the objects of a core `kind` in the namespace `scope`. `None` if the user may not list them.
 async fn list(api: &JsonApi, kind: &str, scope: &str) -> Result<Option<Vec<Value>>, Error> {
     match api.list(&api.collection_of(&core(kind, scope, "")).await?).await {
         Err(ApiError::Refused { code: 403, .. }) => Ok(None),
@@ -51,7 +51,8 @@ async fn list(api: &JsonApi, kind: &str, scope: &str) -> Result<Option<Vec<Value
 }
 
 impl Values {
-    /// Comes before the files: once those are back, a repeated command has no reason to replace a Secret.
+    /// Keeps a copy of each planned Secret or ConfigMap, and then replaces its values. Call this before restoring the
+    /// files: once the files are restored, a repeated command has no reason to replace a Secret.
     pub async fn write(&self, api: &JsonApi) -> Result<(), Error> {
         for replacement in &self.replacements {
             let id = Id::of(&replacement.live);
@@ -68,8 +69,9 @@ impl Values {
         Ok(())
     }
 
-    /// Deletes the stale pods, one of each workload at a time, and waits for each successor to become ready.
-    /// The `check` must have covered their namespaces before the values changed.
+    /// Restarts the pods that have read replaced values. It deletes one pod of each workload at a time, and waits for
+    /// the workload to be ready before it deletes a ready pod. The `check` must have covered their namespaces before
+    /// the values changed.
     pub async fn restart(&self, api: &JsonApi, check: &Check) -> Result<(), Error> {
         let mut pods = self.stale_pods.clone();
 
@@ -82,7 +84,7 @@ impl Values {
         pods.order_by(|one, other| one.uid().cmp(other.uid()));
         pods.dedup_by(|one, other| one.uid() == other.uid());
 
-        // Those that serve nobody go first.
+        // Unready pods serve nobody, so they go first.
         pods.order_by_key(Pod::is_ready);
 
         let mut groups: BTreeMap<Id, (Value, Vec<Pod>)> = BTreeMap::new();
@@ -101,7 +103,7 @@ impl Values {
         Ok(())
     }
 
-    /// Fails if somebody has overwritten the values that have returned.
+    /// Fails if somebody has overwritten or deleted a Secret or ConfigMap since its values were restored.
     pub async fn check(&self, api: &JsonApi) -> Result<(), Error> {
         for Replacement { saved, live } in &self.replacements {
             let id = Id::of(live);
@@ -115,7 +117,8 @@ impl Values {
 }
 
 impl Replacement {
-    /// The copy has none of the original's labels or owners, so nothing prunes it.
+    /// Creates the copy that keeps the object's present values, and that lists `readers` as the pods which started with
+    /// them. The copy has none of the original's labels or owners, so nothing prunes it.
     async fn keep_copy(&self, api: &JsonApi, readers: &[Pod]) -> Result<(), Failure> {
         let live = &self.live;
         if live.flag("immutable") && !live.list("metadata.finalizers").is_empty() {
@@ -165,33 +168,35 @@ impl Replacement {
     }
 }
 
-/// Enough of an object's controller to get it.
+/// A stub of the object's controller, with just enough fields to fetch the controller.
 fn owner_of(object: &Value) -> Value {
     let owner = controller(object).unwrap_or(&Value::Null);
     let metadata = json!({"namespace": namespace(object), "name": owner["name"]});
     json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"], "metadata": metadata})
 }
 
-/// Stops a ready pod only while its whole workload is ready, so that bad values cannot take down every replica.
+/// Deletes a workload's `pods` one after another. A ready pod is deleted only while the whole workload is ready, so
+/// that bad values cannot take down every replica.
 async fn restart_in_turn(
     api: &JsonApi,
     workload: &Value,
     pods: &[Pod],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
     for pod in pods {
         let Some(live) = api.refresh(pod).await? else { continue };
         if live.is_ready() && keeps_pods(workload) {
-            await_readiness(api, workload, patience).await?;
+            await_readiness(api, workload, timeout).await?;
         }
         stop(api, pod).await?;
     }
     Ok(())
 }
 
-/// Its page does not count: that may fail until the last pod of the application has the new values.
-async fn await_readiness(api: &JsonApi, workload: &Value, patience: Duration) -> Result<(), Failure> {
-    let mut watch = Watch::new(patience, STEADY_FOR);
+/// Waits until a workload is ready, and fails after `timeout`. The application's front page (its answer over HTTP) is
+/// not tested, because that may fail until the application's last pod has the new values.
+async fn await_readiness(api: &JsonApi, workload: &Value, timeout: Duration) -> Result<(), Failure> {
+    let mut watch = Watch::new(timeout, STEADY_FOR);
     loop {
         let live = Workload::decode(&api.live(workload).await?.ok_or(Failure::Changed)?)?;
         let mut sample = Sample::default();
@@ -205,7 +210,7 @@ async fn await_readiness(api: &JsonApi, workload: &Value, patience: Duration) ->
     }
 }
 
-/// Returns once the pod is gone.
+/// Deletes the pod, and returns once it is gone.
 async fn stop(api: &JsonApi, pod: &Pod) -> Result<(), Failure> {
     api.delete_object(pod, Value::Null).await?;
 

@@ -1,8 +1,9 @@
-//! What an undo or a restore does about the values in Secrets and ConfigMaps. Pure, except for `apply`.
+//! Decides which Secrets and ConfigMaps an undo or a restore gives their earlier values. Pure, except for `apply`.
 //!
-//! A database's files work only with the password that they were made with, so a Secret that was created again returns
-//! with them. What it had is first copied to another Secret: the server's earlier values may expire before the replaced
-//! files do. The copy lists the pods that started with its values, so a repeated command still restarts them.
+//! A database's files work only with the password that they were made with, so a Secret that was created again is
+//! restored together with the files. Its present values are first copied to another Secret, because the server's record
+//! of earlier values may expire before the replaced files do. The copy lists the pods that started with its values, so
+//! a repeated command still restarts them.
 
 mod apply;
 #[cfg(test)]
@@ -24,14 +25,17 @@ use crate::object::{CONFIG_MAP, Id, SECRET, annotation, controller, kind, name, 
 use crate::references::{pod_specs, references};
 use crate::typed::Pod;
 
+/// The fields in which Secrets and ConfigMaps have their values.
 const FIELDS: [&str; 2] = ["data", "binaryData"];
-/// On a copy: the name of the object that had these values.
+/// The annotation on a copy of replaced values that names the Secret or ConfigMap which had those values.
 const COPY_OF: &str = "isopod.io/replaced-values-of";
-/// On a copy: the UIDs of the pods that started with these values, separated by commas.
+/// The annotation on a copy of replaced values that lists the UIDs of the pods which started with those values,
+/// separated by commas.
 const READERS: &str = "isopod.io/replaced-values-readers";
-/// Leaves room for a copy's suffix.
+/// The most characters of an object's name that the name of its copy keeps. This leaves room for the copy's suffix.
 const NAME_LENGTH_MAX: usize = 220;
-/// Others issue and renew these, and no files depend on them.
+/// The types of Secrets that are not restored together with files. Other systems issue and renew them, and no files
+/// depend on them.
 const ISSUED_TYPES: [&str; 4] = [
     "kubernetes.io/dockercfg",
     "kubernetes.io/dockerconfigjson",
@@ -39,31 +43,34 @@ const ISSUED_TYPES: [&str; 4] = [
     "kubernetes.io/tls",
 ];
 
-/// What the namespaces have now, as far as the user may list it.
+/// The Secrets, ConfigMaps and pods that some namespaces have now, as far as the user may list them.
 #[derive(Debug, Default)]
 pub struct Live {
-    /// Secrets and ConfigMaps.
+    /// The Secrets and ConfigMaps.
     pub objects: Vec<Value>,
     pub pods: Vec<Pod>,
+    /// True if the user may not list the pods of one of the namespaces.
     pub hides_pods: bool,
 }
 
 impl Live {
-    /// The objects that keep values of `id` which a restore or an undo has replaced.
+    /// The copies that keep the former values of the Secret or ConfigMap `id`, which a restore or an undo has replaced.
     pub fn copies_of(&self, id: &Id) -> impl Iterator<Item = &Value> {
         self.objects.iter().filter(move |other| {
             Id::new(kind(other), namespace(other), annotation(other, COPY_OF).unwrap_or_default()) == *id
         })
     }
 
-    /// For workloads that have got files from the trash: a sentence for each copy with other values than they read.
+    /// Returns hints for `workloads` that have got files from the trash, since those files may need earlier values.
+    /// There is a sentence for each copy of replaced values that differs from a Secret or ConfigMap that the workloads
+    /// read.
     pub fn other_values(&self, workloads: &[Value]) -> Vec<String> {
         let describe = |copy: &Value| {
             let id = Id::new(kind(copy), namespace(copy), annotation(copy, COPY_OF)?);
             let matters =
                 differ(copy, self.find(&id)?) && workloads.iter().any(|workload| reads(workload, &id));
             let time = copy.text("metadata.creationTimestamp");
-            let command = way_back(&id, name(copy));
+            let command = undo_command(&id, name(copy));
             matters.then(|| format!("these files may need the values that {id} had until {time}. To bring those back, run: {command}"))
         };
         self.objects.iter().filter_map(describe).collect()
@@ -74,7 +81,7 @@ impl Live {
     }
 }
 
-/// The places that get earlier files instead of a new installation's.
+/// The claims and host paths that get earlier files, in place of the files of a new installation.
 #[derive(Default)]
 pub struct Returning {
     pub claims: BTreeSet<Id>,
@@ -91,7 +98,8 @@ impl Returning {
             || volumes.any(|volume| returns(volume.text("hostPath.path")))
     }
 
-    /// Whether a Secret with these readers goes with the returning files. A client has no files of its own, whereas
+    /// Whether a Secret that the workloads `readers` read must be restored together with these files. That is so if a
+    /// reader mounts the files, or if no reader has any claim. A database's client has no files of its own, whereas
     /// another database needs the password of the files that it keeps.
     fn includes(&self, readers: &[&Value]) -> bool {
         let has_files = !self.claims.is_empty() || !self.host_paths.is_empty();
@@ -100,6 +108,7 @@ impl Returning {
     }
 }
 
+/// A `live` Secret or ConfigMap that is to get the values of the `saved` object.
 #[derive(Debug)]
 struct Replacement {
     saved: Value,
@@ -107,42 +116,48 @@ struct Replacement {
 }
 
 impl Replacement {
-    /// It is the same at each attempt to replace the same values.
+    /// The name of the copy that keeps the replaced values. It is the same at each attempt to replace the same values.
     fn copy_name(&self) -> String {
         let stem: String = name(&self.live).chars().take(NAME_LENGTH_MAX).collect();
         format!("{}-replaced-{}", stem.trim_end_matches('.'), self.live.text("metadata.resourceVersion"))
     }
 }
 
-/// The part of a plan that replaces values and restarts pods. None of its sentences has a value.
+/// The part of a plan that replaces the values of Secrets and ConfigMaps, and restarts the pods that have read them.
+/// Its sentences for the user never show a value.
 #[derive(Debug, Default)]
 pub struct Values {
     replacements: Vec<Replacement>,
-    /// The objects that this command or an interrupted one replaces, each with the name of its copy.
+    /// The Secrets and ConfigMaps that this command or an interrupted command replaces, each with the name of the copy
+    /// that keeps its former values.
     copies: Vec<(Id, String)>,
+    /// The pods to restart, because they have read values that change.
     stale_pods: Vec<Pod>,
-    /// The objects that keep other values than the saved ones, each with the command that replaces them.
+    /// The Secrets and ConfigMaps that keep their present values although the saved values differ, each with the
+    /// command that would restore the saved values.
     pub differing: Vec<(Id, String)>,
     pub warnings: Vec<String>,
 }
 
-/// Takes the place of the data of a Secret whose values are unknown. No server would accept it as data.
+/// The placeholder in the `data` field of a Secret whose values are unknown. No API server would accept it as data.
 pub const WITHHELD: &str = "withheld";
 
-/// Whether this is a Secret of which only the history knows, and so one without its values.
+/// Whether the object is a Secret with [`WITHHELD`] in place of its values, because only the history knows of it.
 pub fn is_withheld(object: &Value) -> bool {
     kind(object) == SECRET && object["data"] == WITHHELD
 }
 
+/// Whether the object is a Secret or a ConfigMap.
 pub fn has_values(object: &Value) -> bool {
     matches!(kind(object), SECRET | CONFIG_MAP)
 }
 
+/// Whether two Secrets or ConfigMaps have different values.
 pub fn differ(one: &Value, other: &Value) -> bool {
     FIELDS.iter().any(|field| one[field] != other[field])
 }
 
-/// A Secret as it was saved, and the one that has its name now.
+/// Two versions of a Secret: as it was saved, and the Secret that has its name now.
 #[derive(Clone, Copy)]
 pub struct Versions<'a> {
     pub saved: &'a Value,
@@ -150,9 +165,10 @@ pub struct Versions<'a> {
 }
 
 impl Versions<'_> {
-    /// Whether one of `other`'s values has changed in this Secret too, as a database's password does in its client's URL.
+    /// Whether this Secret contains a value of `other` that has changed, with the old value in its saved version and
+    /// the new value in its live version. A client's URL follows a database's password in this way.
     pub fn follows(self, other: Versions<'_>) -> bool {
-        let has = |secret: &Value, encoded: &Value| {
+        let contains_value = |secret: &Value, encoded: &Value| {
             let wanted = decoded(encoded);
             let mut values = secret["data"].as_object().into_iter().flat_map(|data| data.values());
             !wanted.is_empty() && values.any(|value| decoded(value).contains(&wanted))
@@ -160,7 +176,7 @@ impl Versions<'_> {
 
         other.saved["data"].as_object().into_iter().flatten().any(|(key, before)| {
             let now = &other.live["data"][key];
-            before != now && has(self.saved, before) && has(self.live, now)
+            before != now && contains_value(self.saved, before) && contains_value(self.live, now)
         })
     }
 }
@@ -170,30 +186,35 @@ fn decoded(value: &Value) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
+/// Whether the pods of `workload` refer to the object `id`.
 pub fn reads(workload: &Value, id: &Id) -> bool {
     references(workload).iter().any(|reference| reference.id == *id)
 }
 
-/// Whether a pod has read its values, and goes on using them.
+/// Whether a pod has started, and so has read its Secrets and ConfigMaps and goes on using those values.
 fn has_started(pod: &Pod) -> bool {
     let has_run = pod.statuses().any(|status| status.container_id.is_some());
     !pod.is_terminating() && (pod.phase() == "Running" || pod.phase() == "Pending" && has_run)
 }
 
-/// Nothing would replace a pod without a controller, and a Job would count a failure.
+/// Whether deleting the pod restarts it safely. Nothing would replace a pod without a controller, and a Job would count
+/// a failure.
 fn can_restart(pod: &Pod) -> bool {
     pod.controller().is_some_and(|owner| owner.kind != "Job" || owner.api_version != "batch/v1")
 }
 
+/// Whether the pod started with the replaced values that `copy` keeps.
 fn started_with(pod: &Pod, copy: &Value) -> bool {
     annotation(copy, READERS).is_some_and(|readers| readers.split(',').any(|reader| reader == pod.uid()))
 }
 
-fn way_back(id: &Id, copy: &str) -> String {
+/// The command that gives the Secret or ConfigMap `id` the values in `copy` again.
+fn undo_command(id: &Id, copy: &str) -> String {
     advice::isopod(command!("undo -n", id.namespace, id, "--values-from", copy))
 }
 
-/// Helm keeps a release's objects in each revision, and a rollback writes them again.
+/// A warning that `helm rollback` can overwrite the values of the `replaced` object. `None` if the object belongs to no
+/// Helm release. Helm keeps a release's objects in each revision, and a rollback writes them again.
 fn helm_warning(replaced: &Value) -> Option<String> {
     let release = annotation(replaced, "meta.helm.sh/release-name")
         .filter(|name| apimachinery::validation::is_dns1123_subdomain(name))?;
@@ -205,6 +226,7 @@ fn helm_warning(replaced: &Value) -> Option<String> {
     ))
 }
 
+/// Why the `live` object keeps its values although the `saved` values differ. `None` if it gets the saved values.
 fn reason_to_keep(saved: &Value, live: &Value, goes_with_files: bool) -> Option<&'static str> {
     if kind(live) != SECRET {
         Some("it may hold newer settings")
@@ -222,8 +244,9 @@ fn reason_to_keep(saved: &Value, live: &Value, goes_with_files: bool) -> Option<
 }
 
 impl Values {
-    /// Decides about the Secrets and ConfigMaps among `saved` that exist, and that the workloads among `saved` read.
-    /// `remedy` spells the command that brings back the saved values of one.
+    /// Compares the saved Secrets and ConfigMaps with the live objects, and plans for each to replace its values or to
+    /// warn. Only objects that exist and that a workload among `saved` reads are considered. `remedy` returns the
+    /// command that restores the saved values of an object.
     pub fn compare(
         &mut self,
         saved: &[Value],
@@ -262,7 +285,8 @@ impl Values {
         }
     }
 
-    /// Gives `present` the values of `saved`. If it has them already, finishes what an interrupted command has left.
+    /// Plans to give `present` the values of `saved`, and to restart the pods that read it. If `present` has those
+    /// values already, this plans only the restarts that an interrupted command has left undone.
     pub fn replace(&mut self, saved: &Value, present: &Value, live: &Live) {
         let id = Id::of(present);
         if self.replaces(&id) {
@@ -287,7 +311,8 @@ impl Values {
         }
     }
 
-    /// Restarts the pods that would not notice that `written` is created, or changed from `before`.
+    /// Plans to restart the pods that would not notice the write of the Secret or ConfigMap `written`. `before` is the
+    /// object's earlier state, or `None` if the object is created.
     pub fn refresh(&mut self, written: &Value, before: Option<&Value>, live: &Live) {
         if !has_values(written) {
             return;
@@ -325,7 +350,7 @@ impl Values {
         self.copies.iter().any(|(replaced, _)| replaced == id)
     }
 
-    /// How many objects get other values.
+    /// How many Secrets and ConfigMaps the plan gives other values.
     pub fn replaced(&self) -> usize {
         self.replacements.len()
     }
@@ -334,7 +359,7 @@ impl Values {
         self.replacements.is_empty() && self.stale_pods.is_empty()
     }
 
-    /// The verb of each step, and the rest of its sentence.
+    /// Describes the plan to the user. Each step has its verb, such as `replace`, and the rest of its sentence.
     pub fn steps(&self) -> Vec<(&'static str, String)> {
         let replacements = self.replacements.iter().map(|replacement| {
             let id = Id::of(&replacement.live);
@@ -349,13 +374,13 @@ impl Values {
         replacements.chain(restarts).collect()
     }
 
-    /// Whether it replaces values that `isopod compose up` takes from a project's files.
+    /// Whether the plan replaces values that `isopod compose up` takes from a Compose project's files.
     pub fn replaces_those_of_a_project(&self) -> bool {
         let deployers = self.replacements.iter().map(|replacement| Deployer::of_object(&replacement.live));
         deployers.flatten().any(|deployer| deployer.kind == DeployerKind::Compose)
     }
 
-    /// What the journal needs to take the replacements back.
+    /// The records that the journal needs to undo the replacements: each replaced object, with the name of its copy.
     pub fn in_journal(&self) -> Vec<ReplacedValues> {
         let describe = |(id, copy): &(Id, String)| ReplacedValues {
             kind: id.kind.clone(),
@@ -366,7 +391,7 @@ impl Values {
         self.copies.iter().map(describe).collect()
     }
 
-    /// The plan that takes back a job's replacements.
+    /// Makes the plan that undoes a job's replacements of values, from the copies that the job has kept.
     pub fn taking_back(replaced: &[ReplacedValues], live: &Live) -> Values {
         let mut values = Values::default();
         // If an object was replaced twice, its first copy has the values from before the job.
@@ -382,20 +407,22 @@ impl Values {
         values
     }
 
-    /// For a command that changes nothing but values: their way back is that of the whole command.
+    /// Gives `check` the commands that restore the replaced values, to show if the check fails. This is for a command
+    /// that changes nothing but values, so that restoring them undoes the whole command.
     pub fn offer_ways_back(&self, check: &Check) {
         for (id, copy) in &self.copies {
             check.offer_way_back(format!(
                 "To bring back the replaced values of {id}, run: {}",
-                way_back(id, copy)
+                undo_command(id, copy)
             ));
         }
     }
 
-    /// A sentence for each replacement, with the command that takes it back, and one if a project's files would do that.
+    /// Returns a sentence for each replacement, with the command that undoes it. A last sentence warns if the next
+    /// `isopod compose up` would overwrite the values from the project's files.
     pub fn ways_back(&self) -> Vec<String> {
         let describe = |(id, copy): &(Id, String)| {
-            let command = way_back(id, copy);
+            let command = undo_command(id, copy);
             format!("{id} must match the files. To bring back its replaced values, run: {command}")
         };
         let reminder = self.replaces_those_of_a_project().then(|| {
