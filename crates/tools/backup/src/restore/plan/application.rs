@@ -1,4 +1,4 @@
-//! Which saved objects belong to an application, and which of the missing ones a restore creates. Pure.
+//! Decides which saved objects belong to an application, and which of its missing objects a restore creates. Pure.
 
 use std::collections::BTreeSet;
 
@@ -31,8 +31,8 @@ pub fn objects_of(application: &Application, saved: &[Value]) -> Vec<Value> {
     }
 }
 
-/// Whether the object governs every pod of its namespace. It returns with a deleted namespace, and so with any of the
-/// applications in it.
+/// Whether the object governs every pod of its namespace, as a quota does. Such an object is restored with a deleted
+/// namespace, and so with any of the applications in that namespace.
 pub fn is_rule_of_namespace(object: &Value) -> bool {
     match kind(object) {
         ("", "LimitRange" | "ResourceQuota") => true,
@@ -59,7 +59,8 @@ fn pod_selector(object: &Value) -> Option<LabelSelector> {
     LabelSelector::from_value(&object["spec"][field]).ok()
 }
 
-/// Whether the application's model or its workloads say that the object is the application's.
+/// Whether the object belongs to the application directly, according to the application's model or its workloads. The
+/// Namespace always counts.
 fn is_part(application: &Application, object: &Value) -> bool {
     let metadata = apimachinery::object::typed(&object["metadata"]);
     let is_included = metadata.is_ok_and(|metadata| application.includes(kind(object).1, &metadata));
@@ -114,7 +115,8 @@ fn is_named_by_workloads(application: &Application, object: &Value) -> bool {
     }
 }
 
-/// Whether the `object` belongs to the application because `part` does.
+/// Whether `object` belongs to an application because `part` does: `part` needs or owns `object`, or is generated from
+/// it.
 fn is_attached(object: &Value, part: &Value, saved: &[Value]) -> bool {
     let is_owner_of =
         |owner: &Value, owned: &Value| owners(owned).iter().any(|named| named["uid"] == uid(owner));
@@ -144,16 +146,16 @@ fn is_attached(object: &Value, part: &Value, saved: &[Value]) -> bool {
     is_needed || is_only_source || is_owner_of(part, object)
 }
 
-/// An application that exists now, with what the cluster has of it.
+/// An application as it exists in the cluster now.
 pub struct Present<'a> {
     pub application: &'a Application,
-    /// Its Namespace, and the Secrets and ConfigMaps in it.
+    /// The application's live Namespace, and the Secrets and ConfigMaps in that namespace.
     pub objects: &'a [Value],
 }
 
 impl Present<'_> {
-    /// Whether the application's deployer may have removed objects since the backup, which has `own` of the `saved`
-    /// application.
+    /// Whether the application may have been deployed again since the backup, so that its deployer (such as Helm or
+    /// Compose) may have removed objects. `saved` is the application in the backup, and `own` are its saved objects.
     fn is_deployed_again(&self, saved: &Application, own: &[Value]) -> bool {
         let Some(deployer) = &self.application.deployer else { return saved.deployer.is_some() };
         if saved.deployer.is_none() {
@@ -171,7 +173,8 @@ impl Present<'_> {
     }
 }
 
-/// Whether `compose up` or `compose down` has run since the backup. After `down --volumes`, a project counts as deleted.
+/// Whether `compose up` or `compose down` has run since the backup. After `down --volumes`, this is false, because
+/// the project then counts as deleted.
 fn has_later_compose_command(saved: &[Value], live: &[Value]) -> bool {
     let [Some(saved), Some(live)] =
         [saved, live].map(|objects| objects.iter().find(|object| kind(object) == NAMESPACE))
@@ -189,17 +192,18 @@ fn has_later_compose_command(saved: &[Value], live: &[Value]) -> bool {
 /// The saved objects of an application that the cluster lacks.
 #[derive(Default)]
 pub struct Missing {
-    /// The restore creates these.
+    /// The missing objects that the restore creates.
     pub returning: Vec<Value>,
-    /// A later deployment may have removed these on purpose, so they stay deleted.
+    /// The missing objects that stay deleted, because a later deployment may have removed them on purpose.
     pub removed: Vec<Id>,
 }
 
-/// Decides about each of the `saved` application's `own` objects that is not among the `existing` ones.
+/// Decides which missing objects of the `saved` application the restore creates. `own` are the application's saved
+/// objects, and they are missing unless they are in `existing`. `present` is `None` if the application was deleted.
 ///
-/// A deleted application gets them all. An application that has been deployed again gets only the objects that its
-/// workloads name. Plain manifests have no deployer that removes anything, so they do without only the Secrets,
-/// ConfigMaps and claims that their workloads have stopped naming.
+/// A deleted application gets all its objects. An application that has been deployed again gets only the objects that
+/// its workloads name. Plain manifests have no deployer that removes anything, so they get everything except the
+/// Secrets, ConfigMaps and claims that their workloads have stopped naming.
 pub fn find_missing(
     saved: &Application,
     own: &[Value],

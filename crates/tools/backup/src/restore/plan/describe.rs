@@ -1,4 +1,4 @@
-//! Plans as the user reads them.
+//! Describes the plan of a restore to the user.
 
 use std::path::Path;
 
@@ -9,10 +9,12 @@ use super::{Contents, Origin, Plan, Saved, Transfer};
 use crate::inventory::Entry;
 use crate::restore::request::Request;
 
-/// A plan names so many objects or places of one kind. It counts more than that, unless the user asks for details.
+/// The most objects, or volumes and host paths, that a plan lists by name. Beyond that, the plan only gives their
+/// number, unless the user asks for details.
 const NAMED_MAX: usize = 8;
 
-/// The steps, or the `summary` in their place if they would fill the screen.
+/// Returns `steps`, or a single line from `summary` if there are more than [`NAMED_MAX`] and `is_detailed` is false.
+/// `summary` gets the number of steps.
 fn named_or_counted(
     steps: Vec<String>,
     is_detailed: bool,
@@ -25,18 +27,19 @@ fn named_or_counted(
 }
 
 impl<T> Saved<T> {
+    /// The size and the time of the saved files, for the user.
     pub fn describe(&self) -> String {
         format!("{}, as of {}", size(self.bytes), self.began.strftime("%F %R UTC"))
     }
 }
 
 impl Plan {
-    /// A sentence for each change.
+    /// Describes the plan to the user, with a sentence for each change.
     pub fn steps(&self) -> Vec<String> {
         self.describe(true)
     }
 
-    /// As [`Plan::steps`], but what only adds objects may be counted instead.
+    /// As [`Plan::steps`], but if `is_detailed` is false, a long list of objects to create is replaced by their number.
     pub fn describe(&self, is_detailed: bool) -> Vec<String> {
         let mut steps = Vec::new();
         steps.extend(self.removed_nodes.iter().map(|node| {
@@ -45,6 +48,7 @@ impl Plan {
                 "remove node {node}, which does not answer. If it still has its files, pass {keep} instead"
             )
         }));
+
         let is_written = |host: &HostPath| self.paths.iter().any(|(_, target)| target == host);
         let waiting = self.holds.iter().filter(|(host, _)| !is_written(host));
         steps.extend(waiting.map(|(host, _)| format!("start no pod on {host} until its files are there")));
@@ -96,8 +100,10 @@ impl Plan {
                 .iter()
                 .map(|volume| format!("bind the volume {} to its claim again", volume.name())),
         );
+
         let created = self.created.iter().map(|id| format!("create {id}")).collect();
         steps.extend(named_or_counted(created, is_detailed, |count| format!("create {count} objects")));
+
         steps.extend(self.stopped.iter().map(|stopped| format!("start no older image: {}", stopped.reason)));
         steps.extend(
             self.project_settings
@@ -113,7 +119,7 @@ impl Plan {
         steps
     }
 
-    /// Whether it gives any application files or a volume.
+    /// Whether the plan gives any application files or a volume.
     pub fn restores_storage(&self) -> bool {
         !(self.paths.is_empty()
             && self.new_volumes.is_empty()
@@ -123,7 +129,7 @@ impl Plan {
             && self.reservations.is_empty())
     }
 
-    /// A sentence for each place whose files do not come back.
+    /// A sentence for each volume or host path whose files the plan does not restore.
     pub fn gaps(&self) -> Vec<String> {
         self.unresolved.iter().cloned().chain(self.withheld.iter().map(|path| withheld(path))).collect()
     }
@@ -134,6 +140,7 @@ fn move_aside(path: &str) -> String {
     format!("move aside {path}, which has other files than the backup. To keep those, add {keep}")
 }
 
+/// The message that a host path has other files than the backup, which cannot be moved aside for the reason `why`.
 pub fn immovable(host: &HostPath, why: &str) -> String {
     format!(
         "{host} has other files than the backup, and cannot be moved aside: {why}. Move the files away yourself, or \
@@ -146,7 +153,8 @@ fn withheld(path: &str) -> String {
     format!("{path} is in the backup, but is written only with --host-paths={}", shell_word(path))
 }
 
-/// The steps of a whole cluster's restore, as far as they are known before its server runs.
+/// Describes the steps of a whole cluster's restore, as far as they are known before its server runs. `occupied` are
+/// the paths of this machine that have other files than the backup.
 pub fn of_server(
     contents: &Contents,
     nodes: &[String],
@@ -171,6 +179,7 @@ pub fn of_server(
         true => format!("keep node {node} and its files"),
         false => format!("look for node {node}, which keeps its files unless it is lost"),
     }));
+
     let mut places = Vec::new();
     for saved in &contents.volumes {
         let condition = match saved.place.needs_mount() {

@@ -1,5 +1,5 @@
-//! The host paths that applications need. One that lacks its files gets them if the user allows that; until then its pods
-//! wait.
+//! Plans the host paths that applications need. A path that lacks its files gets them if the user allows that. Until
+//! then, its pods wait.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,13 +22,14 @@ use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::inventory::inner_disks::is_below;
 use crate::inventory::{Objects, State, is_excluded};
 
-/// The host paths in which these pods and templates expect their files. A node's agent expects none.
+/// The host paths in which these pods and templates expect their files. Node agents, such as a DaemonSet's pods, are
+/// left out.
 pub fn used_by<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
     let mounts = pods.into_iter().filter(|pod| !pod.is_node_agent()).flat_map(host_mounts);
     mounts.map(|mount| mount.path).filter(|path| !is_interface(path)).collect()
 }
 
-/// The paths that pods need after the restore, directly or through static volumes.
+/// The host paths that pods need after the restore, directly or through static volumes.
 pub fn expected(contents: &Contents, live: &Objects, stored: Option<&Stored>) -> BTreeSet<String> {
     let (mut paths, claims) = match stored {
         Some(stored) => {
@@ -43,7 +44,8 @@ pub fn expected(contents: &Contents, live: &Objects, stored: Option<&Stored>) ->
     paths
 }
 
-/// How pods must wait for a path that no restore is writing to; `None` if it has files, or had none.
+/// The hold that makes pods wait for a host path that no restore is writing to. `None` if they need not wait: the path
+/// exists, and either has files or had none in the backup.
 pub fn hold_for(contents: &Contents, path: &str, found: &HostPathState) -> Option<Hold> {
     let had_files = contents.paths.iter().any(|saved| saved.place.path == path && saved.bytes > 0);
     match had_files {
@@ -78,6 +80,7 @@ impl Planner<'_> {
                 self.add_saved_path(saved, pinned.as_deref(), expected.contains(&saved.place.path))?;
             }
         }
+
         self.plan.paths.order_by(|(_, a), (_, b)| a.cmp(b));
         self.settle_nested_paths();
         self.skip_paths_within_held();
@@ -100,7 +103,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// The restore does not write such a path, so it is a gap unless its files are still there.
+    /// Reports a host path that the namespace may not get from the backup, because it was saved for the namespace
+    /// `owner`. The restore does not write the path, so it counts as unresolved unless its files are still there.
     fn add_denied_path(&mut self, path: &str, owner: &str) {
         let Planner { contents, facts, request, .. } = *self;
         let has_files = |saved: &Saved<HostPath>| {
@@ -123,7 +127,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the node of the namespace's Compose project, if it has one.
+    /// Adds the Compose project in the namespace `scope` to the plan, and returns the node on which the project will
+    /// run. `None` if the namespace has no project that is tied to a node.
     fn add_project(&mut self, scope: &Namespace) -> Result<Option<String>> {
         let project = match Project::read(&scope.metadata) {
             Ok(project) => project.unwrap_or_default(),
@@ -150,7 +155,8 @@ impl Planner<'_> {
         Ok(Some(node))
     }
 
-    /// A saved static volume on another node, if none that it allows is left.
+    /// Returns a saved static volume rewritten for another node, if none of the nodes that it allows is left. `None` if
+    /// the volume can stay, or if the backup lacks its host path.
     pub(super) fn relocated(&self, volume: &Volume) -> Result<Option<Volume>> {
         let has_node = self.facts.live.nodes.iter().any(|node| volume.may_be_on(node));
         match self.contents.path_of(volume.name()).filter(|_| !has_node) {
@@ -159,6 +165,8 @@ impl Planner<'_> {
         }
     }
 
+    /// Plans whether one saved host path is written, kept or reported. `pinned` is the node of the path's Compose
+    /// project, and `is_needed` is true if pods need the path.
     fn add_saved_path(
         &mut self,
         saved: &Saved<HostPath>,
@@ -175,6 +183,7 @@ impl Planner<'_> {
             None => self.target(former)?.name(),
         };
         let target = HostPath { node: node.to_owned(), path: path.clone() };
+
         let Some(found) = facts.paths.get(&target) else {
             self.add_unknown(path, node);
             self.plan.blocked.insert(target);
@@ -191,7 +200,7 @@ impl Planner<'_> {
         }
 
         let verdict = facts.verdict(saved, &target, found);
-        // A hold alone may be that of a directory above.
+        // A hold alone does not show an unfinished restore, because the hold may be on a directory above.
         let is_unfinished = found.is_held && facts.unfinished.contains(&target.key());
         let stays = match verdict {
             Verdict::Vacant => false,
@@ -219,6 +228,8 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Plans to move aside the other files at `target` and to write the saved files, or reports why that cannot be
+    /// done.
     fn displace(
         &mut self,
         saved: &Saved<HostPath>,
@@ -245,7 +256,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Records that a path is left with other files. A restored cluster must not start its applications on those.
+    /// Records that a host path is left with other files than the backup's. In the restore of a whole cluster, the path
+    /// is also held, because the cluster must not start its applications on those files.
     fn block(&mut self, host: HostPath) {
         if self.request.is_whole_cluster() && self.request.allows(&host.path) {
             self.plan.holds.push((host.clone(), Hold::UntilReleased));
@@ -253,7 +265,8 @@ impl Planner<'_> {
         self.plan.blocked.insert(host);
     }
 
-    /// A directory that is moved aside takes along all that is in it.
+    /// Adjusts the plan for paths within a directory that is moved aside, since the directory takes along all that is
+    /// in it. If an inner path must stay, the directory is not moved.
     fn settle_nested_paths(&mut self) {
         for outer in self.plan.displaced.clone().into_keys() {
             let plan = &mut self.plan;
@@ -275,7 +288,8 @@ impl Planner<'_> {
         }
     }
 
-    /// The end of a write also releases the mounts above its path, so nothing is written within one that must stay held.
+    /// Drops the planned writes within a directory that must stay held (closed to pods). The end of a write also
+    /// releases the mounts above its path, and so would release that directory.
     fn skip_paths_within_held(&mut self) {
         let plan = &mut self.plan;
         for (outer, _) in plan.holds.iter().filter(|(_, hold)| *hold == Hold::UntilReleased) {
@@ -305,8 +319,9 @@ impl Planner<'_> {
         }
     }
 
-    /// A pod may start on any node, so each node that lacks the path must wait for it. `is_settled` is whether the plan
-    /// already writes, keeps or reports the path.
+    /// Plans holds (marks that make pods wait) for `path` on each node that lacks it, because a pod may start on any
+    /// node. `is_settled` is true if the plan already writes, keeps or reports the path. Otherwise, this also reports
+    /// the path.
     fn add_holds(&mut self, path: &str, is_settled: bool, stored: Option<&Stored>) {
         let Planner { contents, facts, .. } = *self;
         let states = || facts.paths.iter().filter(|(host, _)| host.path == path);
@@ -326,6 +341,7 @@ impl Planner<'_> {
         for (host, found) in states().filter(|(_, found)| !found.is_held) {
             self.plan.holds.extend(hold_for(contents, path, found).map(|hold| (host.clone(), hold)));
         }
+
         let is_saved = contents.paths.iter().any(|saved| saved.place.path == path);
         if is_settled || is_saved && self.plan.paths.iter().any(|(_, outer)| is_below(path, &outer.path)) {
             return;
@@ -342,7 +358,7 @@ impl Planner<'_> {
                 && entry.host.as_ref().is_some_and(|host| host.path == path)
         });
         let may_be_kept = facts.kept_nodes.iter().any(|node| facts.silent.contains_key(node));
-        let is_accepted = was_excluded || may_be_kept || self.is_excluded_by_a_user(path, stored);
+        let is_accepted = was_excluded || may_be_kept || self.is_excluded_by_annotation(path, stored);
         let list = if is_accepted { &mut self.plan.notes } else { &mut self.plan.unresolved };
         let advice = if is_saved {
             "Restore that namespace with --host-paths"
@@ -352,8 +368,9 @@ impl Planner<'_> {
         list.push(format!("{path} {why}, and its pods wait for it. {advice}"));
     }
 
-    /// The inventory does not list what pods only read, so the annotations decide.
-    fn is_excluded_by_a_user(&self, path: &str, stored: Option<&Stored>) -> bool {
+    /// Whether a pod or template that uses `path`, or its namespace, has an annotation that excludes the path from
+    /// backups. The annotations decide, because the inventory does not list the paths that pods only read.
+    fn is_excluded_by_annotation(&self, path: &str, stored: Option<&Stored>) -> bool {
         let live = &self.facts.live;
         let scopes = live.namespaces.iter().chain(stored.into_iter().flat_map(|stored| &stored.namespaces));
         let returning =

@@ -1,4 +1,5 @@
-//! The volumes whose claims exist and whose files do not. Whatever a node still has of them comes before the backup.
+//! Plans the lost volumes: their claims exist, but their files do not. Files that a node still has of such a volume are
+//! preferred to the backup.
 
 use anyhow::Result;
 use recovery::volumes::judge_directory;
@@ -7,7 +8,7 @@ use recovery::volumes::{Volume, has_opted_out, is_being_reclaimed, short_hash};
 use super::occupant::Verdict;
 use super::{Origin, Planner, Saved, Transfer};
 
-/// The name of a lost volume's directory on another node. It is the same at each attempt.
+/// Makes the name of a lost volume's new directory on another node. The name is the same at each attempt.
 pub fn directory_for(volume: &Volume, saved: &Saved<Volume>) -> String {
     volume.new_directory(&format!("-{}", &short_hash(&[&saved.backup, volume.path()])[..6]))
 }
@@ -32,7 +33,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Names the directories that another volume of an equally named claim has left.
+    /// Adds a note to the plan for each directory that another volume has left for a claim of the same name. The
+    /// `wanted` volume does not get those files.
     fn note_namesakes(&mut self, wanted: &Volume) {
         for (node, listing) in &self.facts.listings {
             for path in listing.volumes.iter().map(|listed| listed.path.as_str()) {
@@ -47,7 +49,7 @@ impl Planner<'_> {
 
     fn add_lost_volume(&mut self, volume: Volume) -> Result<()> {
         let Planner { contents, facts, request, .. } = *self;
-        // On a node that runs, it stays beside the other volumes of its pods.
+        // If the volume's node still exists, the volume stays there, beside the other volumes of its pods.
         let usual = facts.node(volume.node()).map_or_else(|| self.target(volume.node()), Ok);
 
         self.note_namesakes(&volume);

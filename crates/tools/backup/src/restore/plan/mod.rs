@@ -1,4 +1,4 @@
-//! What a restore does in a running cluster, decided from the backup's contents and facts about the present. Pure.
+//! Plans a restore in a running cluster, from the backup's contents and facts about the present. Pure.
 
 pub mod application;
 mod describe;
@@ -36,53 +36,62 @@ use recovery::roots::HostPath;
 use recovery::typed::{Claim, Node, PersistentVolume, Pod, Whole};
 use recovery::volumes::Volume;
 
-/// A volume or host path whose files a backup has.
+/// A backup's copy of the files of one volume or host path.
 #[derive(Clone, Debug)]
 pub struct Saved<T> {
+    /// The volume or host path whose files were saved.
     pub place: T,
-    /// It is an earlier backup if the chosen one missed the place.
+    /// The name of the backup that has the files. It is an earlier backup if the chosen backup missed this volume or
+    /// host path.
     pub backup: String,
     pub began: Timestamp,
-    /// Zero only if it had no files.
+    /// The size of the saved files. Zero only if the volume or host path had no files.
     pub bytes: u64,
-    /// Of a host path or a mounted volume: what distinguishes it from another directory in its place.
+    /// For a host path or a CSI or NFS volume, a value that distinguishes the saved directory from another directory at
+    /// the same location. `None` if the backup has no such value.
     pub identity: Option<String>,
     pub is_single_file: bool,
 }
 
-/// What the chosen backup can give.
+/// The volumes and host paths that the chosen backup can restore.
 #[derive(Default)]
 pub struct Contents {
+    /// The name of the chosen backup.
     pub backup: String,
-    /// For copies of a namespace, also each saved directory of a host as a volume that has its key for a name.
+    /// The saved volumes. For copies of a namespace, each saved host directory is listed too, as a volume that is named
+    /// after the host path's key.
     pub volumes: Vec<Saved<Volume>>,
     pub paths: Vec<Saved<HostPath>>,
-    /// The names of the volumes that it should have had.
+    /// The names of the volumes that the backup should have saved, but lacks.
     pub missing: Vec<String>,
     pub static_volumes: Vec<Volume>,
     pub inventory: Vec<Entry>,
-    /// The paths that the namespace asks for and [`Contents::narrow`] denies it, each with a namespace that it was saved for.
+    /// The host paths that the restored namespace asks for, and that [`Contents::narrow`] denies it. Each path maps to
+    /// a namespace for which it was saved.
     pub denied: BTreeMap<String, String>,
-    /// `None` unless the plan is for one application.
+    /// The part of the namespace's storage to restore, if the plan is for one application. Otherwise `None`.
     pub share: Option<Share>,
 }
 
-/// The part of a namespace's storage that a plan for one application is about.
+/// The claims and host paths of a namespace that a restore of one application concerns.
 #[derive(Clone, Default)]
 pub struct Share {
-    /// The claims that lack their volumes or their files.
+    /// The names of the application's claims that lack their volumes or their files.
     pub claims: BTreeSet<String>,
-    /// The saved host paths that the plan is to bring back.
+    /// The saved host paths that the plan is to restore.
     pub paths: BTreeSet<String>,
-    /// The application's other saved host paths. They are rolled back beforehand, or stay as they are.
+    /// The application's saved host paths that the plan leaves alone. They get the saved files in an earlier step, or
+    /// stay as they are.
     pub settled_paths: BTreeSet<String>,
-    /// The claims and host paths that have the saved files by the time that the plan is carried out.
+    /// The claims that an earlier step gives the saved files, before the plan is carried out.
     pub rolled_back_claims: Vec<String>,
+    /// The host paths that an earlier step gives the saved files, before the plan is carried out.
     pub rolled_back_paths: Vec<HostPath>,
 }
 
 impl Contents {
-    /// Leaves out the storage of the namespace's other applications.
+    /// Narrows the contents to one application's `share` of the storage, and leaves out the storage of the namespace's
+    /// other applications.
     pub fn keep_only(&mut self, share: Share) {
         self.static_volumes.retain(|volume| share.claims.contains(volume.claim().1));
         self.denied.retain(|path, _| share.paths.contains(path));
@@ -97,7 +106,7 @@ impl Contents {
         self.volumes.iter().find(|saved| saved.place.name() == name)
     }
 
-    /// The host path of a static volume.
+    /// The saved host path to which the static PersistentVolume `volume` points. `None` if the backup has no such path.
     pub fn path_of(&self, volume: &str) -> Option<&Saved<HostPath>> {
         let host = self.inventory.iter().find(|entry| entry.has_volume(volume))?.host.as_ref()?;
         self.paths.iter().find(|saved| saved.place == *host)
@@ -111,43 +120,47 @@ impl Contents {
     }
 }
 
+/// The present state of the cluster and its nodes, as far as the plan of a restore depends on it.
 #[derive(Default)]
 pub struct Facts {
     /// The name of this server's node.
     pub own_node: String,
-    /// Whether the cluster that made the backup, or a descendant, was running before this restore.
+    /// True if the cluster that made the backup, or a cluster restored from it, was already running before this
+    /// restore.
     pub mends_own_cluster: bool,
-    /// Without the nodes that this restore removes.
+    /// The cluster's present objects, without the nodes that this restore removes.
     pub live: Objects,
     pub classes: Vec<Whole<StorageClass>>,
     pub removed_nodes: Vec<String>,
-    /// The nodes that keep what they have. It is no failure if they do not answer.
+    /// The names of the nodes that keep the files that they have. It is no failure if these nodes do not answer.
     pub kept_nodes: Vec<String>,
-    /// The volumes and the trash of each node that answers.
+    /// The volume directories and the trash of each node that answers, by node name.
     pub listings: BTreeMap<String, LocalVolumes>,
-    /// Why the other nodes do not.
+    /// The nodes that do not answer: each node's name maps to the reason.
     pub silent: BTreeMap<String, String>,
     /// The volumes whose node has been deleted or lacks their directory.
     pub lost: Vec<Volume>,
-    /// By the name of a lost volume: its unused directories that have newer files than the backup.
+    /// Unused directories with newer files than the backup, by the name of the lost volume that they belong to.
     pub newer: BTreeMap<String, Vec<HostPath>>,
+    /// The present state of each examined host path, as its node reports it.
     pub paths: BTreeMap<HostPath, HostPathState>,
-    /// By the key of a host path, the [`occupant::path_receipt`] of its last restore, unless its node has that.
+    /// The receipts that the cluster keeps instead of a node, by the key of their host path. A receipt
+    /// ([`occupant::path_receipt`]) says which saved directory's files the last restore has put into the path.
     pub receipts: BTreeMap<String, String>,
-    /// The keys of the places that a restore has begun to write to.
+    /// The keys of the volumes and host paths that a restore has begun to write to, and has not finished.
     pub unfinished: BTreeSet<String>,
-    /// Pairs of a saved path and a present one that has the same content.
+    /// Pairs of a saved host path and a present host path that has the same content.
     pub equal: BTreeSet<(HostPath, HostPath)>,
-    /// Why the files in a path cannot be moved aside.
+    /// The host paths whose present files cannot be moved aside, each with the reason.
     pub immovable: BTreeMap<HostPath, String>,
-    /// The stored objects of the namespace that exist.
+    /// The objects of the restored namespace that are in the backup and also exist in the cluster.
     pub existing: BTreeSet<Id>,
-    /// The workloads among them that have other containers now.
+    /// The workloads among `existing` whose containers now differ from the saved containers.
     pub changed: BTreeSet<Id>,
 }
 
 impl Facts {
-    /// Judges what was `found` at `target`.
+    /// Decides whether the files that were `found` at `target` can stand in for the `wanted` files of the backup.
     pub fn verdict(&self, wanted: &Saved<HostPath>, target: &HostPath, found: &HostPathState) -> Verdict {
         let receipt = found.receipt.as_deref().or(self.receipts.get(&target.key()).map(String::as_str));
         occupant::judge(Occupant::HostPath {
@@ -169,13 +182,13 @@ impl Facts {
         self.live.volumes.iter().find(|volume| volume.name() == wanted)
     }
 
-    /// Where a volume has got its files, if they are not its own.
+    /// The origin of a volume's files, if a restore or a move has put them there. `None` if the files are its own.
     fn receipt<'a>(&'a self, volume: &'a Volume) -> Option<&'a str> {
         let listed = self.listings.get(volume.node()).and_then(|listing| listing.find(volume.directory()));
         listed.and_then(|listed| listed.receipt.as_deref()).or(volume.annotation(super::RESTORED_FROM))
     }
 
-    /// The nodes and names of the directories in the trash.
+    /// The directories in the trash of all nodes, each as the node's name and the directory's name.
     fn trash(&self) -> impl Iterator<Item = (&str, &str)> {
         let listings = self.listings.iter();
         listings.flat_map(|(node, listing)| {
@@ -184,17 +197,19 @@ impl Facts {
     }
 }
 
-/// Where a volume gets its files.
+/// The source from which a restored volume gets its files.
 #[derive(Clone, Debug)]
 pub enum Origin {
     Backup(Saved<Volume>),
+    /// The volume's own directory, which is in its node's trash.
     Trash,
-    /// A path that the node has already.
+    /// An existing directory at this path on the node.
     Directory(String),
-    /// Its owner has excluded it from backups.
+    /// The volume starts empty, because its owner has excluded it from backups.
     Empty,
 }
 
+/// A volume that the restore sets up on `node`, with files from `origin`.
 #[derive(Clone, Debug)]
 pub struct Transfer {
     pub volume: Volume,
@@ -215,74 +230,86 @@ impl Transfer {
 #[derive(Clone, Debug)]
 pub struct Stopped {
     pub id: Id,
-    /// A sentence that names the workload.
+    /// A sentence for the user that names the workload, and says why it is not started.
     pub reason: String,
-    /// Sentences about how to go on.
+    /// Sentences that tell the user how to go on.
     pub advice: String,
 }
 
-/// Only `displaced` and `refills` take files from an application, and its node keeps those.
+/// Everything that a restore will do. Only the steps in `displaced` and `refills` take files away from an application,
+/// and the node keeps those files unless `overwrites` is true.
 #[derive(Default)]
 pub struct Plan {
+    /// The host paths on which no pod may start, each with the condition that ends the wait.
     pub holds: Vec<(HostPath, Hold)>,
     pub removed_nodes: Vec<String>,
-    /// Directories come before what is in them.
+    /// The host paths to write, as pairs of the saved files and their target. A directory comes before the paths within
+    /// it.
     pub paths: Vec<(Saved<HostPath>, HostPath)>,
-    /// Those of `paths` whose present files are moved aside first, each with the identity of what is there.
+    /// The targets in `paths` whose present files are moved aside first. Each maps to the identity of the directory or
+    /// file that is there now.
     pub displaced: BTreeMap<HostPath, String>,
-    /// The saved host paths that keep their present files.
+    /// The saved host paths that keep their present files, each with the result of comparing those files with the
+    /// backup.
     pub kept: Vec<(HostPath, Verdict)>,
-    /// Those of `kept` for which pods have been waiting.
+    /// The host paths in `kept` for which pods have been waiting. The restore lets those pods start.
     pub released: Vec<HostPath>,
-    /// The paths that may be left with the wrong files. Pods that wait for one must go on waiting.
+    /// The host paths that the restore may leave with the wrong files. Pods that wait for such a path must go on
+    /// waiting.
     pub blocked: BTreeSet<HostPath>,
-    /// Pairs of a saved path and a kept one with its content, which counts as restored from now on.
+    /// Pairs of a saved host path and a kept host path with the same content. The kept path counts as restored from now
+    /// on.
     pub adopted: Vec<(HostPath, HostPath)>,
-    /// For claims that the restore creates.
+    /// The new volumes for claims that the restore creates, or that exist without a volume.
     pub new_volumes: Vec<Transfer>,
-    /// The claims among `objects` that exist without a volume, and get one of `new_volumes`.
+    /// The claims among `objects` that already exist without a volume, and get one of `new_volumes`.
     pub waiting_claims: Vec<Claim>,
-    /// The volumes of recreated claims, each after the saved one whose files it gets.
+    /// The existing volumes of recreated claims whose files are replaced, as pairs of the saved volume and the present
+    /// volume that gets its files.
     pub refills: Vec<(Saved<Volume>, Volume)>,
-    /// Whether the present files of `refills` are erased.
+    /// True if the present files of the volumes in `refills` are erased, and false if they go to the trash.
     pub overwrites: bool,
-    /// The claims with CSI or NFS volumes, which can be examined only once they exist.
+    /// The claims with CSI or NFS volumes. Their files can be examined only once the claims exist.
     pub mounted: Vec<mounted::MountedClaim>,
-    /// The first Compose file of each project.
+    /// The path of the first Compose file of each restored Compose project.
     pub compose_files: Vec<String>,
-    /// All files that define the projects, such as `.env`.
+    /// The paths of all files that define the restored Compose projects, such as `.env`.
     pub project_files: BTreeSet<String>,
-    /// What the user must do so that the restored values last.
+    /// Advice on what the user must do so that the restored values of Secrets and ConfigMaps last. `None` if nothing is
+    /// needed.
     pub next_step: Option<String>,
-    /// For claims that exist.
+    /// The volumes whose claims exist but whose directories are lost, each with the source of its files.
     pub lost_volumes: Vec<Transfer>,
-    /// The pods that still run on the lost directories of those. They are not stopped, because the files that they have
-    /// open may be newer than the backup.
+    /// The pods that still run on the lost directories of `lost_volumes`. They are not stopped, because the files that
+    /// they have open may be newer than the backup.
     pub stale_pods: Vec<Pod>,
-    /// Such pods in the restore of an application, which promises the backup's files. It stops them at its end.
+    /// The pods that still run on lost directories, and that the restore stops at its end. Only the restore of an
+    /// application has such pods, because it promises the backup's files.
     pub replaced_pods: Vec<Pod>,
-    /// Static volumes of lost nodes, as they must be.
+    /// The static PersistentVolumes of lost nodes, rewritten to point to their new nodes.
     pub moved_volumes: Vec<Volume>,
-    /// Released volumes, each to be kept for the claim that returns.
+    /// Existing PersistentVolumes, each of which is reserved for the restored claim that it had before.
     pub reservations: Vec<PersistentVolume>,
-    /// Those that exist stay as they are, except for `values`.
+    /// The saved objects to restore. Objects that already exist stay as they are, except for the changes in `values`.
     pub objects: Vec<Value>,
+    /// The `objects` that do not exist yet.
     pub created: Vec<Id>,
-    /// The workloads that start on the files of the backup, and so need its images.
+    /// The workloads that start on the files of the backup, and so need the images that they had in the backup.
     pub on_saved_files: BTreeSet<Id>,
     pub stopped: Vec<Stopped>,
     pub values: recovery::values::Values,
     /// The claims among `objects` that must be bound afterwards.
     pub claims: Vec<Claim>,
-    /// The namespace of a Compose project that has lost its settings, and the saved ones.
+    /// The namespace of a Compose project that has lost its settings, and the saved settings. `None` if no settings
+    /// need restoring.
     pub project_settings: Option<(String, String)>,
     /// The namespaces of Compose projects whose node is lost, each with its new node.
     pub moved_projects: Vec<(String, String)>,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
-    /// Sentences about files that do not come back.
+    /// Sentences for the user about files that the restore cannot restore.
     pub unresolved: Vec<String>,
-    /// The host paths that pods need and the backup has, but that the user has not allowed.
+    /// The host paths that pods need and the backup has, but that the user has not allowed the restore to write.
     pub withheld: Vec<String>,
 }
 
@@ -293,7 +320,8 @@ struct Planner<'a> {
     plan: Plan,
 }
 
-/// `stored` is the namespace to restore, if the restore is of one.
+/// Plans a restore. `stored` is the namespace to restore, or `None` for a restore of the whole cluster or of its lost
+/// volumes.
 pub fn decide(
     contents: &Contents,
     facts: &Facts,
@@ -303,6 +331,7 @@ pub fn decide(
     let plan =
         Plan { removed_nodes: facts.removed_nodes.clone(), overwrites: request.overwrite, ..Plan::default() };
     let mut planner = Planner { contents, facts, request, plan };
+
     for node in request.keep_node.iter().chain(&request.to) {
         ensure!(facts.node(node).is_some() || facts.kept_nodes.contains(node), "there is no node {node}");
     }
@@ -324,7 +353,8 @@ pub fn decide(
 }
 
 impl<'a> Planner<'a> {
-    /// The node for files that were on `former`.
+    /// Chooses the node for files that were on the node `former`. That is the node of `--to`, or else `former` if it is
+    /// Ready and not cordoned, or else this server. Fails unless the chosen node is Ready.
     fn target(&self, former: &str) -> Result<&'a Node> {
         let is_usable = self.facts.node(former).is_some_and(|node| node.is_ready() && !node.is_cordoned());
         let chosen =
@@ -338,7 +368,8 @@ impl<'a> Planner<'a> {
         Ok(node)
     }
 
-    /// Records that a node cannot say whether it has `what`.
+    /// Adds a message to the plan that `node` does not answer, so that it is unknown whether the node has the volume or
+    /// host path `what`.
     fn add_unknown(&mut self, what: &str, node: &str) {
         let why =
             self.facts.silent.get(node).map_or("it did not answer; it may need an upgrade", String::as_str);

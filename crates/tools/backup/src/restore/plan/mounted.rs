@@ -1,4 +1,5 @@
-//! The claims whose saved volume is a CSI or NFS file system: which volume each gets, and whether its files stay.
+//! Plans the claims whose saved volume is a CSI or NFS file system: which volume each claim gets, and whether that
+//! volume's files stay.
 
 use anyhow::{Result, bail, ensure};
 use application::{advice, jobs};
@@ -23,24 +24,28 @@ const BINDING_ANNOTATIONS: [&str; 5] = [
     "volume.kubernetes.io/storage-provisioner",
 ];
 
+/// A claim to restore whose saved volume is a CSI or NFS file system.
 pub struct MountedClaim {
     pub namespace: String,
     pub name: String,
     pub saved: Saved<Volume>,
-    /// Whether its pods wait from the start of the restore.
+    /// True if the claim's pods must wait from the start of the restore.
     pub is_held: bool,
-    /// Whether it exists, and gives up its volume for a new one.
+    /// True if the claim exists, and gives up its volume for a new volume.
     pub is_replaced: bool,
 }
 
+/// What a restore does with the files of a mounted CSI or NFS volume.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
+    /// Leaves the volume's files as they are.
     Keep,
-    /// The volume has no files of its own.
+    /// Writes the saved files into the volume, which has no files of its own.
     Fill,
-    /// Its files go to the trash.
+    /// Moves the volume's present files to the trash, and then writes the saved files.
     Displace,
-    /// It looks like the saved share, as a rebuilt one would. Only equal content lets its files stay.
+    /// Compares the volume's content with the backup, and keeps the files only if they are equal. The volume looks like
+    /// the saved share, but so would a rebuilt share.
     Compare,
 }
 
@@ -53,6 +58,7 @@ impl MountedClaim {
         format!("{}/{}", self.namespace, self.name)
     }
 
+    /// The plan's sentence about this claim. `None` unless the claim's pods wait for the restore.
     pub fn step(&self) -> Option<String> {
         let how = match self.is_replaced {
             true => format!("into a new volume, stop its pods, and retain {}", self.saved.place.name()),
@@ -61,7 +67,8 @@ impl MountedClaim {
         self.is_held.then(|| format!("restore {} {how}: {}", self.label(), self.saved.describe()))
     }
 
-    /// A further sentence for an error that leaves its pods waiting.
+    /// A sentence to append to an error that leaves the claim's pods waiting, with the command that lets them start.
+    /// Empty if the pods do not wait.
     pub fn release_advice(&self) -> String {
         if !self.is_held {
             return String::new();
@@ -77,12 +84,14 @@ impl MountedClaim {
         format!(". To start its pods on the present files, run: {command}")
     }
 
-    /// `begun` is the unfinished restore of the mounted volume, if it has one.
+    /// Decides what to do with the files that the claim's mounted volume has now. `begun` is the journal's record of an
+    /// unfinished restore of this volume, if there is one.
     pub fn decide(&self, mount: &Mount, begun: Option<&jobs::Place>) -> Result<Action> {
         ensure!(
             !mount.state.is_held,
             "files are returning to it from the trash. Repeat isopod trash restore"
         );
+
         let present = mount.identity();
         let saved = self.saved.identity.as_deref().unwrap_or("unknown");
         ensure!(
@@ -108,6 +117,7 @@ impl MountedClaim {
             is_in_service: false,
             has_saved_content: false,
         });
+
         Ok(match (verdict, begun) {
             (Verdict::Foreign, None) if self.key() != self.saved.place.claim() => bail!(
                 "its volume has files already, which may be those of {}. Create the claim with an empty volume",
@@ -128,7 +138,7 @@ impl MountedClaim {
     }
 }
 
-/// Makes a claim ask its StorageClass for an empty volume, on which no pod starts yet.
+/// Edits a claim so that it asks its StorageClass for an empty volume, on which no pod starts yet.
 pub fn ask_for_new_volume(claim: &mut Claim) {
     claim.edit(|claim| {
         let spec = claim.spec.get_or_insert_default();
@@ -143,7 +153,8 @@ impl Planner<'_> {
         self.facts.classes.iter().find(|class| class.name() == claim.class())
     }
 
-    /// Whether the files of the `saved` volume go to a `local-path` volume. A copy must not get the original's share.
+    /// Whether the files of the `saved` CSI or NFS volume are restored to a `local-path` volume instead. One reason is
+    /// that a copy of a namespace must not get the original's share.
     pub(super) fn becomes_local(&self, claim: &Claim, live: Option<&Claim>, saved: &Volume) -> bool {
         if let Some(bound) = live.and_then(|live| self.facts.volume(live.volume_name())) {
             return bound.local_path_node().is_some();
@@ -157,7 +168,8 @@ impl Planner<'_> {
         }
     }
 
-    /// A `local-path` volume to which the claim binds.
+    /// Makes the `local-path` volume that replaces the `saved` CSI or NFS volume. It has the access modes and the class
+    /// that let the claim bind to it.
     pub(super) fn local_stand_in(&self, claim: &Claim, saved: &Volume) -> Volume {
         let wanted = self.facts.live.claim(claim.key()).unwrap_or(claim).spec.clone().unwrap_or_default();
 
@@ -170,7 +182,8 @@ impl Planner<'_> {
         volume
     }
 
-    /// For a stored claim of a namespace.
+    /// Plans the volume for a claim of the restored namespace whose `saved` volume is a CSI or NFS file system, and
+    /// edits the claim accordingly.
     pub(super) fn add_mounted_claim(
         &mut self,
         claim: &mut Claim,
@@ -227,7 +240,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// For the restore of a whole cluster, or of its lost volumes.
+    /// Plans the CSI and NFS volumes in the restore of a whole cluster, or of its lost volumes.
     pub(super) fn add_mounted_volumes(&mut self) {
         let Planner { contents, facts, request, .. } = *self;
         for saved in contents.volumes.iter().filter(|saved| saved.place.needs_mount()) {
@@ -255,7 +268,7 @@ impl Planner<'_> {
 
     fn add_mounted(&mut self, claim: &Claim, saved: &Saved<Volume>, must_wait: bool) {
         let label = format!("{}/{}", claim.namespace(), claim.name());
-        // A repeated command must keep the volume that the first has made.
+        // A repeated command must keep the volume that the first attempt has made.
         let is_replaced =
             self.request.new_volume.contains(&label) && claim.volume_name() == saved.place.name();
         let is_held = must_wait || is_replaced || is_restoring(claim);
@@ -359,7 +372,7 @@ mod tests {
             ("2", "@+a", Some("@+c from @+b"), "c", Action::Compare),
             ("2", "old+a", Some("@+c from old+a+b"), "c", Action::Keep),
             ("2", "old+a", None, "c", Action::Displace),
-            // Earlier releases name no witnesses.
+            // Isopod 0.3.0 and earlier store no witnesses, so only a unique inode lets the files stay uncompared.
             ("999", "@", None, "c", Action::Keep),
             ("999", "@+a", None, "", Action::Keep),
             ("2", "@", None, "c", Action::Compare),

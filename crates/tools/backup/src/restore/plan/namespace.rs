@@ -1,4 +1,4 @@
-//! What a namespace lacks, or a copy of it. Objects that exist stay as they are.
+//! Plans the objects and volumes that a namespace, or a copy of it, lacks. Objects that exist stay as they are.
 
 use anyhow::{Context, Result, ensure};
 use application::advice;
@@ -19,16 +19,18 @@ use crate::restore::request::Request;
 use crate::restore::source::RESTORED_FROM;
 use crate::restore::{isolation, own_storage};
 
-/// A namespace of the backup, rewritten for the name under which it returns.
+/// A namespace of the backup, with its objects rewritten for the name under which it is restored.
 pub struct Stored {
     pub name: String,
-    /// Those that can be created.
+    /// The namespace's objects that can be created again, in the order of their creation.
     pub objects: Vec<Value>,
-    /// Also those that controllers make. They have the restore hooks.
+    /// The namespace's saved pods, including the pods that controllers create. The pods have the restore hooks.
     pub pods: Vec<Pod>,
-    /// These three are views of `objects`.
+    /// The workloads among `objects`.
     pub(super) workloads: Vec<Workload>,
+    /// The claims among `objects`.
     pub(super) claims: Vec<Claim>,
+    /// The Namespace objects among `objects`.
     pub(super) namespaces: Vec<Namespace>,
     notes: Vec<String>,
 }
@@ -47,6 +49,7 @@ impl Stored {
         if request.is_copy() {
             notes = own_storage::separate(&mut objects, from, contents, request.is_isolated())?;
         }
+
         let mut pods = Pod::among(&objects)?;
         let mut objects = recovery::recreate::select(objects).objects;
         if request.is_copy() {
@@ -56,6 +59,7 @@ impl Stored {
             notes.extend(isolation::isolate(&mut objects, into));
             pods.retain(|pod| isolation::reason_to_omit(pod.json()).is_none());
         }
+
         Ok(Stored {
             name: into.to_owned(),
             workloads: Workload::among(&objects)?,
@@ -109,7 +113,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Another release of an application may not read the saved files, and a drill would test the wrong one.
+    /// Warns if a saved workload exists with other containers now. Another release of an application may be unable to
+    /// read the saved files, and a restore drill would test the wrong release.
     fn warn_of_changes(&mut self, object: &Value) {
         let id = Id::of(object);
         if self.facts.changed.contains(&id) {
@@ -121,7 +126,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Deleting a RoleBinding is how access is revoked, and a backup cannot tell whether that was meant.
+    /// Warns if the restore creates a RoleBinding again. Deleting a RoleBinding is how access is revoked, and a backup
+    /// cannot tell whether the deletion was meant.
     fn warn_of_access(&mut self, binding: &Whole<RoleBinding>) {
         let id = Id::of(binding.json());
         if self.facts.existing.contains(&id) {
@@ -142,13 +148,13 @@ impl Planner<'_> {
         self.plan.objects.push(object);
     }
 
-    /// Sets the volume that a stored claim is to have.
+    /// Plans the volume of a stored claim, and edits the claim so that it binds to that volume.
     fn add_claim(&mut self, claim: &mut Claim) -> Result<()> {
         let facts = self.facts;
         let label = format!("{}/{}", claim.namespace(), claim.name());
         let original = claim.volume_name().to_owned();
         let live = facts.live.claim(claim.key());
-        // The backup may have caught it during another restore.
+        // The backup may have caught the claim during another restore.
         claim.annotate(volume_copy::mounted::RESTORING, None);
         let Some(saved) = self.contents.volume(&original) else {
             return self.add_claim_without_copy(claim, live, &label);
@@ -176,7 +182,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// The claim keeps its volume, and that keeps its files only if they are those of the `saved` one.
+    /// Plans for a claim that exists with a volume. The claim keeps its volume. The volume keeps its files only if they
+    /// are the files of the `saved` volume, and is refilled from the backup otherwise.
     fn add_existing_claim(&mut self, live: &Claim, saved: &Saved<Volume>, label: &str) -> Result<()> {
         let facts = self.facts;
         let bound = live.volume_name();
@@ -224,6 +231,7 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Plans for a stored claim whose volume has no files in the backup.
     fn add_claim_without_copy(&mut self, claim: &mut Claim, live: Option<&Claim>, label: &str) -> Result<()> {
         let original = claim.volume_name().to_owned();
         if let Some(live) = live {
@@ -266,7 +274,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// A name for a claim's new PersistentVolume. It is the same at each attempt, until a claim has used it.
+    /// Makes a name for a claim's new PersistentVolume. The name is the same at each attempt, until a claim has used
+    /// it.
     fn unused_name(&self, origin: &str, claim: &str) -> String {
         let is_used = |candidate: &str| match self.facts.volume(candidate) {
             Some(volume) => !volume.claim_uid().is_empty() || Volume::stored(volume).to_string() != claim,
@@ -307,11 +316,11 @@ impl Planner<'_> {
         let is_retained = others.any(|other| other.claim() == volume.claim());
 
         if is_in_trash || is_retained {
-            let place = if is_in_trash { "the trash" } else { "a released volume" };
+            let location = if is_in_trash { "the trash" } else { "a released volume" };
             let (scope, claim) = volume.claim();
             let undo = advice::isopod(command!("undo -n", scope, format!("pvc/{claim}")));
             self.plan.notes.push(format!(
-                "{place} has files of {volume} that may be newer than the backup. To get those instead, run: {undo}"
+                "{location} has files of {volume} that may be newer than the backup. To get those instead, run: {undo}"
             ));
         }
     }

@@ -1,4 +1,5 @@
-//! Puts what a backup knows of its volumes and host paths into the terms of [`volume_copy::occupant`].
+//! Converts a backup's records of volumes and host paths for [`volume_copy::occupant`], which decides whether the files
+//! that a node has there may stay.
 
 use recovery::roots::HostPath;
 use volume_copy::occupant::SavedPath;

@@ -1,5 +1,5 @@
-//! What a namespace may get of a backup. Its users can name any volume in a claim and any path in a template, so only
-//! what the cluster has granted them counts.
+//! Decides which volumes and host paths of a backup a namespace may get. Its users can name any volume in a claim and
+//! any path in a template, so only the storage that the cluster has granted them counts.
 
 use std::path::Path;
 
@@ -18,7 +18,8 @@ use crate::restore::request::Request;
 const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
 impl Contents {
-    /// Leaves only the volumes and host paths of a namespace. `objects` are all that the backup has of that namespace.
+    /// Removes all volumes and host paths that do not belong to `namespace`. `objects` are all objects that the backup
+    /// has of that namespace.
     pub fn narrow(&mut self, namespace: &str, objects: &[Value], request: &Request) -> Result<()> {
         let pods = Pod::among(objects)?;
         let scope = Namespace::among(objects)?.pop().unwrap_or_default();
@@ -42,7 +43,9 @@ impl Contents {
         Ok(())
     }
 
-    /// The inventory alone proves nothing, because it can list a namespace for a template whose pods were refused.
+    /// Removes from the inventory the saved host paths that `namespace` may not get, and records in `denied` the ones
+    /// that it asks for. The inventory alone proves nothing, because it can list a namespace for a template whose pods
+    /// were refused.
     fn narrow_inventory(
         &mut self,
         namespace: &str,
@@ -59,7 +62,7 @@ impl Contents {
         granted.extend(project.mounts.into_iter().chain(project.files));
         granted.retain(|path| path.starts_with('/'));
 
-        // Admission control still guards a path that returns to its place, but not the claim that a copy gets for it.
+        // Admission control still guards a path that is restored in place, but not the claim that a copy gets for it.
         let needs_proof =
             request.is_copy() || matches!(scope.label(POD_SECURITY), Some("baseline" | "restricted"));
 

@@ -1,4 +1,5 @@
-//! The Secrets and ConfigMaps that go with a namespace's files. The rule itself is in [`recovery::values`].
+//! Plans which Secrets and ConfigMaps are restored together with a namespace's files. The rule itself is in
+//! [`recovery::values`].
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,8 @@ fn claim_id((scope, name): (&str, &str)) -> Id {
     Id::new(("", "PersistentVolumeClaim"), scope, name)
 }
 
-/// The object `present` with the values that another, `saved` object has under the same keys. Its other keys stay, because
-/// its readers need them.
+/// Returns the object `present` with the values that another object, `saved`, has under the same keys. The other keys
+/// of `present` stay, because its readers need them.
 fn with_values_of(saved: &Value, present: &Value) -> Result<Value> {
     let (from, to) = (Id::of(saved), Id::of(present));
     ensure!(from.kind == to.kind, "{to} cannot get the values of {from}, which is of another kind");
@@ -41,7 +42,7 @@ fn with_values_of(saved: &Value, present: &Value) -> Result<Value> {
     Ok(changed)
 }
 
-/// The keys of `saved` that `present` lacks, so that [`with_values_of`] does not copy their values.
+/// The keys of `saved` that `present` lacks. [`with_values_of`] does not copy their values.
 fn uncopied_keys<'a>(saved: &'a Value, present: &Value) -> Vec<&'a String> {
     let mut uncopied = Vec::new();
     for field in VALUE_FIELDS {
@@ -52,7 +53,7 @@ fn uncopied_keys<'a>(saved: &'a Value, present: &Value) -> Vec<&'a String> {
 }
 
 impl Plan {
-    /// The plan for `--values-of`, which restores nothing else.
+    /// Makes the plan for `--values-of`, which restores only the values of the Secrets and ConfigMaps in `names`.
     pub fn of_values(saved: &[Value], live: &Live, names: &[String]) -> Result<Plan> {
         let mut plan = Plan::default();
         let mut sources = BTreeMap::new();
@@ -86,8 +87,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Gives `present` the values of another, `saved` object. Fails if only keys that `present` lacks could change anything,
-    /// because the password may be under one of them.
+    /// Plans to give `present` the values of another object, `saved`. Fails if the shared keys already have equal
+    /// values while `saved` has keys that `present` lacks, because the password may be under one of those keys.
     fn copy_values(&mut self, saved: &Value, present: &Value, live: &Live) -> Result<()> {
         self.values.replace(&with_values_of(saved, present)?, present, live);
         let uncopied = uncopied_keys(saved, present);
@@ -108,7 +109,8 @@ impl Plan {
         Ok(())
     }
 
-    /// `pods` are the saved ones, which also show what an operator's workloads read.
+    /// Adds to the plan the Secrets and ConfigMaps that must be restored together with its files, and the pods to
+    /// restart. `pods` are the saved pods, which also show what an operator's workloads read.
     pub fn add_values(&mut self, pods: &[Pod], live: &Live, backup: &str, request: &Request) {
         let saved = Vec::from_iter(self.objects.iter().chain(pods.iter().map(Pod::json)).cloned());
         let files = self.returning();
@@ -126,7 +128,8 @@ impl Plan {
         }
     }
 
-    /// Names the command for those files of a project that stay, and may have other values than the saved ones.
+    /// Returns advice with the command that restores a Compose project's own files, such as `.env`, if the plan keeps
+    /// some that may have other values than the saved files. Otherwise `None`.
     fn advise_on_project_files(&self, backup: &str, request: &Request) -> Option<String> {
         let kept = self.kept.iter().filter(|(_, verdict)| *verdict != Verdict::Equivalent);
         let staying = kept.map(|(host, _)| host).chain(&self.blocked);
@@ -140,7 +143,8 @@ impl Plan {
         ))
     }
 
-    /// A further plan, for claims that have turned out to need the saved files. It repeats no warning of this one.
+    /// Makes a further plan that restores the Secrets and ConfigMaps for `claims`, which have turned out to need the
+    /// saved files. The further plan repeats no warning of this plan.
     pub fn for_values_of_claims(&self, claims: &[(&str, &str)], pods: &[Pod], live: &Live) -> Plan {
         let saved = self
             .objects
@@ -155,7 +159,7 @@ impl Plan {
         addition
     }
 
-    /// The places that get the saved files.
+    /// The claims and host paths that this plan gives the saved files.
     pub fn returning(&self) -> Returning {
         let created = self.new_volumes.iter().map(|transfer| transfer.volume.claim());
         let refilled = self.refills.iter().map(|(_, volume)| volume.claim());
