@@ -1,7 +1,9 @@
-//! What users have added to the objects of a Compose project, such as a site's password or a backup hook. Pure.
+//! Finds the fields that users have added to the objects of a Compose project, such as a site's password or a backup
+//! hook. Pure.
 //!
 //! The server records who wrote each field. An addition is a field that neither `up` nor another command of Isopod has
-//! written. Server-side apply keeps it, so only a command that deletes or reverts an object has to care.
+//! written. Server-side apply keeps additions, so only a command that deletes an object or undoes a change to it has to
+//! care.
 
 use std::fmt;
 
@@ -10,8 +12,9 @@ use serde_json::{Value, json};
 
 use crate::compose::{ADDITIONS_MANAGER, FAILED_IMAGES, FIELD_MANAGER};
 
-/// The beginnings of the labels and annotations that only record what a command or a controller has done.
-const RECORDS: [&str; 8] = [
+/// The key prefixes of the labels and annotations that only record an action of a command or a controller. These never
+/// count as a user's additions.
+const RECORD_PREFIXES: [&str; 8] = [
     "compose.isopod.io/",
     "deployment.kubernetes.io/revision",
     FAILED_IMAGES,
@@ -22,17 +25,18 @@ const RECORDS: [&str; 8] = [
     crate::restart::RESTARTED_AT,
 ];
 
-/// One field, or one item of a list, with its value.
+/// One field or list item that a user has added to an object of a Compose project, with its path and its value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Addition {
     path: Vec<Element>,
     value: Value,
 }
 
+/// One step in the path to a field.
 #[derive(Clone, Debug, PartialEq)]
 enum Element {
     Field(String),
-    /// An item of a list, by its keys, as in `{"name": "web"}`, or by its whole value.
+    /// An item of a list, identified by its keys, as in `{"name": "web"}`, or by its whole value.
     Item(Value),
 }
 
@@ -91,8 +95,8 @@ impl Addition {
         self.value_in(object).is_some()
     }
 
-    /// Whether this is a list that the server replaces whole, such as the rules of an Ingress, and `object` has that
-    /// list without one of its items.
+    /// Whether `object` would drop an item of this addition. That applies to lists that the server replaces whole, such
+    /// as the rules of an Ingress: `object` has the same list, but lacks one of the addition's items.
     pub fn is_cut_by(&self, object: &Value) -> bool {
         match (&self.value, self.value_in(object)) {
             (Value::Array(items), Some(Value::Array(others))) => {
@@ -102,24 +106,26 @@ impl Addition {
         }
     }
 
+    /// Sets this field in `object`, and creates its missing parents.
     pub fn add_to(&self, object: &mut Value) {
         let place = self.path.iter().fold(object, |parent, element| element.find_or_create(parent));
         place.clone_from(&self.value);
     }
 
-    /// Whether it only says how many pods run, which image they have, or what a command has done.
+    /// Whether the field is only run-time state: how many pods run, which image they have, or the record of a command.
     fn is_run_state(&self) -> bool {
         use Element::{Field, Item};
         match &self.path[..] {
             [Field(spec), Field(name)] => spec == "spec" && (name == "replicas" || name == "suspend"),
             [.., Item(_), Field(name)] => name == "image",
-            [.., Field(key)] => RECORDS.iter().any(|record| key.starts_with(record)),
+            [.., Field(key)] => RECORD_PREFIXES.iter().any(|record| key.starts_with(record)),
             _ => false,
         }
     }
 }
 
-/// Its path, such as `spec.containers[web].env[DEBUG]`. The value may be a password.
+/// Displays the field's path, such as `spec.containers[web].env[DEBUG]`. The value is not shown, because it may be a
+/// password.
 impl fmt::Display for Addition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -143,19 +149,22 @@ pub fn names(additions: &[Addition]) -> String {
     additions.iter().map(Addition::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether an entry of `managedFields` is for a user's writes. Those of a status or a scale add nothing.
+/// Whether an entry of `managedFields` records writes by a user, and not by Isopod. Writes to a subresource, such as
+/// `status` or `scale`, do not count.
 pub fn is_by_user(entry: &Value) -> bool {
     let manager = entry["manager"].as_str().unwrap_or_default();
     let is_isopod = manager == "isopod" || manager.starts_with("isopod-") && manager != ADDITIONS_MANAGER;
     !is_isopod && entry["subresource"].is_null()
 }
 
-/// The additions of a project's object, as the server has stored it.
+/// Returns the fields that users have added to an object of a Compose project. `object` must be as the server has
+/// stored it, with its `managedFields`.
 pub fn of(object: &Value) -> Vec<Addition> {
-    let written_by = |counts: fn(&Value) -> bool| {
+    let written_by = |is_counted: fn(&Value) -> bool| {
         let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
         let mut fields = Set::new();
-        for own in entries.filter(|entry| counts(entry)).filter_map(|entry| entry["fieldsV1"].as_object()) {
+        for own in entries.filter(|entry| is_counted(entry)).filter_map(|entry| entry["fieldsV1"].as_object())
+        {
             set::union(&mut fields, own);
         }
         fields
@@ -166,12 +175,13 @@ pub fn of(object: &Value) -> Vec<Addition> {
     let added = if object["kind"] == "Job" { changeable_fields_of_job(object) } else { added.into() };
 
     let mut additions = Vec::new();
-    collect(object, &added, &written_by(|_| true).into(), &[], &mut additions);
+    collect_additions(object, &added, &written_by(|_| true).into(), &[], &mut additions);
     additions.retain(|addition| !addition.is_run_state());
     additions
 }
 
-/// A Job runs again as a copy, which has lost the record of who wrote what. But little can be added to a Job.
+/// Returns the set of a Job's fields that a user can have added, in the format of `fieldsV1`. A Job runs again as a
+/// copy, which has lost the record of who wrote each field. But few fields can be added to an existing Job.
 fn changeable_fields_of_job(job: &Value) -> Value {
     let mut fields = json!({"f:spec": {"f:activeDeadlineSeconds": {}, "f:ttlSecondsAfterFinished": {}}});
     for map in ["annotations", "labels"] {
@@ -182,8 +192,15 @@ fn changeable_fields_of_job(job: &Value) -> Value {
     fields
 }
 
-/// `added` and `written` are the sets of fields below `parent`, which is at `path`: those of users, and those of all.
-fn collect(parent: &Value, added: &Value, written: &Value, path: &[Element], additions: &mut Vec<Addition>) {
+/// Appends the additions below `parent`, which is the value at `path`, to `additions`. `added` is the set of fields
+/// below `parent` that users have added, and `written` is the set of fields that any manager has written there.
+fn collect_additions(
+    parent: &Value,
+    added: &Value,
+    written: &Value,
+    path: &[Element],
+    additions: &mut Vec<Addition>,
+) {
     let has_children = |fields: &Value| fields.as_object().is_some_and(|fields| !fields.is_empty());
 
     for (key, below) in added.as_object().into_iter().flatten() {
@@ -192,12 +209,12 @@ fn collect(parent: &Value, added: &Value, written: &Value, path: &[Element], add
         let is_new_item = matches!(element, Element::Item(_)) && below.get(SELF).is_some();
         let path = [path, &[element]].concat();
 
-        // Whoever created a map still owns it when its entries are gone, or are another's.
+        // The manager that created a map still owns the map when its entries are gone, or belong to another manager.
         let is_leaf = !has_children(below) && !has_children(&written[key]) && *value != json!({});
         if is_new_item || is_leaf {
             additions.push(Addition { path, value: value.clone() });
         } else {
-            collect(value, below, &written[key], &path, additions);
+            collect_additions(value, below, &written[key], &path, additions);
         }
     }
 }

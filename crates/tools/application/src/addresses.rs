@@ -1,4 +1,5 @@
-//! Where an application is reached from outside the cluster, and its published ports in particular. Pure.
+//! The addresses at which an application is reached from outside the cluster, and its published ports in particular.
+//! Pure.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -9,23 +10,25 @@ use serde::Serialize;
 use crate::object_ref::ObjectRef;
 use crate::workload::Workload;
 
-/// The usual ports of programs that a browser cannot talk to: remote logins, mail, DNS, file shares, databases and queues.
+/// The usual ports of programs that a browser cannot talk to: remote logins, mail, DNS, file shares, databases and
+/// queues.
 const NOT_HTTP: [i32; 31] = [
     21, 22, 23, 25, 53, 110, 139, 143, 389, 445, 465, 587, 636, 853, 993, 995, 1433, 1883, 2049, 2222, 3306,
     3389, 5432, 5672, 5900, 6379, 8883, 9092, 11211, 25565, 27017,
 ];
 const HTTPS: [i32; 3] = [443, 8443, 9443];
-/// Most Services inside a cluster are no web sites, so only these ports and the name `http` count as one.
+/// The usual ports of web sites. Most Services inside a cluster are no web sites, so a Service's port counts as HTTP
+/// only if it has one of these numbers or the name `http`.
 pub(crate) const WEB_PORTS: [i32; 4] = [80, 3000, 8000, 8080];
 
-/// What makes an address lead to the application.
+/// The mechanism by which an address leads to an application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum AddressKind {
     Ingress,
     /// An HTTPRoute of a Gateway.
     Route,
-    /// A load balancer's or an external address of a Service.
+    /// An address of a Service's load balancer, or one of the Service's `externalIPs`.
     LoadBalancer,
     /// A port that a pod has on its node, as Compose's `ports` publish it.
     HostPort,
@@ -39,23 +42,26 @@ pub enum AddressKind {
 #[serde(rename_all = "camelCase")]
 pub struct Address {
     pub kind: AddressKind,
-    /// `None` while a load balancer has no address, or no pod reports its node's address.
+    /// The host name or IP address. `None` while a load balancer has no address or no pod reports its node's address,
+    /// and for a Service's cluster-internal port that does not look like HTTP.
     pub host: Option<String>,
     pub port: i32,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
-    /// For a published port, HTTP is a guess by the number behind it. `None` without a host, and for other protocols.
+    /// The URL for a browser. For a published port, the scheme is a guess from the number and name of the port behind
+    /// it. `None` without a host, and for protocols other than HTTP.
     pub url: Option<String>,
-    /// The Ingress, HTTPRoute, Service or workload that declares it.
+    /// The Ingress, HTTPRoute, Service or workload that declares the address.
     pub source: ObjectRef,
-    /// The workload behind it, or the first of several.
+    /// The workload that serves the address, or the first of several. `None` if no workload is known to serve it.
     pub workload: Option<ObjectRef>,
-    /// The port of that workload's container.
+    /// The container port of `workload` to which the address leads, if it is known.
     pub target_port: Option<i32>,
 }
 
 impl Address {
-    /// For lists that people read: as it is displayed, but `port 8080` while its host is unknown.
+    /// Formats the address for a list that people read. This is its `Display` form, except that an address with an
+    /// unknown host is shown as `port 8080`.
     pub fn describe(&self) -> String {
         let text = self.to_string();
         match text.strip_prefix(':') {
@@ -86,7 +92,7 @@ impl Address {
 }
 
 impl std::fmt::Display for Address {
-    /// Its URL, or else such as `192.0.2.1:5432` or `:53/udp`.
+    /// Displays the address as its URL, or else in a form such as `192.0.2.1:5432` or `:53/udp`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some(url) = &self.url {
             return f.write_str(url);
@@ -100,7 +106,7 @@ impl std::fmt::Display for Address {
     }
 }
 
-/// What is behind a published port.
+/// The workload and container port to which a published port leads.
 struct Target<'a> {
     workload: Option<&'a Workload>,
     port: Option<i32>,
@@ -131,7 +137,8 @@ fn bracketed(host: &str) -> String {
     if host.parse::<Ipv6Addr>().is_ok() { format!("[{host}]") } else { host.to_owned() }
 }
 
-/// `None` for a wildcard, and for anything else that is not a host.
+/// Builds a URL, and omits the scheme's default port. `None` if `host` is a wildcard, or anything else that is neither
+/// a host name nor an IP address.
 pub(crate) fn url(scheme: &str, host: &str, port: i32, path: &str) -> Option<String> {
     let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
     let port = match (scheme, port) {
@@ -142,7 +149,7 @@ pub(crate) fn url(scheme: &str, host: &str, port: i32, path: &str) -> Option<Str
         .then(|| format!("{scheme}://{}{port}{path}", bracketed(host)))
 }
 
-/// The ports that a workload's pods have on their nodes.
+/// Returns the addresses of a workload's host ports: the ports that its pods open on their nodes.
 pub(crate) fn of_workload(workload: &Workload) -> Vec<Address> {
     let Some(spec) = &workload.template.spec else { return Vec::new() };
     let mut addresses = Vec::new();
@@ -171,7 +178,8 @@ pub(crate) fn of_workload(workload: &Workload) -> Vec<Address> {
     addresses
 }
 
-/// The addresses of a Service that selects the pods of `workload`.
+/// Returns the addresses at which a Service is reached from outside the cluster: its load balancer, external IPs and
+/// node ports. `workload` is a workload whose pods the Service selects.
 pub(crate) fn of_service(service: &Service, workload: Option<&Workload>) -> Vec<Address> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let source = ObjectRef::of("Service", &service.metadata);
@@ -204,7 +212,8 @@ pub(crate) fn of_service(service: &Service, workload: Option<&Workload>) -> Vec<
     addresses
 }
 
-/// The ports of a Service that selects the pods of `workload`, as other pods reach them.
+/// Returns the cluster-internal addresses of a Service, one for each port. `workload` is a workload whose pods the
+/// Service selects.
 pub(crate) fn inside(service: &Service, workload: &Workload) -> Vec<Address> {
     let source = ObjectRef::of("Service", &service.metadata);
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
@@ -223,7 +232,8 @@ pub(crate) fn inside(service: &Service, workload: &Workload) -> Vec<Address> {
     addresses.collect()
 }
 
-/// The container's port to which a port of a Service leads.
+/// Returns the number of the container port to which a Service's port leads. `None` if the target port has a name that
+/// the workload does not declare.
 pub(crate) fn target_port(port: &ServicePort, workload: Option<&Workload>) -> Option<i32> {
     match &port.target_port {
         None => Some(port.port),

@@ -1,4 +1,4 @@
-//! The command lines that the tools advise. Each acts on the cluster that the user has selected.
+//! Builds the command lines that messages advise the user to run. Each acts on the cluster that the user has selected.
 
 use std::sync::OnceLock;
 
@@ -16,19 +16,22 @@ pub fn selector() -> CommandLine {
     SELECTOR.get().cloned().unwrap_or_default()
 }
 
-/// Such as `isopod down --name blue`. `arguments` are a literal, or come from [`command!`].
+/// Returns an `isopod` command line for a message, with the flags that select this process's cluster, such as
+/// `isopod down --name blue`. `arguments` are a literal, or come from [`command!`].
 pub fn isopod(arguments: impl Into<CommandLine>) -> String {
     command!("isopod", ..arguments.into(), ..selector()).to_string()
 }
 
-/// Plain kubectl would use the current context, whichever cluster that is.
+/// Returns a kubectl command line for a message. If flags have selected a cluster, it is `isopod kubectl` with these
+/// flags, because plain kubectl would use the current context, whichever cluster that is.
 pub fn kubectl(arguments: CommandLine) -> String {
     let flags = selector();
     let program = if flags.is_empty() { command!("kubectl") } else { command!("isopod kubectl", ..flags) };
     program.append(&arguments).to_string()
 }
 
-/// What to do if a claim's volume is on another node than the files that it is to get.
+/// Returns the advice to move a claim's volume to `node`, for when the files to restore into the claim are on that node
+/// and the volume is not.
 pub fn move_claim(namespace: &str, claim: &str, node: &str) -> String {
     let command = isopod(command!("volume move -n", namespace, claim, "--to", node));
     format!("the files are on the node {node}, and the claim's present volume is not. First run: {command}")

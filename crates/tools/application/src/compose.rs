@@ -1,4 +1,5 @@
-//! What `isopod compose` stores in a project's objects. Projects of earlier releases must stay readable.
+//! The annotations, labels and settings that `isopod compose` stores in a project's objects. The projects of every
+//! release since Isopod 0.3.0 must stay readable.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -10,95 +11,111 @@ use serde_json::Value;
 
 use crate::object_ref::annotation;
 
-/// On the namespace: its [`Settings`] as JSON.
+/// The annotation of a project's namespace that has the project's [`Settings`] as JSON.
 pub const SETTINGS: &str = "compose.isopod.io/settings";
-/// On the namespace: `up` or `down`, and when it began. Each new value starts a change that `isopod undo` takes back whole.
+/// The annotation of a project's namespace that has the last command, `up` or `down`, and the time when it began. Each
+/// new value starts a change that `isopod undo` undoes as a whole.
 pub const LAST_COMMAND: &str = "compose.isopod.io/last-command";
-/// On a workload: the ID of the image that the service's tag meant at its last `up`. `isopod undo` leaves it as it is,
-/// so the next `up` sees that the tag has not moved, and keeps the image that has returned.
+/// The annotation of a workload that has the ID of the image to which the service's tag pointed at the last `up`.
+/// `isopod undo` leaves the annotation as it is. So the next `up` sees that the tag has not moved, and keeps the older
+/// image that the undo has set.
 pub const TAGGED_IMAGE: &str = "compose.isopod.io/tagged-image";
-/// On a stopped workload: the number of replicas to start again.
+/// The annotation of a stopped workload that has the number of replicas to start again.
 pub const STOPPED: &str = "compose.isopod.io/stopped";
-/// On a pod: a digest of its template, its Secrets and its image.
+/// The annotation of a pod that has a digest of the pod's template, its Secrets and its image.
 pub const REVISION: &str = "compose.isopod.io/revision";
-/// On a workload whose image `isopod update` has replaced: the pin and the ID of the image that its [`REVISION`] was
-/// computed with, with a space between.
+/// The annotation of a workload that names the image with which its [`REVISION`] was computed, after `isopod update`
+/// has replaced that image. The value is the image's pin (see [`Settings::pins`]), a space, and the image's ID.
 pub const REVISION_IMAGE: &str = "compose.isopod.io/revision-image";
-/// On a workload of any deployer: the images that an update or an undo has taken back, with spaces between.
+/// The annotation of a workload that lists the images whose installation a failed update or an undo has undone,
+/// separated by spaces. Workloads of any deployer can have it.
 pub const FAILED_IMAGES: &str = "isopod.io/failed-images";
-/// On the namespace, before the name of a workload: the [`FAILED_IMAGES`] that it had when `down` removed it.
+/// The prefix of the annotations in which a project's namespace preserves the [`FAILED_IMAGES`] of the workloads that
+/// `down` has removed. The workload's name follows the prefix.
 pub const FAILED_IMAGES_PREFIX: &str = "failed-images.compose.isopod.io/";
-/// Of the tags of images that no registry has.
+/// The prefix of the names of images that exist only on the node, and in no registry.
 pub const LOCAL_PREFIX: &str = "isopod.local/compose/";
 /// The field manager with which `up` applies objects.
 pub const FIELD_MANAGER: &str = "isopod-compose";
-/// The field manager of what a user had added to an object, once `up` has created another object in its place.
+/// The field manager that owns a user's additions to an object, after `up` has replaced the object with a new one and
+/// copied the additions over.
 pub const ADDITIONS_MANAGER: &str = "isopod-compose-additions";
-/// On the Ingress of a `--host`: the flag's value, such as `web:8080=blog.lan`.
+/// The annotation of an Ingress that the flag `--host` has created. It has the flag's value, such as
+/// `web:8080=blog.lan`.
 pub const SITE: &str = "compose.isopod.io/site";
-/// On the pods of a service: its name as the file has it.
+/// The annotation of a service's pods that has the service's name as the Compose file spells it.
 pub const SERVICE: &str = "compose.isopod.io/service";
 /// The init container that fills a service's volumes from its image.
 pub const SEED_CONTAINER: &str = "isopod-seed";
-/// On a claim: the name by which all projects of its node know the volume.
+/// The annotation of a claim that has the volume's Docker name, by which all Compose projects on the node know the
+/// volume.
 pub const VOLUME_NAME: &str = "compose.isopod.io/volume";
-/// A label on the objects of `run`: the workload of the service that was copied.
+/// The label of the objects that `compose run` creates. Its value is the name of the workload whose service was copied.
 pub const ONE_OFF: &str = "compose.isopod.io/one-off";
 
-/// What a project's namespace remembers between commands.
+/// The state of a Compose project that is stored on its namespace between commands.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// The name before it was made valid for a namespace.
+    /// The project's name, before it was turned into a valid name for a namespace.
     pub project: String,
-    /// The files of the last `up`, or else its directory. Earlier releases store no other path.
+    /// The paths of the Compose files of the last `up`, separated by commas, or else the project's directory. Isopod
+    /// 0.3.0 stores neither `directory` nor `files`, so its projects have only this path.
     pub origin: String,
-    /// The base of its relative paths. Backups save what services mount from there.
+    /// The directory against which the project's relative paths are resolved. Backups save the files that services
+    /// mount from there. If this is `None`, [`Settings::directory()`] guesses the directory from `origin`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// The files on its node that define it, which backups save.
+    /// The paths of the files that define the project, such as its Compose files, on its node. Backups save these
+    /// files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<String>,
-    /// The node on which those files have stayed when the project moved.
+    /// The node on which `files` were left behind when the project moved to another node. `None` if they are on `node`.
     #[serde(rename = "filesNode", skip_serializing_if = "Option::is_none")]
     pub files_node: Option<String>,
     /// The sources of the bind mounts that backups save while the project is down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<String>,
-    /// The node to which all its pods are tied.
+    /// The node to which all pods of the project are tied.
     pub node: Option<String>,
-    /// The sites that 0.5.0 or earlier has stored here. Each stays only until its Ingress has the annotation [`SITE`].
+    /// The values of `--host` that Isopod 0.5.0 or earlier has stored here. Each stays only until its Ingress has the
+    /// annotation [`SITE`].
     #[serde(rename = "sites", skip_serializing_if = "Vec::is_empty")]
     pub earlier_sites: Vec<Site>,
     /// Whether Traefik's labels become Ingresses.
     #[serde(rename = "traefikLabels", skip_serializing_if = "std::ops::Not::not")]
     pub traefik_labels: bool,
+    /// The inspected properties of the project's images, by image reference.
     pub images: BTreeMap<String, Image>,
-    /// For each tag among the `images`, a name that always means that very image.
+    /// The pins of the project's images. The key is a tag among the `images`, and the value is its _pin_: a name that
+    /// keeps referring to the same image even if the tag moves.
     pub pins: BTreeMap<String, String>,
-    /// Earlier pins with the IDs of their images, until those are collected.
+    /// The image IDs of the pins that are no longer current, by pin. An entry stays until its image is
+    /// garbage-collected.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub replaced: BTreeMap<String, String>,
 }
 
 impl Settings {
-    /// The settings in a namespace's metadata. `None` if it has none.
+    /// Parses the settings in a namespace's metadata. `None` if the namespace has none, and an error if they are
+    /// malformed.
     pub fn read(namespace: &ObjectMeta) -> serde_json::Result<Option<Settings>> {
         let stored = annotation(namespace, SETTINGS).filter(|text| !text.is_empty());
         stored.map(serde_json::from_str).transpose()
     }
 
-    /// As [`Settings::read`], but also `None` if they are malformed. Whoever saves or restores data must report that.
+    /// Parses the settings in a namespace's metadata. `None` if they are missing or malformed. Code that saves or
+    /// restores data must report malformed settings, and so uses [`Settings::read`].
     pub fn of(namespace: &ObjectMeta) -> Option<Settings> {
         Settings::read(namespace).ok().flatten()
     }
 
-    /// As [`Settings::of`], for a whole namespace as JSON.
+    /// Parses the settings of a namespace that is given whole, as JSON. `None` if they are missing or malformed.
     pub fn of_object(namespace: &Value) -> Option<Settings> {
         serde_json::from_str(namespace["metadata"]["annotations"][SETTINGS].as_str()?).ok()
     }
 
-    /// Where the relative paths in its Compose files begin.
+    /// Returns the directory against which the relative paths in the project's Compose files are resolved.
     pub fn directory(&self) -> &Path {
         let first = Path::new(self.origin.split(", ").next().unwrap_or_default());
         let is_file = first.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
@@ -107,7 +124,7 @@ impl Settings {
         self.directory.as_deref().map_or(guessed, Path::new)
     }
 
-    /// The first of its Compose files that is in its directory.
+    /// Returns the path of the project's first Compose file that lies directly in the project's directory.
     pub fn compose_file(&self) -> Option<&str> {
         let is_compose_file = |file: &&str| {
             (file.ends_with(".yaml") || file.ends_with(".yml"))
@@ -123,7 +140,7 @@ impl Settings {
     }
 }
 
-/// One `--host`.
+/// One value of the flag `--host`, such as `web:8080=blog.lan`: a Compose service that is published under a host name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Site {
     pub service: String,
@@ -161,25 +178,28 @@ impl std::str::FromStr for Site {
     }
 }
 
-/// What Docker takes from an image and Kubernetes does not.
+/// The properties of an image that Docker applies to its containers and Kubernetes does not, such as volumes and health
+/// checks.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Image {
     pub id: String,
-    /// Its command, if that is one word.
+    /// The image's command, if that is a single word.
     pub program: String,
     pub volumes: Vec<String>,
-    /// As `80/tcp`.
+    /// The ports that the image exposes, such as `80/tcp`.
     pub ports: Vec<String>,
-    /// Whether the ports are those of a base image whose command it replaces.
+    /// Whether `ports` are inherited from a base image, and this image replaces the base image's command.
     pub inherits_ports: bool,
-    /// With Compose's keys.
+    /// The image's health check, with the keys of `healthcheck` in a Compose file.
     pub healthcheck: Value,
-    /// Empty for the default, SIGTERM.
+    /// The signal that stops the image's containers. Empty for the default, SIGTERM.
     pub stop_signal: String,
+    /// The numeric IDs of users in the image, by name.
     pub users: BTreeMap<String, u32>,
+    /// The numeric IDs of groups in the image, by name.
     pub groups: BTreeMap<String, u32>,
-    /// `None` if an earlier release inspected the image.
+    /// How the image starts its program. `None` if Isopod 0.3.0, which did not record this, inspected the image.
     pub launch: Option<Launch>,
 }
 
@@ -189,7 +209,7 @@ pub struct Image {
 pub struct Launch {
     pub entrypoint: Vec<String>,
     pub command: Vec<String>,
-    /// Its `LD_PRELOAD`.
+    /// The value of the image's environment variable `LD_PRELOAD`.
     pub preload: String,
 }
 

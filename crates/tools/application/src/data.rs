@@ -10,7 +10,7 @@ use crate::compose::{Settings, VOLUME_NAME};
 use crate::object_ref::{ObjectRef, annotation, name_of, namespace_of};
 use crate::workload::Workload;
 
-/// Pods mount these to work with the machine, not to keep their files.
+/// The host paths that pods mount to work with the machine, not to keep their files.
 const INTERFACES: [&str; 14] = [
     "/dev",
     "/etc/cni",
@@ -27,20 +27,22 @@ const INTERFACES: [&str; 14] = [
     "/var/log",
     "/var/run",
 ];
-/// Where desktops mount removable disks.
+/// The directory in which desktops mount removable disks. It can hold data, although it is below `/run`.
 const MEDIA: &str = "/run/media";
 
-/// Whether pods mount this path of a node to work with the machine, so that none keeps files there.
+/// Whether this host path is an interface to the machine, such as `/dev` or a socket, and so holds no application's
+/// data.
 pub fn is_machine_interface(path: &str) -> bool {
     let is_listed = INTERFACES.iter().any(|interface| Path::new(path).starts_with(interface));
     is_listed && !Path::new(path).starts_with(MEDIA) || path.ends_with(".sock")
 }
 
-/// Where the files are.
+/// Where an application's files are stored: in a PersistentVolumeClaim, or at a path on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum Storage {
-    /// The namespace is not the application's if a Compose project uses the volume of another.
+    /// A PersistentVolumeClaim. Its namespace differs from the application's if a Compose project uses the volume of
+    /// another project.
     Claim {
         namespace: String,
         name: String,
@@ -51,7 +53,7 @@ pub enum Storage {
 }
 
 impl Storage {
-    /// Whether `other` is the same claim, or a path within this one.
+    /// Whether `other` is the same claim, or a host path within this host path.
     pub(crate) fn contains(&self, other: &Storage) -> bool {
         match (self, other) {
             (Storage::HostPath { path }, Storage::HostPath { path: other }) => {
@@ -62,7 +64,7 @@ impl Storage {
     }
 }
 
-/// One place at which a container sees the data.
+/// One mount of a claim or host path in a container of a workload.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Mount {
@@ -74,26 +76,29 @@ pub struct Mount {
 /// A claim or a path on a node that belongs to an application.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Data {
-    /// A Compose file's `db_data` or `./html`, a claim template's name, or else the claim's name or the absolute path.
+    /// The name by which the owner knows the data: a Compose file's `db_data` or `./html`, a claim template's name, or
+    /// else the claim's name or the absolute path.
     pub name: String,
-    /// Its other names: the claim's, Docker's name of the volume, and other spellings of the path.
+    /// Other names of the data: the claim's name, Docker's name of the volume, and other spellings of the path.
     pub aliases: Vec<String>,
     pub storage: Storage,
-    /// Empty if no workload uses it now. Init containers are left out.
+    /// Where containers mount the data, without init containers. Empty if no workload uses the data now.
     pub mounts: Vec<Mount>,
 }
 
 impl Data {
-    /// Data without mounts is that of a stopped project, or only init containers use it.
+    /// Whether the application may write to the data: some mount is writable, or there are no mounts. Data without
+    /// mounts belongs to a stopped Compose project, or is used only by init containers.
     pub fn is_written(&self) -> bool {
         self.mounts.is_empty() || self.mounts.iter().any(|mount| !mount.is_read_only)
     }
 }
 
-/// The claims of all namespaces.
+/// An index of the PersistentVolumeClaims of all namespaces.
 pub(crate) struct Claims<'a> {
     by_name: HashMap<(&'a str, &'a str), &'a PersistentVolumeClaim>,
-    /// The names that end in a number, as those of a StatefulSet do, by their namespace and what precedes the number.
+    /// The names of the claims that end in a number, as a StatefulSet's do. The key is the namespace and the name
+    /// without that number, such as `data-db` for `data-db-0`.
     by_stem: HashMap<(&'a str, &'a str), Vec<&'a str>>,
 }
 
@@ -110,7 +115,8 @@ impl<'a> Claims<'a> {
         index
     }
 
-    /// The claims that exist for a template, and those that the present pods have, in case claims cannot be read.
+    /// Returns the names of a StatefulSet's claims for one claim template. Besides the existing claims, it has the
+    /// names that follow from the present pods, in case the caller may not read claims.
     fn of_template(&self, workload: &Workload, template: &str) -> Vec<String> {
         let stem = format!("{template}-{}", workload.object.name);
         let existing = self.by_stem.get(&(workload.object.namespace.as_str(), stem.as_str()));
@@ -178,7 +184,8 @@ impl<'a> Inventory<'a> {
         self.found.into_values().collect()
     }
 
-    /// At least one, and the owner's first. Docker puts the project's name before the name in the file.
+    /// Returns the names of a claim, of which there is at least one. The owner's name comes first: for a Compose
+    /// volume, that is the name in the Compose file, to which Docker adds the project's name as a prefix.
     fn names_of_claim(&self, namespace: &str, claim: &str) -> Vec<String> {
         let Some(docker_name) = self.claims.docker_name(namespace, claim) else {
             return vec![claim.to_owned()];
@@ -189,7 +196,8 @@ impl<'a> Inventory<'a> {
         vec![key, claim.to_owned(), docker_name]
     }
 
-    /// At least one, and the owner's first.
+    /// Returns the names of a host path, of which there is at least one. The owner's name comes first, such as `./html`
+    /// for a path in a Compose project's directory.
     fn names_of_path(&self, path: &str) -> Vec<String> {
         let project = self.project.filter(|settings| settings.contains(path));
         let relative =

@@ -1,4 +1,5 @@
-//! Which applications use each other, as a site does its database. Only the client's settings show that. Pure.
+//! Finds out which applications use each other, as a site uses its database. Only the configuration of the client
+//! application shows that. Pure.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,11 @@ use serde_json::Value;
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
 
-/// The values of each ConfigMap and Secret.
+/// The values in the data of each ConfigMap and Secret, without their keys.
 pub type Settings = BTreeMap<ObjectRef, Vec<String>>;
 
-/// Skips objects of other kinds, and Secrets whose values are withheld.
+/// Collects the values of the ConfigMaps and Secrets among `objects`. Skips other kinds, and Secrets whose values are
+/// withheld.
 pub fn settings_among<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Settings {
     let entry = |object: &Value| match object["kind"].as_str()? {
         "ConfigMap" => {
@@ -29,7 +31,8 @@ pub fn settings_among<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Setti
     objects.into_iter().filter_map(entry).collect()
 }
 
-/// Whether the variables, arguments or configuration of `client` name a Service of `server`.
+/// Whether the application `client` uses the application `server`: its environment variables, arguments, ConfigMaps or
+/// Secrets name a Service of `server`.
 pub fn uses(client: &Application, server: &Application, settings: &Settings) -> bool {
     let specs = client.workloads.iter().filter_map(|workload| workload.template.spec.as_ref());
     let containers =
@@ -46,7 +49,7 @@ pub fn uses(client: &Application, server: &Application, settings: &Settings) -> 
     })
 }
 
-/// The words that may be host names: not the parts of a path, nor the scheme of a URL.
+/// Returns the words in `text` that may be host names. The parts of a path and the scheme of a URL are left out.
 fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
     let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-._".contains(letter);
     let mut position = 0;
@@ -61,7 +64,8 @@ fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Whether a pod in `namespace` reaches the Service by this name, or one of the pods of a StatefulSet behind it.
+/// Whether `host`, when a pod in `namespace` resolves it, is the name of the Service, or of a StatefulSet's pod behind
+/// the Service.
 fn leads_to(host: &str, namespace: &str, service: &ObjectRef) -> bool {
     let is_service = |labels: &[&str]| match *labels {
         [name] => name == service.name && namespace == service.namespace,

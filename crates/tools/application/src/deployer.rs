@@ -1,4 +1,7 @@
-//! Who deploys an object, and what that means for a change by hand. Pure.
+//! Finds the tool or controller that deploys an object, and says when it would overwrite a manual change. Pure.
+//!
+//! A deployer is recognized by its _marks_: the labels, annotations, owner references and field managers that it leaves
+//! on objects.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,10 +18,12 @@ const HELM_CHART: (&str, &str) = ("helm.cattle.io/v1", "HelmChart");
 const ARGO_APPLICATION: (&str, &str) = ("argoproj.io/v1alpha1", "Application");
 const FLUX_KUSTOMIZATION: (&str, &str) = ("kustomize.toolkit.fluxcd.io/v1", "Kustomization");
 const FLUX_RELEASE: (&str, &str) = ("helm.toolkit.fluxcd.io/v2", "HelmRelease");
-/// The `apiVersion` and kind of the resources of the well-known controllers.
+/// The `apiVersion` and kind of each custom resource by which a well-known controller deploys: k3s' HelmChart, and the
+/// resources of Argo CD and Flux.
 pub const CONTROLLER_KINDS: [(&str, &str); 4] =
     [HELM_CHART, ARGO_APPLICATION, FLUX_KUSTOMIZATION, FLUX_RELEASE];
-/// Where Argo CD is usually installed. Its marks name no namespace for the Applications in its own.
+/// The namespace in which Argo CD is usually installed. For an Application in Argo CD's own namespace, the labels and
+/// annotations on the deployed objects name no namespace.
 pub(crate) const ARGO_NAMESPACE: &str = "argocd";
 
 /// The kinds of deployers.
@@ -42,13 +47,13 @@ pub enum DeployerKind {
     },
 }
 
-/// What a controller says in its custom resource.
+/// The status that a deploying controller, such as Argo CD or Flux, reports in its custom resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeployerStatus {
-    /// Its current error, in its own words. Others wrote this text, so escape it for a terminal.
+    /// The controller's current error message, if it has one. The text is untrusted, so escape it for a terminal.
     pub error: Option<String>,
-    /// It is suspended, or syncs only on request.
+    /// Whether the controller is suspended for this resource, or syncs it only on request.
     pub is_paused: bool,
 }
 
@@ -57,11 +62,13 @@ pub struct DeployerStatus {
 pub struct Deployer {
     #[serde(flatten)]
     pub kind: DeployerKind,
-    /// Of the project, release or custom resource. `None` for the manifests directory, and if Argo CD has left no name.
+    /// The name of the Compose project, Helm release or custom resource. `None` for the manifests directory, and if
+    /// Argo CD has left no name on the objects.
     pub name: Option<String>,
-    /// Of the project, release or custom resource, if it is known.
+    /// The namespace of the Compose project, Helm release or custom resource, if it is known.
     pub namespace: Option<String>,
-    /// `None` if it has no custom resource, or if that was not read.
+    /// The status in the deployer's custom resource. `None` if the deployer has no such resource, or if the resource
+    /// was not read.
     pub status: Option<DeployerStatus>,
 }
 
@@ -75,20 +82,24 @@ impl Deployer {
         }
     }
 
-    /// `None` unless the marks are valid names. Whoever may write an object can put any text there, which must pass for
-    /// a name neither in advice nor in notifications. The namespace is empty for an object outside of namespaces.
-    fn marked(kind: DeployerKind, namespace: Option<&str>, name: &str) -> Option<Deployer> {
+    /// Builds a deployer from the names in an object's labels or annotations. `None` unless these are valid Kubernetes
+    /// names: whoever may write the object can put any text there, and such text must not pass for a name in advice or
+    /// notifications. The namespace is empty for a cluster-scoped object.
+    fn from_marks(kind: DeployerKind, namespace: Option<&str>, name: &str) -> Option<Deployer> {
         let is_valid = is_dns1123_subdomain(name)
             && namespace.is_none_or(|namespace| namespace.is_empty() || is_dns1123_label(namespace));
         is_valid.then(|| Deployer::new(kind, namespace, Some(name)))
     }
 
-    /// The deployer whose marks an object bears, even a deleted one. Its `name` is that of the application.
+    /// Identifies an object's deployer from its marks: its labels, annotations, owners and field managers. This works
+    /// for a deleted object too. The deployer's `name` is also the application's name. `None` if the object has no
+    /// marks.
     ///
-    /// The metadata does not distinguish a HelmChart's release from another, and has no `status`. Whoever may write the
-    /// object may also forge its marks. A mark that is not a valid name is ignored.
+    /// The metadata does not distinguish a HelmChart's release from other Helm releases, and the result has no
+    /// `status`. Whoever may write the object may also forge its marks. A mark that is not a valid name is ignored.
     pub fn of(metadata: &ObjectMeta) -> Option<Deployer> {
-        // Operators copy the labels of their resource to what they create, and GitOps controllers run Helm.
+        // The order matters: operators copy the labels of their resource to the objects that they create, and GitOps
+        // controllers run Helm.
         operator(metadata)
             .or_else(|| argo(metadata))
             .or_else(|| flux(metadata, DeployerKind::FluxHelmRelease, "helm.toolkit.fluxcd.io"))
@@ -98,7 +109,7 @@ impl Deployer {
             .or_else(|| manifests(metadata))
     }
 
-    /// As [`Deployer::of`], for a whole object as JSON.
+    /// Identifies the deployer of an object that is given whole, as JSON. See [`Deployer::of`].
     pub fn of_object(object: &Value) -> Option<Deployer> {
         Deployer::of(&apimachinery::object::typed(&object["metadata"]).ok()?)
     }
@@ -115,7 +126,7 @@ impl Deployer {
         self.status.as_ref()?.error.as_deref()
     }
 
-    /// When a change by hand is lost, as a clause such as `at its next sync`.
+    /// Says when the deployer overwrites a manual change to its objects, as a clause such as `at its next sync`.
     pub fn when_it_overwrites(&self) -> &'static str {
         match self.kind {
             DeployerKind::Compose => "at the next isopod compose up",
@@ -128,7 +139,8 @@ impl Deployer {
         }
     }
 
-    /// How to make a change last, as one sentence without its full stop.
+    /// Advises the user how to make a change that the deployer will not overwrite, in one sentence without its full
+    /// stop.
     pub fn advice(&self) -> String {
         let alternative = match self.kind {
             _ if !self.overwrites_changes() => "",
@@ -139,7 +151,9 @@ impl Deployer {
         format!("{}{alternative}", self.where_to_change())
     }
 
-    /// As [`Deployer::advice`], for a command that does not act even while the controller is paused.
+    /// Tells the user where to make a change instead of editing the objects, in one sentence without its full stop.
+    /// Unlike [`Deployer::advice`], it does not suggest pausing the controller, so it suits commands that refuse to act
+    /// even then.
     pub fn where_to_change(&self) -> String {
         match &self.kind {
             DeployerKind::Compose => "Change the Compose file, and run isopod compose up".into(),
@@ -155,7 +169,7 @@ impl Deployer {
         }
     }
 
-    /// A short name of its kind for a table, such as `Argo CD`.
+    /// Returns a short name of the deployer's kind for a table, such as `Argo CD`.
     pub fn title(&self) -> &str {
         match &self.kind {
             DeployerKind::Compose => "Compose",
@@ -168,7 +182,8 @@ impl Deployer {
         }
     }
 
-    /// The `apiVersion` and kind of its custom resource, if it has one.
+    /// Returns the `apiVersion` and kind of the deployer's custom resource. `None` for deployers without one, such as
+    /// Helm.
     pub fn resource_kind(&self) -> Option<(&str, &str)> {
         match &self.kind {
             DeployerKind::HelmChart => Some(HELM_CHART),
@@ -180,27 +195,29 @@ impl Deployer {
         }
     }
 
-    /// The deployer that a HelmChart or a resource of Argo CD or Flux is, and the namespace into which it deploys.
+    /// Reads a HelmChart, or a custom resource of Argo CD or Flux. Returns it as a deployer, and the namespace into
+    /// which it deploys. `None` for other kinds.
     pub fn of_resource(resource: &Value) -> Option<(Deployer, String)> {
-        let (kind, target) = match (group_of(text(resource, "/apiVersion")?), text(resource, "/kind")?) {
-            ("helm.cattle.io", "HelmChart") => (DeployerKind::HelmChart, "/spec/targetNamespace"),
-            ("argoproj.io", "Application") => (DeployerKind::ArgoCd, "/spec/destination/namespace"),
-            ("kustomize.toolkit.fluxcd.io", "Kustomization") => {
-                (DeployerKind::FluxKustomization, "/spec/targetNamespace")
-            }
-            ("helm.toolkit.fluxcd.io", "HelmRelease") => {
-                (DeployerKind::FluxHelmRelease, "/spec/targetNamespace")
-            }
-            _ => return None,
-        };
+        let (kind, target) =
+            match (group_of(string_at(resource, "/apiVersion")?), string_at(resource, "/kind")?) {
+                ("helm.cattle.io", "HelmChart") => (DeployerKind::HelmChart, "/spec/targetNamespace"),
+                ("argoproj.io", "Application") => (DeployerKind::ArgoCd, "/spec/destination/namespace"),
+                ("kustomize.toolkit.fluxcd.io", "Kustomization") => {
+                    (DeployerKind::FluxKustomization, "/spec/targetNamespace")
+                }
+                ("helm.toolkit.fluxcd.io", "HelmRelease") => {
+                    (DeployerKind::FluxHelmRelease, "/spec/targetNamespace")
+                }
+                _ => return None,
+            };
 
-        let home = text(resource, "/metadata/namespace")?;
-        let mut deployer = Deployer::new(kind, Some(home), text(resource, "/metadata/name"));
+        let home = string_at(resource, "/metadata/namespace")?;
+        let mut deployer = Deployer::new(kind, Some(home), string_at(resource, "/metadata/name"));
         deployer.status = Some(status_of(&deployer.kind, resource));
-        Some((deployer, text(resource, target).unwrap_or(home).to_owned()))
+        Some((deployer, string_at(resource, target).unwrap_or(home).to_owned()))
     }
 
-    /// Whether `marked`, which [`Deployer::of`] has found, stands for this deployer.
+    /// Whether `marked`, the deployer that [`Deployer::of`] has read from an object's metadata, is this deployer.
     pub(crate) fn has_marks_of(&self, marked: &Deployer) -> bool {
         let is_same_kind = self.kind == marked.kind
             || self.kind == DeployerKind::HelmChart && marked.kind == DeployerKind::Helm;
@@ -238,7 +255,8 @@ fn has_manager(metadata: &ObjectMeta, wanted: &str) -> bool {
     metadata.managed_fields.iter().flatten().any(|entry| entry.manager.as_deref() == Some(wanted))
 }
 
-/// Of the built-in kinds, only those in groups without a dot own workloads.
+/// Returns the operator whose custom resource owns the object. An owner counts as custom if its API group has a dot,
+/// because the built-in kinds that own workloads are all in groups without a dot.
 fn operator(metadata: &ObjectMeta) -> Option<Deployer> {
     let owners = metadata.owner_references.iter().flatten();
     let custom = owners.filter(|owner| {
@@ -247,7 +265,7 @@ fn operator(metadata: &ObjectMeta) -> Option<Deployer> {
     let owner = custom.min_by_key(|owner| owner.controller != Some(true))?;
 
     let kind = DeployerKind::Operator { api_version: owner.api_version.clone(), kind: owner.kind.clone() };
-    Deployer::marked(kind, metadata.namespace.as_deref(), &owner.name)
+    Deployer::from_marks(kind, metadata.namespace.as_deref(), &owner.name)
 }
 
 fn argo(metadata: &ObjectMeta) -> Option<Deployer> {
@@ -267,18 +285,19 @@ fn argo(metadata: &ObjectMeta) -> Option<Deployer> {
     named.or(Some(Deployer::new(DeployerKind::ArgoCd, None, None)))
 }
 
-/// `instance` is NAME, or NAMESPACE_NAME for an Application outside of Argo CD's own namespace.
+/// Parses Argo CD's reference to an Application. `instance` is NAME, or NAMESPACE_NAME for an Application outside of
+/// Argo CD's own namespace.
 fn argo_application(instance: &str) -> Option<Deployer> {
     match instance.split_once('_') {
-        Some((namespace, name)) => Deployer::marked(DeployerKind::ArgoCd, Some(namespace), name),
-        None => Deployer::marked(DeployerKind::ArgoCd, None, instance),
+        Some((namespace, name)) => Deployer::from_marks(DeployerKind::ArgoCd, Some(namespace), name),
+        None => Deployer::from_marks(DeployerKind::ArgoCd, None, instance),
     }
 }
 
 fn flux(metadata: &ObjectMeta, kind: DeployerKind, group: &str) -> Option<Deployer> {
     let name = label(metadata, &format!("{group}/name"))?;
     let namespace = label(metadata, &format!("{group}/namespace")).unwrap_or(namespace_of(metadata));
-    Deployer::marked(kind, Some(namespace), name)
+    Deployer::from_marks(kind, Some(namespace), name)
 }
 
 fn helm(metadata: &ObjectMeta) -> Option<Deployer> {
@@ -286,20 +305,21 @@ fn helm(metadata: &ObjectMeta) -> Option<Deployer> {
     let recorded = label(metadata, "name").filter(|_| label(metadata, "owner") == Some("helm"));
     let name = annotation(metadata, "meta.helm.sh/release-name").or(recorded)?;
     let namespace = annotation(metadata, "meta.helm.sh/release-namespace").unwrap_or(namespace_of(metadata));
-    Deployer::marked(DeployerKind::Helm, Some(namespace), name)
+    Deployer::from_marks(DeployerKind::Helm, Some(namespace), name)
 }
 
 fn compose(metadata: &ObjectMeta) -> Option<Deployer> {
     let project = label(metadata, GROUP_LABEL)?;
-    Deployer::marked(DeployerKind::Compose, Some(project), project)
+    Deployer::from_marks(DeployerKind::Compose, Some(project), project)
 }
 
 fn manifests(metadata: &ObjectMeta) -> Option<Deployer> {
     has_manager(metadata, "isopod-manifests").then(|| Deployer::new(DeployerKind::Manifests, None, None))
 }
 
-/// A string that is not empty. Custom resources have no types here, because every operator has its own.
-fn text<'a>(object: &'a Value, pointer: &str) -> Option<&'a str> {
+/// Returns the string at a JSON pointer, or `None` if it is missing or empty. Custom resources have no types here,
+/// because every operator has its own.
+fn string_at<'a>(object: &'a Value, pointer: &str) -> Option<&'a str> {
     object.pointer(pointer)?.as_str().filter(|text| !text.is_empty())
 }
 
@@ -322,50 +342,58 @@ fn status_of(kind: &DeployerKind, resource: &Value) -> DeployerStatus {
 
 fn error_of<'a>(kind: &DeployerKind, resource: &'a Value) -> Option<&'a str> {
     let is_failure = |condition: &&Value| {
-        let name = text(condition, "/type").unwrap_or_default();
+        let name = string_at(condition, "/type").unwrap_or_default();
         match kind {
             // Argo CD's conditions have no status.
             DeployerKind::ArgoCd => name.ends_with("Error"),
             // A HelmChart is not ready while it is being installed, either.
             DeployerKind::HelmChart => name == "Failed" && condition["status"] == "True",
             _ => matches!(
-                (name, text(condition, "/status")),
+                (name, string_at(condition, "/status")),
                 ("Ready", Some("False")) | ("Failed" | "Stalled", Some("True"))
             ),
         }
     };
+
     let conditions = resource["status"]["conditions"].as_array();
     if let Some(failure) = conditions.into_iter().flatten().find(is_failure) {
-        return text(failure, "/message").or(text(failure, "/reason")).or(Some("it gives no reason"));
+        return string_at(failure, "/message")
+            .or(string_at(failure, "/reason"))
+            .or(Some("it gives no reason"));
     }
 
     // Argo CD keeps the outcome of a failed sync even after the repository and the cluster agree again.
-    let has_failed_sync = matches!(text(resource, "/status/operationState/phase"), Some("Failed" | "Error"))
-        && text(resource, "/status/sync/status") != Some("Synced");
-    text(resource, "/status/operationState/message").filter(|_| has_failed_sync)
+    let has_failed_sync =
+        matches!(string_at(resource, "/status/operationState/phase"), Some("Failed" | "Error"))
+            && string_at(resource, "/status/sync/status") != Some("Synced");
+    string_at(resource, "/status/operationState/message").filter(|_| has_failed_sync)
 }
 
-/// The custom resources that deploy, by their group, kind and name.
-pub(crate) struct Resources<'a>(HashMap<(&'a str, &'a str, &'a str), Vec<&'a Value>>);
+/// An index of the custom resources that deploy applications. The key is the API group, kind and name, and the value
+/// has the resources of that name in all namespaces.
+pub(crate) struct DeployerResources<'a>(HashMap<(&'a str, &'a str, &'a str), Vec<&'a Value>>);
 
-impl<'a> Resources<'a> {
-    pub fn new(resources: &'a [Value]) -> Resources<'a> {
+impl<'a> DeployerResources<'a> {
+    pub fn new(resources: &'a [Value]) -> DeployerResources<'a> {
         let mut index: HashMap<_, Vec<&Value>> = HashMap::new();
         for resource in resources {
             let [api_version, kind, name] = ["/apiVersion", "/kind", "/metadata/name"]
-                .map(|pointer| text(resource, pointer).unwrap_or_default());
+                .map(|pointer| string_at(resource, pointer).unwrap_or_default());
             index.entry((group_of(api_version), kind, name)).or_default().push(resource);
         }
-        Resources(index)
+        DeployerResources(index)
     }
 
-    /// As [`Deployer::of`], with what the deployer's custom resource adds.
+    /// Identifies an object's deployer as [`Deployer::of`] does, and adds the status and namespace from the deployer's
+    /// custom resource, if that was read.
     pub fn deployer_of(&self, metadata: &ObjectMeta) -> Option<Deployer> {
         let marked = Deployer::of(metadata)?;
-        Some(self.complete(&marked).unwrap_or(marked))
+        Some(self.with_resource_details(&marked).unwrap_or(marked))
     }
 
-    fn complete(&self, marked: &Deployer) -> Option<Deployer> {
+    /// Returns the `marked` deployer with the details from its custom resource. `None` if that resource is not in the
+    /// index.
+    fn with_resource_details(&self, marked: &Deployer) -> Option<Deployer> {
         let is_helm = marked.kind == DeployerKind::Helm;
         let (api_version, kind) = if is_helm { HELM_CHART } else { marked.resource_kind()? };
         let namesakes = self.0.get(&(group_of(api_version), kind, marked.name.as_deref()?))?;
@@ -379,7 +407,7 @@ impl<'a> Resources<'a> {
 
         let home = marked.namespace.as_deref().unwrap_or(ARGO_NAMESPACE);
         let is_at_home = |resource: &&Value| {
-            text(resource, "/metadata/namespace").is_none_or(|namespace| namespace == home)
+            string_at(resource, "/metadata/namespace").is_none_or(|namespace| namespace == home)
         };
         let resource = match namesakes[..] {
             [only] if marked.namespace.is_none() => only,
@@ -387,7 +415,7 @@ impl<'a> Resources<'a> {
         };
 
         Some(Deployer {
-            namespace: text(resource, "/metadata/namespace").map(str::to_owned),
+            namespace: string_at(resource, "/metadata/namespace").map(str::to_owned),
             status: Some(status_of(&marked.kind, resource)),
             ..marked.clone()
         })

@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use self::label_index::LabelIndex;
 use crate::compose::{LAST_COMMAND, Settings};
 use crate::data::{Claims, Inventory, Storage, is_machine_interface};
-use crate::deployer::{Deployer, DeployerKind, Resources};
+use crate::deployer::{Deployer, DeployerKind, DeployerResources};
 use crate::gateway_api::Backend;
 use crate::listing::Listing;
 use crate::model::Application;
@@ -24,13 +24,14 @@ use crate::{addresses, references, routes, workload};
 
 const CLAIM: &str = "PersistentVolumeClaim";
 
-/// An application's namespace and name, and the kind of the deployer that has named it.
+/// The identity of an application: its namespace, its name, and the kind of the deployer that it is named after. The
+/// kind is `None` for an application that is named after its workload.
 type Key = (String, String, Option<DeployerKind>);
 
-/// The applications that these objects form.
+/// Groups the objects into applications. This is a pure function.
 pub fn derive(objects: &Objects) -> Listing {
     let mut grouping =
-        Grouping { resources: Resources::new(&objects.deployers), applications: BTreeMap::new() };
+        Grouping { resources: DeployerResources::new(&objects.deployers), applications: BTreeMap::new() };
     let workloads = grouping.assign(workload::workloads(objects));
 
     grouping.add_marked_claims(objects);
@@ -49,8 +50,9 @@ pub fn derive(objects: &Objects) -> Listing {
     let mut applications: Vec<Application> = grouping.applications.into_values().collect();
     applications
         .retain(|application| objects.namespace.as_ref().is_none_or(|only| *only == application.namespace));
+
     for application in &mut applications {
-        complete(application, &claims);
+        add_workload_details(application, &claims);
         let own =
             application.parts.iter().filter_map(|part| Some((part.clone(), dead_ends.get(part)?.clone())));
         application.dead_ends = own.collect();
@@ -59,11 +61,13 @@ pub fn derive(objects: &Objects) -> Listing {
 }
 
 struct Grouping<'a> {
-    resources: Resources<'a>,
+    resources: DeployerResources<'a>,
+    /// The applications that have been found so far.
     applications: BTreeMap<Key, Application>,
 }
 
-/// `None` if the deployer gives its objects no common name.
+/// Returns the key of the deployer's application in a namespace. `None` if the deployer gives its objects no common
+/// name.
 fn key_of(namespace: &str, deployer: &Deployer) -> Option<Key> {
     Some((namespace.to_owned(), deployer.name.clone()?, Some(deployer.kind.clone())))
 }
@@ -74,20 +78,22 @@ impl Grouping<'_> {
         self.applications.entry(key.clone()).or_insert_with(new)
     }
 
-    /// The application of a deployer in a namespace, which is created if need be.
-    fn deployed(&mut self, namespace: &str, deployer: Deployer) -> Option<&mut Application> {
+    /// Returns the deployer's application in a namespace, and creates it if need be. `None` if the deployer has no
+    /// name.
+    fn application_of(&mut self, namespace: &str, deployer: Deployer) -> Option<&mut Application> {
         let application = self.entry(&key_of(namespace, &deployer)?);
         application.deployer.get_or_insert(deployer);
         Some(application)
     }
 
-    /// The existing application whose marks the object bears.
-    fn marked(&self, metadata: &ObjectMeta) -> Option<Key> {
+    /// Returns the key of the existing application whose deployer has labelled or annotated this object.
+    fn key_by_marks(&self, metadata: &ObjectMeta) -> Option<Key> {
         let key = key_of(namespace_of(metadata), &self.resources.deployer_of(metadata)?)?;
         self.applications.contains_key(&key).then_some(key)
     }
 
-    /// Creates the application of each workload. A finished Job or pod is no application by itself.
+    /// Assigns each workload to an application, which is created if need be, and returns each workload with its
+    /// application's key. A completed Job or pod without a deployer is dropped.
     fn assign(&mut self, workloads: Vec<Workload>) -> Vec<(Key, Workload)> {
         let mut assigned = Vec::new();
         for workload in workloads {
@@ -106,17 +112,19 @@ impl Grouping<'_> {
         assigned
     }
 
-    /// A deployer's claims are its application even while it has no workload.
+    /// Adds each claim that has a deployer to the deployer's application. The claims form an application even while it
+    /// has no workload.
     fn add_marked_claims(&mut self, objects: &Objects) {
         for claim in &objects.claims {
             let Some(deployer) = self.resources.deployer_of(&claim.metadata) else { continue };
-            if let Some(application) = self.deployed(namespace_of(&claim.metadata), deployer) {
+            if let Some(application) = self.application_of(namespace_of(&claim.metadata), deployer) {
                 application.parts.insert(ObjectRef::of(CLAIM, &claim.metadata));
             }
         }
     }
 
-    /// A project that is down is an application as long as it has claims or bind mounts.
+    /// Adds the stored settings to each Compose project. A project that is down stays an application as long as it has
+    /// claims or bind mounts.
     fn add_projects(&mut self, objects: &Objects) {
         for namespace in &objects.namespaces {
             let name = name_of(&namespace.metadata);
@@ -130,7 +138,7 @@ impl Grouping<'_> {
 
             let exists = key_of(name, &deployer).is_some_and(|key| self.applications.contains_key(&key));
             if (exists || !settings.mounts.is_empty())
-                && let Some(application) = self.deployed(name, deployer)
+                && let Some(application) = self.application_of(name, deployer)
             {
                 let last_command = annotation(&namespace.metadata, LAST_COMMAND).unwrap_or_default();
                 application.is_brought_up = last_command.starts_with("up ");
@@ -139,7 +147,8 @@ impl Grouping<'_> {
         }
     }
 
-    /// A controller that fails may never have created a workload.
+    /// Adds an application for each deploying controller's resource that reports an error, because the controller may
+    /// never have created a workload.
     fn add_failed_deployers(&mut self, objects: &Objects) {
         let identity =
             |deployer: &Deployer| (deployer.kind.clone(), deployer.namespace.clone(), deployer.name.clone());
@@ -152,16 +161,18 @@ impl Grouping<'_> {
 
         for (deployer, target) in objects.deployers.iter().filter_map(Deployer::of_resource) {
             if deployer.error().is_some() && !known.contains(&identity(&deployer)) {
-                self.deployed(&target, deployer);
+                self.application_of(&target, deployer);
             }
         }
     }
 
+    /// Adds each Service and its addresses to the applications that it belongs to. Returns the Services with these
+    /// applications.
     fn add_services<'a>(
         &mut self,
         services: &'a [Service],
         workloads: &'a [(Key, Workload)],
-    ) -> HashMap<ObjectRef, Served<'a>> {
+    ) -> HashMap<ObjectRef, OwnedService<'a>> {
         let index = LabelIndex::new(workloads, |(_, workload)| {
             let labels = workload.template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
             (&workload.object.namespace, labels)
@@ -170,7 +181,7 @@ impl Grouping<'_> {
 
         for service in services {
             let mut owners: BTreeMap<Key, Option<&Workload>> =
-                self.marked(&service.metadata).into_iter().map(|key| (key, None)).collect();
+                self.key_by_marks(&service.metadata).into_iter().map(|key| (key, None)).collect();
             for (key, workload) in index.selected_by(service) {
                 owners.entry(key.clone()).or_default().get_or_insert(workload);
             }
@@ -184,16 +195,18 @@ impl Grouping<'_> {
                     .inner_addresses
                     .extend(workload.iter().flat_map(|own| addresses::inside(service, own)));
             }
-            served.insert(object, Served { service, owners });
+            served.insert(object, OwnedService { service, owners });
         }
         served
     }
 
+    /// Adds each Ingress and HTTPRoute, with its addresses, to the applications behind its Services, and to the
+    /// application of its deployer.
     fn add_routes(
         &mut self,
         objects: &Objects,
         paths: &[RoutedPath],
-        served: &HashMap<ObjectRef, Served<'_>>,
+        served: &HashMap<ObjectRef, OwnedService<'_>>,
     ) {
         let mut by_application: BTreeMap<&Key, Vec<(&RoutedPath, Option<Endpoint<'_>>)>> = BTreeMap::new();
         for path in paths {
@@ -201,7 +214,7 @@ impl Grouping<'_> {
             for backend in
                 path.backends.iter().filter(|backend| backend.service.namespace == path.source.namespace)
             {
-                let Some(Served { service, owners }) = served.get(&backend.service) else { continue };
+                let Some(OwnedService { service, owners }) = served.get(&backend.service) else { continue };
                 for (key, workload) in owners {
                     let endpoint = workload.map(|workload| endpoint_of(backend, service, workload));
                     by_application.entry(key).or_default().push((path, endpoint));
@@ -219,20 +232,21 @@ impl Grouping<'_> {
         for (kind, metadata) in
             ingresses.chain(objects.routes.iter().map(|route| ("HTTPRoute", &route.metadata)))
         {
-            if let Some(key) = self.marked(metadata) {
+            if let Some(key) = self.key_by_marks(metadata) {
                 self.entry(&key).parts.insert(ObjectRef::of(kind, metadata));
             }
         }
     }
 }
 
-/// A Service and its applications, each with the first workload that the Service selects.
-struct Served<'a> {
+/// A Service, and the applications that it belongs to.
+struct OwnedService<'a> {
     service: &'a Service,
+    /// For each of these applications, the first of its workloads that the Service selects, if there is one.
     owners: BTreeMap<Key, Option<&'a Workload>>,
 }
 
-/// The port of the Service that a route names.
+/// Returns the port of the Service that a route's backend names. `None` if the Service has no such port.
 fn port_of<'a>(backend: &Backend, service: &'a Service) -> Option<&'a ServicePort> {
     let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     ports.find(|port| match &backend.port {
@@ -249,8 +263,8 @@ fn endpoint_of<'a>(backend: &Backend, service: &Service, workload: &'a Workload)
     }
 }
 
-/// Adds what follows from an application's workloads: published ports, configuration and data.
-fn complete(application: &mut Application, claims: &Claims<'_>) {
+/// Adds the details that follow from an application's workloads: published ports, ConfigMaps, Secrets and data.
+fn add_workload_details(application: &mut Application, claims: &Claims<'_>) {
     application.workloads.sort_by(|one, other| one.object.name.cmp(&other.object.name));
     let mut inventory = Inventory::new(claims, application.project.as_ref());
 
@@ -259,6 +273,7 @@ fn complete(application: &mut Application, claims: &Claims<'_>) {
         application.parts.extend(references::configuration_of(workload));
         inventory.add_workload(workload);
     }
+
     for claim in application.parts.iter().filter(|part| part.kind == CLAIM) {
         inventory.add(Storage::Claim { namespace: claim.namespace.clone(), name: claim.name.clone() });
     }

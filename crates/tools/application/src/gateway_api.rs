@@ -39,14 +39,15 @@ pub(crate) struct GatewayStatus {
     pub addresses: Vec<Text>,
 }
 
-/// A Gateway's address, or the path of a match.
+/// An object with a single string `value`: an address in a Gateway's status, or the path in an HTTPRoute's match.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Text {
     pub value: String,
 }
 
-/// The fields of an HTTPRoute that decide its URLs and backends. The other kinds of routes share those that they have.
+/// The fields of an HTTPRoute that decide its URLs and backends. The other kinds of Gateway API routes can be read into
+/// this type too, because the fields that they share have the same form.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct HttpRoute {
@@ -87,7 +88,7 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
-    /// `None` if it refers to another kind than the usual one.
+    /// Resolves a reference in the HTTPRoute `route` to an object of `usual_kind`. `None` if it refers to another kind.
     pub fn object(&self, usual_kind: &str, route: &ObjectMeta) -> Option<ObjectRef> {
         let namespace = self.namespace.as_deref().unwrap_or(namespace_of(route));
         let is_usual = self.kind.as_deref().is_none_or(|kind| kind == usual_kind);
@@ -96,19 +97,19 @@ impl Reference {
 }
 
 impl Gateway {
-    /// The addresses in its status.
+    /// Returns the addresses in the Gateway's status.
     pub fn addresses(&self) -> impl Iterator<Item = &str> {
         self.status.addresses.iter().map(|address| address.value.as_str())
     }
 }
 
 impl HttpRoute {
-    /// The Gateways to which it is attached.
+    /// Returns the Gateways to which the route is attached.
     pub fn gateways(&self) -> impl Iterator<Item = ObjectRef> {
         self.spec.parent_refs.iter().filter_map(|parent| parent.object("Gateway", &self.metadata))
     }
 
-    /// The Services that get its requests.
+    /// Returns the Services that get the route's requests.
     pub fn services(&self) -> impl Iterator<Item = ObjectRef> {
         self.spec.rules.iter().flat_map(|rule| self.backends_of(rule)).map(|backend| backend.service)
     }
@@ -125,7 +126,7 @@ impl HttpRoute {
     }
 }
 
-/// A port of a Service, by its number or its name.
+/// The target of an Ingress or HTTPRoute: a Service, and one of its ports by number or name.
 pub(crate) struct Backend {
     pub service: ObjectRef,
     pub port: IntOrString,

@@ -1,11 +1,12 @@
 //! The tags and digests in the names of images.
 
-/// `nginx:1` for `nginx:1@sha256:…`.
+/// Removes the digest from an image reference, so that `nginx:1@sha256:…` becomes `nginx:1`.
 pub fn without_digest(image: &str) -> &str {
     image.split_once('@').map_or(image, |(name, _)| name)
 }
 
-/// The digest in an image's name, or in a container's `imageID`. An imported image has none.
+/// Returns the digest in an image reference or in a container's `imageID`. `None` if there is none, or if the image was
+/// imported from an archive.
 pub fn digest_in(image: &str) -> Option<&str> {
     let (name, digest) = image.split_once('@')?;
     // containerd makes up such a repository for the content of an archive.
@@ -13,8 +14,9 @@ pub fn digest_in(image: &str) -> Option<&str> {
     (!is_imported).then_some(digest)
 }
 
-/// A name that always means the image with this digest. It has the tag, so that later updates can follow that. Compose
-/// recognizes only the very name in its file.
+/// Returns a reference that pins `image` to `digest`. The reference keeps the tag, so that later updates can follow the
+/// tag. A missing tag becomes `latest`, except in a Compose project (`is_of_project`), because Compose recognizes only
+/// the exact name in its file.
 pub fn pinned(image: &str, digest: &str, is_of_project: bool) -> String {
     let name = without_digest(image);
     let tag = if has_tag(name) || is_of_project { "" } else { ":latest" };
@@ -25,7 +27,7 @@ pub fn has_tag(name: &str) -> bool {
     name.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
-/// The beginning of a digest, for people.
+/// Returns the first 12 hex digits of a digest, to show to people.
 pub fn short(digest: &str) -> String {
     format!("{:.12}", digest.trim_start_matches("sha256:"))
 }

@@ -1,10 +1,11 @@
-//! Shows an image to people by its version. Commands and JSON have the full reference instead.
+//! Formats images for people, by version instead of by digest. Printed commands and JSON output have the full reference
+//! instead.
 
 use serde::{Deserialize, Serialize};
 
 use crate::image_names::{digest_in, without_digest};
 
-/// The versions that images name in their labels, in the order in which the images were last seen.
+/// The version labels of images, in the order in which the images were last seen.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Labels(pub Vec<Label>);
 
@@ -12,29 +13,32 @@ pub struct Labels(pub Vec<Label>);
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Label {
     pub digest: String,
-    /// `None` if the image has no such label, so that nobody needs to look again.
+    /// The version in the image's label. `None` records that the image has no such label, so that nobody needs to look
+    /// again.
     pub version: Option<String>,
 }
 
 impl Labels {
-    /// The label of the image with this digest. To show it, use [`Labels::version_under`].
+    /// Returns the version label of the image with this digest, without checking it against a tag. To show a version to
+    /// people, use [`Labels::version_under`].
     pub fn version(&self, digest: &str) -> Option<&str> {
         self.0.iter().find(|label| label.digest == digest)?.version.as_deref()
     }
 
-    /// The version of the image with this digest, when it goes by a `name` such as `shop:2.3`. A label that contradicts
-    /// the version in the tag is ignored, because images inherit the labels of their base.
+    /// Returns the version label of the image with this digest, if it agrees with the tag in `name`, such as
+    /// `shop:2.3`. A label that contradicts the tag is ignored, because images inherit the labels of their base image.
     pub fn version_under(&self, name: &str, digest: &str) -> Option<&str> {
         self.version(digest).filter(|label| agrees_with_tag(label, name))
     }
 
-    /// The version of an image whose name ends with a digest.
+    /// Returns the version label of an image whose reference ends with a digest, if the label agrees with the tag.
     fn version_of(&self, image: &str) -> Option<&str> {
         self.version_under(image, digest_in(image)?)
     }
 
-    /// Such as `6.7.1`, or `6.7.1 (3f1c09a27e44)` if `other` has that version too, or only those digits without a label.
-    /// Both images end with digests.
+    /// Formats the version of `image` so that it differs from the version of `other`, which is shown beside it. The
+    /// result is `6.7.1`, or `6.7.1 (3f1c09a27e44)` if `other` has that version too, or only the digest's digits if the
+    /// image has no version label. Both references must end with digests.
     pub fn version_or_digits(&self, image: &str, other: &str) -> String {
         let version = self.version_of(image);
         match (version, digits(image, version, self.version_of(other))) {
@@ -43,8 +47,9 @@ impl Labels {
         }
     }
 
-    /// Such as `ghost:latest (6.7.1)`, or `ghost:6.7.1` if the tag says as much. `None` for an image without a label.
-    /// `other` is the image that is shown beside it, or empty.
+    /// Formats an image's name with the version from its label, such as `ghost:latest (6.7.1)`, or `ghost:6.7.1` if the
+    /// tag is that version. `None` for an image without a label. `other` is the image that is shown beside it, or
+    /// empty.
     pub fn labelled_name(&self, image: &str, other: &str) -> Option<String> {
         let (name, version) = (without_digest(image), self.version_of(image)?);
         Some(match digits(image, Some(version), self.version_of(other)) {
@@ -74,14 +79,16 @@ pub fn digits<'a>(image: &'a str, version: Option<&str>, other_version: Option<&
     (version.is_none() || version == other_version).then(|| digest.get(..12).unwrap_or(digest))
 }
 
-/// `ghost:6.7` for `ghost:6.7@sha256:…`, if the tag is a version, which `latest` is not.
+/// Returns the image's name without its digest, such as `ghost:6.7` for `ghost:6.7@sha256:…`. `None` if the tag is not
+/// a version, as with `latest`.
 pub fn versioned_name(image: &str) -> Option<&str> {
     let name = without_digest(image);
     let (_, tag) = name.rsplit('/').next()?.split_once(':')?;
     tag.trim_start_matches('v').starts_with(|first: char| first.is_ascii_digit()).then_some(name)
 }
 
-/// Such as `ghost:6.7`, or `ghost:latest@3f1c09a27e44`. `other` is the image that is shown beside it, or empty.
+/// Formats an image's name for people, such as `ghost:6.7`. If the tag does not identify the image, the start of the
+/// digest follows, as in `ghost:latest@3f1c09a27e44`. `other` is the image that is shown beside it, or empty.
 pub fn short_name(image: &str, other: &str) -> String {
     let name = without_digest(image);
     match digits(image, versioned_name(image), versioned_name(other)) {

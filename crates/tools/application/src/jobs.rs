@@ -1,7 +1,8 @@
-//! The entries of the journal in which restores and moves record their work. The crate `recovery` writes them.
+//! Reads the journal, in which restores, updates, moves and undos record their work. The crate `recovery` writes it.
 //!
-//! The journal is a ConfigMap in `kube-system`, which only administrators can read, with a key for each job. A finished
-//! job stays in it for a while, because it knows the way back.
+//! The journal is a ConfigMap in `kube-system`, which only administrators can read, with a key for each [`Job`]. A job
+//! is either an _entry_ (a whole change, as users see it) or a _step_ of an entry. A finished job stays in the journal
+//! for a while, because it records how to undo the change.
 
 pub mod earlier_updates;
 pub mod orphans;
@@ -24,96 +25,114 @@ use crate::model::Application;
 use crate::object_ref::ObjectRef;
 pub use crate::scope::Scope;
 
+/// The name of the journal's ConfigMap in `kube-system`.
 pub const CONFIG_MAP: &str = "isopod-journal";
-/// The ConfigMap of the backups' status, in which versions up to 0.5.0 recorded unfinished restores.
+/// The name of the ConfigMap with the backups' status, in which Isopod 0.5.0 and earlier recorded unfinished restores.
 pub const EARLIER_CONFIG_MAP: &str = "isopod-backup";
-/// How long the backup of a job's replaced files stays, and the finished job with it.
+/// How long a finished job stays in the journal, and how long the backup of the files that it replaced is kept.
 pub const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
 
-/// The one of an entry's [`Job::subjects`] which says that its command named this application.
+/// Returns the text that a journal entry has among its [`Job::subjects`] if its command named this application.
 pub fn subject_for(application: &Application) -> String {
     format!("the application {}/{}", application.namespace, application.name)
 }
 
+/// The kind of work that a [`Job`] in the journal records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Kind {
-    /// `isopod undo` takes it back.
+    /// A restore of data, which `isopod undo` can undo.
     Restore,
-    /// It takes a restore back.
+    /// The undo of an earlier change, such as a restore.
     WayBack,
+    /// A move of volumes to another node.
     Move,
     /// A part of a larger command, such as the rollback of an update.
     #[default]
     Step,
 }
 
-/// One command's change of the files in some volumes and host paths, or of the values of Secrets.
+/// One record in the journal: a command's change to the files in some volumes and host paths, or to the values of
+/// Secrets. It is either an entry (a whole restore, update, move or undo) or a step of an entry, and has nothing to do
+/// with a Kubernetes Job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Job {
-    /// Its key in the journal, and the name of its replaced files in the trash, such as `replaced-1f3a9c20be`.
+    /// The job's key in the journal, such as `replaced-1f3a9c20be`. The trash lists the job's replaced files under this
+    /// name too.
     #[serde(skip)]
     pub id: String,
     pub kind: Kind,
-    /// What follows `isopod` in the command that continues it. Versions up to 0.5.0 did not record that.
+    /// The arguments of the `isopod` command that continues the job. Empty for jobs of Isopod 0.5.0 and earlier, which
+    /// did not record them.
     pub command: Vec<String>,
-    /// When it was last written.
+    /// When the job was last written to the journal.
     pub time: Timestamp,
-    /// False until just before the job's first change. While this is false, the job can be cancelled.
+    /// Whether the job has begun to change anything. It is set just before the first change. While this is false, the
+    /// job can be cancelled.
     pub has_changed: bool,
-    /// The name of the backup that the files come from.
+    /// The name of the backup from which the job restores files. `None` if the files come from no backup.
     pub source: Option<String>,
-    /// Whether they come from a node's trash instead.
+    /// Whether the restored files come from a node's trash instead of a backup.
     pub is_from_trash: bool,
-    /// Whether the nodes keep the replaced files, because no backup has taken them.
+    /// Whether the nodes keep the files that the job replaces, because no backup has saved those files.
     pub keeps_on_nodes: bool,
+    /// The volumes and host paths that the job writes to.
     pub places: Vec<Place>,
-    /// The backup with the files that the places had before.
+    /// The backup of the files that the job's volumes and host paths had before the job. `None` if no such backup was
+    /// made.
     pub backup: Option<ReplacedBackup>,
+    /// The Secrets and ConfigMaps whose values the job replaces.
     pub values: Vec<ReplacedValues>,
-    /// A sentence about what the replaced files need before they return.
+    /// A warning that is shown before this job is undone. It says what the replaced files need in order to work again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caveat: Option<String>,
-    /// The ID of the entry that this job is a step of. A job without one is an entry: a whole change, as users see it.
+    /// The ID of the entry that this job is a step of. `None` if the job is itself an entry: a whole change, as users
+    /// see it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part_of: Option<String>,
-    /// Whether the entry's command has work left, even if all places are finished.
+    /// Whether the entry's command has work left. This can be true even if all its volumes and host paths are finished.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_open: bool,
-    /// Whether the job ended before its first change, and so is a change of nothing.
+    /// Whether the job was ended before its first change, and so has changed nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_cancelled: bool,
-    /// Whether the entry was closed before its work was complete. Such an undo has not taken its change back.
+    /// Whether the entry was closed before its work was complete. An undo that has failed does not count as having
+    /// undone its change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
-    /// When the entry was opened. Version 0.6.0 recorded only `time`.
+    /// When the entry was opened. `None` in the jobs of Isopod 0.6.0, which recorded only `time`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub began: Option<Timestamp>,
-    /// What the entry changes. Version 0.6.0 recorded only places and values.
+    /// The applications, namespaces or whole cluster that the entry changes. Empty in the jobs of Isopod 0.6.0, which
+    /// recorded only `places` and `values`.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub scopes: BTreeSet<Scope>,
-    /// What the entry restores or moves, such as `the namespace shop` or the claim `shop/data`. A later restore that
-    /// has all of these subjects continues the entry.
+    /// The names of the things that the entry restores or moves, such as `the namespace shop` or the claim `shop/data`.
+    /// A later restore that has all of these subjects continues the entry.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub subjects: BTreeSet<String>,
-    /// The keys of the places that a whole cluster's restore has given the backup's files so far. Their pods start
-    /// before the restore ends, so a repeated command cannot recognize these places by their files.
+    /// The keys of the places (volumes and host paths) that a restore of the whole cluster has already filled from the
+    /// backup. Their pods start before the restore ends, so a repeated command cannot recognize these places by their
+    /// files.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub filled: BTreeSet<String>,
-    /// The name of the change that this entry takes back. That is an entry's ID, if the journal has the change.
+    /// The name of the change that this entry undoes, or `None` if the entry is no undo. If that change is in the
+    /// journal, its name is the ID of its entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takes_back: Option<String>,
-    /// The plan and progress of an update, which the crate `update` defines. The kind of such an entry is `Step`,
-    /// because version 0.6.0 cannot read an entry of a kind that it does not know.
+    /// The plan and progress of an update, in a format that the crate `update` defines. `None` unless the entry is an
+    /// update. The `kind` of such an entry is `Step`, because Isopod 0.6.0 cannot read an entry of a kind that it does
+    /// not know.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<serde_json::Value>,
-    /// The volumes, claims and pods that this step replaces, which the module `recovery::rebind` defines.
+    /// The signed record of the PersistentVolumes, claims and pods that this step replaces, in a format that the module
+    /// `recovery::rebind` defines. `None` for all other jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebinding: Option<Signed>,
 }
 
-/// A text with a server's signature, in base64.
+/// A text, and a server's signature of the text. The signature is in base64.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Signed {
     pub text: String,
@@ -124,54 +143,59 @@ pub struct Signed {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Place {
-    /// The name of its PersistentVolume, or a key that stands for the host path.
+    /// The place's identifier: the name of its PersistentVolume, or a key that stands for the host path.
     pub key: String,
-    /// A claim such as `shop/data`, or a host path such as `node-1:/srv/shop`.
+    /// The place's name in messages: a claim such as `shop/data`, or a host path such as `node-1:/srv/shop`.
     pub label: String,
     pub node: String,
-    /// Empty for a CSI or NFS volume.
+    /// The path of the volume's directory or of the host path on `node`. Empty for a CSI or NFS volume.
     pub path: String,
-    /// The namespace and name of its claim; `None` for a host path.
+    /// The namespace and name of the volume's claim; `None` for a host path.
     pub claim: Option<(String, String)>,
-    /// For a host path, the claim that leads to it, such as `shop/photos`.
+    /// The claim that is bound to this host path through a static PersistentVolume, such as `shop/photos`. `None` if
+    /// there is no such claim.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub static_claim: Option<String>,
-    /// Whether it had no files when the job began.
+    /// Whether the volume or host path had no files when the job began.
     pub was_empty: bool,
-    /// The values of `--path`.
+    /// The paths within the volume or host path to which `--path` limits the job. Empty if the job covers all files.
     pub paths: Vec<PathBuf>,
-    /// The paths for which pods wait on its node.
+    /// The paths that the job holds on `node`. Pods that mount a held path do not start until it is released.
     pub held: BTreeSet<String>,
-    /// Whether this job has released it, or a later job has taken it over.
+    /// Whether this job has released the volume or host path to its pods, or a later job has taken it over.
     pub is_finished: bool,
-    /// The name under which its node keeps the replaced files, if no backup could take them.
+    /// The name under which the node keeps this place's replaced files, if no backup could save them. `None` if the
+    /// node keeps none, or if the name is not known yet.
     pub kept: Option<String>,
-    /// What its node kept of it before this job. It is set until the job has learnt the name for `kept`.
+    /// The names under which the node already kept replaced files of this place before this job. A name that appears
+    /// later is this job's, and goes into `kept`. `None` once the job has learnt that name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_before: Option<BTreeSet<String>>,
 }
 
+/// The backup in which a job has saved the files that it was about to replace.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReplacedBackup {
     pub name: String,
     pub namespace: String,
     pub bytes: u64,
-    /// The values of `--host-paths`, which the way back needs too.
+    /// The values of the restore's `--host-paths`, which an undo of the restore needs too.
     pub host_paths: Vec<PathBuf>,
 }
 
-/// A Secret or ConfigMap that a job gives other values.
+/// A Secret or ConfigMap whose values a job replaces.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReplacedValues {
     pub kind: String,
     pub namespace: String,
     pub name: String,
-    /// The name of the object that has the replaced values.
+    /// The name of the copy of the object, which preserves the old values.
     pub copy: String,
 }
 
-/// All jobs, the oldest first.
+/// Reads all jobs in the journal, the oldest first. They include the unfinished restores and updates that Isopod 0.6.0
+/// and earlier recorded in other ConfigMaps.
 pub async fn read(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     let find = async |name| api.find_object::<ConfigMap>(Some("kube-system"), name).await;
     let (journal, earlier, updates) =
@@ -190,15 +214,15 @@ pub async fn read(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     Ok(jobs)
 }
 
-/// Whether a command is running the job, or the entry that it is a step of. This can take some seconds if the command
-/// is on another machine. Version 0.6.0 does not say which job it runs, so its jobs never count as running.
+/// Whether a command is running the job, or the entry that the job is a step of. This can take some seconds if the
+/// command is on another machine. Isopod 0.6.0 does not record which job it runs, so its jobs never count as running.
 pub async fn is_running(api: &JsonApi, job: &Job) -> Result<bool, ApiError> {
     let ids = [Some(job.id.clone()), Some(job.entry_id().to_owned())];
     let holder = holders::find_running(api, holders::CHANGES, move |holder| ids.contains(&holder.extent.job));
     Ok(holder.await?.is_some())
 }
 
-/// The jobs in the journal's ConfigMap, the oldest first. An entry that cannot be read counts as unfinished work.
+/// Parses the jobs in the journal's ConfigMap, the oldest first. A job that cannot be parsed counts as unfinished work.
 pub fn stored_in(journal: &ConfigMap) -> Vec<Job> {
     let parse = |(id, text): (&String, &String)| {
         let job = serde_json::from_str(text).unwrap_or_else(|_| {
@@ -213,7 +237,8 @@ pub fn stored_in(journal: &ConfigMap) -> Vec<Job> {
     jobs
 }
 
-/// The unfinished restores in [`EARLIER_CONFIG_MAP`]. The backups report it if that is damaged.
+/// Returns a job for each unfinished restore that Isopod 0.5.0 or earlier recorded in [`EARLIER_CONFIG_MAP`]. A damaged
+/// ConfigMap gives no jobs; the backups' status reports that damage.
 pub fn of_earlier_release(status: &ConfigMap) -> Vec<Job> {
     #[derive(Default, Deserialize)]
     struct Status {
@@ -230,16 +255,18 @@ pub fn of_earlier_release(status: &ConfigMap) -> Vec<Job> {
 }
 
 impl Job {
+    /// Returns a job for an unfinished change to `place` by a command that was not recorded.
     fn of_unknown_command(place: Place) -> Job {
         Job { has_changed: true, keeps_on_nodes: true, places: vec![place], ..Job::default() }
     }
 
-    /// The ID of the entry that it is, or is a step of.
+    /// Returns the ID of the job's journal entry: `part_of` for a step, and the job's own ID for an entry.
     pub fn entry_id(&self) -> &str {
         self.part_of.as_deref().unwrap_or(&self.id)
     }
 
-    /// What its command locks: the job itself, its scopes and its places.
+    /// Returns the part of the cluster that the job's command locks: the job itself, its scopes, and its volumes and
+    /// host paths.
     pub fn extent(&self) -> Extent {
         let mut extent = Extent::of_scopes(self.scopes.iter().cloned());
         extent.job = Some(self.id.clone()).filter(|id| !id.is_empty());
@@ -255,7 +282,8 @@ impl Job {
         extent
     }
 
-    /// The job as a change of nothing. It has replaced no files, so it has none in the trash.
+    /// Returns the job, marked as cancelled and finished. A cancelled job has replaced no files, so it has none in the
+    /// trash.
     pub fn cancelled(mut self) -> Job {
         for place in &mut self.places {
             (place.is_finished, place.kept_before) = (true, None);
@@ -263,8 +291,8 @@ impl Job {
         Job { is_open: false, is_cancelled: true, backup: None, keeps_on_nodes: false, caveat: None, ..self }
     }
 
-    /// Whether one of the `jobs` has taken it back, and has finished. The files of a mere step need not return with the
-    /// undo of its entry, because the user may take back only the images of an update.
+    /// Whether one of the `jobs` has undone this job, and has finished successfully. The undo of its entry counts too,
+    /// unless this job is a [`Kind::Step`]: the user may undo only the images of an update, and leave its files.
     pub fn is_taken_back_in(&self, jobs: &[Job]) -> bool {
         let is_own = |id: &str| id == self.id || self.kind != Kind::Step && id == self.entry_id();
         let finished = jobs.iter().filter(|job| job.is_finished() && !job.is_cancelled && !job.has_failed);
@@ -275,16 +303,19 @@ impl Job {
         self.places.iter().filter(|place| !place.is_finished)
     }
 
+    /// Whether the job has no work left: it is not open, and all its volumes and host paths are finished.
     pub fn is_finished(&self) -> bool {
         !self.is_open && self.unfinished_places().next().is_none()
     }
 
-    /// Whether ending it now would leave everything as it was before.
+    /// Whether the job is unfinished and has changed nothing yet, so that ending it now leaves everything as it was.
     pub fn can_be_cancelled(&self) -> bool {
         !self.has_changed && self.unfinished_places().next().is_some()
     }
 
-    /// Whether it is a restore of the application. That is not so if the application only reads some of its files.
+    /// Whether the job counts as a restore of this application: it replaces files that the application writes, or only
+    /// files that the application mounts. A job without files counts if it replaces one of the application's Secrets or
+    /// ConfigMaps.
     pub fn concerns(&self, application: &Application) -> bool {
         if self.backup.as_ref().is_some_and(|backup| backup.namespace != application.namespace) {
             return false;
@@ -295,47 +326,52 @@ impl Job {
         }
 
         let mut written = application.data.iter().filter(|data| data.is_written());
-        written.any(|data| self.places.iter().any(|place| place.has(data)))
+        written.any(|data| self.places.iter().any(|place| place.contains_data(data)))
             || self.places.iter().all(|place| place.belongs_to(application))
     }
 
-    /// What `isopod trash` calls the files that it has replaced.
+    /// Returns the names under which `isopod trash` lists the files that the job has replaced.
     pub fn names_in_trash(&self) -> Vec<&str> {
         if self.backup.is_some() {
             return vec![&self.id];
         }
 
-        // A node's name ends with the claim's, which the trash shows in another column.
+        // The name on the node ends with the claim's name, which the trash shows in another column.
         let kept = self.places.iter().filter_map(|place| place.kept.as_deref()?.split('_').next());
-        // Files from the trash may have displaced each other, and so go back in the opposite order.
+        // Files from the trash may have displaced each other, and so are restored in the opposite order.
         if self.is_from_trash { kept.rev().collect() } else { kept.collect() }
     }
 
-    /// Whether it is unfinished, and only the nodes can say which files it has replaced so far.
+    /// Whether the job is unfinished, and has not yet learnt under which names the nodes keep its replaced files. Only
+    /// the nodes can then say which files the job has replaced so far.
     pub fn awaits_names(&self) -> bool {
         self.unfinished_places().any(|place| place.kept_before.is_some())
     }
 
-    /// Whether `isopod trash restore` takes it back by its ID. Versions up to 0.5.0 recorded too little for that.
+    /// Whether `isopod trash restore` can undo the job when given the job's ID. Isopod 0.5.0 and earlier recorded too
+    /// little for that.
     pub fn is_taken_back_by_id(&self) -> bool {
         self.backup.is_some() || self.keeps_on_nodes && !self.is_finished() && !self.command.is_empty()
     }
 
-    /// Whether it is the work of `isopod backup restore`.
+    /// Whether the job's command is `isopod backup restore`.
     pub fn is_of_backup_restore(&self) -> bool {
         self.command.starts_with(&["backup".to_owned(), "restore".to_owned()])
     }
 
-    /// The command that ends an unfinished restore without doing the rest of its work. A whole cluster has none.
+    /// Returns the command that ends this unfinished restore without doing the rest of its work. `None` for a restore
+    /// of the whole cluster, and for the jobs of other commands.
     pub fn way_to_abandon(&self) -> Option<String> {
         (self.is_of_backup_restore() && !self.scopes.contains(&Scope::Cluster))
             .then(|| advice::isopod(command!("backup abandon", self.entry_id())))
     }
 
-    /// The command that brings back the files that it has replaced. It names the job's entry, which is among the `jobs`.
+    /// Returns the command that undoes the job by restoring the files that it has replaced, or `None` if there is no
+    /// such command. `jobs` is searched for the job's entry, which the command names.
     pub fn way_back(&self, jobs: &[Job]) -> Option<String> {
         let from_trash = self.way_back_from_trash()?;
-        // The files of an update suit only its images, so they are no part of what the undo of its entry brings back.
+        // The files that an update's step has replaced suit only the new images, so the undo of its entry does not
+        // restore them.
         if self.kind == Kind::Step {
             return Some(from_trash);
         }
@@ -348,7 +384,9 @@ impl Job {
         Some(advice::isopod(command!("undo", ..application, "--change", self.entry_id())))
     }
 
-    /// As [`Job::way_back`], for only this job's files. It also works if the job is not in the journal.
+    /// Returns the `isopod trash restore` command that restores the files that this job has replaced, or `None` if
+    /// there is no such command. Unlike [`Job::way_back`], it covers only this job, and also works if the job is not in
+    /// the journal.
     pub fn way_back_from_trash(&self) -> Option<String> {
         let names = match self.is_taken_back_by_id() {
             true => vec![self.id.as_str()],
@@ -361,11 +399,12 @@ impl Job {
 }
 
 impl Place {
+    /// Whether this volume or host path contains any of the application's data.
     pub fn belongs_to(&self, application: &Application) -> bool {
-        application.data.iter().any(|data| self.has(data))
+        application.data.iter().any(|data| self.contains_data(data))
     }
 
-    /// The claim or host path as an application's data names it.
+    /// Returns this place (a volume or host path) as the claim or path by which an application's [`Data`] refers to it.
     pub fn storage(&self) -> Option<Storage> {
         let claim = self.static_claim.as_ref().and_then(|claim| claim.split_once('/'));
         match self.claim.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str())).or(claim) {
@@ -376,7 +415,8 @@ impl Place {
         }
     }
 
-    fn has(&self, data: &Data) -> bool {
+    /// Whether `data` is this place's claim, or a path within this host path.
+    fn contains_data(&self, data: &Data) -> bool {
         match &data.storage {
             Storage::Claim { namespace, name } => {
                 *self.static_claim.as_ref().unwrap_or(&self.label) == format!("{namespace}/{name}")

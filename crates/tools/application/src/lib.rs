@@ -1,16 +1,17 @@
-//! What people call an application: its workloads, its addresses, its data, and who deploys it.
+//! Groups Kubernetes objects into applications, each with its workloads, its addresses, its data and its deployer.
 //!
 //! [`Objects::read`] gets the objects with the caller's rights, and the pure function [`derive()`] turns them into
-//! [`Application`]s. [`list`] and [`find`] do both. Nothing is stored, and no Secret is read.
-//! What could not be read is named in [`Listing::unread`]: it is unknown, never absent.
+//! [`Application`]s. [`list`] and [`find`] do both. Nothing is stored, and no Secret is read. [`Listing::unread`] names
+//! the resources that could not be read: their objects count as unknown, never as absent.
 //!
-//! An application is what one [`Deployer`] has put into one namespace. Without a deployer, it is one workload with
-//! what belongs to it. It never spans namespaces, because the marks of a deployer are labels and annotations: with
-//! them, the user of one namespace could otherwise add workloads to the application of another.
+//! An application is the set of objects that one [`Deployer`], such as a Helm release, has put into one namespace.
+//! Without a deployer, it is one workload with its Services, routes and data. An application never spans namespaces,
+//! because a deployer is recognized by its marks, which are labels and annotations. With forged marks, the user of one
+//! namespace could otherwise add workloads to an application in another namespace.
 //!
-//! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through [`check`].
-//! [`jobs`] reads what restores and moves have recorded of their work. [`items`] reads the lists of a large cluster.
-//! [`versions`] reads what `isopod update` has found out about an application's images.
+//! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through
+//! [`check`]. [`jobs`] reads the journal in which restores, updates, moves and undos record their work. [`items`]
+//! streams the lists of a large cluster. [`versions`] reads the results of `isopod update`'s checks for newer images.
 //!
 //! # Invariants
 //!
@@ -68,12 +69,14 @@ pub use objects::{Objects, Replica, Unread};
 pub use routes::route_addresses;
 pub use workload::{ContainerImage, Readiness, Workload};
 
-/// The applications of one namespace, or of all. Fails if not even the Deployments can be read.
+/// Lists the applications of one namespace, or of all namespaces for `None`. Fails if not even the Deployments can be
+/// read.
 pub async fn list(api: &JsonApi, namespace: Option<&str>) -> Result<Listing, client::ApiError> {
     Ok(derive(&Objects::read_thinned(api, namespace).await?))
 }
 
-/// The one application with this name, in one namespace or in any. See [`Listing::find`] for the forms of the name.
+/// Finds the only application with this name, in one namespace or, for `None`, in any. Fails if there are none or
+/// several. See [`Listing::find`] for the forms of the name.
 pub async fn find(api: &JsonApi, namespace: Option<&str>, name: &str) -> Result<Application, FindError> {
     list(api, namespace).await?.find(name).cloned()
 }

@@ -7,15 +7,15 @@ use crate::model::Application;
 use crate::object_ref::ObjectRef;
 use crate::objects::Unread;
 
-/// How many applications a message names.
+/// The most applications that the error for an ambiguous name lists.
 const NAMED_MAX: usize = 10;
 
 /// The applications that the caller can see.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Listing {
-    /// Sorted by namespace and name.
+    /// The applications, sorted by namespace and name.
     pub applications: Vec<Application>,
-    /// If this is not empty, applications or their parts may be missing.
+    /// The resources that could not be read. If there are any, applications or their parts may be missing.
     pub unread: Vec<Unread>,
     /// The namespace that was read, or `None` for all.
     #[serde(skip)]
@@ -33,14 +33,15 @@ pub enum FindError {
     Api(#[from] client::ApiError),
 }
 
-/// The name in `blog`, `application/blog` or `app/blog`. `None` if the text begins with another kind.
+/// Extracts the application's name from `blog`, `application/blog` or `app/blog`. `None` if the text begins with
+/// another kind.
 pub fn name_in(text: &str) -> Option<&str> {
     let Some((kind, name)) = text.split_once('/') else { return Some(text) };
     matches!(kind.to_lowercase().as_str(), "application" | "applications" | "app" | "apps").then_some(name)
 }
 
 impl Listing {
-    /// All applications that [`Listing::find`] chooses from.
+    /// Returns all applications that match `text`. See [`Listing::find`] for the forms of the name.
     pub fn named(&self, text: &str) -> Vec<&Application> {
         let is_meant = |application: &&Application| match name_in(text) {
             Some(name) => {
@@ -52,7 +53,8 @@ impl Listing {
         self.applications.iter().filter(is_meant).collect()
     }
 
-    /// The one application that is called `blog` or `application/blog`, or that has the workload `deployment/blog`.
+    /// Finds the only application that matches `text`: a name such as `blog` or `application/blog`, or one of its
+    /// workloads, such as `deployment/blog`. Fails if there are none or several.
     pub fn find(&self, text: &str) -> Result<&Application, FindError> {
         match self.named(text)[..] {
             [only] => Ok(only),
@@ -61,7 +63,7 @@ impl Listing {
         }
     }
 
-    /// The applications that have this workload, pod or part.
+    /// Returns the applications that `object` belongs to, as a workload, a pod, or one of their [`Application::parts`].
     pub fn containing(&self, object: &ObjectRef) -> Vec<&Application> {
         self.applications.iter().filter(|application| application.contains(object)).collect()
     }

@@ -1,4 +1,4 @@
-//! The application itself.
+//! The type [`Application`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,63 +12,72 @@ use crate::deployer::{Deployer, DeployerKind};
 use crate::object_ref::{ObjectRef, namespace_of};
 use crate::workload::{Readiness, Workload};
 
-/// What one deployer has put into one namespace, or else one workload with what belongs to it.
+/// The objects that one deployer, such as a Helm release, has put into one namespace. Without a deployer, an
+/// application is one workload with its Services, routes and data.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Application {
-    /// That of the Compose project, Helm release or other deployer, or else that of the workload.
+    /// The name of the Compose project, Helm release or other deployer. Without a deployer, the name of the workload.
     pub name: String,
     pub namespace: String,
-    /// `None` for plain manifests that somebody has applied.
+    /// The tool or controller that deploys the application. `None` for plain manifests that somebody has applied.
     pub deployer: Option<Deployer>,
-    /// Empty for a Compose project that is down, and for a deployer that has failed before it created any.
+    /// The application's workloads. Empty for a Compose project that is down, and for a deployer that has failed before
+    /// it created any workload.
     pub workloads: Vec<Workload>,
-    /// Its Services, Ingresses, HTTPRoutes and claims, and the ConfigMaps and Secrets that the workloads
-    /// name. Several applications may share one, and a named object need not exist.
+    /// The application's Services, Ingresses, HTTPRoutes and claims, and the ConfigMaps and Secrets that its workloads
+    /// refer to. Several applications may share an object, and a referenced object need not exist.
     pub parts: BTreeSet<ObjectRef>,
-    /// Where it is reached from outside the cluster, those of Ingresses first.
+    /// The addresses at which the application is reached from outside the cluster. Ingress addresses come first.
     pub addresses: Vec<Address>,
-    /// The ports of its Services, as other pods reach them.
+    /// The ports of the application's Services, as other pods reach them inside the cluster.
     #[serde(skip)]
     pub inner_addresses: Vec<Address>,
-    /// Its Ingresses, routes and published Services that lead to no pod, each with a sentence that says why.
+    /// The application's Ingresses, routes and published Services that lead to no pod. Each value is a sentence that
+    /// says why.
     #[serde(skip)]
     pub dead_ends: BTreeMap<ObjectRef, String>,
+    /// The claims and host paths in which the application keeps its files.
     pub data: Vec<Data>,
-    /// What the namespace of a Compose project stores, if the caller may read it.
+    /// The settings that a Compose project stores on its namespace. `None` for other applications, and if the caller
+    /// may not read the namespace.
     #[serde(skip)]
     pub project: Option<Settings>,
-    /// Whether the last command on a Compose project was `up`. Its first workloads may still be to come.
+    /// Whether the application is a Compose project whose last command was `up`. If so, its first workloads may be yet
+    /// to be created.
     #[serde(skip)]
     pub is_brought_up: bool,
 }
 
 impl Application {
-    /// Names the application as a whole, which is no object of the API.
+    /// Returns a reference of the kind `Application` to the application as a whole. The API has no such object.
     pub fn object(&self) -> ObjectRef {
         ObjectRef::new("Application", &self.namespace, &self.name)
     }
 
-    /// Whether only its deployer may change its images. Compose keeps the images that its workloads have, but every
-    /// other deployer has its own record of them.
+    /// Whether the application has a deployer other than Compose, so that only the deployer may change its images.
+    /// Compose keeps the images that its workloads have, but every other deployer has its own record of the images.
     pub fn is_deployed_by_other(&self) -> bool {
         self.deployer.as_ref().is_some_and(|deployer| deployer.kind != DeployerKind::Compose)
     }
 
-    /// That of its worst workload. Stopped workloads count only if none runs.
+    /// Returns the readiness of the application's worst workload. Stopped workloads count only if no workload runs.
     pub fn readiness(&self) -> Readiness {
         let worst = self.workloads.iter().map(|workload| workload.readiness).min();
         worst.unwrap_or(if self.is_brought_up { Readiness::NotReady } else { Readiness::Stopped })
     }
 
-    /// Whether this is one of its workloads, their pods or its parts.
+    /// Whether `object` is one of the application's workloads, one of their pods, or one of its [`Self::parts`].
     pub fn contains(&self, object: &ObjectRef) -> bool {
-        let is_of = |workload: &Workload| {
+        let is_workload_or_pod = |workload: &Workload| {
             workload.object == *object || object.kind == "Pod" && workload.pods.contains(&object.name)
         };
-        self.parts.contains(object) || object.namespace == self.namespace && self.workloads.iter().any(is_of)
+        self.parts.contains(object)
+            || object.namespace == self.namespace && self.workloads.iter().any(is_workload_or_pod)
     }
 
-    /// Whether an object of any kind belongs to it, even a deleted one: by its deployer's marks, or as [`Self::contains`].
+    /// Whether the object with this kind and metadata belongs to the application: it has the labels or annotations of
+    /// the application's deployer, or [`Self::contains`] finds it. This works for any kind, and for deleted objects
+    /// too.
     pub fn includes(&self, kind: &str, metadata: &ObjectMeta) -> bool {
         let has_marks = || {
             let deployers = self.deployer.as_ref().zip(Deployer::of(metadata));
@@ -78,7 +87,8 @@ impl Application {
             || namespace_of(metadata) == self.namespace && has_marks()
     }
 
-    /// The data that the owner calls by this name. A claim template's name stands for the claims of all replicas.
+    /// Returns the application's claims and host paths that have this name, or else this alias. The name of a claim
+    /// template selects the claims of all replicas.
     pub fn data_named(&self, name: &str) -> Vec<&Data> {
         let name = name.strip_suffix('/').unwrap_or(name);
         let exact: Vec<&Data> = self.data.iter().filter(|data| data.name == name).collect();
@@ -89,7 +99,7 @@ impl Application {
         self.data.iter().filter(|data| data.aliases.iter().any(|alias| alias == name)).collect()
     }
 
-    /// The links to it, without repetitions.
+    /// Returns the URLs of the application's addresses, without repetitions.
     pub fn urls(&self) -> Vec<&str> {
         let mut seen = BTreeSet::new();
         let urls = self.addresses.iter().filter_map(|address| address.url.as_deref());

@@ -5,10 +5,11 @@ use std::fmt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 
-/// Names an object. It is displayed as kubectl takes it, such as `deployment/web`.
+/// A reference to an object, by its kind, namespace and name. It is displayed as kubectl takes it, such as
+/// `deployment/web`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct ObjectRef {
-    /// As in a manifest, such as `StatefulSet`.
+    /// The object's kind as a manifest spells it, such as `StatefulSet`.
     pub kind: String,
     pub namespace: String,
     pub name: String,
@@ -19,7 +20,7 @@ impl ObjectRef {
         ObjectRef { kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
-    /// The object of this kind that has this metadata.
+    /// Returns a reference to the object with this kind and metadata.
     pub fn of(kind: &str, metadata: &ObjectMeta) -> ObjectRef {
         ObjectRef::new(kind, namespace_of(metadata), name_of(metadata))
     }

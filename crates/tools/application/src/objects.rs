@@ -10,19 +10,20 @@ use serde_json::Value;
 
 use crate::gateway_api::{GATEWAY_API, Gateway, HttpRoute};
 
-/// A resource that could not be read.
+/// A kind of resource, or a single object, that could not be read from the API.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Unread {
-    /// As kubectl takes it, such as `ingresses`.
+    /// The name of the resource as kubectl takes it, such as `ingresses`, or `pod/web-0` for a single object.
     pub resource: String,
-    /// The server's answer.
+    /// The error message.
     pub reason: String,
     /// Whether the user lacks the permission, so that another attempt would not help.
     #[serde(skip)]
     pub is_forbidden: bool,
 }
 
-/// A settled pod that [`Objects::read_thinned`] has not decoded, because another pod is like it.
+/// The short record of a healthy or completed pod that [`Objects::read_thinned`] has not decoded, because a decoded pod
+/// is like it.
 #[derive(Clone, Debug)]
 pub struct Replica {
     /// The position in [`Objects::pods`] of a pod with the same controller, phase and labels.
@@ -30,11 +31,12 @@ pub struct Replica {
     pub name: String,
     pub uid: String,
     pub restarts: i32,
-    /// The address of its node, while it runs.
+    /// The IP address of the pod's node. `None` unless the pod is running.
     pub node_address: Option<String>,
 }
 
-/// The input of [`crate::derive()`]. A caller that has objects already may fill in any of the lists.
+/// The Kubernetes objects from which [`crate::derive()`] forms applications. A caller that has objects already may fill
+/// in any of the lists.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
     /// If set, only the applications of this namespace are derived.
@@ -46,21 +48,23 @@ pub struct Objects {
     pub cron_jobs: Vec<CronJob>,
     pub jobs: Vec<Job>,
     pub pods: Vec<Pod>,
-    /// The further pods, which are not in `pods`.
+    /// Short records of the pods that were left out of `pods` to save memory; see [`Objects::read_thinned`].
     pub replicas: Vec<Replica>,
     pub services: Vec<Service>,
     pub ingresses: Vec<Ingress>,
     pub routes: Vec<HttpRoute>,
     pub gateways: Vec<Gateway>,
     pub claims: Vec<PersistentVolumeClaim>,
-    /// The custom resources that may deploy something: HelmCharts, those of Argo CD and Flux, and operators' owners.
+    /// The custom resources that may deploy applications: HelmCharts, the resources of Argo CD and Flux, and the
+    /// resources of operators that own workloads.
     pub deployers: Vec<Value>,
+    /// The resources that could not be read, so that the lists above may be incomplete.
     pub unread: Vec<Unread>,
 }
 
 impl Objects {
-    /// Sorts objects by their `apiVersion` and `kind`, and skips the kinds that do not matter. An object that does not
-    /// fit its type is recorded in `unread`.
+    /// Builds the lists from JSON objects, by their `apiVersion` and `kind`. Kinds that do not matter to applications
+    /// are skipped. An object that does not fit its type is recorded in `unread`.
     pub fn from_values<'a>(values: impl IntoIterator<Item = &'a Value>) -> Objects {
         let mut objects = Objects::default();
         for value in values {
@@ -69,7 +73,8 @@ impl Objects {
         objects
     }
 
-    /// Adds one object, as [`Objects::from_values`] does.
+    /// Adds a JSON object to the list for its kind, or records it in `unread` if it cannot be decoded. Kinds that do
+    /// not matter to applications are skipped.
     pub fn add(&mut self, value: &Value) {
         let api_version = value["apiVersion"].as_str().unwrap_or_default();
         let group = api_version.split_once('/').map_or("", |(group, _)| group);

@@ -1,4 +1,4 @@
-//! Reads the objects, with the caller's rights.
+//! Reads the objects that applications are derived from, with the caller's rights.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,18 +20,21 @@ use crate::objects::{Objects, Replica, Unread};
 type Kind = (String, String);
 
 impl Objects {
-    /// Reads one namespace, or all. The number of requests depends on the kinds, and not on the number of applications.
-    /// Fails if not even the Deployments can be read; any other failure is recorded in `unread`.
+    /// Reads the objects of one namespace, or of all namespaces for `None`. The number of requests depends on the
+    /// kinds, and not on the number of applications. Fails if not even the Deployments can be read; any other failure
+    /// is recorded in `unread`.
     pub async fn read(api: &JsonApi, namespace: Option<&str>) -> Result<Objects, ApiError> {
         Objects::read_with(api, namespace, usize::MAX).await
     }
 
-    /// As [`Objects::read`], but a long list of pods is thinned: most settled pods are only among the `replicas`.
-    /// The applications are the same.
+    /// Reads the objects as [`Objects::read`] does, but saves memory on a long list of pods: most healthy or completed
+    /// pods are not decoded, and get only a short record in `replicas`. The derived applications are the same.
     pub async fn read_thinned(api: &JsonApi, namespace: Option<&str>) -> Result<Objects, ApiError> {
         Objects::read_with(api, namespace, SMALL_LIST_MAX).await
     }
 
+    /// Reads the objects. Once `thinning_start` pods are decoded, further pods that are like one of them go into
+    /// `replicas`.
     pub(crate) async fn read_with(
         api: &JsonApi,
         namespace: Option<&str>,
@@ -55,6 +58,7 @@ impl Objects {
         let paths = resources.each_ref().map(|resource| resource.path(namespace));
         let listing = join_all(paths.iter().map(|path| api.list(path)));
         let (pods, answers) = join(objects.read_pods(api, thinning_start), listing).await;
+
         if let Err(error) = pods {
             (objects.pods, objects.replicas) = Default::default();
             objects.record("pods", Err(error));
@@ -70,7 +74,8 @@ impl Objects {
         let answers = join_all(wanted.iter().map(|(kind, homes)| read_custom(api, kind, homes))).await;
         for (((_, kind), _), (found, failure)) in wanted.iter().zip(answers) {
             objects.record(kind, Ok(found));
-            // A deployer whose resource was not read has no status, which reports the gap where it matters.
+            // A forbidden deployer's resource is not recorded. The deployer then has no status, which shows the gap
+            // where it matters.
             if let Some(error) = failure.filter(|error| kind == "Gateway" || error.code() != Some(403)) {
                 objects.record(kind, Err(error));
             }
@@ -110,7 +115,7 @@ impl Objects {
                 return Ok(());
             }
 
-            // A pod that is skipped may be the twin of later ones, so the thinning starts anew.
+            // The thinning may have noted an undecodable pod as the twin of later pods, so it starts anew after one.
             match apimachinery::object::read(&item.compact_json()) {
                 Ok(pod) => self.pods.push(pod),
                 Err(error) => {
@@ -123,6 +128,7 @@ impl Objects {
         .await
     }
 
+    /// Adds the objects in the answer to a list request, or records the failure in `unread`.
     fn record(&mut self, resource: &str, answer: Result<Vec<Value>, ApiError>) {
         match answer {
             Ok(found) => found.into_iter().for_each(|object| self.add(&object)),
@@ -134,7 +140,8 @@ impl Objects {
         }
     }
 
-    /// The custom resources to read, each with the namespaces to try if the caller may not list it in all.
+    /// Returns the kinds of custom resources to read. Each has the namespaces to try if the caller may not list the
+    /// kind across the cluster.
     fn wanted_kinds(&self) -> BTreeMap<Kind, BTreeSet<String>> {
         let mut wanted: BTreeMap<Kind, BTreeSet<String>> = BTreeMap::new();
         for (api_version, kind) in CONTROLLER_KINDS {
@@ -173,7 +180,8 @@ async fn read_namespaces(api: &JsonApi, namespace: Option<&str>) -> Result<Vec<V
     }
 }
 
-/// RBAC also refuses a kind that the cluster does not have, so discovery comes first.
+/// Lists the HTTPRoutes, if the cluster has that kind. Discovery comes first, because RBAC also refuses a kind that the
+/// cluster does not have.
 async fn read_routes(api: &JsonApi, namespace: Option<&str>) -> Result<Vec<Value>, ApiError> {
     match api.discover(GATEWAY_API_VERSION, "HTTPRoute").await? {
         Some((resource, _)) => api.list(&resource.path(namespace)).await,
@@ -181,7 +189,8 @@ async fn read_routes(api: &JsonApi, namespace: Option<&str>) -> Result<Vec<Value
     }
 }
 
-/// Returns what it could read, and the last failure.
+/// Lists a kind of custom resource across the cluster or, if that is forbidden, in each of the namespaces `homes`.
+/// Returns the objects that it could read, and the last error.
 async fn read_custom(
     api: &JsonApi,
     (api_version, kind): &Kind,
@@ -191,6 +200,7 @@ async fn read_custom(
         Ok(Some((resource, _))) => resource,
         answer => return (Vec::new(), answer.err()),
     };
+
     match api.list(&resource.path(None)).await {
         Ok(found) => return (found, None),
         Err(error) if error.code() != Some(403) => return (Vec::new(), Some(error)),

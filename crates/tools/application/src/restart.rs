@@ -1,8 +1,9 @@
 //! Restarts an application without changing what it runs, except for its [`pulled_images`].
 //!
-//! [`Restart::prepare`] decides what to restart, or refuses before anything has changed. The crate `compose` then
-//! restarts a Compose project. [`Restart::roll_out`] restarts every other application as `kubectl rollout restart` does,
-//! with an annotation in the pod templates. Helm, Argo CD and Flux leave a field that their manifests do not set.
+//! [`Restart::prepare`] decides which workloads to restart, or refuses before anything has changed. The crate `compose`
+//! then restarts a Compose project. [`Restart::roll_out`] restarts every other application as `kubectl rollout restart`
+//! does, with an annotation in the pod templates. Helm, Argo CD and Flux do not remove a field that their manifests do
+//! not set.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -26,7 +27,8 @@ use crate::versions::Checks;
 use crate::workload::{ContainerImage, Readiness, Workload, is_ready};
 use crate::{advice, derive};
 
-/// The annotation of a pod template whose new value replaces the pods.
+/// The annotation of a pod template that `kubectl rollout restart` sets. A new value makes the controller replace the
+/// pods.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// How long a controller may take to notice a new template.
@@ -47,13 +49,13 @@ pub enum Refusal {
     Api(#[from] ApiError),
 }
 
-/// A restart that may begin.
+/// The plan for restarting an application, after all checks have passed.
 #[derive(Debug)]
 pub struct Restart {
     pub application: Application,
     /// The workloads to restart. A stopped workload stays stopped.
     pub workloads: Vec<Workload>,
-    /// The pods that are not ready, and that would therefore hold up the rollout of their StatefulSet.
+    /// The StatefulSet pods that are not ready. The restart deletes them, because they would hold up the rollout.
     blocking_pods: Vec<Pod>,
 }
 
@@ -62,7 +64,8 @@ pub fn patch() -> Value {
     json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: jiff::Timestamp::now()}}}}})
 }
 
-/// The images whose tags a restart pulls again, so that it installs whichever image they point to by then.
+/// Returns the images that a restart of the application pulls again, because they have the pull policy `Always` and no
+/// digest. The restart installs whichever images their tags point to by then.
 pub fn pulled_images(application: &Application) -> BTreeSet<&str> {
     let restarted =
         application.workloads.iter().filter(|workload| is_of_restarted_kind(application, workload));
@@ -141,9 +144,10 @@ impl Restart {
         // Compose deletes the pods of its StatefulSets, whatever their strategy.
         let mut blocking_pods = Vec::new();
         for workload in workloads.iter().filter(|own| !is_project || own.object.kind == "Deployment") {
-            if let Some(obstacle) = obstacle(&workload.object, objects) {
+            if let Some(obstacle) = rollout_obstacle(&workload.object, objects) {
                 return Err(format!("{} would keep its pods, because {obstacle}", workload.object));
             }
+
             if workload.object.kind == "StatefulSet" {
                 let pods = objects.pods.iter().filter(|pod| workload.pods.contains(name_of(&pod.metadata)));
                 blocking_pods.extend(pods.filter(|pod| !is_ready(pod)).cloned());
@@ -176,7 +180,7 @@ impl Restart {
         is_project(&self.application)
     }
 
-    /// Each write of the restart, as its verb, its API group and its object.
+    /// Returns the permissions that the restart needs: the verb, the API group and the object of each write.
     fn needed_rights(&self) -> Vec<(&'static str, &'static str, ObjectRef)> {
         let deletion = |pod: &str| ("delete", "", ObjectRef::new("Pod", &self.application.namespace, pod));
         let mut rights: Vec<_> =
@@ -196,8 +200,8 @@ impl Restart {
         rights
     }
 
-    /// Restarts all workloads at once, each by its own strategy, and fails unless the application then answers.
-    /// Returns false if it has a fault that fails no command, as [`crate::check::Checked::all_answer`] does.
+    /// Restarts all workloads at once, each by its own strategy, and fails unless the application then answers. Returns
+    /// false if the application has a fault that is only worth a warning; see [`crate::check::Checked::all_answer`].
     pub async fn roll_out(&self, api: &JsonApi) -> anyhow::Result<bool> {
         let Application { namespace, name, .. } = &self.application;
         let work = async |check: &Check| {
@@ -229,7 +233,8 @@ impl Restart {
         Ok(())
     }
 
-    /// Fails if an old pod still runs. That happens if the deployer's own manifest has the annotation.
+    /// Fails if a pod from before the restart still runs. That happens if the deployer's own manifest sets the
+    /// annotation [`RESTARTED_AT`], so that the deployer undoes the restart.
     async fn confirm_replacement(&self, api: &JsonApi) -> anyhow::Result<()> {
         let old: BTreeSet<&String> = self.workloads.iter().flat_map(|own| own.restarts.keys()).collect();
         let pods = api.list_in::<Pod>(&self.application.namespace).await.context("list the new pods")?;
@@ -246,7 +251,8 @@ impl Restart {
     }
 }
 
-/// Waits until the controller knows the new template. Before that, it would replace a pod from the old template.
+/// Waits until the workload's controller has observed the new pod template. Before that, the controller would recreate
+/// a deleted pod from the old template.
 async fn await_controller(api: &JsonApi, workload: &Workload) -> anyhow::Result<()> {
     let began = Instant::now();
     while let Some(live) = unless_absent(api.get(&workload.path()).await)?
@@ -262,12 +268,14 @@ async fn await_controller(api: &JsonApi, workload: &Workload) -> anyhow::Result<
     Ok(())
 }
 
-/// A project has the name of its namespace. In another namespace, its label was only copied with a manifest.
+/// Whether the application is a Compose project. A project has the name of its namespace. In any other namespace, the
+/// project's label was only copied with a manifest.
 fn is_project(application: &Application) -> bool {
     let deployer = application.deployer.as_ref();
     deployer.is_some_and(|own| own.kind == DeployerKind::Compose) && application.name == application.namespace
 }
 
+/// Whether a restart of the application covers workloads of this kind.
 fn is_of_restarted_kind(application: &Application, workload: &Workload) -> bool {
     match workload.object.kind.as_str() {
         "Deployment" | "StatefulSet" => true,
@@ -296,18 +304,18 @@ fn describe_stopped(application: &Application) -> String {
     )
 }
 
-/// Why a new template would not replace all pods of the workload.
-fn obstacle(workload: &ObjectRef, objects: &Objects) -> Option<&'static str> {
+/// Returns the reason why a new pod template would not replace all pods of the workload, or `None` if it would.
+fn rollout_obstacle(workload: &ObjectRef, objects: &Objects) -> Option<&'static str> {
     const ON_DELETE: &str = "its update strategy is OnDelete";
-    let is_it = |metadata: &ObjectMeta| name_of(metadata) == workload.name;
+    let is_workload = |metadata: &ObjectMeta| name_of(metadata) == workload.name;
 
     match workload.kind.as_str() {
         "Deployment" => {
-            let deployment = objects.deployments.iter().find(|own| is_it(&own.metadata))?;
+            let deployment = objects.deployments.iter().find(|own| is_workload(&own.metadata))?;
             deployment.spec.paused?.then_some("its rollout is paused")
         }
         "StatefulSet" => {
-            let set = objects.stateful_sets.iter().find(|own| is_it(&own.metadata))?;
+            let set = objects.stateful_sets.iter().find(|own| is_workload(&own.metadata))?;
             let strategy = set.spec.update_strategy.as_ref()?;
             if strategy.type_.as_deref() == Some("OnDelete") {
                 return Some(ON_DELETE);
@@ -316,7 +324,7 @@ fn obstacle(workload: &ObjectRef, objects: &Objects) -> Option<&'static str> {
                 .then_some("its update strategy has a partition")
         }
         _ => {
-            let set = objects.daemon_sets.iter().find(|own| is_it(&own.metadata))?;
+            let set = objects.daemon_sets.iter().find(|own| is_workload(&own.metadata))?;
             (set.spec.update_strategy.as_ref()?.type_.as_deref()? == "OnDelete").then_some(ON_DELETE)
         }
     }

@@ -10,7 +10,7 @@ use crate::gateway_api::{Backend, Gateway, HttpRoute, Reference, Rule};
 use crate::object_ref::{ObjectRef, namespace_of};
 use crate::objects::Objects;
 
-/// Where a browser connects.
+/// The scheme, host and port to which a browser connects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Origin {
     scheme: &'static str,
@@ -27,6 +27,7 @@ pub(crate) struct Endpoint<'a> {
 
 /// One path of an Ingress or HTTPRoute.
 pub(crate) struct RoutedPath {
+    /// The Ingress or HTTPRoute that has this path.
     pub source: ObjectRef,
     pub backends: Vec<Backend>,
     origins: Vec<Origin>,
@@ -50,13 +51,15 @@ pub(crate) fn paths(objects: &Objects) -> Vec<RoutedPath> {
     objects.ingresses.iter().flat_map(of_ingress).chain(of_routes).collect()
 }
 
-/// The hosts that have a rule for a path other than the root, so that some requests may go to another pod.
+/// Returns the hosts that have an Ingress or HTTPRoute rule for a path other than `/`. Requests to such a host may go
+/// to different pods.
 pub(crate) fn divided_hosts(objects: &Objects) -> HashSet<String> {
     let with_prefix = paths(objects).into_iter().filter(|routed| literal_beginning(&routed.path) != "/");
     with_prefix.flat_map(|routed| routed.origins).map(|origin| origin.host).collect()
 }
 
-/// For each source and host that a browser can open, the address with the shortest of these paths.
+/// Returns one address for each host of each Ingress and HTTPRoute among `paths`: the URL with the shortest path. Hosts
+/// that a browser cannot open, such as wildcards, are left out.
 pub(crate) fn entrances<'a>(
     paths: impl IntoIterator<Item = (&'a RoutedPath, Option<Endpoint<'a>>)>,
 ) -> Vec<Address> {
@@ -194,7 +197,8 @@ fn covers(pattern: &str, host: &str) -> bool {
     pattern.strip_prefix('*').map_or(pattern == host, |suffix| host.ends_with(suffix))
 }
 
-/// A path as it is; of a regular expression, what precedes its first special character.
+/// Returns the literal prefix of a route's path: all of a plain path, and of a regular expression the part before its
+/// first special character. Falls back to `/`.
 fn literal_beginning(path: &str) -> &str {
     let is_special = |c: char| !c.is_ascii_alphanumeric() && !"/-_.~%".contains(c);
     let literal = path.split(is_special).next().unwrap_or_default().trim_end_matches('.');

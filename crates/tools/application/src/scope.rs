@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::Application;
 
-/// A part of the cluster that an entry changes.
+/// The part of the cluster that a restore, update, move or undo changes and locks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Scope {
@@ -29,6 +29,7 @@ impl Scope {
         }
     }
 
+    /// Whether either of the two scopes contains the other.
     pub fn overlaps(&self, other: &Scope) -> bool {
         self.contains(other) || other.contains(self)
     }

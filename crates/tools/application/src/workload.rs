@@ -13,11 +13,12 @@ use crate::image_names::digest_in;
 use crate::object_ref::{ObjectRef, annotation, label, name_of, namespace_of};
 use crate::objects::Objects;
 
-/// The labels of the containers of `compose run`, of the pods with which `isopod update` pulls images, and of the pods
-/// that keep a volume mounted for a backup or a restore.
-const TEMPORARY: [&str; 3] = [ONE_OFF, "isopod.io/update", "isopod.io/volume-holder"];
+/// The labels that mark Isopod's temporary workloads, which belong to no application: the containers of `compose run`,
+/// the pods with which `isopod update` pulls images, and the pods that keep a volume mounted for a backup or a restore.
+const TEMPORARY_LABELS: [&str; 3] = [ONE_OFF, "isopod.io/update", "isopod.io/volume-holder"];
 
-/// How a workload is doing by its own status, from the worst to the least notable. A ready pod may still answer with errors.
+/// The readiness of a workload according to its Kubernetes status. The variants are ordered from the worst to the least
+/// notable. A ready pod may still answer with errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Readiness {
@@ -26,7 +27,7 @@ pub enum Readiness {
     /// Pods are missing, not ready, or of an earlier template.
     NotReady,
     Ready,
-    /// It is scaled to zero or suspended.
+    /// The workload is scaled to zero or suspended.
     Stopped,
     /// A Job or pod has done its work.
     Completed,
@@ -39,19 +40,20 @@ pub struct ContainerImage {
     pub container: String,
     pub image: String,
     pub is_init: bool,
-    /// The digests that the workload's pods run under this name, such as `sha256:3f1c…`. An imported image has none.
+    /// The digests of `image` that the workload's pods are running, such as `sha256:3f1c…`. An imported image has none.
     #[serde(skip)]
     pub digests: BTreeSet<String>,
 }
 
 impl ContainerImage {
-    /// Whether it belongs to an init container that Isopod has added, such as the one that fills a service's volumes.
+    /// Whether this is the image of an init container that Isopod has added, such as the container that fills a Compose
+    /// service's volumes.
     pub fn is_isopods_own(&self) -> bool {
         self.is_init && (self.image.starts_with("isopod.local/") || self.container == SEED_CONTAINER)
     }
 }
 
-/// A Deployment, StatefulSet, DaemonSet or CronJob, or a Job or pod that none of those controls.
+/// A Deployment, StatefulSet, DaemonSet or CronJob, or a Job or pod that no built-in controller owns.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Workload {
@@ -59,32 +61,32 @@ pub struct Workload {
     pub object: ObjectRef,
     #[serde(skip)]
     pub metadata: ObjectMeta,
-    /// It is not serialized, because variables may hold passwords.
+    /// The workload's pod template. It is not serialized, because environment variables may hold passwords.
     #[serde(skip)]
     pub template: PodTemplateSpec,
-    /// `None` for a CronJob and a pod.
+    /// The selector of the workload's pods. `None` for a CronJob and a pod.
     #[serde(skip)]
     pub selector: Option<LabelSelector>,
     pub images: Vec<ContainerImage>,
     pub readiness: Readiness,
-    /// Whether it is a CronJob, and the newest of its Jobs that have ended has failed.
+    /// Whether the workload is a CronJob whose latest finished Job has failed.
     #[serde(skip)]
     pub has_failed_run: bool,
     /// How many pods should run all the time. It is 0 for Jobs and CronJobs.
     pub desired_pods: i32,
     pub ready_pods: i32,
-    /// The names of its present pods.
+    /// The names of the workload's existing pods.
     pub pods: BTreeSet<String>,
     /// How often the containers of each pod have restarted, by the pod's UID.
     #[serde(skip)]
     pub restarts: BTreeMap<String, i32>,
-    /// The most restarts of a pod that is not ready.
+    /// The highest restart count among the workload's pods that are not ready.
     #[serde(skip)]
     pub unready_restarts: i32,
     /// Whether a container cannot be created until somebody changes an object or imports an image.
     #[serde(skip)]
     pub is_stuck: bool,
-    /// The addresses of the nodes on which its pods run.
+    /// The IP addresses of the nodes on which the workload's pods run.
     #[serde(skip)]
     pub node_addresses: BTreeSet<String>,
     /// The names of a StatefulSet's claim templates.
@@ -124,7 +126,7 @@ impl Workload {
         }
     }
 
-    /// Reads a workload or a pod as the API serves it. Its `pods` stay unknown.
+    /// Decodes a workload or a pod from its JSON in the API. The field `pods` of the result stays empty.
     pub fn decode(object: &serde_json::Value) -> Result<Workload, client::ApiError> {
         Ok(match object["kind"].as_str().unwrap_or_default() {
             "Deployment" => of_deployment(&client::view(object)?),
@@ -137,7 +139,7 @@ impl Workload {
         })
     }
 
-    /// The `apiVersion` of its kind.
+    /// Returns the `apiVersion` of the workload's kind.
     pub fn api_version(&self) -> &'static str {
         match self.object.kind.as_str() {
             "Pod" => "v1",
@@ -146,7 +148,7 @@ impl Workload {
         }
     }
 
-    /// Its path in the API.
+    /// Returns the workload's URL path in the Kubernetes API.
     pub fn path(&self) -> String {
         let ObjectRef { kind, namespace, name } = &self.object;
         let root = if kind == "Pod" { "api" } else { "apis" };
@@ -154,12 +156,14 @@ impl Workload {
         format!("/{root}/{}/namespaces/{namespace}/{}s/{name}", self.api_version(), kind.to_lowercase())
     }
 
-    /// The name of its Compose service, as the file has it.
+    /// Returns the name of the workload's service as the Compose file spells it. `None` if Compose did not create the
+    /// workload.
     pub fn compose_service(&self) -> Option<&str> {
         annotation(self.template.metadata.as_ref()?, SERVICE)
     }
 
-    /// Notes the digests that a pod runs, for the containers whose images are still those of the template.
+    /// Adds the image digests that `pod` runs to `images`. Skips each container whose image in the pod differs from the
+    /// template's.
     fn add_digests(&mut self, pod: &Pod) {
         let Some(spec) = &pod.spec else { return };
         for own in &mut self.images {
@@ -172,13 +176,13 @@ impl Workload {
         }
     }
 
-    /// A label of its pods.
+    /// Returns the value of a label of the workload's pod template.
     pub fn pod_label(&self, key: &str) -> Option<&str> {
         label(self.template.metadata.as_ref()?, key)
     }
 }
 
-/// The numbers in the status of a workload that keeps its pods running.
+/// The replica counts of a Deployment, StatefulSet or DaemonSet.
 struct Replicas {
     observed_generation: Option<i64>,
     desired: i32,
@@ -187,7 +191,7 @@ struct Replicas {
     is_rolling_out: bool,
 }
 
-fn replicated(
+fn of_replicated(
     kind: &str,
     metadata: &ObjectMeta,
     template: PodTemplateSpec,
@@ -218,7 +222,7 @@ fn of_deployment(object: &Deployment) -> Workload {
         ready: status.ready_replicas.unwrap_or(0),
         is_rolling_out: status.updated_replicas < status.replicas && spec.paused != Some(true),
     };
-    replicated("Deployment", &object.metadata, spec.template, spec.selector, replicas)
+    of_replicated("Deployment", &object.metadata, spec.template, spec.selector, replicas)
 }
 
 fn of_stateful_set(object: &StatefulSet) -> Workload {
@@ -235,11 +239,12 @@ fn of_stateful_set(object: &StatefulSet) -> Workload {
         is_rolling_out: strategy.type_.as_deref() != Some("OnDelete")
             && status.updated_replicas.unwrap_or(0) < desired - held_back,
     };
+
     let templates = spec.volume_claim_templates.iter().flatten();
     let claim_templates = templates.map(|claim| name_of(&claim.metadata).to_owned()).collect();
     Workload {
         claim_templates,
-        ..replicated("StatefulSet", &object.metadata, spec.template, spec.selector, replicas)
+        ..of_replicated("StatefulSet", &object.metadata, spec.template, spec.selector, replicas)
     }
 }
 
@@ -255,7 +260,7 @@ fn of_daemon_set(object: &DaemonSet) -> Workload {
         is_rolling_out: strategy.type_.as_deref() != Some("OnDelete")
             && status.updated_number_scheduled.unwrap_or(0) < status.desired_number_scheduled,
     };
-    replicated("DaemonSet", &object.metadata, spec.template, spec.selector, replicas)
+    of_replicated("DaemonSet", &object.metadata, spec.template, spec.selector, replicas)
 }
 
 fn of_cron_job(object: &CronJob) -> Workload {
@@ -267,7 +272,7 @@ fn of_cron_job(object: &CronJob) -> Workload {
 fn of_job(object: &Job) -> Workload {
     let spec = object.spec.clone().unwrap_or_default();
     let status = object.status.clone().unwrap_or_default();
-    let has = |wanted: &str| {
+    let has_condition = |wanted: &str| {
         status
             .conditions
             .iter()
@@ -276,9 +281,9 @@ fn of_job(object: &Job) -> Workload {
     };
 
     let ready_pods = status.ready.unwrap_or(0);
-    let readiness = if has("Complete") {
+    let readiness = if has_condition("Complete") {
         Readiness::Completed
-    } else if has("Failed") {
+    } else if has_condition("Failed") {
         Readiness::Failed
     } else if spec.suspend == Some(true) {
         Readiness::Stopped
@@ -287,6 +292,7 @@ fn of_job(object: &Job) -> Workload {
     } else {
         Readiness::NotReady
     };
+
     Workload {
         selector: spec.selector,
         ready_pods,
@@ -335,13 +341,14 @@ fn of_pod(pod: &Pod) -> Workload {
     }
 }
 
-/// The controlling owner, if it is of a built-in kind.
+/// Returns the object's controlling owner, if the owner is of a built-in kind.
 fn built_in_controller(metadata: &ObjectMeta) -> Option<&OwnerReference> {
     let mut owners = metadata.owner_references.iter().flatten();
     owners.find(|owner| owner.controller == Some(true) && !owner.api_version.contains('.'))
 }
 
-/// The workload of a pod. A Deployment names its ReplicaSets after itself, so those need not be read.
+/// Returns the workload that a pod belongs to. `cron_jobs` maps Jobs to their CronJobs. A Deployment names its
+/// ReplicaSets after itself, so the ReplicaSets need not be read.
 fn owner_of(pod: &Pod, cron_jobs: &HashMap<ObjectRef, ObjectRef>) -> ObjectRef {
     let Some(owner) = built_in_controller(&pod.metadata) else { return ObjectRef::of("Pod", &pod.metadata) };
     let namespace = namespace_of(&pod.metadata);
@@ -355,7 +362,7 @@ fn owner_of(pod: &Pod, cron_jobs: &HashMap<ObjectRef, ObjectRef>) -> ObjectRef {
     }
 }
 
-/// All workloads but the temporary ones of Isopod's commands.
+/// Returns all workloads among the objects, with their pods. The temporary workloads of Isopod's commands are left out.
 pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
     let mut workloads: Vec<Workload> = objects.deployments.iter().map(of_deployment).collect();
     workloads.extend(objects.stateful_sets.iter().map(of_stateful_set));
@@ -378,13 +385,14 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
             None => workloads.push(of_job(job)),
         }
     }
+
     for workload in &mut workloads {
         workload.has_failed_run = matches!(last_runs.get(&workload.object), Some((_, Readiness::Failed)));
     }
 
     workloads
         .extend(objects.pods.iter().filter(|pod| built_in_controller(&pod.metadata).is_none()).map(of_pod));
-    workloads.retain(|workload| TEMPORARY.iter().all(|key| label(&workload.metadata, key).is_none()));
+    workloads.retain(|workload| TEMPORARY_LABELS.iter().all(|key| label(&workload.metadata, key).is_none()));
 
     let positions: HashMap<ObjectRef, usize> = workloads
         .iter()
@@ -397,6 +405,7 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
         workload.pods.insert(name_of(&pod.metadata).to_owned());
         workload.restarts.insert(pod.metadata.uid.clone().unwrap_or_default(), restarts_of(pod));
         workload.add_digests(pod);
+
         if !is_ready(pod) {
             workload.unready_restarts = workload.unready_restarts.max(restarts_of(pod));
             workload.is_stuck |= is_stuck(pod);

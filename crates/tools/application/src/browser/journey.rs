@@ -1,4 +1,4 @@
-//! The requests that lead from a URL to a page.
+//! Follows the redirects from a URL to its final page, with cookies, as a browser does.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use http::header::{LOCATION, SET_COOKIE};
 
 use super::Url;
 
-/// Browsers give up after this many redirects.
+/// How many redirects are followed before they count as endless. Browsers have the same limit.
 const REDIRECTS_MAX: usize = 20;
 
 /// Why a browser stops at a redirect.
@@ -15,16 +15,17 @@ const REDIRECTS_MAX: usize = 20;
 pub enum DeadEnd {
     /// The redirect's target is no HTTP or HTTPS URL.
     NotHttp,
-    /// The redirects never end. Has the URLs of the loop, of which the last one would be next.
+    /// The redirects never end. The value has the URLs of the loop, and ends with the URL that would be requested next.
     Endless(Vec<Url>),
 }
 
 /// The redirects that a browser has followed so far, and the cookies that it has got on the way.
 #[derive(Default)]
 pub struct Journey {
-    /// Each request, with the cookies that it had.
+    /// The URL of each request so far, with the `Cookie` header that was sent.
     visited: Vec<(Url, String)>,
-    /// By domain and name: the value, and whether it needs HTTPS. A domain that begins with a dot covers its subdomains.
+    /// The cookies. The key is a cookie's domain and name, and the value is its content and whether it needs HTTPS. A
+    /// domain that begins with a dot covers its subdomains.
     cookies: BTreeMap<(String, String), (String, bool)>,
 }
 
@@ -38,7 +39,7 @@ impl Journey {
         (300..400).contains(&status) && headers.get(LOCATION).is_some_and(|location| !location.is_empty())
     }
 
-    /// The Cookie header for a request.
+    /// Returns the value of the `Cookie` header for a request to `url`. Empty if no cookie applies.
     pub fn cookie(&self, url: &Url) -> String {
         let own = self.cookies.iter().filter(|((domain, _), (_, is_secure))| {
             is_within(&url.host, domain) && (url.is_secure || !*is_secure)

@@ -8,25 +8,26 @@ mod url;
 pub use self::journey::{DeadEnd, Journey};
 pub use self::url::Url;
 
-/// The value of the header `Accept`. Many programs redirect only a client that asks for HTML.
+/// The value of the header `Accept` in requests for a page. Many programs redirect only a client that asks for HTML.
 pub const ACCEPT: &str = "text/html,*/*;q=0.8";
 
-/// What the last status of a journey means for a visitor.
+/// Whether a page works for a visitor, judged by its final HTTP status after all redirects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The browser shows the page, goes on to another site, or asks for a password.
     Works,
-    /// The application may mean this status, as an API without a front page does.
+    /// The status is an error that the application may intend, as when an API has no page at `/`.
     Unclear,
     /// The application rejects an ordinary request. Usually it does not accept the host name, but a server that
     /// speaks only WebSocket or TLS gives the same status.
     Rejected,
+    /// The page is broken: the status is a server error, or a page that should exist is missing or rejected.
     Fails,
 }
 
 impl Standing {
-    /// Judges a status. `is_expected` says whether the page should exist, because the user has asked for its URL or
-    /// the application has redirected to it.
+    /// Classifies an HTTP status. `is_expected` says whether the page should exist, because the user has asked for its
+    /// URL or the application has redirected to it.
     pub fn of(status: u16, is_expected: bool) -> Standing {
         match status {
             ..400 | 401 => Standing::Works,

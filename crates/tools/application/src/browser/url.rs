@@ -7,7 +7,7 @@ use http::Uri;
 /// An HTTP or HTTPS URL. It is displayed without its query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Url {
-    /// Without user, password and fragment.
+    /// The URL without its user, password and fragment.
     pub uri: Uri,
     pub host: String,
     pub port: u16,
@@ -15,7 +15,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// `None` unless it is an HTTP or HTTPS URL.
+    /// Parses a URL. `None` unless the text is a valid HTTP or HTTPS URL.
     pub fn parse(text: &str) -> Option<Url> {
         let mut url = url::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"))?;
         url.set_fragment(None);
@@ -30,7 +30,7 @@ impl Url {
         })
     }
 
-    /// Where a link on this page leads.
+    /// Resolves a link relative to this URL. `None` unless the result is an HTTP or HTTPS URL.
     pub fn join(&self, link: &str) -> Option<Url> {
         Url::parse(url::Url::parse(&self.uri.to_string()).ok()?.join(link).ok()?.as_str())
     }
@@ -53,7 +53,7 @@ impl Url {
     }
 }
 
-/// Without the query, in which redirects to logins carry tokens.
+/// Displays the URL without its query, because redirects to logins carry tokens there.
 impl std::fmt::Display for Url {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.uri.to_string().split('?').next().unwrap_or_default())

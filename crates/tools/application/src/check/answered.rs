@@ -1,17 +1,19 @@
-//! Notes in the history that an application has answered after a command.
+//! Records an Event for the history, which says that an application has answered after a command.
 //!
-//! `isopod why` advises no undo of a change after which the application has answered. Pods cannot show that, because a
-//! ready pod may answer with errors.
+//! `isopod why` does not advise undoing a change after which the application has answered. The pods' status cannot show
+//! that, because a ready pod may answer with errors.
 
 use client::JsonApi;
 use serde_json::json;
 
 use crate::model::Application;
 
-/// The reason of the event, which is about one of the application's workloads.
+/// The `reason` of the Kubernetes Event which records that an application has answered after a command. The Event is
+/// about one of the application's workloads.
 pub const REASON: &str = "Answered";
 
-/// Posts the event. The command has succeeded without it, so a failure is only logged.
+/// Posts the Event which says that the application answers. The command has succeeded without the Event, so a failure
+/// is only logged.
 pub(super) async fn record(api: &JsonApi, application: &Application) {
     let kinds = ["Deployment", "StatefulSet", "DaemonSet"];
     let mut workloads = application.workloads.iter();

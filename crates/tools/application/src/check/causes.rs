@@ -1,6 +1,7 @@
 //! Prints why the applications of a failing command do not answer.
 //!
-//! The crate `why` finds causes, and depends on the crates of these commands. So the program hands it in at its start.
+//! The crate `why` finds the causes, but it depends on the crates of these commands, so they cannot depend on it. The
+//! program therefore registers it at its start, with [`explain_with`].
 
 use std::sync::OnceLock;
 
@@ -9,18 +10,18 @@ use futures::future::BoxFuture;
 
 use crate::verdict::Fault;
 
-/// Finds the causes of faults, as lines for a terminal.
+/// A function that finds the causes of applications' faults, and returns them as lines for a terminal.
 pub type Explainer = fn(JsonApi, Vec<Fault>) -> BoxFuture<'static, Vec<String>>;
 
 static EXPLAINER: OnceLock<Explainer> = OnceLock::new();
 
-/// Sets the function with which every failing command of this process finds its causes.
+/// Registers the function that finds the causes whenever a command of this process fails its health check.
 pub fn explain_with(explainer: Explainer) {
     EXPLAINER.get_or_init(|| explainer);
 }
 
-/// Prints the causes, and returns whether any was found. They quote logs, so they stay out of the command's error,
-/// which may be sent on in a notification.
+/// Prints the causes of `faults`, and returns whether any was found. The causes quote logs, so they stay out of the
+/// command's error, which may be sent on in a notification.
 pub(super) async fn print(api: &JsonApi, faults: &[Fault]) -> bool {
     let Some(explain) = EXPLAINER.get().filter(|_| !faults.is_empty()) else { return false };
 

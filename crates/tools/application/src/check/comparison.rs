@@ -6,31 +6,33 @@ use crate::object_ref::{ObjectRef, annotation, label};
 use crate::verdict::{Fault, IGNORE, Observation, Port, Reply, State, WorkingPorts, ignores};
 use crate::workload::{Readiness, Workload};
 
-/// What a command promises.
+/// The health that a command promises for the applications afterwards. It decides which faults fail the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Promise {
-    /// As [`Promise::Answers`], for an undo or a restore. People run these because a site is down, so an application
-    /// must also listen on one of its published ports, even if it did not before.
+    /// The promise of an undo or a restore: all of [`Promise::Answers`], and a touched application also listens on one
+    /// of its published ports, even if it did not before. People run these commands because a site is down.
     Recovers,
-    /// What it starts or replaces answers, and so does everything that answered before.
+    /// Each workload that the command starts or replaces answers, and so does each workload that answered before.
     Answers,
-    /// Only what answered before still does. A move repairs nothing, and an isolated copy may be unable to run.
+    /// Only the workloads that answered before must still answer. This suits a move, which repairs nothing, and an
+    /// isolated copy, which may be unable to run.
     NoWorse,
-    /// Nothing, as for a command that stops a service on request. Whatever fails as a result gets a warning.
+    /// No fault fails the command, and an application that stops answering only gets a warning. This suits a command
+    /// that stops a service on request.
     Warns,
 }
 
-/// A namespace before a command.
+/// The workloads, faults and ports of a namespace before a command, with which its later state is compared.
 #[derive(Default)]
 pub(super) struct Baseline {
     pub ports: WorkingPorts,
     /// The resources that the user could not read.
     pub unread: BTreeSet<String>,
     workloads: BTreeMap<ObjectRef, Workload>,
-    /// The objects that had a fault.
+    /// The objects that had a fault before the command.
     failing: BTreeSet<ObjectRef>,
-    /// The ports that were not seen to be open, by their keys.
-    idle_ports: BTreeSet<String>,
+    /// The ports that were not seen to be open before the command, by [`Port::key`].
+    unopened_ports: BTreeSet<String>,
 }
 
 impl Baseline {
@@ -43,11 +45,12 @@ impl Baseline {
             unread: observation.listing.unread.iter().map(|unread| unread.resource.clone()).collect(),
             workloads: workloads.map(|workload| (workload.object.clone(), workload.clone())).collect(),
             failing: faults.map(|fault| fault.object.clone()).collect(),
-            idle_ports: observation.ports().filter(|port| !port.is_open()).map(Port::key).collect(),
+            unopened_ports: observation.ports().filter(|port| !port.is_open()).map(Port::key).collect(),
         }
     }
 
-    /// Records a workload that was failing when a backup saved it, unless it exists now.
+    /// Records that a workload was failing when a backup saved it. Does nothing if the workload existed before this
+    /// command.
     pub fn recall_failure(&mut self, saved: &ObjectRef) {
         if !self.workloads.contains_key(saved) {
             self.failing.insert(saved.clone());
@@ -58,13 +61,14 @@ impl Baseline {
         self.failing.contains(object)
     }
 
-    /// Whether the object is a workload that ran without a fault.
+    /// Whether the object is a workload that was ready and had no fault before the command.
     pub fn has_worked(&self, object: &ObjectRef) -> bool {
         !self.had_fault(object)
             && self.workloads.get(object).is_some_and(|own| own.readiness == Readiness::Ready)
     }
 
-    /// Whether the workload is new, or has another spec or new pods. A CronJob gets new pods by itself.
+    /// Whether the command has touched the workload: it is new, or has another spec or new pods. New pods of a CronJob
+    /// do not count, because it gets them by itself.
     pub fn is_touched(&self, workload: &Workload) -> bool {
         self.workloads.get(&workload.object).is_none_or(|earlier| {
             let has_new_pods = workload.restarts.keys().any(|pod| !earlier.restarts.contains_key(pod));
@@ -74,8 +78,8 @@ impl Baseline {
         })
     }
 
-    /// Whether a fault fails the command if it lasts. `workload` is the one that has it, and `is_named` says whether
-    /// the user has asked for its application.
+    /// Whether `fault` breaks the promise, and so fails the command if it lasts. `workload` is the workload that has
+    /// the fault, if any. `is_named` says whether the user has asked for its application.
     pub fn breaks(
         &self,
         promise: Promise,
@@ -88,7 +92,7 @@ impl Baseline {
             return false;
         }
 
-        // A route that returns with its whole application may have led nowhere all along.
+        // A route that is restored with its whole application may have led nowhere all along.
         let had_fault = self.had_fault(&fault.object);
         let Some(workload) = workload else {
             return !had_fault && self.workloads.keys().any(|own| self.has_worked(own));
@@ -99,7 +103,7 @@ impl Baseline {
             return false;
         }
 
-        // A run fails if a command stops its database, and only the next run can show a repair.
+        // A CronJob's run fails if a command stops its database, and only the next run can show a repair.
         if workload.object.kind == "CronJob" {
             return false;
         }
@@ -108,7 +112,7 @@ impl Baseline {
         let is_beside_the_point = match &fault.port {
             // Some programs that only other pods use have never had a front page.
             Some(port) => had_fault && !port.is_published,
-            // A Job that has failed long ago stays so, or returns without pods.
+            // A Job that has failed long ago stays failed, or is restored without pods.
             None if fault.state == State::Failed && (!is_touched || workload.pods.is_empty()) => true,
             None => !is_named && self.may_be_foreign(workload),
         };
@@ -118,18 +122,20 @@ impl Baseline {
         !had_fault || is_named || is_touched && self.workloads.contains_key(&fault.object)
     }
 
-    /// Whether it is a new Job or bare pod. Other programs create those at any time.
+    /// Whether the workload may have been created by another program than this command. That holds for a new Job or
+    /// bare pod outside of Compose projects, because other programs create these at any time.
     pub fn may_be_foreign(&self, workload: &Workload) -> bool {
         matches!(workload.object.kind.as_str(), "Job" | "Pod")
             && label(&workload.metadata, pod_options::GROUP_LABEL).is_none()
             && !self.workloads.contains_key(&workload.object)
     }
 
-    /// Whether a new workload has a page, but has yet to open any of its ports. It may never do so.
+    /// Whether the workload seems to be still starting: none of its ports is open, and one is an HTTP port that was not
+    /// already closed before the command. The workload may never open that port.
     pub fn is_starting(&self, workload: &Workload, ports: &[Port]) -> bool {
         let mut own = ports.iter().filter(|port| port.workload == workload.object);
         let is_awaited = |port: &Port| {
-            port.url.is_some() && port.reply == Reply::Closed && !self.idle_ports.contains(&port.key())
+            port.url.is_some() && port.reply == Reply::Closed && !self.unopened_ports.contains(&port.key())
         };
         own.clone().any(is_awaited) && !own.any(Port::is_open)
     }

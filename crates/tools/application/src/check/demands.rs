@@ -1,4 +1,5 @@
-//! What a command demands beyond its promise, because no comparison of two observations would show it. Pure.
+//! The conditions that a command adds to its promise, because no comparison of two observations would reveal them.
+//! Pure.
 
 use std::collections::BTreeSet;
 
@@ -9,30 +10,31 @@ use crate::object_ref::{ObjectRef, name_of};
 use crate::objects::Objects;
 use crate::workload::Workload;
 
-/// The demands of one command.
+/// The conditions and options that one command adds to its health check.
 #[derive(Clone, Default)]
 pub(super) struct Demands {
-    /// The applications that the user has asked for.
+    /// The applications that the user has named, and that must therefore answer afterwards.
     pub named: BTreeSet<ObjectRef>,
-    /// The claims and host paths that the command has given back to their pods.
+    /// The claims and host paths that the command has released to their pods. These pods must start and answer.
     pub released: Vec<Storage>,
+    /// The custom resources that must become ready again, if the command recreates them.
     pub resources: Vec<ReadyResource>,
     /// Whether the command has found nothing to do, so that a crash loop is not worth waiting for.
     pub is_unchanged: bool,
-    /// Whether a failure's causes are left to the caller.
+    /// Whether the check skips the search for the causes of a failure, and leaves it to the caller.
     pub omits_causes: bool,
 }
 
 impl Demands {
-    /// Whether the user has asked for the application, or the command has given back any of its storage.
+    /// Whether the user has named the application, or the command has released any of the application's storage.
     pub fn concern(&self, application: &Application) -> bool {
         let is_released = |storage| self.released.iter().any(|released| released.contains(storage));
         self.named.contains(&application.object())
             || application.data.iter().any(|data| is_released(&data.storage))
     }
 
-    /// Whether the workload uses released storage, and waits for no other claim. An undo of one claim may be only the
-    /// first of several.
+    /// Whether the command has let the workload start: the workload uses released storage, and none of its other claims
+    /// is missing. An undo of one claim may be only the first of several.
     pub fn has_released(&self, application: &Application, workload: &Workload, objects: &Objects) -> bool {
         let mounted = application
             .data

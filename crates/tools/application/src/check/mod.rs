@@ -1,9 +1,10 @@
-//! The one way in which a command that stops or replaces pods can end.
+//! Checks that the applications answer after a command has stopped or replaced pods. No such command can end without
+//! it.
 //!
-//! The code that does so takes a [`Check`], and only [`Check::around`] lends one out. That observes each namespace
-//! before its first change, and afterwards waits until the applications answer. `comparison` decides which faults fail
-//! the command, `watch` how long to wait, and `report` what the user reads. `demands` are what a command adds to its
-//! [`Promise`].
+//! Code that stops or replaces pods takes a [`Check`] as an argument, and only [`Check::around`] provides one. The
+//! check observes each namespace before its first change, and afterwards waits until the applications answer.
+//! `comparison` decides which faults fail the command, `watch` how long to wait, and `report` which lines to print.
+//! `demands` has the conditions that a command adds to its [`Promise`].
 
 pub mod answered;
 mod causes;
@@ -39,42 +40,51 @@ use crate::object_ref::ObjectRef;
 use crate::verdict::{Depth, Observation, Scope};
 use crate::{holders, jobs};
 
-/// A database has to stop, and may then take long to start.
+/// How long a command waits for applications to answer, unless the user gives `--wait-timeout`. It is long because a
+/// database has to stop, and may then take long to start.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait for a workload that the command has started, but that need not answer.
 const START_PATIENCE: Duration = Duration::from_secs(30);
 /// How long to wait for a workload that failed before, and whose database or settings the command may have repaired.
 const RECOVERY_PATIENCE: Duration = Duration::from_secs(10);
-/// A container without a probe is ready for a moment even if it fails at once.
+/// How long applications must keep answering before a check passes. A container without a probe is ready for a moment
+/// even if it fails at once.
 pub const STEADY_FOR: Duration = Duration::from_secs(2);
-/// A command that only warns must not wait for a hung application, which the user may be trying to stop.
+/// The time limit for each observation by a command that only warns ([`Promise::Warns`]). Such a command must not wait
+/// for a hung application, which the user may be trying to stop.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(3);
-/// After so long, the user learns what the command waits for.
+/// How long a command waits for applications before it tells the user why it is waiting.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
 
-/// The permission to stop and replace pods.
+/// The health check that runs around a command which stops or replaces pods. Functions that do so take a `&Check` as
+/// proof that the applications will be checked afterwards.
 pub struct Check {
     api: JsonApi,
     promise: Promise,
     timeout: Option<Duration>,
-    /// By namespace. `None` if the user may not read its workloads.
+    /// The state of each covered namespace before the command, by its name. The value is `None` if the user may not
+    /// read the namespace's workloads.
     baselines: RefCell<BTreeMap<String, Option<Baseline>>>,
     demands: RefCell<Demands>,
-    /// The applications that were left to the check of another command, which was changing them.
+    /// The applications that this check skips, because another command was changing them and will check them itself.
     left_to_others: RefCell<BTreeSet<ObjectRef>>,
+    /// Sentences with commands that complete the change. See [`Check::advise`].
     remedies: RefCell<Vec<String>>,
+    /// Futures that find a sentence with a command to undo the change. See [`Check::offer_way_back`].
     ways_back: RefCell<Vec<BoxFuture<'static, Option<String>>>>,
 }
 
-/// A command that has kept its [`Promise`].
+/// The result of a command's work, after the health check has found that the command has kept its [`Promise`].
 pub struct Checked<T> {
     pub value: T,
-    /// False if an application that it has touched still fails, which the user has been told.
+    /// Whether all applications that the command has touched answer. If this is false, one still has a fault that the
+    /// promise allows, and the user has got a warning.
     pub all_answer: bool,
 }
 
 impl Check {
-    /// Does the `work`, and then fails unless the applications are as promised. `timeout` is the user's `--wait-timeout`.
+    /// Runs `work`, waits for the applications in the namespaces that it has covered, and fails unless they are as
+    /// healthy as `promise` demands. `timeout` is the user's `--wait-timeout`.
     pub async fn around<T>(
         api: &JsonApi,
         promise: Promise,
@@ -86,7 +96,8 @@ impl Check {
         Ok(Checked { value, all_answer: Box::pin(check.conclude()).await? })
     }
 
-    /// As [`Check::around`], for a thread of a Tokio runtime that may block.
+    /// Runs blocking `work`, and then checks the applications as [`Check::around`] does. It must be called on a thread
+    /// of a Tokio runtime that may block.
     pub fn around_blocking(
         api: &JsonApi,
         promise: Promise,
@@ -103,13 +114,15 @@ impl Check {
         Check { api: api.clone(), promise, timeout, baselines, demands, left_to_others, remedies, ways_back }
     }
 
-    /// How long a workload may take to answer. Even without the check, a command starts pods in their order.
+    /// Returns how long a workload may take to answer. A `--wait-timeout` of 0 skips the final check but gives the
+    /// default here, because the command must still start pods in their order.
     pub fn timeout(&self) -> Duration {
         self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(DEFAULT_TIMEOUT)
     }
 
-    /// Must precede the first change in a namespace. All its applications are checked, because a site and its database
-    /// are often two.
+    /// Adds a namespace to the check, and records the present health of its applications. Call this before the first
+    /// change in the namespace. All its applications are checked, because a site and its database are often two
+    /// applications.
     pub async fn cover(&self, namespace: &str) -> Result<()> {
         if namespace.is_empty() || self.baselines.borrow().contains_key(namespace) {
             return Ok(());
@@ -117,25 +130,26 @@ impl Check {
 
         let scope = Scope::new(Some(namespace), Depth::Ports);
         let observing = Box::pin(Observation::make(&self.api, &scope));
-        let made = if self.promise == Promise::Warns {
-            let Ok(made @ Ok(_)) = timeout(WARNING_TIMEOUT, observing).await else { return Ok(()) };
-            made
+        let observed = if self.promise == Promise::Warns {
+            let Ok(observed @ Ok(_)) = timeout(WARNING_TIMEOUT, observing).await else { return Ok(()) };
+            observed
         } else {
             observing.await
         };
 
-        let baseline = match made {
+        let baseline = match observed {
             Err(error) if error.code() == Some(403) => None,
-            made => Some(Baseline::new(
-                &made.with_context(|| format!("observe the applications in {namespace}"))?,
+            observed => Some(Baseline::new(
+                &observed.with_context(|| format!("observe the applications in {namespace}"))?,
             )),
         };
         self.baselines.borrow_mut().insert(namespace.to_owned(), baseline);
         Ok(())
     }
 
-    /// For a workload that returns from a backup. If it was failing then, it need not answer now. A namespace that is
-    /// not covered yet counts as having been empty.
+    /// Tells the check that the workload `saved` is being restored from a backup. If the workload `was_failing` when it
+    /// was saved, it need not answer now. If [`Check::cover`] has not been called for its namespace, the namespace
+    /// counts as having been empty.
     pub fn recall(&self, saved: &ObjectRef, was_failing: bool) {
         let mut baselines = self.baselines.borrow_mut();
         let baseline = baselines.entry(saved.namespace.clone()).or_insert_with(|| Some(Baseline::default()));
@@ -149,23 +163,24 @@ impl Check {
         self.demands.borrow_mut().named.insert(ObjectRef::new("Application", namespace, application));
     }
 
-    /// Demands that the pods which use this storage start and answer. They may have waited for it since before the
-    /// command, so nothing else shows that the command has released them.
+    /// Demands that the pods which use this storage start and answer. The pods may have been waiting for the storage
+    /// since before the command, so nothing else shows that the command has released them.
     pub fn require_users(&self, storage: Storage) {
         self.demands.borrow_mut().released.push(storage);
     }
 
-    /// Demands that these custom resources are ready again, with their pods, if they come back.
+    /// Demands that these custom resources become ready again, with their pods, if the command recreates them.
     pub fn require_resources(&self, resources: impl IntoIterator<Item = ReadyResource>) {
         self.demands.borrow_mut().resources.extend(resources);
     }
 
-    /// Records that the command has found nothing to do. An application that keeps crashing then fails it at once.
+    /// Records that the command has found nothing to do. An application that keeps crashing then fails the command
+    /// within seconds, instead of being waited for.
     pub fn note_unchanged(&self) {
         self.demands.borrow_mut().is_unchanged = true;
     }
 
-    /// Skips the search for a failure's causes, which runs commands in pods.
+    /// Turns off the search for the causes of a failed check, which runs commands in pods.
     pub fn omit_causes(&self) {
         self.demands.borrow_mut().omits_causes = true;
     }
@@ -179,16 +194,20 @@ impl Check {
         self.remedies.borrow_mut().push(remedy);
     }
 
-    /// As [`Check::advise`], for a command that takes the change back. It is left out if nothing worked before either.
+    /// Adds a sentence with a command that undoes the change. It is printed if the check fails, unless the failing
+    /// applications also failed before the command.
     pub fn offer_way_back(&self, way_back: String) {
         self.offer_way_back_from(Box::pin(std::future::ready(Some(way_back))));
     }
 
-    /// As [`Check::offer_way_back`], for a sentence that takes requests to find. They are made only after a failure.
+    /// Adds advice on undoing the change, as [`Check::offer_way_back`] does, when the sentence takes API requests to
+    /// find. The future `search` runs only if the check fails.
     pub fn offer_way_back_from(&self, search: BoxFuture<'static, Option<String>>) {
         self.ways_back.borrow_mut().push(search);
     }
 
+    /// Waits for the applications, and prints the outcome. Fails if the promise is broken, and otherwise returns
+    /// whether all touched applications answer.
     async fn conclude(self) -> Result<bool> {
         let mut baselines = BTreeMap::new();
         for (namespace, baseline) in self.baselines.take() {
@@ -199,6 +218,7 @@ impl Check {
                 }
             }
         }
+
         if baselines.is_empty() {
             return Ok(true);
         }
@@ -267,7 +287,8 @@ impl Check {
         }
     }
 
-    /// How long to wait for what may still improve, although it cannot fail the command.
+    /// Returns how long to keep waiting for the faults in `report` that may still go away, although they cannot fail
+    /// the command.
     fn patience_for(&self, report: &Report) -> Duration {
         if report.has_unready_start {
             self.timeout.unwrap_or(START_PATIENCE)
@@ -280,7 +301,8 @@ impl Check {
         }
     }
 
-    /// A neighbour that another command has stopped must neither delay nor fail this command.
+    /// Removes the applications that another command is changing from the observation, unless this command's `demands`
+    /// concern them. An application that another command has stopped must neither delay nor fail this command.
     async fn leave_out_busy_neighbours(&self, now: &mut Observation, demands: &Demands) {
         let busy = holders::scopes_of_others(&self.api).await;
         let mut left_to_others = self.left_to_others.borrow_mut();

@@ -1,4 +1,4 @@
-//! What a command has done to the applications, and its last lines.
+//! Collects the state in which a command has left the applications, and prints the command's last lines.
 
 use anyhow::{Result, bail};
 use serde_json::Value;
@@ -14,37 +14,41 @@ use crate::model::Application;
 use crate::verdict::{Fault, Observation, Port, Reply, State, Verdict};
 use crate::workload::Workload;
 
-/// One observation of the covered namespaces, compared with their baselines.
+/// The comparison of one observation after a command with the state before it, for all namespaces that the check
+/// covers.
 #[derive(Default)]
 pub(super) struct Report {
     pub sample: Sample,
+    /// Whether the namespaces have any application, or any unready custom resource, to wait for.
     pub has_applications: bool,
-    /// Whether a workload that the command has touched has a fault that the promise allows.
+    /// Whether a workload that the command has touched has a fault that does not fail the command.
     pub has_unready_start: bool,
-    /// Whether such a workload has yet to open the port of its page.
+    /// Whether a workload that the command has touched has yet to open its HTTP port.
     pub has_closed_page: bool,
-    /// Whether another workload still has a fault.
+    /// Whether a workload that the command has not touched has a fault that does not fail the command.
     pub has_earlier_fault: bool,
-    /// Whether the causes of the sample's faults are on the screen already.
+    /// Whether the causes of the faults in `sample` have been printed already.
     pub has_printed_causes: bool,
     entries: Vec<Entry>,
-    /// The faults of the custom resources that the command has brought back.
+    /// The faults of the custom resources that the command has recreated.
     unready_resources: Vec<Fault>,
 }
 
-/// One namespace before and after the command, with what the command has promised.
+/// One namespace before and after a command, with the command's promise and demands.
 struct Namespace<'a> {
     promise: Promise,
     before: &'a Baseline,
     now: &'a Observation,
     demands: &'a Demands,
+    /// The demanded custom resources that have been recreated, each with its live object.
     returned: &'a [(&'a ReadyResource, Value)],
-    /// Whether no workload has a new spec or new pods.
+    /// Whether the command has touched no workload in the namespace: none has a new spec or new pods.
     is_unchanged: bool,
 }
 
 impl Namespace<'_> {
-    /// The promise that holds for a workload, and whether the command has demanded that it answers.
+    /// Returns the promise that holds for a workload, and whether the command has explicitly demanded that the workload
+    /// answers.
     fn demand_on(&self, application: &Application, workload: &Workload) -> (Promise, bool) {
         if self.demands.has_released(application, workload, &self.now.objects) {
             return (Promise::Recovers, true);
@@ -58,14 +62,15 @@ struct Entry {
     application: Application,
     verdict: Verdict,
     is_touched: bool,
-    /// Whether each of its faults was there before the command.
+    /// Whether the application has faults, and each object with a fault also had one before the command.
     failed_before: bool,
-    /// Whether one of its faults is in a workload that worked before the command.
+    /// Whether one of the application's faults is in a workload that worked before the command.
     worked_before: bool,
 }
 
 impl Report {
-    /// Adds one namespace. `returned` has the demanded custom resources that are back, each as it is now.
+    /// Compares one namespace with its state `before` the command, and adds the result. `returned` has the demanded
+    /// custom resources that have been recreated, each with its live object.
     pub fn add(
         &mut self,
         promise: Promise,
@@ -125,7 +130,8 @@ impl Report {
 
             if before.breaks(promise, fault, workload, is_named || is_demanded) {
                 self.sample.faults.push(fault.clone());
-                // A crash loop of another workload may end at its next start, if the command has repaired its database.
+                // The crash loop of an untouched workload may end at its next start, if the command has repaired its
+                // database.
                 if let Some(workload) =
                     workload.filter(|_| touched.is_some() || is_demanded || namespace.is_unchanged)
                 {
@@ -155,6 +161,7 @@ impl Report {
             let fault = Fault::new(State::NoAnswer, &port.workload, port.describe_closed());
             self.sample.faults.push(Fault { port: Some(port.clone()), ..fault });
         }
+
         if is_touched || !verdict.faults.is_empty() {
             self.entries.push(entry);
         }
@@ -167,15 +174,16 @@ impl Report {
         self.entries.iter().filter(is_answering).map(|entry| &entry.application)
     }
 
-    /// Warns of each application that has stopped answering. Returns whether there is none.
+    /// Prints a warning for each application that has stopped answering. Returns true if there is no such application.
     pub fn warn(mut self) -> bool {
         self.entries.retain(|entry| entry.worked_before);
         self.entries.iter().for_each(|entry| note!("warning: {}", entry.describe()));
         self.entries.is_empty()
     }
 
-    /// Prints a line for each application. Fails with the next steps if the sample has faults, and otherwise returns
-    /// whether all touched applications answer.
+    /// Prints a line for each touched or faulty application. Fails if `sample` has faults, and the error then gives the
+    /// next steps, with the `remedies` and the commands to undo the change (`ways_back`). Otherwise returns whether all
+    /// touched applications answer.
     pub fn print(mut self, remedies: Vec<String>, ways_back: Vec<String>) -> Result<bool> {
         let mut failed = Vec::new();
         for entry in &mut self.entries {
@@ -238,7 +246,8 @@ impl Report {
 }
 
 impl Entry {
-    /// Such as `blog: Answers`, or `blog: Not ready (deployment/web has 0 of 1 pods ready)`.
+    /// Returns the application's line in the report, such as `blog: Answers`, or
+    /// `blog: Not ready (deployment/web has 0 of 1 pods ready)`.
     fn describe(&self) -> String {
         let title = format!("{}: {}", self.application.name, self.verdict.state);
         if self.verdict.faults.is_empty() {
@@ -254,8 +263,8 @@ impl Entry {
         format!("{title} ({}){past}", faults.join("; "))
     }
 
-    /// The first of the application's published ports, if all of them are closed. That is no fault of the verdict unless
-    /// they worked before, but the application may well be down.
+    /// Returns the first of the application's published ports, if all of them are closed. The verdict has no fault for
+    /// that unless the ports worked before, but the application may well be down.
     fn closed_port(&self) -> Option<&Port> {
         let mut published = self.verdict.ports.iter().filter(|port| port.is_published);
         published.clone().next().filter(|_| published.all(|port| port.reply == Reply::Closed))
@@ -272,13 +281,14 @@ impl Entry {
     }
 }
 
-/// A sentence with the `isopod why` command for an application or an object.
+/// Returns a sentence that advises the `isopod why` command for an application or an object.
 fn advise_why(namespace: &str, subject: &str, has_printed_causes: bool) -> String {
     let purpose = if has_printed_causes { "To check it again" } else { "To find the cause" };
     format!("{purpose}, run: {}", advice::isopod(command!("why -n", namespace, subject)))
 }
 
-/// Why a page that has no fault was not seen as a visitor sees it.
+/// Returns a remark for a port without a fault whose page could not be seen as a visitor sees it. `None` if there is
+/// nothing to remark.
 fn caveat(port: &Port) -> Option<String> {
     let url = port.url.as_ref()?;
     if port.reply == Reply::Unknown {

@@ -1,4 +1,5 @@
-//! The custom resources that a command brings back. One that was ready when it was saved counts as a workload.
+//! Checks the custom resources that a restore or an undo recreates. A resource that was ready when it was saved must
+//! become ready again, as a workload must.
 
 use std::collections::HashSet;
 
@@ -15,8 +16,8 @@ pub struct ReadyResource {
     pub object: ObjectRef,
     api_version: String,
     saved_uid: String,
-    /// Whether it owned pods or workloads. A resource returns with its saved status, so its condition alone does not
-    /// show that the operator has started them again.
+    /// Whether the resource owned pods or workloads when it was saved. A resource is restored with its saved status, so
+    /// its condition alone does not show that the operator has started the pods again.
     had_pods: bool,
 }
 
@@ -41,7 +42,8 @@ fn is_ready_resource(object: &Value) -> bool {
 }
 
 impl ReadyResource {
-    /// Finds them among saved objects, which should include the pods.
+    /// Finds the ready custom resources among the objects of a backup or of the history. `saved` should include the
+    /// pods.
     pub fn among(saved: &[Value]) -> Vec<ReadyResource> {
         let runs_pods = |object: &&Value| match text(object, "/kind") {
             "Pod" => !matches!(text(object, "/status/phase"), "Succeeded" | "Failed"),
@@ -68,7 +70,8 @@ impl ReadyResource {
         resources.collect()
     }
 
-    /// The resource as it is now. `None` if it has not come back, was never gone, or may not be read.
+    /// Reads the recreated resource from the API. `None` if the resource has not been recreated, was never deleted, or
+    /// may not be read.
     pub(super) async fn read(&self, api: &JsonApi) -> Result<Option<Value>, ApiError> {
         let ObjectRef { kind, namespace, name } = &self.object;
         let metadata = json!({"namespace": namespace, "name": name});
@@ -85,7 +88,8 @@ impl ReadyResource {
         owners.any(|owner| owner.kind == self.object.kind && owner.name == self.object.name)
     }
 
-    /// Why the `live` resource is not ready again. The faults of its pods are those of their application.
+    /// Returns the reason why the `live` resource is not ready again, or `None` if it is ready. Faults of its pods are
+    /// not reported here, but by their application.
     pub(super) fn fault(&self, live: &Value, now: &Observation) -> Option<Fault> {
         let condition = ready_condition(live).unwrap_or(&Value::Null);
         let observed =

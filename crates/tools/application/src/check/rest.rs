@@ -1,7 +1,8 @@
-//! Whether the pods of a namespace have come to rest, so that a page which fails will go on failing.
+//! Decides whether the pods of a namespace are _at rest_: nothing is starting or using CPU. A page that fails then will
+//! go on failing.
 //!
 //! A program that migrates its database, or warms up, can give the same error for minutes. It differs from a broken
-//! program only in that it is at work.
+//! program only in that it uses CPU.
 
 use apimachinery::quantity::Quantity;
 use client::JsonApi;
@@ -15,10 +16,12 @@ use crate::object_ref::name_of;
 use crate::verdict::{Observation, Reply};
 use crate::workload::Readiness;
 
-/// A container that uses less than this, in thousandths of a core, only answers probes and keeps its timers.
+/// The CPU usage, in thousandths of a core, below which a container counts as idle. Such a container only answers
+/// probes and runs its timers.
 const IDLE_MILLICORES: i64 = 50;
 
-/// Whether nothing in the observed namespace is starting, and no pod is at work. Without metrics, that is unknown.
+/// Whether nothing in the observed namespace is starting, and all its containers use almost no CPU. False if there are
+/// no metrics.
 pub(super) async fn is_at_rest(api: &JsonApi, namespace: &str, now: &Observation) -> bool {
     if is_starting(now, Timestamp::now()) {
         return false;
@@ -42,10 +45,11 @@ fn is_starting(now: &Observation, time: Timestamp) -> bool {
             statuses.filter_map(|status| status.state.as_ref()?.running.as_ref()?.started_at.as_ref());
         starts.any(|start| time.duration_since(start.0).unsigned_abs() < DEFAULT_TIMEOUT)
     };
-    let mut deaf = now.ports().filter(|port| port.reply == Reply::Closed && port.listeners.is_empty());
+    let mut without_listener =
+        now.ports().filter(|port| port.reply == Reply::Closed && port.listeners.is_empty());
 
     has_pending_workload
-        || deaf.any(|port| {
+        || without_listener.any(|port| {
             now.objects.pods.iter().any(|pod| name_of(&pod.metadata) == port.pod && is_young(pod))
         })
 }

@@ -11,34 +11,42 @@ use crate::verdict::{Fault, Observation, State};
 use crate::workload::Workload;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Programs often crash while their database starts. After so long and so many restarts, that is no longer the reason.
+/// How long to wait before a crash loop fails the command. Programs often crash while their database starts, but after
+/// this time and [`CRASHES_MIN`] restarts, that is no longer the reason.
 const CRASH_PATIENCE: Duration = Duration::from_secs(60);
+/// How often a pod that is not ready must have restarted to count as being in a crash loop.
 const CRASHES_MIN: i32 = 3;
-/// A page that has failed for so long while all pods were at rest is not going to recover.
+/// How long a page may keep failing while all pods of its namespace are idle. After that it is not going to recover,
+/// and the wait ends.
 const REST_PATIENCE: Duration = Duration::from_secs(60);
-/// Takes the place of both after a command that has changed nothing, and so has started nothing that could repair them.
+/// The wait that replaces [`CRASH_PATIENCE`] and [`REST_PATIENCE`] after a command that has changed nothing. Such a
+/// command has started nothing that could repair a crash loop or a failing page.
 const UNCHANGED_PATIENCE: Duration = Duration::from_secs(5);
-/// How much longer to wait for an address. The node's rules follow a new pod only after it is ready.
+/// How much longer to wait while a pod is ready but its published address still refuses connections. The node's
+/// forwarding rules follow a new pod only after the pod is ready.
 const ADDRESS_PATIENCE: Duration = Duration::from_secs(10);
 
-/// For each workload, the restarts of each of its pods.
+/// For each workload, the restart count of each of its pods, by the pod's UID.
 type Restarts = BTreeMap<ObjectRef, BTreeMap<String, i32>>;
 
-/// What one observation shows of the things that a command waits for.
+/// The facts from one observation that a [`Watch`] needs to decide whether to keep waiting: faults, restarts, and
+/// idleness.
 #[derive(Debug, Default)]
 pub struct Sample {
     /// The faults that fail the command if they last.
     pub faults: Vec<Fault>,
-    /// Whether an address still refuses connections for a workload that the command has touched.
+    /// Whether a published address still refuses connections for a workload that the command has touched.
     pub(super) has_refusing_address: bool,
     restarts: Restarts,
+    /// The changed workloads that are in a crash loop, or whose containers cannot be created.
     crashing: BTreeSet<ObjectRef>,
-    /// The namespaces in which nothing is starting or at work.
+    /// The namespaces in which nothing is starting, and all containers use almost no CPU.
     resting: BTreeSet<String>,
 }
 
 impl Sample {
-    /// Demands that the workload's containers do not restart. If the command has changed it, a crash loop ends the wait.
+    /// Records the workload's restart counts, so that the wait goes on while its containers restart. If the command has
+    /// changed the workload (`is_changed`), a crash loop ends the wait early, as a failure.
     pub fn follow(&mut self, workload: &Workload, is_changed: bool) {
         self.restarts.insert(workload.object.clone(), workload.restarts.clone());
         if is_changed && (workload.unready_restarts >= CRASHES_MIN || workload.is_stuck) {
@@ -46,7 +54,8 @@ impl Sample {
         }
     }
 
-    /// Finds out whether the faults in this namespace can still end by themselves. Call it once they are added.
+    /// Records whether the namespace is idle, so that its faults are not going to end by themselves. Call this after
+    /// the namespace's faults have been added.
     pub async fn look_for_rest(&mut self, api: &JsonApi, namespace: &str, now: &Observation) {
         let has_fault = self.faults.iter().any(|fault| fault.object.namespace == namespace);
         if has_fault && rest::is_at_rest(api, namespace, now).await {
@@ -54,7 +63,8 @@ impl Sample {
         }
     }
 
-    /// Whether only pages fail, and nothing is under way that could repair them.
+    /// Whether all faults are failing pages or closed ports in idle namespaces, so that nothing is under way that could
+    /// repair them. False if there are no faults.
     fn is_at_rest(&self) -> bool {
         let is_settled = |fault: &Fault| {
             matches!(fault.state, State::FailsWith(_) | State::NoAnswer)
@@ -63,7 +73,8 @@ impl Sample {
         !self.faults.is_empty() && self.faults.iter().all(is_settled)
     }
 
-    /// Whether nothing is merely slow to start. A page that fails may only follow from the crashes.
+    /// Whether the faults are due to crash loops, and no workload is merely slow to start. Pages with an error status
+    /// are not considered, because they may only follow from the crashes.
     fn is_crashing(&self) -> bool {
         let mut others =
             self.faults.iter().filter(|fault| !matches!(fault.state, State::FailsWith(_))).peekable();
@@ -71,12 +82,16 @@ impl Sample {
     }
 }
 
-/// One wait for applications.
+/// The state of one wait for applications to answer. It gets a [`Sample`] for each observation, and decides when the
+/// wait is over.
 pub struct Watch {
     began: Instant,
     timeout: Duration,
     steady_for: Duration,
+    /// The time after `began` since which there has been no fault and no restart. `None` while there is a fault.
     good_since: Option<Duration>,
+    /// The time after `began` since which pages have been failing while all pods were idle. `None` if that is not so
+    /// now.
     at_rest_since: Option<Duration>,
     restarts: Restarts,
     /// Whether the command has found nothing to do.
@@ -84,7 +99,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// They get `timeout` to answer, and must then go on answering for `steady_for`.
+    /// Starts a wait. The applications get `timeout` to answer, and must then go on answering for `steady_for`.
     pub fn new(timeout: Duration, steady_for: Duration) -> Watch {
         Watch {
             began: Instant::now(),
@@ -106,13 +121,15 @@ impl Watch {
         tokio::time::sleep((self.elapsed() / 10).clamp(POLL_INTERVAL, POLL_INTERVAL * 5)).await;
     }
 
-    /// For an observation that has failed, which says nothing about the applications. Fails only once the time is over.
+    /// Handles an observation that has failed, which says nothing about the applications. Returns `Ok` if the caller
+    /// should try again, and `error` once the time is over.
     pub fn retry(&self, error: anyhow::Error) -> anyhow::Result<()> {
         tracing::debug!(error = format!("{error:#}"), "failed to observe the applications");
         if self.elapsed() < self.timeout + self.steady_for { Ok(()) } else { Err(error) }
     }
 
-    /// `None` while the wait goes on. Then the faults that have lasted, or none if the applications answer.
+    /// Decides from the latest sample whether the wait is over. Returns `None` to keep waiting, an empty list if the
+    /// applications answer, and otherwise the faults that have lasted.
     pub fn decide(&mut self, sample: Sample) -> Option<Vec<Fault>> {
         tracing::debug!(faults = ?sample.faults, "observed the applications");
         self.decide_at(self.elapsed(), sample)
@@ -122,7 +139,7 @@ impl Watch {
         let earlier = std::mem::replace(&mut self.restarts, sample.restarts.clone());
         let is_late = now >= self.timeout;
 
-        // Whoever allows more than the usual time expects a slow start, which need not show in the pods' usage.
+        // A user who allows more than the usual time expects a slow start, which need not show in the pods' CPU usage.
         let may_rest = sample.is_at_rest() && self.timeout <= DEFAULT_TIMEOUT;
         self.at_rest_since = may_rest.then(|| self.at_rest_since.unwrap_or(now));
 

@@ -1,11 +1,12 @@
-//! The routes and published Services behind which no pod can answer, however ready the pods are. Pure.
+//! Finds the _dead ends_: the routes and published Services behind which no pod can answer, however ready the pods are.
+//! Pure.
 
 use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::{Pod, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{LabelIndex, Served, port_of};
+use super::{LabelIndex, OwnedService, port_of};
 use crate::addresses;
 use crate::gateway_api::Backend;
 use crate::object_ref::{ObjectRef, label, namespace_of};
@@ -13,11 +14,12 @@ use crate::objects::Objects;
 use crate::routes::RoutedPath;
 use crate::workload::Workload;
 
-/// A sentence for each such Ingress, HTTPRoute and Service. An empty Service that nothing leads to is not among them.
+/// Finds the Ingresses, HTTPRoutes and published Services that lead to no pod, each with a sentence that says why. A
+/// Service without pods is left out if it is not published. Empty if the Services or pods could not be read.
 pub(super) fn find(
     objects: &Objects,
     paths: &[RoutedPath],
-    served: &HashMap<ObjectRef, Served<'_>>,
+    served: &HashMap<ObjectRef, OwnedService<'_>>,
 ) -> HashMap<ObjectRef, String> {
     let mut found = HashMap::new();
     if objects.unread.iter().any(|unread| ["services", "pods"].contains(&unread.resource.as_str())) {
@@ -52,9 +54,11 @@ pub(super) fn find(
     found
 }
 
+/// Returns the reason why a route's backend leads to no pod, as a predicate such as `does not exist`. `None` if there
+/// is no such flaw.
 fn flaw_of<'a>(
     backend: &Backend,
-    served: Option<&Served<'a>>,
+    served: Option<&OwnedService<'a>>,
     pods: &LabelIndex<'a, Pod>,
 ) -> Option<&'static str> {
     let Some(served) = served else { return (backend.service.kind == "Service").then_some("does not exist") };
@@ -68,9 +72,10 @@ fn flaw_of<'a>(
     }
 }
 
-/// Why none of these ports of a Service leads to a pod.
+/// Returns the reason why none of these ports of a Service leads to a pod. `None` if one of them does, or if the
+/// Service has no selector.
 fn flaw_behind<'a>(
-    served: &Served<'a>,
+    served: &OwnedService<'a>,
     ports: impl IntoIterator<Item = &'a ServicePort>,
     pods: &LabelIndex<'a, Pod>,
 ) -> Option<&'static str> {
@@ -92,7 +97,8 @@ fn flaw_behind<'a>(
     }
 }
 
-/// Whether the pod has the target port. Only a port that the Service names must be declared.
+/// Whether the pod has the Service port's target port. A target port that is given by number always counts, because
+/// only a named port must be declared.
 fn has_target(pod: &Pod, port: &ServicePort) -> bool {
     let Some(IntOrString::String(name)) = &port.target_port else { return true };
     let containers =

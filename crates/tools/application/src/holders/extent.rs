@@ -19,17 +19,19 @@ pub struct Extent {
     pub scopes: BTreeSet<Scope>,
     /// Names of PersistentVolumes, and claims such as `shop/data`.
     pub volumes: BTreeSet<String>,
-    /// Nodes and paths on them. An empty name stands for every node.
+    /// The locked host paths, each as a node's name and a path on that node. An empty name stands for every node.
     pub paths: BTreeSet<(String, String)>,
+    /// The locked cluster-wide record, if any.
     pub record: Option<Record>,
 }
 
-/// A ConfigMap of which a cluster has only one, so that unrelated commands take turns at it.
+/// A lockable ConfigMap of which a cluster has only one, so that unrelated commands must take turns to write it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Record {
+    /// The status of the backups.
     BackupStatus,
-    /// The PersistentVolumes and pods that a command is replacing.
+    /// The record of the PersistentVolumes and pods that a command is replacing.
     Rebinding,
 }
 
@@ -46,6 +48,7 @@ impl Extent {
         Extent { record: Some(record), ..Extent::default() }
     }
 
+    /// Whether the two extents conflict, so that their commands must not run at the same time.
     pub fn overlaps(&self, other: &Extent) -> bool {
         let shares_path = self.paths.iter().any(|own| other.paths.iter().any(|path| are_nested(own, path)));
 
@@ -63,6 +66,7 @@ impl Extent {
     }
 }
 
+/// Whether two pairs of a node and a path can be on the same node, with one path inside or equal to the other.
 fn are_nested((node, path): &(String, String), (other_node, other_path): &(String, String)) -> bool {
     (node == other_node || node.is_empty() || other_node.is_empty())
         && (Path::new(path).starts_with(other_path) || Path::new(other_path).starts_with(path))

@@ -1,7 +1,8 @@
 //! The commands that hold a lock, and the part of the cluster that each has locked. The crate `recovery` takes locks.
 //!
 //! All holders of a lock share one Lease in `kube-system`, and an annotation of the Lease lists them. So one atomic
-//! write both checks for a conflict and takes the lock. Version 0.6.0 sees a Lease with a single holder, and waits.
+//! write both checks for a conflict and takes the lock. To Isopod 0.6.0, such a Lease has a single holder, and so its
+//! commands wait.
 
 mod extent;
 mod process;
@@ -21,31 +22,34 @@ pub use self::extent::{Extent, Record};
 pub use self::process::Process;
 use crate::scope::Scope;
 
-/// The Lease of the commands that change volumes, applications or backups.
+/// The name of the Lease in `kube-system` that is the lock of all commands that change volumes, applications or
+/// backups.
 pub const CHANGES: &str = "isopod-backup";
-/// How often a holder shows that it is alive.
+/// How often the holder of a lock renews its entry in the Lease, to show that it is alive.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
-/// A holder on another machine loses its lock after this long without a renewal. A shorter time would let a killed
-/// command be repeated sooner, but a slow store could then cost a running command its lock.
+/// How long a holder on another machine may go without a renewal before it loses its lock. A shorter time would let a
+/// killed command be repeated sooner, but a slow store could then cost a running command its lock.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How often a command looks at a Lease while it waits for the holder.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Reports call a holder ended after this long without a renewal. Unlike a lock, a report may be wrong for a moment.
+/// How long a holder may go without a renewal before status reports treat its command as ended. This is shorter than
+/// [`SILENCE_MAX`], because a report, unlike a lock, may be wrong for a moment.
 const REPORTED_SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The Lease's own holder, while the annotation lists any.
+/// The value of the Lease's `holderIdentity` while its annotation lists at least one holder.
 const SHARED_IDENTITY: &str = "isopod-commands";
+/// The annotation of the Lease that lists its holders, as JSON.
 const ANNOTATION: &str = "isopod.io/holders";
 
 /// A command that holds a lock.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Holder {
-    /// Unique among the holders. One process can be several holders.
+    /// An ID that is unique among the holders of the lock. One process can be several holders.
     pub id: String,
-    /// What follows `isopod` in its command line.
+    /// The arguments of the holder's `isopod` command line.
     pub command: Vec<String>,
-    /// `None` for a command of version 0.6.0.
+    /// The process that runs the command. `None` for a command of Isopod 0.6.0 or earlier, which does not record it.
     pub process: Option<Process>,
     pub since: Timestamp,
     pub renewed: Timestamp,
@@ -57,7 +61,7 @@ impl Holder {
         self.process.as_ref().is_some_and(Process::is_current)
     }
 
-    /// Whether its process runs. `None` if this machine cannot tell.
+    /// Whether the holder's process is still running. `None` if this machine cannot tell.
     pub fn is_alive(&self) -> Option<bool> {
         self.process.as_ref()?.is_alive()
     }
@@ -76,7 +80,8 @@ impl fmt::Display for Holder {
     }
 }
 
-/// The holders of a Lease. A command of version 0.6.0 is the only holder, and has locked the whole cluster.
+/// Returns the commands that hold this Lease. A command of Isopod 0.6.0 or earlier is always the only holder, and
+/// counts as having locked the whole cluster.
 pub fn stored_in(lease: &Lease) -> Vec<Holder> {
     let spec = lease.spec.clone().unwrap_or_default();
     let identity = spec.holder_identity.unwrap_or_default();
@@ -84,7 +89,7 @@ pub fn stored_in(lease: &Lease) -> Vec<Holder> {
         return Vec::new();
     }
 
-    // Version 0.6.0 leaves the annotation in place when it takes the Lease.
+    // Isopod 0.6.0 leaves the annotation in place when it takes the Lease.
     let listed = lease.metadata.annotations.as_ref().and_then(|all| all.get(ANNOTATION));
     let listed = listed.filter(|_| identity == SHARED_IDENTITY);
     listed.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_else(|| {
@@ -98,11 +103,13 @@ pub fn stored_in(lease: &Lease) -> Vec<Holder> {
     })
 }
 
-/// Replaces the holders of a Lease. Taking a free Lease counts as a transition, by which backups notice restores.
+/// Writes `holders` into the Lease, in place of its present holders. Taking a free Lease increments `leaseTransitions`,
+/// by which a running backup notices that a restore has come in between.
 pub fn store_in(lease: &mut Lease, holders: &[Holder], now: Timestamp) {
     let is_new = lease.spec.is_none();
     let spec = lease.spec.get_or_insert_default();
     let annotations = lease.metadata.annotations.get_or_insert_default();
+
     if holders.is_empty() {
         spec.holder_identity = Some(String::new());
         annotations.remove(ANNOTATION);
@@ -115,12 +122,14 @@ pub fn store_in(lease: &mut Lease, holders: &[Holder], now: Timestamp) {
         spec.holder_identity = Some(SHARED_IDENTITY.into());
         spec.acquire_time = Some(MicroTime(now));
     }
+
     spec.renew_time = Some(MicroTime(now));
     spec.lease_duration_seconds = Some(SILENCE_MAX.as_secs() as i32);
     annotations.insert(ANNOTATION.into(), serde_json::json!(holders).to_string());
 }
 
-/// The scopes that the jobs of other processes have locked. A user who cannot read the Lease sees none.
+/// Returns the applications, namespaces or cluster that other running processes have locked for their jobs in the
+/// journal. Empty if the user cannot read the Lease.
 pub(crate) async fn scopes_of_others(api: &JsonApi) -> Vec<Scope> {
     let lease = api.find_object::<Lease>(Some("kube-system"), CHANGES).await.ok().flatten();
     let mut holders = stored_in(&lease.unwrap_or_default());
@@ -131,8 +140,9 @@ pub(crate) async fn scopes_of_others(api: &JsonApi) -> Vec<Scope> {
     holders.into_iter().flat_map(|holder| holder.extent.scopes).collect()
 }
 
-/// The first chosen holder of the Lease `name`, if that still runs. A killed command stays in the Lease, so this waits
-/// for a renewal by a holder on another machine. `None` if the user may not read the Lease.
+/// Returns the first holder of the Lease `name` that `is_chosen` accepts, if its command still runs. A killed command
+/// stays in the Lease, so for a holder on another machine this function waits for a renewal. `None` if no such command
+/// runs, or if the user may not read the Lease.
 pub async fn find_running(
     api: &JsonApi,
     name: &str,

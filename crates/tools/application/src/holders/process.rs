@@ -21,16 +21,17 @@ static CURRENT: LazyLock<Process> = LazyLock::new(|| {
     }
 });
 
+/// The identity of a process that holds a lock, by which its own machine can tell whether it still runs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Process {
     /// The host name, for messages.
     pub machine: String,
     pub id: u32,
-    /// The boot and the PID namespace in which `id` is valid. `None` if `/proc` does not show them.
+    /// The boot ID and the PID namespace in which `id` is valid. `None` if `/proc` does not show them.
     table: Option<String>,
     user: u32,
-    /// Tells it from a later process with the same ID.
+    /// The process' start time, which distinguishes it from a later process with the same ID.
     started: String,
 }
 
@@ -43,7 +44,8 @@ impl Process {
         *self == *CURRENT
     }
 
-    /// `None` if it runs on another machine, or if `/proc` may hide it from this user.
+    /// Whether the process is still running. `None` if it is on another machine, or if `/proc` may hide it from this
+    /// user.
     pub fn is_alive(&self) -> Option<bool> {
         if self.is_current() {
             return Some(true);

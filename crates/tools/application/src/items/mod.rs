@@ -1,7 +1,7 @@
 //! Reads a long list one object at a time, without decoding the objects.
 //!
-//! A decoded pod takes about 20 kB and 50 µs, which is too much for a cluster with 150,000 of them. So a reader gets
-//! the [`Summary`] of each object, and decides by that whether to keep or decode its JSON.
+//! A decoded pod takes about 20 kB and 50 µs, which is too much for a cluster with 150,000 pods. So the caller gets a
+//! [`Summary`] of each object, and uses it to decide whether to keep or decode the object's JSON.
 
 mod summary;
 mod thinning;
@@ -17,9 +17,10 @@ use serde::de::{Error as _, IgnoredAny};
 pub use self::summary::{Endpoint, Summary, Text};
 pub use self::thinning::{SMALL_LIST_MAX, Thinning};
 
-/// How much is received before parsing goes on. The object at the end of each such piece is parsed twice.
+/// How many bytes of a list are received before parsing continues. An object that is cut by the end of such a piece is
+/// parsed twice.
 const PIECE_BYTES: usize = 256 << 10;
-/// A list may take any time, as long as more of it arrives this soon.
+/// How long to wait for more bytes of a list before the request times out. The list as a whole may take any time.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// One object of a list. Like every item of a list, it may lack its `apiVersion` and `kind`.
@@ -29,7 +30,8 @@ pub struct Item<'a> {
 }
 
 impl Item<'_> {
-    /// Its JSON with empty field sets in `metadata.managedFields`, which make up nearly half of most objects.
+    /// Returns the object's JSON with each `fieldsV1` in `metadata.managedFields` emptied. These field sets make up
+    /// nearly half of most objects.
     pub fn compact_json(&self) -> Vec<u8> {
         let mut compact = Vec::with_capacity(self.json.len());
         let mut copied = 0;
@@ -45,10 +47,11 @@ impl Item<'_> {
     }
 }
 
-/// Calls `visit` for each object of a built-in workload, pod, node, Service, EndpointSlice, volume, claim, Lease or
-/// Event list, and stops at its first error.
+/// Streams the list at `path`, calls `visit` for each object, and stops at the first error. The list must be of
+/// built-in workloads, pods, nodes, Services, EndpointSlices, volumes, claims, Leases or Events.
 ///
-/// It asks for no pages: the API server streams a whole list from its cache, but reads later pages from its store.
+/// The request is not paginated: the API server streams a whole list from its cache, but reads later pages from its
+/// store.
 pub async fn each(
     api: &JsonApi,
     path: &str,
@@ -78,7 +81,7 @@ pub async fn each(
     Ok(())
 }
 
-/// The value at the start of `json`, and its length in bytes.
+/// Parses the JSON value at the start of `json`. Returns the value and its length in bytes.
 fn first_value<'a, T: Deserialize<'a>>(json: &'a [u8]) -> serde_json::Result<(T, usize)> {
     let mut values = serde_json::Deserializer::from_slice(json).into_iter();
     let value = values.next().unwrap_or_else(|| Err(serde_json::Error::custom("a value is missing")))?;
@@ -89,19 +92,20 @@ fn malformed(message: &str) -> ApiError {
     ApiError::Malformed(serde_json::Error::custom(message))
 }
 
-/// A JSON document of which only a piece is in memory.
+/// Reads a JSON document from a response body, with only a piece of the document in memory.
 struct Reader {
     body: Body,
     buffer: Vec<u8>,
     /// Where the unread part of the buffer begins.
     position: usize,
+    /// Whether the whole body has been received.
     has_ended: bool,
 }
 
 impl Reader {
-    /// Drops what has been read, and receives another piece.
+    /// Drops the consumed bytes from the buffer, and receives another piece of the body.
     async fn receive(&mut self) -> Result<(), ApiError> {
-        // In the server's own process, the body is always ready.
+        // In the server's own process, the body is always ready, so other tasks would get no turn without this.
         tokio::task::yield_now().await;
         self.buffer.drain(..self.position);
         self.position = 0;
@@ -137,14 +141,16 @@ impl Reader {
         Ok(())
     }
 
-    /// Skips a comma or the bracket `end`. Returns false after that bracket.
+    /// Returns whether another element comes before the closing bracket `end`. Consumes the next byte if it is a comma
+    /// or that bracket.
     async fn has_more_before(&mut self, end: u8) -> Result<bool, ApiError> {
         let byte = self.peek().await?;
         self.position += usize::from(byte == b',' || byte == end);
         Ok(byte != end)
     }
 
-    /// Calls `parse` on the unread bytes until they hold a whole value. It returns the value and its length.
+    /// Parses the next value, and receives more bytes until the buffer has all of it. `parse` gets the unread bytes,
+    /// and returns the value and its length in bytes.
     async fn parse<T>(
         &mut self,
         mut parse: impl FnMut(&[u8]) -> serde_json::Result<(T, usize)>,

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-/// For this long after a container has ended, `why` may report that although the pod is ready again.
+/// How long after a container has ended its pod still counts as unsettled. During this time, `isopod why` may report
+/// the restart although the pod is ready again.
 const RESTART_MEMORY: SignedDuration = SignedDuration::from_hours(1);
 
 /// A string that is borrowed from the JSON, unless it has escapes.
@@ -23,18 +24,19 @@ impl Deref for Text<'_> {
     }
 }
 
-/// One type for the objects of all kinds that [`super::each`] reads. The fields of other kinds are empty.
+/// The few fields of an object that are parsed while [`super::each`] streams a list. One type serves all kinds, so the
+/// fields that an object's kind lacks are empty.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", bound(deserialize = "'de: 'a"))]
 pub struct Summary<'a> {
     pub metadata: Metadata<'a>,
     pub spec: Spec<'a>,
     pub status: Status<'a>,
-    /// Of an EndpointSlice.
+    /// The endpoints of an EndpointSlice. `None` for other kinds.
     pub endpoints: Option<Vec<Endpoint<'a>>>,
-    /// Of an EndpointSlice.
+    /// The ports of an EndpointSlice, which are only counted. `None` for other kinds.
     ports: Option<Vec<IgnoredAny>>,
-    /// Of an Event.
+    /// The object that an Event is about. Empty for other kinds.
     pub involved_object: Reference<'a>,
 }
 
@@ -52,7 +54,7 @@ pub struct Metadata<'a> {
     managed_fields: Option<Vec<Manager<'a>>>,
 }
 
-/// An owner, or the object that an Event is about.
+/// A reference to another object: an owner, or the object that an Event is about.
 #[derive(Default, Deserialize)]
 #[serde(default, bound(deserialize = "'de: 'a"))]
 pub struct Reference<'a> {
@@ -153,7 +155,8 @@ impl<'a> Summary<'a> {
         self.metadata.owner_references.iter().flatten().find(|owner| owner.controller)
     }
 
-    /// The labels as a JSON object. For a workload, they are the labels of its pods.
+    /// Returns the object's labels as the text of a JSON object. For a workload, these are the labels of its pod
+    /// template.
     pub fn labels(&self) -> &'a str {
         match self.spec.template.as_ref().or(self.spec.job_template.as_ref()) {
             Some(template) => template.labels(),
@@ -180,7 +183,8 @@ impl<'a> Summary<'a> {
         self.containers().map(|container| container.restart_count).sum()
     }
 
-    /// Whether a pod has completed, or is ready and has had no restart of late.
+    /// Whether the pod is settled: it has succeeded, or it is ready and no container has restarted within the last
+    /// hour. A pod that is being deleted is never settled.
     pub fn is_settled_pod(&self, now: Timestamp) -> bool {
         let is_long_ago = |end: &Termination<'_>| {
             let time = end.finished_at.as_ref().and_then(|time| time.parse().ok());
@@ -204,7 +208,7 @@ impl<'a> Summary<'a> {
         self.status.init_container_statuses.iter().chain(&self.status.container_statuses).flatten()
     }
 
-    /// The JSON of each manager's fields, in the order of the object's text.
+    /// Returns the JSON text of each `fieldsV1` in the object's `managedFields`, in the order in which they appear.
     pub(super) fn field_sets(&self) -> impl Iterator<Item = &'a str> {
         self.metadata.managed_fields.iter().flatten().filter_map(|manager| Some(manager.fields_v1?.get()))
     }

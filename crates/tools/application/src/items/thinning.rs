@@ -1,22 +1,24 @@
-//! Finds the pods of a long list that tell nothing new.
+//! Finds the redundant pods in a long list: healthy replicas that are like a pod that was already kept.
 
 use std::collections::HashMap;
 
 use super::Summary;
 
-/// A list with up to this many objects is cheap enough to keep and decode whole.
+/// The most objects that a list may have to be cheap enough to keep and decode whole.
 pub const SMALL_LIST_MAX: usize = 2000;
 
-/// The controllers whose pods are interchangeable.
+/// The kinds of controllers whose pods are interchangeable.
 const REPLICATORS: [&str; 4] = ["ReplicaSet", "ReplicationController", "DaemonSet", "Job"];
 
-/// Leaves out settled pods that have a twin among the kept ones: a settled pod with the same controller, phase and
-/// labels. Every selector that matches a pod then still matches a kept one.
+/// Decides which pods of a long list need not be decoded. A settled (healthy or completed) pod is left out if it has a
+/// _twin_: a kept, settled pod with the same controller, phase and labels. Every selector that matches a pod then still
+/// matches a kept pod.
 pub struct Thinning {
-    /// No pod is left out until this many are kept.
+    /// How many pods are kept before any pod is left out.
     start: usize,
-    /// The position of the first kept pod with each controller, phase and labels.
+    /// For each combination of namespace, controller, phase and labels, the index of its first pod among the kept pods.
     twins: HashMap<String, usize>,
+    /// A buffer in which the keys of `twins` are built, to save an allocation for each pod.
     key: String,
 }
 
@@ -25,7 +27,9 @@ impl Thinning {
         Thinning { start, twins: HashMap::new(), key: String::new() }
     }
 
-    /// The position of a settled pod's twin among the `kept` pods. Without a twin, the caller must keep the pod next.
+    /// Returns the index of a kept pod that can stand for this settled pod, because it has the same controller, phase
+    /// and labels. `kept` is the number of pods kept so far. On `None`, the caller must keep this pod, at the index
+    /// `kept`.
     pub fn twin_of(&mut self, pod: &Summary<'_>, kept: usize) -> Option<usize> {
         let controller = pod.controller().filter(|owner| REPLICATORS.contains(&&*owner.kind))?;
         self.key.clear();

@@ -1,7 +1,8 @@
-//! The unfinished updates of versions 0.5.0 and 0.6.0, each of which had a ConfigMap of its own in `kube-system`.
+//! Reads the unfinished updates of Isopod 0.5.0 and 0.6.0, which stored each update in a ConfigMap of its own in
+//! `kube-system`.
 //!
-//! They are read as open entries of the journal. The command that continues one stores that entry, and then deletes the
-//! ConfigMap.
+//! Such an update is read as an open entry of the journal. The command that continues the update stores that entry, and
+//! then deletes the ConfigMap.
 
 use std::time::Duration;
 
@@ -18,11 +19,13 @@ use super::{Job, Scope};
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const NAME_PREFIX: &str = "isopod-update-";
 const ID_PREFIX: &str = "earlier-update-";
-/// Those versions renew their Lease every two seconds. After this long without a renewal, their command has ended.
+/// How long an update's Lease may go without a renewal before its command counts as ended. Isopod 0.5.0 and 0.6.0 renew
+/// the Lease every two seconds.
 const SILENCE_MAX: SignedDuration = SignedDuration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The entries of all such updates. Empty if the user may not list their ConfigMaps.
+/// Returns a journal entry for each unfinished update of Isopod 0.5.0 or 0.6.0. Empty if the user may not list the
+/// ConfigMaps.
 pub(super) async fn read(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     Ok(config_maps(api).await?.iter().filter_map(entry).collect())
 }
@@ -41,7 +44,8 @@ async fn config_maps(api: &JsonApi) -> Result<Vec<ConfigMap>, ApiError> {
     Ok(found)
 }
 
-/// `None` if the ConfigMap does not even say which application it concerns.
+/// Converts the ConfigMap of an update into an open journal entry. `None` if the ConfigMap does not even say which
+/// application is updated.
 fn entry(stored: &ConfigMap) -> Option<Job> {
     let record: Value = serde_json::from_str(stored.data.as_ref()?.get("journal")?).ok()?;
     let UpdateSummary { namespace, application, .. } = UpdateSummary::deserialize(&record).ok()?;
@@ -62,7 +66,7 @@ fn entry(stored: &ConfigMap) -> Option<Job> {
     })
 }
 
-/// Deletes the ConfigMap from which `job` was read, if there is one.
+/// Deletes the ConfigMap in which Isopod 0.5.0 or 0.6.0 stored the update `job`. Does nothing for any other job.
 pub async fn delete(api: &JsonApi, job: &Job) -> Result<(), ApiError> {
     if !job.id.starts_with(ID_PREFIX) {
         return Ok(());
@@ -76,12 +80,13 @@ pub async fn delete(api: &JsonApi, job: &Job) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether `job` is such an update, and one of those versions is updating in its namespace. A killed command stays in
-/// its Lease, so this waits for a renewal.
+/// Whether `job` is an update of Isopod 0.5.0 or 0.6.0, and a command of such a version is running an update in the
+/// job's namespace. The Lease still names a killed command, so this function waits for a renewal.
 pub async fn is_running(api: &JsonApi, job: &Job) -> Result<bool, ApiError> {
     let Some(update) = UpdateSummary::of(job).filter(|_| job.id.starts_with(ID_PREFIX)) else {
         return Ok(false);
     };
+
     let name = format!("isopod-update.{}", update.namespace);
     let last_renewal = async || {
         let lease = api.find_object::<Lease>(Some("kube-system"), &name).await?;
@@ -92,6 +97,7 @@ pub async fn is_running(api: &JsonApi, job: &Job) -> Result<bool, ApiError> {
 
     let Some(first) = last_renewal().await? else { return Ok(false) };
     let deadline = first.min(Timestamp::now()) + SILENCE_MAX;
+
     while Timestamp::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
         let later = last_renewal().await?;

@@ -1,4 +1,4 @@
-//! What the journal says about an update, for commands that list changes or report unfinished work.
+//! The summary of an update in the journal, for commands that list changes or report unfinished work.
 //!
 //! An update's entry has its record in [`Job::update`]. While the entry is open, that record has further fields, which
 //! the crate `update` defines. A closed entry keeps only the [`UpdateSummary`].
@@ -12,11 +12,13 @@ use crate::jobs::Job;
 #[serde(rename_all = "camelCase")]
 pub struct UpdateSummary {
     pub namespace: String,
-    /// The application whose images change. The entry's scopes also name the applications that were saved with it.
+    /// The name of the application whose images change. The scopes of the update's journal entry also name the
+    /// applications that were backed up with it.
     pub application: String,
     #[serde(default)]
     pub changes: Vec<ImageChange>,
-    /// `None` while the update is unfinished, and if it was cancelled before it changed an image.
+    /// How the update has ended. `None` while the update is unfinished, and if it was cancelled before it changed an
+    /// image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<UpdateOutcome>,
 }
@@ -38,11 +40,11 @@ pub struct ImageChange {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UpdateOutcome {
-    /// The application answered on the new images, and they stayed.
+    /// The application answered with the new images, so the update kept them.
     Held,
-    /// The update brought back the old images, and left the data as the new version had left it.
+    /// The update undid its change of the images, and left the data as the new version had left it.
     ImagesTakenBack,
-    /// The update brought back the old images, and the data from the backup in [`Job::source`].
+    /// The update undid its change of the images, and restored the data from the backup in [`Job::source`].
     ImagesAndDataTakenBack,
     /// The update stopped where it stood, because somebody else had changed one of its images.
     Superseded,
@@ -56,13 +58,14 @@ impl UpdateOutcome {
 }
 
 impl UpdateSummary {
-    /// Reads the summary of an update's entry, open or closed. `None` if `job` is no update, or its record is damaged.
+    /// Reads the summary from an update's journal entry, open or closed. `None` if `job` is no update, or if its record
+    /// is damaged.
     pub fn of(job: &Job) -> Option<UpdateSummary> {
         UpdateSummary::deserialize(job.update.as_ref()?).ok()
     }
 }
 
-/// What follows `isopod` in the command that continues an application's update.
+/// Returns the arguments of the `isopod` command that continues an application's update.
 pub fn command(namespace: &str, application: &str) -> Vec<String> {
     ["update", "-n", namespace, application].map(str::to_owned).into()
 }

@@ -1,8 +1,11 @@
-//! Whether an application answers. Everything that shows health, or ends a command, gets it from [`judge`].
+//! Decides whether an application answers. All code that shows health, or checks the outcome of a command, gets its
+//! [`Verdict`] from [`judge`].
 //!
 //! An [`Observation`] gathers the evidence: the objects, the replies of the application's `ports` to a few `requests`,
-//! and the `unfinished` work of Isopod's commands. The judgement itself is pure. It says what fails, and leaves the
-//! cause to the crate `why`.
+//! and the `unfinished` work of Isopod's commands. The judgement itself is pure. It says which objects and pages fail,
+//! and leaves the cause to the crate `why`.
+//!
+//! A port's _front page_ is the URL of its address, such as `https://blog.example/`.
 
 mod observation;
 mod pages;
@@ -26,9 +29,11 @@ use crate::model::Application;
 use crate::object_ref::ObjectRef;
 use crate::workload::{Readiness, Workload};
 
-/// The annotation that silences findings. Its value is `all`, or causes separated by commas.
+/// The annotation with which a user silences findings of `isopod why` and of health checks on a workload or namespace.
+/// Its value is `all`, or names of causes separated by commas.
 pub const IGNORE: &str = "isopod.io/why-ignore";
-/// The cause of a page that fails. A workload that ignores it gets no requests.
+/// The name of the cause "a page fails" in the annotation [`IGNORE`]. A workload that ignores this cause gets no HTTP
+/// requests.
 pub const PAGE_CAUSE: &str = "application-error";
 
 /// Whether this value of the annotation [`IGNORE`] silences a cause.
@@ -36,23 +41,25 @@ pub fn ignores(annotation: &str, cause: &str) -> bool {
     annotation.split(',').any(|named| ["all", cause].contains(&named.trim()))
 }
 
-/// The few words in which health is shown, from the worst to the least notable.
+/// The health of an application, as it is shown to users. The variants are ordered from the worst to the least notable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
-    /// An update or a restore still runs, or was interrupted.
+    /// An update, restore, move or undo of the application still runs, or was interrupted.
     Unfinished,
+    /// The controller that deploys the application, such as Argo CD, reports an error.
     DeployerFailed,
     /// A Job or pod has ended with an error.
     Failed,
     NotReady,
-    /// The pods are ready, and a page fails with this status.
+    /// The pods are ready, but a page fails with this HTTP status.
     FailsWith(u16),
+    /// The pods are ready, but a port is closed, a page gives no answer, or a route leads to no pod.
     NoAnswer,
     /// A port that worked before a command cannot be examined after it.
     Unchecked,
-    /// Has the highest status code of the pages at its addresses.
+    /// The application answers in HTTP. The value is the highest status code among the pages at its addresses.
     Answers(u16),
-    /// The pods are ready, and no page was seen at any of its addresses.
+    /// The pods are ready, and no page was seen at any of the application's addresses.
     Running,
     Stopped,
     Completed,
@@ -81,11 +88,11 @@ impl fmt::Display for State {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fault {
     pub state: State,
-    /// A workload, a route, or else the application itself.
+    /// The object that has the fault: a workload, a route, or else the application itself.
     pub object: ObjectRef,
-    /// A sentence without its full stop, such as `deployment/web has 0 of 1 pods ready`.
+    /// A description of the fault, as a sentence without its full stop, such as `deployment/web has 0 of 1 pods ready`.
     pub text: String,
-    /// The port whose reply shows the fault.
+    /// The port whose reply shows the fault. `None` if the fault shows in the objects alone.
     pub port: Option<Port>,
 }
 
@@ -95,25 +102,28 @@ impl Fault {
     }
 }
 
-/// How one application is doing.
+/// The result of checking one application's health.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// The state of the worst fault, if there is one.
+    /// The application's overall state. If there are faults, this is the state of the worst fault.
     pub state: State,
-    /// The worst first.
+    /// The application's faults, the worst first.
     pub faults: Vec<Fault>,
     pub ports: Vec<Port>,
+    /// The update, restore, move or undo of the application that is unfinished, if there is one.
     pub unfinished: Option<Unfinished>,
 }
 
 impl Verdict {
-    /// The fault that the reply of one of its ports shows.
+    /// Returns the fault that the reply of `port` shows, if there is one.
     pub fn fault_of(&self, port: &Port) -> Option<&Fault> {
         self.faults.iter().find(|fault| fault.port.as_ref() == Some(port))
     }
 }
 
-/// Judges an application. `before` is empty, unless the caller has seen its ports work before a change.
+/// Decides an application's health from its objects, the replies of its `ports`, and the `unfinished` work of commands.
+/// `before` has the ports that worked before a change, and so must still work. It is empty if there is no change to
+/// check.
 pub fn judge(
     application: &Application,
     ports: Vec<Port>,
@@ -127,6 +137,7 @@ pub fn judge(
     if let Some(work) = &unfinished {
         faults.push(Fault::new(State::Unfinished, &whole, work.to_string()));
     }
+
     if let Some(deployer) = application.deployer.as_ref().filter(|deployer| deployer.error().is_some()) {
         // An operator's resource is not ready during every ordinary start and failover.
         faults.push(match deployer.kind {
@@ -148,7 +159,7 @@ pub fn judge(
     let state = match (faults.first(), application.readiness()) {
         (Some(worst), _) => worst.state,
         (None, Readiness::Ready) => {
-            // A page inside the cluster proves nothing to a visitor, unless the application has no address for visitors.
+            // A page inside the cluster proves nothing to a visitor, unless the application has no public address.
             let shown = ports.iter().filter(|port| port.is_published || application.addresses.is_empty());
             let reachable = shown.filter(|port| !port.is_refused());
             reachable.filter_map(Port::status).max().map_or(State::Running, State::Answers)
@@ -161,7 +172,8 @@ pub fn judge(
     Verdict { state, faults, ports, unfinished }
 }
 
-/// The part of the verdict that a workload's own status decides.
+/// Returns the fault that a workload's Kubernetes status shows, such as pods that are not ready. `None` if there is no
+/// fault, or if the workload is being deleted.
 pub fn workload_fault(workload: &Workload) -> Option<Fault> {
     let Workload { object, ready_pods, desired_pods, .. } = workload;
     let (state, text) = match workload.readiness {
@@ -178,8 +190,10 @@ pub fn workload_fault(workload: &Workload) -> Option<Fault> {
     Some(Fault::new(state, object, format!("{object} {text}")))
 }
 
-/// Files often publish ports that nothing uses, and only a route proves that a port speaks HTTP. So any other port may
-/// be closed or silent, unless it has worked before.
+/// Returns the fault that a port's reply shows, if any. `all` has all ports of the application.
+///
+/// A port without an Ingress or route may be closed or silent, unless it has worked before. Manifests often publish
+/// ports that nothing uses, and only a route proves that a port speaks HTTP.
 fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault> {
     let Port { workload, number, .. } = port;
     let was_open = before.open.contains(&port.key()) || before.good_status(port).is_some();
@@ -201,7 +215,8 @@ fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault>
     Some(Fault { port: Some(port.clone()), ..Fault::new(state, workload, text) })
 }
 
-/// Judges the page of an open port. A page that was below 400 must stay so.
+/// Returns the state and the description of a fault in the page of an open port, if there is one. A page whose status
+/// was below 400 `before` must still have a status below 400.
 fn page_fault(port: &Port, before: &WorkingPorts) -> Option<(State, String)> {
     let url = port.url.as_ref()?;
     let page = match &port.redirected_to {

@@ -1,4 +1,4 @@
-//! Gathers the evidence for the verdicts, with the caller's rights.
+//! Gathers the evidence for the health verdicts of applications, with the caller's rights.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,33 +16,37 @@ use crate::model::Application;
 use crate::objects::Objects;
 
 const PARALLEL_REQUESTS: usize = 16;
-/// The ports that have not been examined by then stay unknown.
+/// How long all requests to the ports of one observation may take together. A port that has not been examined by then
+/// keeps an unknown reply.
 const ALL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// How far an observation looks. Each depth includes the earlier ones.
+/// How thoroughly an observation examines applications. Each depth includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Depth {
-    /// It sends no request to any application.
+    /// Reads only Kubernetes objects, and sends no request to any application.
     Objects,
+    /// Also requests the page of each port that may speak HTTP.
     #[default]
     Pages,
-    /// Also the ports of other protocols, which matter only in a comparison with an earlier observation.
+    /// Also checks whether the ports of other protocols are open, which matters only in a comparison with an earlier
+    /// observation.
     Ports,
 }
 
-/// What to observe. The default is the pages of all applications.
+/// Selects the applications that an [`Observation`] covers, and how thoroughly. The default is the pages of all
+/// applications.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Scope {
     pub namespace: Option<String>,
-    /// The name of one application.
+    /// The name of the only application to observe. `None` for all applications.
     pub application: Option<String>,
     pub depth: Depth,
-    /// The nodes that are known not to answer. Their pods get no requests.
+    /// The names of the nodes that are known to be unreachable. Their pods get no requests.
     pub absent_nodes: BTreeSet<String>,
 }
 
 impl Scope {
-    /// All applications of one namespace, or of the cluster.
+    /// Returns the scope of all applications of one namespace, or of the whole cluster for `None`.
     pub fn new(namespace: Option<&str>, depth: Depth) -> Scope {
         Scope { namespace: namespace.map(str::to_owned), depth, ..Scope::default() }
     }
@@ -53,22 +57,24 @@ impl Scope {
     }
 }
 
-/// Applications with their verdicts, at one moment.
+/// The applications in a [`Scope`] at one moment, each with the verdict on its health.
 #[derive(Debug, Default)]
 pub struct Observation {
     pub objects: Objects,
     pub listing: Listing,
-    /// In the order of the listing's applications.
+    /// The health verdict of each application, in the order of `listing.applications`.
     verdicts: Vec<Verdict>,
 }
 
 impl Observation {
-    /// Fails if not even the Deployments can be read.
+    /// Reads the applications in the scope, examines their ports, and judges their health. Fails if not even the
+    /// Deployments can be read.
     pub async fn make(api: &JsonApi, scope: &Scope) -> Result<Observation, ApiError> {
         Observation::make_again(api, scope, &WorkingPorts::default()).await
     }
 
-    /// As [`Observation::make`], after a change: the ports that worked `before` must still work.
+    /// Observes the applications after a change. This is like [`Observation::make`], but the ports that worked `before`
+    /// must still work.
     pub async fn make_again(
         api: &JsonApi,
         scope: &Scope,
@@ -113,7 +119,7 @@ impl Observation {
         self.listing.applications.iter().zip(&self.verdicts)
     }
 
-    /// Leaves out the chosen applications.
+    /// Removes the applications for which `is_chosen` returns true, with their verdicts.
     pub(crate) fn remove(&mut self, mut is_chosen: impl FnMut(&Application) -> bool) {
         let all = std::mem::take(&mut self.listing.applications)
             .into_iter()
@@ -122,13 +128,14 @@ impl Observation {
             all.filter(|(application, _)| !is_chosen(application)).unzip();
     }
 
-    /// The ports of all its applications.
+    /// Returns the ports of all observed applications.
     pub fn ports(&self) -> impl Iterator<Item = &Port> {
         self.verdicts.iter().flat_map(|verdict| &verdict.ports)
     }
 }
 
-/// The applications in the scope, the ports of each, and the addresses of all applications that were read.
+/// Derives the applications, and finds their ports. Returns the applications in the scope, the ports of each of these,
+/// and the addresses of all applications that were read.
 pub(super) fn find_ports(objects: &Objects, scope: &Scope) -> (Listing, Vec<Vec<Port>>, Sites) {
     let mut listing = crate::derive(objects);
     let index = Index::new(objects);

@@ -1,4 +1,5 @@
-//! Requests one front page as a browser does, either from a pod or at an address.
+//! Requests the front page of an application (the URL of its address) as a browser does, either directly from a pod or
+//! at the published address.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -26,11 +27,11 @@ pub(super) struct Head {
     pub headers: HeaderMap,
 }
 
-/// How a journey has ended.
+/// The outcome of requesting a page and following its redirects.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Page {
     pub reply: Reply,
-    /// The URL that has given the reply, unless that is the front page itself.
+    /// The last URL that was requested after redirects. `None` if the first URL has given the reply.
     pub redirected_to: Option<Url>,
 }
 
@@ -40,12 +41,14 @@ impl From<Reply> for Page {
     }
 }
 
-/// One way on which requests reach an application.
-pub(super) trait Way: Sync {
-    /// Whether this way leads to `url`, and that URL is the application's own.
+/// A transport by which HTTP requests reach an application: port forwarding to a pod, or its published address.
+pub(super) trait Transport: Sync {
+    /// Whether `url` belongs to the application and can be requested over this transport, so that a redirect to it may
+    /// be followed.
     fn leads_to(&self, url: &Url) -> bool;
 
-    /// Sends one request, whose response must come within `limit`. The error says what has happened instead.
+    /// Sends one GET request, and returns the status and headers. If no HTTP response comes within `limit`, the error
+    /// says what has happened instead.
     fn get(
         &self,
         url: &Url,
@@ -54,16 +57,16 @@ pub(super) trait Way: Sync {
     ) -> impl Future<Output = Result<Head, Reply>> + Send;
 }
 
-/// Requests `front_page`, and follows its redirects as far as the way leads. The first response must come within
-/// `first_limit`, which is short for a port that may speak another protocol.
-pub(super) async fn browse(way: &impl Way, front_page: &Url, first_limit: Duration) -> Page {
+/// Requests `front_page`, and follows its redirects as long as the transport leads to their targets. The first response
+/// must come within `first_timeout`, which is short for a port that may speak another protocol.
+pub(super) async fn browse(transport: &impl Transport, front_page: &Url, first_timeout: Duration) -> Page {
     let mut journey = Journey::default();
     let mut redirected_to: Option<Url> = None;
 
     let reply = loop {
         let url = redirected_to.as_ref().unwrap_or(front_page);
-        let limit = if redirected_to.is_some() { PAGE_TIMEOUT } else { first_limit };
-        let Head { status, headers } = match way.get(url, &journey.cookie(url), limit).await {
+        let limit = if redirected_to.is_some() { PAGE_TIMEOUT } else { first_timeout };
+        let Head { status, headers } = match transport.get(url, &journey.cookie(url), limit).await {
             Ok(head) => head,
             Err(reply) => break reply,
         };
@@ -72,7 +75,7 @@ pub(super) async fn browse(way: &impl Way, front_page: &Url, first_limit: Durati
         }
 
         match journey.follow(url, &headers) {
-            Ok(next) if way.leads_to(&next) => redirected_to = Some(next),
+            Ok(next) if transport.leads_to(&next) => redirected_to = Some(next),
             Ok(next) if next.is_loopback() && !front_page.is_loopback() => {
                 break Reply::Misdirected(Detour::Localhost);
             }
@@ -84,13 +87,14 @@ pub(super) async fn browse(way: &impl Way, front_page: &Url, first_limit: Durati
     Page { reply, redirected_to }
 }
 
-/// Sends a request in plain HTTP over a connection to a pod. `None` if the answer is not in HTTP.
+/// Sends a GET request in plain HTTP over a connection to a pod, and returns the response's status and headers. `None`
+/// if the answer is not in HTTP.
 pub(super) async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     url: &Url,
     cookie: &str,
 ) -> Option<Head> {
-    // Without the scheme, many programs redirect to HTTPS before they touch their database.
+    // Without `X-Forwarded-Proto`, many programs redirect to HTTPS before they touch their database.
     let cookie = if cookie.is_empty() { String::new() } else { format!("Cookie: {cookie}\r\n") };
     let request = format!(
         "GET {} HTTP/1.1\r\nHost: {}\r\nX-Forwarded-Proto: {}\r\nUser-Agent: {USER_AGENT}\r\nAccept: {ACCEPT}\r\n{cookie}Connection: close\r\n\r\n",
@@ -137,8 +141,8 @@ async fn read_head(reader: &mut BufReader<impl AsyncRead + Unpin>) -> Option<Hea
     }
 }
 
-/// Sends a request to `entrance`, whatever the URL's host resolves to. The request has no credentials, so any
-/// certificate will do.
+/// Sends a GET request for `url` to the socket address `entrance`, whatever the URL's host resolves to. The request has
+/// no credentials, so any certificate is accepted.
 pub(super) async fn fetch(entrance: SocketAddr, url: &Url, cookie: &str) -> Result<Head, Reply> {
     let mut request = http::Request::get(url.uri.clone())
         .header(header::USER_AGENT, USER_AGENT)
@@ -174,7 +178,7 @@ mod tests {
     /// A pod of `http://blog.test/` that gives this raw answer to each raw request.
     struct Pod(fn(&str) -> &'static str);
 
-    impl Way for Pod {
+    impl Transport for Pod {
         fn leads_to(&self, url: &Url) -> bool {
             url.host == "blog.test"
         }

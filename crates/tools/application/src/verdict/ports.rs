@@ -1,4 +1,4 @@
-//! The containers' ports that an application's addresses and Services lead to. Pure.
+//! Finds the container ports that an application's addresses and Services lead to. Pure.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,36 +16,37 @@ use crate::objects::Objects;
 use crate::routes;
 use crate::workload::{Readiness, Workload, is_ready};
 
-/// How many of a pod's open ports a message names.
+/// The most ports that the message about a closed port lists as open instead.
 const NAMED_PORTS_MAX: usize = 5;
 
-/// What a port was seen to do.
+/// The result of examining a port of an application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// It was not examined, for lack of a permission, of time, or of an answer from its node.
+    /// The port was not examined, for lack of a permission, of time, or of an answer from its node.
     Unknown,
-    /// Nothing listens on the pod's address.
+    /// Nothing listens on this port of the pod's address.
     Closed,
-    /// A program listens. It was not asked for a page, or speaks another protocol.
+    /// A program listens on the port. It was not asked for a page, or speaks a protocol other than HTTP.
     Open,
-    /// A request for its page has timed out.
+    /// The request for the port's page has timed out.
     Silent,
-    /// The status of its page, after the redirects within the application.
+    /// The port has answered with this HTTP status, after the redirects within the application.
     Status(u16),
-    /// The redirects of its page lead to no page.
+    /// The port answers in HTTP, but its redirects never reach a page.
     Misdirected(Detour),
 }
 
-/// How redirects fail to reach a page.
+/// The way in which a site's redirects fail to reach a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detour {
+    /// The redirects form a loop, or are too many.
     Endless,
-    /// They lead to the visitor's own machine.
+    /// A redirect leads to localhost, which is the visitor's own machine.
     Localhost,
 }
 
 impl Reply {
-    /// Whether this status is a failure of any page, even of one that need not exist.
+    /// Whether the reply is an HTTP status that means failure for any page, even for a page that need not exist.
     pub(crate) fn is_server_error(self) -> bool {
         matches!(self, Reply::Status(status) if Standing::of(status, false) == Standing::Fails)
     }
@@ -55,7 +56,7 @@ impl Reply {
     }
 }
 
-/// One TCP port of a ready workload, and the pod that stands for all replicas.
+/// One TCP port of a ready workload, with the result of examining it. One pod is examined on behalf of all replicas.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Port {
     pub workload: ObjectRef,
@@ -64,30 +65,35 @@ pub struct Port {
     pub(super) container: String,
     pub(super) node: String,
     pub number: u16,
-    /// Its front page, unless it serves another protocol.
+    /// The URL of the port's front page, which the health check requests. `None` if the port is not taken to speak
+    /// HTTP.
     pub url: Option<String>,
-    /// Whether an Ingress or a route leads there. For other ports, HTTP is only a guess.
+    /// Whether an Ingress or an HTTPRoute leads to the port. For other ports, HTTP is only a guess.
     pub is_routed: bool,
-    /// Whether it has an address outside the cluster.
+    /// Whether the port has an address outside the cluster.
     pub is_published: bool,
-    /// The proxy or node to which a visitor of the URL connects.
+    /// The socket address of the proxy or node to which a visitor of `url` connects. `None` unless the cluster has
+    /// assigned such an address.
     pub(super) entrance: Option<SocketAddr>,
-    /// Whether the proxy chooses among several rules for its host by the path.
+    /// Whether the URL's host has a rule for a path other than `/`, so that the proxy may send some of its requests to
+    /// other pods.
     pub(super) shares_host: bool,
-    /// Whether no proxy has taken on its Ingress or route, so that the address leads nowhere.
+    /// Whether no proxy has accepted the port's Ingress or HTTPRoute, so that the address leads nowhere.
     pub(super) lacks_proxy: bool,
+    /// The port's reply as it counts for the health check. It comes from the pod, or from the published address.
     pub reply: Reply,
-    /// The page that has given the reply, if the front page redirects.
+    /// The last URL that was requested after redirects, and that has given `reply`. `None` if `url` does not redirect.
     pub redirected_to: Option<Url>,
-    /// The reply at its address. A missing answer is a fault only if this machine has got one before, because a
-    /// firewall may block just this machine.
+    /// The reply to a request at the port's published address, as opposed to the pod. A missing answer is a fault only
+    /// if this machine has got an answer before, because a firewall may block just this machine.
     pub(crate) reply_of_address: Reply,
-    /// The addresses on which its pod listens for TCP, including other ports and loopback.
+    /// All socket addresses on which the pod listens for TCP, including other ports and loopback.
     pub(crate) listeners: Vec<SocketAddr>,
 }
 
 impl Port {
-    /// Such as `deployment/web:80`, followed by the URL of a route. It stays the same when the pod is replaced or moves.
+    /// Returns an identifier of the port that stays the same when its pod is replaced or moves, such as
+    /// `deployment/web:80`. For a port behind an Ingress or route, the URL follows.
     pub fn key(&self) -> String {
         match self.url.as_ref().filter(|_| self.is_routed) {
             Some(url) => format!("{}:{} {url}", self.workload, self.number),
@@ -95,44 +101,47 @@ impl Port {
         }
     }
 
-    /// The keys under which its page is remembered. A published URL is the same page for a visitor, whichever port of
-    /// whichever workload is behind it.
+    /// Returns the keys under which [`WorkingPorts::statuses`] records this port's page: its published URL, if it has
+    /// one, and [`Port::key`]. For a visitor, a URL stays the same page whichever port of whichever workload is behind
+    /// it.
     fn page_keys(&self) -> impl Iterator<Item = String> {
         self.url.clone().filter(|_| self.is_published).into_iter().chain([self.key()])
     }
 
-    /// Whether the route has a path, which the proxy may remove or rewrite.
+    /// Whether the port's URL has a path other than `/`, which the proxy may remove or rewrite.
     pub(super) fn has_prefix(&self) -> bool {
         self.url.as_deref().and_then(Url::parse).is_some_and(|url| url.uri.path() != "/")
     }
 
-    /// Whether a visitor gets this very reply, if need be after a login. On a host with several rules, the pod may have
-    /// been asked for a path that the proxy would have rewritten, or sent to another pod.
+    /// Whether `reply` is the reply that a visitor gets at the published address, if need be after a login. That is
+    /// uncertain on a host with several rules: the pod may have been asked for a path that the proxy would have
+    /// rewritten, or sent to another pod.
     pub(super) fn is_visitors_reply(&self) -> bool {
         self.is_published && (!self.shares_host || self.reply_of_address == self.reply)
     }
 
-    /// What the status of its front page means for a visitor.
+    /// Classifies the HTTP status of the port's page, by whether the page works for a visitor. `None` without a status.
     pub fn standing(&self) -> Option<Standing> {
         Some(Standing::of(self.status()?, self.redirected_to.is_some() && self.is_visitors_reply()))
     }
 
-    /// Whether the pod itself expects TLS, so that only the address can be asked for the page.
+    /// Whether the pod itself expects TLS on this port, so that the page can be requested only at the published
+    /// address.
     pub(super) fn speaks_tls(&self) -> bool {
         !self.is_routed && self.url.as_ref().is_some_and(|url| url.starts_with("https:"))
     }
 
-    /// The status code of its front page.
+    /// Returns the HTTP status of the port's page. `None` if the port has given no status.
     pub fn status(&self) -> Option<u16> {
         if let Reply::Status(status) = self.reply { Some(status) } else { None }
     }
 
-    /// Whether the pod listens, but its address refuses connections or has no proxy.
+    /// Whether the pod listens on the port, but the published address refuses connections or has no proxy.
     pub(crate) fn is_refused(&self) -> bool {
         self.is_open() && self.reply_of_address == Reply::Closed
     }
 
-    /// A sentence about a closed port, with the ports on which the pod listens instead.
+    /// Returns a sentence which says that this port is closed, and names the ports on which the pod listens instead.
     pub(crate) fn describe_closed(&self) -> String {
         let Port { workload, number, listeners, .. } = self;
         if listeners.iter().any(|own| own.port() == *number) {
@@ -152,18 +161,20 @@ impl Port {
     }
 }
 
-/// The ports of one namespace that have worked, by [`Port::key`]. The journal of an update stores them.
+/// The ports of one namespace that worked before a change, and so must work after it. An update stores them in its
+/// journal entry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WorkingPorts {
-    /// A program listened on them.
+    /// The ports on which a program listened, by [`Port::key`].
     pub open: BTreeSet<String>,
-    /// They also answered in HTTP, with any status.
+    /// The open ports that also answered in HTTP, with any status, by [`Port::key`].
     pub pages: BTreeSet<String>,
-    /// The final statuses of the pages that were below 400, also by their URLs. Version 0.6.0 has not recorded these.
+    /// The final HTTP status of each page that was below 400. The keys are [`Port::key`] and, for a published page,
+    /// also its URL. Empty in the records of Isopod 0.6.0, which did not store statuses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub statuses: BTreeMap<String, u16>,
-    /// The URLs that answered this machine at their address. Another machine may continue a stored update, so these
-    /// are not stored.
+    /// The URLs that answered this machine at their published address with a status below 400. They are not stored,
+    /// because another machine may continue a stored update.
     #[serde(skip)]
     pub reached: BTreeSet<String>,
 }
@@ -173,13 +184,13 @@ impl WorkingPorts {
         self.open.is_empty()
     }
 
-    /// The earlier status of the port's page, if that was below 400.
+    /// Returns the HTTP status that the port's page had before the change, if it was below 400.
     pub fn good_status(&self, port: &Port) -> Option<u16> {
         port.url.as_ref()?;
         port.page_keys().find_map(|key| self.statuses.get(&key).copied())
     }
 
-    /// Whether the port's page has answered in HTTP.
+    /// Whether the port answered in HTTP before the change.
     pub(super) fn had_page(&self, port: &Port) -> bool {
         port.url.is_some() && self.pages.contains(&port.key()) || self.good_status(port).is_some()
     }
@@ -202,14 +213,17 @@ impl<'a> FromIterator<&'a Port> for WorkingPorts {
     }
 }
 
-/// What finding the ports needs from the objects, by name.
+/// Lookup tables of pods, proxies and hosts, for finding the ports of applications.
 pub(super) struct Index<'a> {
     ready_pods: HashMap<ObjectRef, &'a Pod>,
-    /// For each Ingress, HTTPRoute and load balancer. This machine may not resolve a site's name, or only to a cache in front of it.
+    /// The IP address of the proxy or load balancer for each Ingress, HTTPRoute, Gateway and Service. Requests go
+    /// there, because this machine may not resolve a site's name, or may resolve it to a cache in front of the site.
     proxies: HashMap<ObjectRef, IpAddr>,
     /// The Ingresses and HTTPRoutes that no proxy has given an address or a host name.
     unserved: HashSet<ObjectRef>,
+    /// The hosts that have a rule for a path other than `/`.
     divided_hosts: HashSet<String>,
+    /// The namespaces whose annotation [`IGNORE`] turns off the requests to their applications.
     silenced_namespaces: HashSet<&'a str>,
 }
 
@@ -221,6 +235,7 @@ impl<'a> Index<'a> {
     pub fn new(objects: &'a Objects) -> Index<'a> {
         let mut proxies = HashMap::new();
         let mut unserved = HashSet::new();
+
         for ingress in &objects.ingresses {
             let entries =
                 ingress.status.as_ref().and_then(|own| own.load_balancer.as_ref()?.ingress.as_ref());
@@ -231,6 +246,7 @@ impl<'a> Index<'a> {
                 unserved.insert(ObjectRef::of("Ingress", &ingress.metadata));
             }
         }
+
         for service in &objects.services {
             let entries =
                 service.status.as_ref().and_then(|own| own.load_balancer.as_ref()?.ingress.as_ref());
@@ -238,6 +254,7 @@ impl<'a> Index<'a> {
                 entries.into_iter().flatten().find_map(|entry| entry.ip.as_ref()?.parse::<IpAddr>().ok());
             proxies.extend(balancer.map(|balancer| (ObjectRef::of("Service", &service.metadata), balancer)));
         }
+
         for gateway in &objects.gateways {
             let proxy = gateway.addresses().find_map(|text| text.parse::<IpAddr>().ok());
             proxies.extend(proxy.map(|proxy| (ObjectRef::of("Gateway", &gateway.metadata), proxy)));
@@ -245,6 +262,7 @@ impl<'a> Index<'a> {
                 unserved.insert(ObjectRef::of("Gateway", &gateway.metadata));
             }
         }
+
         for route in &objects.routes {
             let proxy = route.gateways().find_map(|gateway| proxies.get(&gateway).copied());
             proxies.extend(proxy.map(|proxy| (ObjectRef::of("HTTPRoute", &route.metadata), proxy)));
@@ -265,7 +283,8 @@ impl<'a> Index<'a> {
         }
     }
 
-    /// Each port once for each site that is routed there, or else with its first address. None has a reply yet.
+    /// Returns the ports of the application's ready workloads, none of which is examined yet. A port appears once for
+    /// each URL that an Ingress or route leads to it, or else once, with its first address.
     pub fn ports_of(&self, application: &Application) -> Vec<Port> {
         if self.silenced_namespaces.contains(application.namespace.as_str()) {
             return Vec::new();
@@ -292,8 +311,9 @@ impl<'a> Index<'a> {
         ports.into_values().collect()
     }
 
-    /// The proxy or node to which a visitor of this address connects. Only addresses that the cluster has assigned get
-    /// a request, because a tenant can write any other into a Service.
+    /// Returns the socket address of the proxy or node to which a visitor of `address` connects. `None` unless the
+    /// cluster has assigned that IP address: a tenant can write any other address into a Service, and must not get
+    /// requests sent there.
     pub fn entrance_of(&self, application: &Application, address: &Address) -> Option<SocketAddr> {
         let is_of_node = |host: &&String| {
             let mut workloads = application.workloads.iter();

@@ -1,4 +1,4 @@
-//! What this process has learnt about the protocols of published ports.
+//! Remembers, for this process, which published ports speak HTTP.
 //!
 //! That a published port speaks HTTP is a guess, and a printer prints whatever it is sent. So a port that has not
 //! answered in HTTP gets no second request. The memory belongs to the process, because one command or console observes
@@ -11,27 +11,30 @@ use parking_lot::Mutex;
 use super::ports::{Port, Reply};
 use crate::addresses::WEB_PORTS;
 
-/// What is known about one port.
+/// The protocol that a port was found to speak.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
     Http,
-    /// Has the pod at whose address a plain connection was not refused, so that no further connection is needed.
+    /// The port does not speak HTTP. `connected_pod` is the pod that was behind the port when a plain TCP connection to
+    /// its published address was not refused. While that pod stays, no further connection is needed.
     Other {
         connected_pod: Option<String>,
     },
 }
 
-/// A server's console runs for months, while workloads come and go. At this many ports, all are forgotten.
+/// The most ports whose protocol is remembered. At this number, all are forgotten, because a server's console runs for
+/// months while workloads come and go.
 const KNOWN_MAX: usize = 20_000;
 
-/// By the workload's UID and the port's number.
+/// The known protocol of each port, by its workload's UID and its number.
 static KNOWN: Mutex<BTreeMap<(String, u16), Protocol>> = Mutex::new(BTreeMap::new());
 
 fn key(port: &Port) -> (String, u16) {
     (port.workload_uid.clone(), port.number)
 }
 
-pub(super) fn of(port: &Port) -> Option<Protocol> {
+/// Returns the port's protocol, or `None` if it is not known yet.
+pub(super) fn lookup(port: &Port) -> Option<Protocol> {
     let mut known = KNOWN.lock();
     if known.len() >= KNOWN_MAX {
         known.clear();
@@ -43,8 +46,8 @@ pub(super) fn set(port: &Port, protocol: Protocol) {
     KNOWN.lock().insert(key(port), protocol);
 }
 
-/// Learns from the reply to the first request that has reached the port. Silence on one of the usual web ports decides
-/// nothing: that is a site that hangs, and the command may be about to repair it.
+/// Records the port's protocol from its reply to a request, unless the protocol is known already. Silence on one of the
+/// usual web ports decides nothing: that is a site that hangs, and the command may be about to repair it.
 pub(super) fn learn(port: &Port, reply: Reply) {
     let protocol = match reply {
         Reply::Unknown | Reply::Closed => return,

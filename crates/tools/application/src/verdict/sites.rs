@@ -1,4 +1,4 @@
-//! Which redirects stay within an application. No other redirect is followed. Pure.
+//! Decides which redirects stay within an application. No other redirect is followed. Pure.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use crate::object_ref::ObjectRef;
 struct Site {
     application: ObjectRef,
     url: Url,
-    /// The proxy or node to which a visitor of the URL connects.
+    /// The socket address of the proxy or node to which a visitor of the URL connects, if it is known.
     entrance: Option<SocketAddr>,
 }
 
@@ -36,7 +36,8 @@ impl Sites {
         self.0.entry(url.host.clone()).or_default().push(Site { application, url, entrance });
     }
 
-    /// Where to connect for `url`, or `None` unless the URL is below one of this application's addresses.
+    /// Returns the socket address to connect to for `url`. `None` unless the URL is at or below one of this
+    /// application's addresses.
     pub fn entrance(&self, application: &ObjectRef, url: &Url) -> Option<SocketAddr> {
         let closest = self.closest(url, url.port);
         closest.into_iter().filter(|site| site.application == *application).find_map(|site| site.entrance)
@@ -57,7 +58,8 @@ impl Sites {
             && (closest.is_empty() || closest.iter().any(is_own))
     }
 
-    /// The addresses on `port` with the longest path that the URL is below.
+    /// Returns the addresses that a request for `url` on `port` would be routed to: of the addresses on its host that
+    /// the URL is below, the ones with the longest path.
     fn closest(&self, url: &Url, port: u16) -> Vec<&Site> {
         let on_host = self.0.get(&url.host).into_iter().flatten();
         let mut found: Vec<&Site> =

@@ -1,6 +1,6 @@
 //! The updates, restores and moves that still run, or were interrupted.
 //!
-//! They are recorded in ConfigMaps of `kube-system`, which only administrators can read.
+//! The journal records them in ConfigMaps of `kube-system`, which only administrators can read.
 
 use std::fmt;
 
@@ -12,24 +12,25 @@ use crate::jobs::{self, Job, Kind, Scope};
 use crate::model::Application;
 use crate::updates::UpdateSummary;
 
+/// An update, restore, move or undo that still runs, or was interrupted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Unfinished {
-    /// An update's entry, which stands for its steps too.
-    Update {
-        id: String,
-        namespace: String,
-        application: String,
-    },
+    /// An update, with the ID of its journal entry. It stands for the entry's steps too.
+    Update { id: String, namespace: String, application: String },
+    /// A restore, move or undo, as one job that stands for its whole journal entry.
     Job(Box<Job>),
 }
 
 impl Unfinished {
-    /// The work that is a problem; empty if the user may not see it. Running work counts only while it keeps pods from
-    /// their files, because a copy or a move can take hours beside working applications. A running update never counts.
+    /// Reads the unfinished work that users should see as a problem. Empty if the user may not read the journal.
+    ///
+    /// Work that is still running counts only while it keeps pods from their files, because a copy or a move can take
+    /// hours beside working applications. A running update never counts.
     pub async fn read(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
         let mut jobs = read_jobs(api).await?;
         let mut running = Vec::new();
         let mut has_abandoned_work = false;
+
         for entry in jobs.iter().filter(|job| job.is_open && job.part_of.is_none()) {
             let mut own = jobs.iter().filter(|job| job.entry_id() == entry.id);
             if entry.update.is_none() && own.any(|job| job.unfinished_places().next().is_some()) {
@@ -50,13 +51,14 @@ impl Unfinished {
         Ok(Unfinished::among(&jobs))
     }
 
-    /// As [`Unfinished::read`], with the running work.
+    /// Reads all unfinished work in the journal. Unlike [`Unfinished::read`], this includes all work that is still
+    /// running.
     pub async fn read_all(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
         Ok(Unfinished::among(&read_jobs(api).await?))
     }
 
-    /// The unfinished work among `jobs`, with one item for each entry. Updates come first, because continuing one also
-    /// finishes its restore.
+    /// Returns the unfinished work among `jobs`, with one item for each journal entry. Updates come first, because
+    /// continuing an update also finishes its restore.
     pub fn among(jobs: &[Job]) -> Vec<Unfinished> {
         let updates: Vec<(&Job, UpdateSummary)> = jobs
             .iter()
@@ -88,7 +90,7 @@ impl Unfinished {
         }
     }
 
-    /// A sentence with the command that continues the work.
+    /// Returns a sentence that tells the user which command continues the work.
     pub fn advice(&self) -> String {
         let command = match self {
             Unfinished::Update { namespace, application, .. } => {
@@ -102,7 +104,7 @@ impl Unfinished {
         format!("If it was interrupted, continue it: {}", advice::isopod(command))
     }
 
-    /// The command that takes the work back instead.
+    /// Returns the command that undoes the unfinished work instead of continuing it, if there is such a command.
     pub fn way_back(&self) -> Option<String> {
         match self {
             Unfinished::Job(job) if job.kind != Kind::Step => job.way_back(&[]),
@@ -121,8 +123,8 @@ async fn read_jobs(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     }
 }
 
-/// A job that stands for each entry with work left. It is the step that knows the way back, if there is one, with the
-/// command, scopes and subjects of its entry.
+/// Returns one job for each journal entry that has work left. If the entry has steps, that job is the step that records
+/// how to undo the work, with the entry's command, scopes and subjects. Otherwise it is the entry itself.
 fn one_for_each_entry(jobs: &[Job]) -> Vec<Job> {
     let mut found: Vec<Job> = Vec::new();
     for unfinished in jobs.iter().filter(|job| !job.is_finished()) {
@@ -144,7 +146,7 @@ fn one_for_each_entry(jobs: &[Job]) -> Vec<Job> {
     found
 }
 
-/// What the job changes, such as `shop/data` or `the namespace shop`.
+/// Names the thing that the job changes, for a message, such as `shop/data` or `the namespace shop`.
 fn subject_of(job: &Job) -> String {
     let place = job.unfinished_places().next().map(|place| &place.label);
     let named = job.subjects.first().or(place).cloned();

@@ -1,13 +1,15 @@
-//! Which versions an application runs, and which newer ones wait.
+//! Reports which versions of its images an application runs, and which newer versions are available.
 //!
 //! `isopod update` asks the registries, and keeps the result in one ConfigMap in each namespace: a [`StoredCheck`].
-//! [`Checks::read`] gets these with the caller's rights, and the pure [`Checks::versions_of`] compares them with the
-//! images that an application has now.
+//! [`Checks::read`] gets these results with the caller's rights, and the pure [`Checks::versions_of`] compares them
+//! with the images that an application has now.
 //!
 //! A result is about an image, and not about a workload. Newer tags count only while a container has the tag that was
-//! checked, and a newer image only while a pod runs a digest that was found outdated. So a stale result marks nothing.
+//! checked, and a newer image only while a pod runs a digest that was found outdated. So a stale result never shows an
+//! update that is already installed.
 //!
-//! Whoever may write to a namespace can forge its result. Show all of its texts as text.
+//! Whoever may write to a namespace can forge its result, so all strings in a result must be escaped when they are
+//! shown.
 
 mod stored;
 #[cfg(test)]
@@ -29,59 +31,66 @@ use crate::image_version::{Labels, versioned_name};
 use crate::object_ref::annotation;
 use crate::{Application, ContainerImage, DeployerKind, Workload, advice};
 
-/// The results of the last checks, by namespace.
+/// The results of the last check for newer images in each namespace, by the namespace's name.
 #[derive(Clone, Debug, Default)]
 pub struct Checks(pub BTreeMap<String, StoredCheck>);
 
-/// The versions of one application.
+/// The running and the available versions of one application's images.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Versions {
-    /// Each image once, in the order of the workloads. Isopod's own init containers are left out.
+    /// The application's images, each once, in the order of the workloads. Isopod's own init containers are left out.
     pub images: Vec<ImageVersion>,
-    /// Whether any image has something that waits. See [`ImageVersion::waiting`].
+    /// Whether a newer version of any image is available. See [`ImageVersion::waiting`].
     pub is_waiting: bool,
-    /// When the registries were last asked about its present images: the oldest of their times. `None` if they never were.
+    /// When the registries were last asked about the application's present images. If the times differ, this is the
+    /// oldest. `None` if no image was ever checked.
     pub checked_at: Option<Timestamp>,
-    /// The command that installs the newer images of its present tags. `None` if there are none, or if only the
-    /// application's deployer may change images.
+    /// The command that installs the newer images to which the application's present tags point. `None` if there are no
+    /// such images, or if only the application's deployer may change images.
     pub update_command: Option<String>,
-    /// The command that backs its data up. `None` unless it has data, and a new major version waits.
+    /// The command that backs up the application's data. `None` unless the application has data, and a new major
+    /// version is available.
     pub backup_command: Option<String>,
 }
 
-/// One image of an application.
+/// The running version of one image of an application, and its available updates.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageVersion {
-    /// The name as its owner wrote it, without a digest, such as `ghost:6`.
+    /// The image's name as the owner wrote it, without a digest, such as `ghost:6`.
     pub image: String,
-    /// The version in the running image's label, such as `6.7.1`, unless it contradicts the tag. Otherwise it is the
-    /// tag, if that is a version.
+    /// The running version, such as `6.7.1`. It comes from the image's label, unless that contradicts the tag, and
+    /// otherwise from the tag. `None` if neither gives a version.
     pub version: Option<String>,
-    /// The digest that runs, such as `sha256:3f1c…`. `None` if no pod shows it, or if the image is from no registry.
+    /// The digest of the running image, such as `sha256:3f1c…`. `None` if no pod reports a digest, or if the image is
+    /// from no registry.
     pub digest: Option<String>,
-    /// The other image to which the same tag points now.
+    /// The image to which the same tag points now. `None` unless the last check found that it differs from the running
+    /// image.
     pub newer_image: Option<NewerImage>,
-    /// The newest tags of the same form, the nearest first, such as `1.2.9` and `2.0.1`. No command installs them.
+    /// The newest tags that have the same form as the running tag, such as `1.2.9` and `2.0.1`. The tag closest to the
+    /// running version comes first. No command installs these tags.
     pub newer_tags: Vec<NewerTag>,
-    /// A sentence without a full stop for each place where the owner changes this image. Empty unless it has newer tags,
-    /// or a newer image that only its deployer may install.
+    /// Instructions for changing this image, as one sentence without a full stop for each file or object that sets it.
+    /// Empty unless there are newer tags, or a newer image that only the application's deployer may install.
     pub where_to_change: Vec<String>,
-    /// When its registry was last asked. `None` if it never was about this tag.
+    /// When the registry was last asked about this tag. `None` if it never was.
     pub checked_at: Option<Timestamp>,
-    /// Why that check may have missed something, such as `example.org: it does not answer`.
+    /// The error that may have made the last check miss an update, such as `example.org: it does not answer`.
     pub problem: Option<String>,
 }
 
-/// The image to which a tag has moved.
+/// The newer image to which the tag of a running image points now.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NewerImage {
     pub digest: String,
-    /// The version in its label. It equals the running version if the image was only rebuilt.
+    /// The version in the newer image's label, if it has one. It equals the running version if the image was only
+    /// rebuilt.
     pub version: Option<String>,
-    /// Whether a failed update or an undo has taken it back. It then does not wait, and needs `--retry`.
+    /// Whether this image was installed before, and a failed update or an undo has undone that. The image then does not
+    /// count as an available update, and `isopod update` installs it only with `--retry`.
     pub was_taken_back: bool,
 }
 
@@ -89,13 +98,13 @@ pub struct NewerImage {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NewerTag {
-    /// Such as `17-alpine`.
+    /// The tag, such as `17-alpine`.
     pub tag: String,
-    /// Whether it is a new major version, which may migrate the data. The owner should make a backup first.
+    /// Whether the tag is a new major version, which may migrate the data. The owner should make a backup first.
     pub is_major: bool,
 }
 
-/// Such as `2.0.1 (major)`.
+/// Displays the tag, and marks a major version, as in `2.0.1 (major)`.
 impl std::fmt::Display for NewerTag {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}{}", self.tag, if self.is_major { " (major)" } else { "" })
@@ -103,7 +112,8 @@ impl std::fmt::Display for NewerTag {
 }
 
 impl Checks {
-    /// Reads the results of one namespace, or of all, with one request.
+    /// Reads the stored results of the checks for newer images with one request, for one namespace or, with `None`, for
+    /// all.
     pub async fn read(api: &JsonApi, namespace: Option<&str>) -> Result<Checks, ApiError> {
         let selection = namespace.map_or_else(Selection::all, Selection::namespace).with_name(CONFIG_MAP);
         let config_maps: Vec<Value> = api.list_selected(&Resource::of::<ConfigMap>(), &selection).await?;
@@ -119,7 +129,8 @@ impl Checks {
         self.0.get(namespace).map(|check| check.labels.clone()).unwrap_or_default()
     }
 
-    /// Whether the tag of a container pointed to another image than its pods run, even to one that was taken back.
+    /// Whether, at the last check, the container's tag pointed to another image than the workload's pods run. An image
+    /// whose installation was undone counts too.
     pub(crate) fn has_moved(
         &self,
         application: &Application,
@@ -131,7 +142,8 @@ impl Checks {
             .is_some_and(|check| image_version(check, application, workload, container).newer_image.is_some())
     }
 
-    /// The versions of an application. Without a check, they are only what its tags say.
+    /// Returns the running and the available versions of the application's images. Without a stored check, the result
+    /// has only the versions that the tags show.
     pub fn versions_of(&self, application: &Application) -> Versions {
         let unchecked = StoredCheck::default();
         let check = self.0.get(&application.namespace).unwrap_or(&unchecked);
@@ -139,7 +151,7 @@ impl Checks {
         let mut images: Vec<ImageVersion> = Vec::new();
         for workload in &application.workloads {
             for container in workload.images.iter().filter(|container| !container.is_isopods_own()) {
-                add(&mut images, image_version(check, application, workload, container));
+                add_image(&mut images, image_version(check, application, workload, container));
             }
         }
 
@@ -148,6 +160,7 @@ impl Checks {
             !application.is_deployed_by_other() && images.iter().any(ImageVersion::has_due_image);
         let needs_backup = !application.data.is_empty()
             && images.iter().flat_map(|image| &image.newer_tags).any(|newer| newer.is_major);
+
         Versions {
             is_waiting: images.iter().any(|image| !image.waiting().is_empty()),
             checked_at: images.iter().filter_map(|image| image.checked_at).min(),
@@ -159,7 +172,8 @@ impl Checks {
     }
 }
 
-/// The version labels of a namespace's images. They are empty if they cannot be read, so that digests are shown instead.
+/// Reads the version labels of a namespace's images. The result is empty if they cannot be read, so that digests are
+/// shown instead.
 pub async fn read_labels(api: &JsonApi, namespace: &str) -> Labels {
     match Checks::read(api, Some(namespace)).await {
         Ok(checks) => checks.labels(namespace),
@@ -177,7 +191,8 @@ impl ImageVersion {
         last.split_once(':').map_or(last, |(program, _)| program)
     }
 
-    /// What waits, for people: the version or else the first digits of the newer image, and then the newer tags.
+    /// Lists the available updates of this image, for people. First comes the newer image behind the same tag, by its
+    /// version or else by the start of its digest, and then the newer tags.
     pub fn waiting(&self) -> Vec<String> {
         let newer_image = self.newer_image.as_ref().filter(|_| self.has_due_image());
         let newer_image = newer_image.map(|newer| match &newer.version {
@@ -191,13 +206,16 @@ impl ImageVersion {
         newer_image.into_iter().chain(tags).collect()
     }
 
+    /// Whether the tag points to a newer image that is to be installed, because no earlier installation of it was
+    /// undone.
     fn has_due_image(&self) -> bool {
         self.newer_image.as_ref().is_some_and(|newer| !newer.was_taken_back)
     }
 }
 
-/// Adds a container's image, unless another container has it too. A workload without pods shows no digest.
-fn add(images: &mut Vec<ImageVersion>, new: ImageVersion) {
+/// Adds a container's image to `images`, or merges it into the entry of another container with the same image. An
+/// unknown digest matches any digest, because a workload without pods shows none.
+fn add_image(images: &mut Vec<ImageVersion>, new: ImageVersion) {
     let is_same = |known: &&mut ImageVersion| {
         known.image == new.image
             && (known.digest == new.digest || known.digest.is_none() || new.digest.is_none())
@@ -258,7 +276,8 @@ fn image_version(
     version
 }
 
-/// Says where a container's tag is written, as a sentence without its full stop. A command in it sets the nearest tag.
+/// Tells the user where to change a container's tag, in a sentence without its full stop. If the sentence has a
+/// command, the command sets the first of `newer_tags`.
 fn where_to_change(
     application: &Application,
     workload: &Workload,

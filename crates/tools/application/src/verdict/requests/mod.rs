@@ -1,7 +1,8 @@
 //! Examines a port, because a ready pod may still refuse every connection, or answer every request with an error.
 //!
-//! A page is requested on two ways. The first leads to the pod, through the API server's port forwarding: it works from
-//! any machine, and sees past a login in the proxy. The second leads to the address, as a visitor's does.
+//! A page is requested over two transports. The first leads to the pod, through the API server's port forwarding: it
+//! works from any machine, and sees past a login in the proxy. The second leads to the published address, as a
+//! visitor's browser does.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use pod_report::{Query, Report};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::pages::{self, Head, PAGE_TIMEOUT, Page, Way, browse};
+use super::pages::{self, Head, PAGE_TIMEOUT, Page, Transport, browse};
 use super::ports::{Port, Reply};
 use super::protocols::{self, Protocol};
 use super::sites::Sites;
@@ -22,21 +23,23 @@ use crate::browser::Url;
 use crate::object_ref::ObjectRef;
 
 const API_TIMEOUT: Duration = Duration::from_secs(15);
-/// The limit where silence is no fault: the port may speak another protocol, or this machine may not reach the address.
+/// The timeout for a request whose silence is no fault, because the port may speak another protocol, or this machine
+/// may be unable to reach the address.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the requests to the ports of one application have in common.
+/// Examines the ports of one application. It has the context that all their requests share.
 #[derive(Clone, Copy)]
 pub(super) struct Examiner<'a> {
     pub api: &'a JsonApi,
     pub sites: &'a Sites,
     pub application: &'a ObjectRef,
-    /// Whether the second way, to the address, may be taken.
+    /// Whether pages may also be requested at their published address, and not only through the API server.
     pub asks_address: bool,
 }
 
 impl Examiner<'_> {
-    /// Fills in the port's replies. `had_page` says whether it is known to speak HTTP from an earlier observation.
+    /// Examines the port, and records the replies in it. `had_page` says whether an earlier observation has shown that
+    /// the port speaks HTTP.
     pub async fn examine(self, port: &mut Port, had_page: bool) {
         let mut socket = Reply::Unknown;
         if let Some(listeners) = find_listeners(self.api, port).await {
@@ -52,35 +55,37 @@ impl Examiner<'_> {
         tracing::debug!(pod = port.pod, port = port.number, url = port.url, reply = ?port.reply, "examined a port");
     }
 
-    /// The address gets its request after the pod, so that a port with another protocol gets only one.
+    /// Requests `url` from the pod and then at the published address, and records the replies in `port`. With this
+    /// order, a port that speaks another protocol gets only one request. `socket` says whether the node sees the port
+    /// open.
     async fn request_page(self, port: &mut Port, url: &Url, socket: Reply, had_page: bool) {
         if port.is_routed || had_page {
             protocols::set(port, Protocol::Http);
         }
 
         let mut of_pod = Page::from(socket);
-        if let Some(limit) = first_limit(port).filter(|_| !port.speaks_tls()) {
+        if let Some(limit) = first_timeout(port).filter(|_| !port.speaks_tls()) {
             let through_pod = ThroughPod { examiner: self, port, front_page: url };
-            of_pod = learn(port, browse(&through_pod, url, limit).await);
+            of_pod = remember_protocol(port, browse(&through_pod, url, limit).await);
         }
         if of_pod.reply == Reply::Open {
             of_pod.reply = socket;
         }
-        // The caller may give up waiting for the address.
+        // The pod's reply is recorded at once, because the caller may give up waiting for the address.
         (port.reply, port.redirected_to) = (of_pod.reply, of_pod.redirected_to.clone());
 
-        // Where not even the node reports on the pod, its address may belong to another machine by now.
+        // If not even the node reports on the pod, the pod's published address may belong to another machine by now.
         let entrance = port.entrance.filter(|_| socket != Reply::Unknown && self.asks_address);
-        let of_address = match (entrance, first_limit(port)) {
+        let of_address = match (entrance, first_timeout(port)) {
             _ if port.lacks_proxy => Page::from(Reply::Closed),
             (None, _) => return,
-            (Some(entrance), None) => Page::from(connect(port, entrance).await),
+            (Some(entrance), None) => Page::from(test_connection(port, entrance).await),
             (Some(_), Some(_)) if of_pod.reply == Reply::Silent => return,
             (Some(entrance), Some(_)) => {
                 let at_address = AtAddress { examiner: self, port, front_page: url, entrance };
                 let page = browse(&at_address, url, PAGE_TIMEOUT).await;
-                // Silence may be that of a firewall, and then says nothing about the protocol.
-                if page.reply == Reply::Silent { page } else { learn(port, page) }
+                // A firewall may be the cause of silence, which then says nothing about the protocol.
+                if page.reply == Reply::Silent { page } else { remember_protocol(port, page) }
             }
         };
 
@@ -91,17 +96,18 @@ impl Examiner<'_> {
     }
 }
 
-/// How long the port's first response may take. `None` if the port must get no request.
-fn first_limit(port: &Port) -> Option<Duration> {
-    match protocols::of(port) {
+/// Returns how long the port's first response may take. `None` if the port is known not to speak HTTP, and so must get
+/// no request.
+fn first_timeout(port: &Port) -> Option<Duration> {
+    match protocols::lookup(port) {
         Some(Protocol::Http) => Some(PAGE_TIMEOUT),
         Some(Protocol::Other { .. }) => None,
         None => Some(OPTIONAL_TIMEOUT),
     }
 }
 
-/// Remembers whether the port has answered in HTTP, and passes the page on.
-fn learn(port: &Port, page: Page) -> Page {
+/// Remembers whether the port has answered in HTTP, and returns `page` unchanged.
+fn remember_protocol(port: &Port, page: Page) -> Page {
     match page.redirected_to {
         Some(_) => protocols::set(port, Protocol::Http),
         None => protocols::learn(port, page.reply),
@@ -109,28 +115,30 @@ fn learn(port: &Port, page: Page) -> Page {
     page
 }
 
-/// Whether the reply at the address counts instead of the pod's. An error counts on either way, because a page at the
-/// address may be a login's or a cache's. But the proxy may remove the prefix of a path, so that the pod was asked for
-/// the wrong page.
+/// Whether the reply at the published address counts as the port's reply, instead of the pod's own reply.
+///
+/// A server error counts wherever it was seen, because a good page at the address may come from a login or a cache. The
+/// exception is a URL with a path prefix: the proxy may remove the prefix, so that the pod was asked for the wrong
+/// page.
 fn address_decides(of_pod: Reply, of_address: &Page, has_prefix: bool) -> bool {
     match (of_pod, of_address.reply) {
         (Reply::Closed | Reply::Silent, _) => false,
         (_, Reply::Status(..300)) if has_prefix && of_address.redirected_to.is_none() => true,
         _ if of_pod.is_server_error() => false,
-        // The proxy asks for a login, and the pod shows what is behind that.
+        // The proxy asks for a login, and the pod shows the page behind the login.
         (Reply::Status(..300 | 400..), Reply::Status(300..=399 | 401 | 403 | 407 | 429)) => false,
         (_, reply) => reply.is_http(),
     }
 }
 
-/// The way to a pod, through a forwarded port.
+/// The transport that sends requests directly to a pod, through the API server's port forwarding.
 struct ThroughPod<'a> {
     examiner: Examiner<'a>,
     port: &'a Port,
     front_page: &'a Url,
 }
 
-impl Way for ThroughPod<'_> {
+impl Transport for ThroughPod<'_> {
     fn leads_to(&self, url: &Url) -> bool {
         self.examiner.sites.stays_on_pod(self.examiner.application, self.front_page, url)
     }
@@ -149,7 +157,7 @@ impl Way for ThroughPod<'_> {
     }
 }
 
-/// The way of a visitor, through the proxy or a node's port.
+/// The transport that sends requests as a visitor does, to the proxy or to a node's port.
 struct AtAddress<'a> {
     examiner: Examiner<'a>,
     port: &'a Port,
@@ -157,7 +165,7 @@ struct AtAddress<'a> {
     entrance: SocketAddr,
 }
 
-impl Way for AtAddress<'_> {
+impl Transport for AtAddress<'_> {
     fn leads_to(&self, url: &Url) -> bool {
         self.examiner.sites.entrance(self.examiner.application, url).is_some()
     }
@@ -170,7 +178,7 @@ impl Way for AtAddress<'_> {
         }
 
         // The proxy has answered by itself. Its login says nothing about the application behind it, and with 404 it has
-        // no rule for the site. But the prefix of a pattern need not match that pattern.
+        // no rule for the site. But if the rule is a regular expression, the requested prefix need not match it.
         match head.status {
             404 if url == self.front_page && !self.port.has_prefix() => Err(Reply::Closed),
             400..500 => Err(Reply::Unknown),
@@ -179,10 +187,11 @@ impl Way for AtAddress<'_> {
     }
 }
 
-/// Finds out whether the address of a port without HTTP refuses connections, and sends nothing.
-async fn connect(port: &Port, entrance: SocketAddr) -> Reply {
+/// Tests whether the published address of a port without HTTP refuses TCP connections, and sends no data. Returns
+/// `Closed` if it does, and otherwise `Unknown`.
+async fn test_connection(port: &Port, entrance: SocketAddr) -> Reply {
     let connected = Protocol::Other { connected_pod: Some(port.pod.clone()) };
-    if protocols::of(port).as_ref() == Some(&connected) {
+    if protocols::lookup(port).as_ref() == Some(&connected) {
         return Reply::Unknown;
     }
 
@@ -195,14 +204,16 @@ async fn connect(port: &Port, entrance: SocketAddr) -> Reply {
     }
 }
 
-/// What a node sees of a container. `None` if the kubelet or the API server cannot make such a report.
+/// Asks a pod's kubelet for a report on one container, such as its listening sockets. `None` if the kubelet or the API
+/// server cannot make such a report.
 pub async fn pod_report(
     api: &JsonApi,
     (namespace, pod): (&str, &str),
     container: &str,
     query: &Query,
 ) -> Result<Option<Box<Report>>, ApiError> {
-    // An older API server sends the log instead. With the limit, no container can pass that off as a report.
+    // Isopod 0.3.0 and earlier have no such reports, and send the container's log instead. With `limitBytes=1`, no
+    // container can pass its log off as a report.
     let path = format!(
         "{}/log?container={}&limitBytes=1&{}={}",
         Resource::of::<Pod>().object_path(Some(namespace), pod)?,
@@ -216,8 +227,8 @@ pub async fn pod_report(
     }
 }
 
-/// The addresses on which the port's pod listens. It asks the node, because a database logs each connection that does
-/// not log in.
+/// Returns the TCP socket addresses on which the port's pod listens, or `None` if the node does not report them. It
+/// asks the node instead of connecting, because a database logs each connection that does not log in.
 async fn find_listeners(api: &JsonApi, port: &Port) -> Option<Vec<SocketAddr>> {
     let api = api.with_timeout(API_TIMEOUT);
     let report =
@@ -225,7 +236,7 @@ async fn find_listeners(api: &JsonApi, port: &Port) -> Option<Vec<SocketAddr>> {
     Some(report.ok()??.sockets?.tcp)
 }
 
-/// Ends the forwarding when the request ends or is given up.
+/// A port forwarding that is aborted on drop, so that it ends when its request ends or is given up.
 struct Tunnel(kube::api::Portforwarder);
 
 impl Drop for Tunnel {
