@@ -60,9 +60,9 @@ pub struct CreateOptions {
     pub if_due: bool,
 }
 
-/// What a backup takes from the server that it runs on.
+/// Provides the parts of a backup that come from the server on which it runs.
 pub trait Server {
-    /// A new snapshot of the store; `None` if that is external.
+    /// Takes a new snapshot of the cluster's datastore. `None` if the datastore is external.
     fn snapshot(&self, api: &Connection) -> Result<Option<File>>;
     fn settings(&self) -> Result<Settings>;
 }
@@ -70,24 +70,26 @@ pub trait Server {
 /// The repository that a backup of the whole cluster goes to.
 #[derive(Clone, Copy, PartialEq)]
 enum Target {
-    /// `--backup-repository`.
+    /// The repository of `--backup-repository`.
     First,
-    /// `--backup-second-repository`, in a command that has been running since `command_began`.
+    /// The repository of `--backup-second-repository`. `command_began` is when the command started, before its backup
+    /// to the first repository.
     Second { command_began: Timestamp },
 }
 
 /// How an attempt at a backup has ended, unless it has failed.
 enum Attempt {
     Complete,
-    /// Another server has made the scheduled backup.
+    /// Nothing was done, because another server has already made the scheduled backup.
     NotDue,
 }
 
-/// Makes a backup, deletes expired ones, and records the outcome in the cluster. Only a complete backup is a success.
-/// A second repository then gets a backup of its own, even if the first has failed.
+/// Makes a backup, deletes expired backups, and records the outcome in the cluster. Only a complete backup is a
+/// success. A second repository then gets a backup of its own, even if the first backup has failed.
 ///
-/// Other commands do not wait for the upload, and what was read meanwhile may be half changed. After an update, the
-/// backup therefore starts again. After a restore it ends, because its hooks could overwrite a restored dump.
+/// Other commands do not wait for the upload, so the files that were read meanwhile may be half changed. If an update
+/// comes in between, a manual backup therefore starts again. If a restore does, the backup ends, because its hooks
+/// could overwrite a restored dump.
 pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &CreateOptions) -> Result<()> {
     if let Some(name) = &options.application {
         return application::create(config, api, options, name);
@@ -96,7 +98,7 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     let command_began = Timestamp::now();
     let first = match create_despite_updates(config, api, server, options, Target::First) {
         Ok(Attempt::NotDue) => return Ok(()),
-        Err(error) if error.is::<Overtaken>() => return give_way(api, options),
+        Err(error) if error.is::<Overtaken>() => return end_after_restore(api, options),
         outcome => outcome.map(drop),
     };
 
@@ -106,7 +108,8 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     }
 }
 
-/// Makes a backup in the second repository, if there is one. Copying the first backup would spread its repository's damage.
+/// Makes a new backup in the second repository, if there is one. It does not copy the first backup, because that would
+/// spread any damage in the first repository.
 fn create_second(
     config: &Config,
     api: &Connection,
@@ -127,7 +130,8 @@ fn create_second(
     outcome.context("the backup to the second repository failed").and(recorded)
 }
 
-/// Repeats a manual backup that an update has interrupted. Fails with [`Overtaken`] after other interruptions.
+/// Makes a backup of the whole cluster, and starts a manual backup again whenever an update interrupts it. Fails with
+/// [`Overtaken`] after any other interruption.
 fn create_despite_updates(
     config: &Config,
     api: &Connection,
@@ -149,9 +153,10 @@ fn create_despite_updates(
     }
 }
 
-/// One attempt at a backup of the whole cluster. Fails with [`Overtaken`] if another command has interrupted it.
+/// Makes one attempt at a backup of the whole cluster. Fails with [`Overtaken`] if another command has interrupted it.
 ///
-/// `earlier_jobs` gets the journal as it was under the lock, so with the commands that the backup has waited for.
+/// `earlier_jobs` is set to the journal's jobs as they were once the lock was taken. They include the jobs of the
+/// commands that the backup has waited for.
 fn create_once(
     config: &Config,
     api: &Connection,
@@ -165,8 +170,9 @@ fn create_once(
     let (transfers, lock) = Lock::take_with_transfers(api, config.server(), &Extent::cluster())?;
     let status = Status::load(api)?;
     let now = Timestamp::now();
+
     if let Target::Second { command_began } = target {
-        // Its hooks could overwrite a restored dump.
+        // The second backup's hooks could overwrite a restored dump.
         ensure!(!status.was_restored_since(command_began), "a restore has come in between");
     } else if options.if_due
         && schedule.as_ref().and_then(|schedule| status.due(schedule, now)).is_none_or(|due| due > now)
@@ -180,6 +186,7 @@ fn create_once(
         true => (status.second.prune_deferred_since, status.second.expiry.clone()),
         false => (status.prune_deferred_since.filter(|_| is_usual), status.faults.expiry.clone()),
     };
+
     let backup = Backup::begin(Lineage::load(api)?, now);
     let mut run = Run {
         is_scheduled: options.if_due,
@@ -190,10 +197,12 @@ fn create_once(
 
     let earlier = run.prepare(&lock, &status, options);
     earlier_jobs.clone_from(&run.journal.jobs);
-    // Each retry of a journal that cannot be completed would take the lock, and end the backup.
+    // After a failed preparation, the backup keeps the lock. If the journal has work that cannot be completed, each
+    // retry of that work would otherwise take the lock, and so end the backup.
     let is_prepared = earlier.is_ok() && run.index.failures.is_empty();
     let loan = if is_prepared { lock.lend(api)? } else { Loan::Refused(Box::new(lock)) };
     let saved = earlier.and_then(|earlier| run.save(server, &loan, &earlier, &status, options));
+
     let mut lock = match loan.end(api, config.server()) {
         Ok(lock) => lock,
         Err(error) => return saved.and(Err(error)),
@@ -226,6 +235,7 @@ fn create_once(
 
     let mut status = Status::load(api)?;
     let failure = outcome.as_ref().err().map(|error| format!("{error:#}"));
+
     if is_usual {
         status.prune_deferred_since = run.prune_deferred_since;
         if let Some(repository) = saved_to {
@@ -245,12 +255,14 @@ fn create_once(
     } else {
         status.record_elsewhere(saved_to, failure);
     }
+
     status.follow(schedule.as_ref(), now);
     outcome.and(status.save(api)).map(|()| Attempt::Complete)
 }
 
-/// Ends a backup that a restore has overtaken. That is no fault of the backups, unless it makes them overdue.
-fn give_way(api: &Connection, options: &CreateOptions) -> Result<()> {
+/// Ends a backup that a restore has interrupted, and postpones the next scheduled backup. A manual backup fails. The
+/// interruption is not recorded as a problem of the backups, unless it makes them overdue.
+fn end_after_restore(api: &Connection, options: &CreateOptions) -> Result<()> {
     Status::record_restore(api)?;
     ensure!(
         options.if_due,
@@ -260,41 +272,45 @@ fn give_way(api: &Connection, options: &CreateOptions) -> Result<()> {
     Ok(())
 }
 
-/// Which pass over the places a [`Run`] makes. Only the backup before an update has two.
+/// The pass that a [`Run`] is making over the volumes and host paths. Only the backup before an update has two passes.
 enum Pass<'a> {
+    /// The single pass of an ordinary backup.
     Only,
-    /// The pods still run. The copies of the `returning` data go into the `draft`.
-    Upload {
-        draft: Box<Backup>,
-        returning: &'a ApplicationData,
-    },
-    /// The pods are stopped.
+    /// The first pass before an update, while the pods still run. `returning` is the data that a failed update would
+    /// restore. Its copies go into `draft`, a temporary backup that is not listed.
+    Upload { draft: Box<Backup>, returning: &'a ApplicationData },
+    /// The second pass before an update, with the pods stopped. It saves the changes since the first pass.
     Remainder,
 }
 
+/// The state of one backup while it is being made.
 struct Run<'a> {
     config: &'a Config,
     api: &'a Connection,
     restic: &'a Restic,
     backup: Backup,
-    /// `None` if the whole cluster is saved.
+    /// The data of the application that is backed up. `None` if the whole cluster is saved.
     application: Option<&'a ApplicationData>,
     pass: Pass<'a>,
     is_scheduled: bool,
     index: Index,
-    /// As it was when the backup began.
+    /// The journal of restores and updates, as it was when the backup began.
     journal: Journal,
-    /// This server's images, once they are saved.
+    /// The container images of this server. Empty until they are saved.
     own_images: Images,
-    /// Empty until the volumes and host paths are saved.
+    /// The nodes that were found to be down. Empty until the volumes and host paths are saved.
     down_nodes: DownNodes,
+    /// The number of scheduled backups of each earlier cluster that this cluster was restored from. See
+    /// [`retention::inherited`].
     inherited: BTreeMap<String, usize>,
-    /// How many of the index's failures are places that the backup does not try to save.
+    /// How many of the index's failures are volumes or host paths that the backup does not even try to save.
     uncovered: usize,
-    /// The failures that the inventory shows too. They join those of the index once all is saved.
+    /// The failures of single volumes and host paths, which the inventory shows too. They are appended to the index's
+    /// failures once everything is saved.
     place_failures: Vec<String>,
     /// How many transfers from nodes broke off.
     broken_uploads: usize,
+    /// Since when the space of expired backups has not been freed.
     prune_deferred_since: Option<Timestamp>,
     faults: Faults,
 }
@@ -322,12 +338,14 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Returns the earlier backups.
+    /// Opens the repository, cleans up after interrupted commands, and loads the journal. Returns the backups that the
+    /// repository already has.
     fn prepare(&mut self, lock: &Lock, status: &Status, options: &CreateOptions) -> Result<Catalog> {
         ensure!(
             !self.config.restore_marker().exists(),
             "a restore is unfinished. Repeat its command, isopod backup restore, to complete it"
         );
+
         let earlier = self.open_repository(status, options)?;
         if !options.if_due || earlier.0.is_empty() {
             self.warn_of_shared_disk();
@@ -341,8 +359,9 @@ impl<'a> Run<'a> {
         Ok(earlier)
     }
 
-    /// No command can finish the restore of a volume that has been deleted. A job that began during the backup may be on
-    /// a place that the backup does not know.
+    /// Gives up the unfinished restores of volumes and host paths that no longer exist, because no command can finish
+    /// them. Jobs that began or changed during the backup are left alone, because they may write to a volume that the
+    /// backup does not know.
     fn abandon_vanished_places(&self) -> Result<()> {
         let mut journal = Journal::load(self.api)?;
         let vanished = journal.abandon(|job, place| {
@@ -364,7 +383,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Returns all backups, with the new one.
+    /// Saves the cluster's objects, the images, the volumes and host paths, and then the index. Returns all backups in
+    /// the repository, including the new one.
     fn save(
         &mut self,
         server: &dyn Server,
@@ -375,19 +395,20 @@ impl<'a> Run<'a> {
     ) -> Result<Catalog> {
         // Objects before volumes: a volume without its claim does no harm, but a claim without its volume does.
         self.save_cluster(server)?;
-        // A large place may take all the room but that of the index.
+        // Images before volumes: a large volume may take all the room in the repository, except the room for the index.
         let guard = &Guard::Cluster(loan);
         self.save_images(guard)?;
         self.save_places(guard, earlier, status)?;
         self.save_index(earlier, status, !options.if_due)
     }
 
-    /// Checks what was saved, and makes it a backup. Returns all backups, with the new one.
+    /// Checks the saved data, and writes the index, which makes the data count as a backup. Returns all backups in the
+    /// repository, including the new one.
     fn save_index(&mut self, earlier: &Catalog, status: &Status, is_manual: bool) -> Result<Catalog> {
         self.faults.parts = (!self.index.failures.is_empty()).then(|| self.index.failures.join("; "));
         self.index.failures.append(&mut self.place_failures);
 
-        // Restic does not store again what its index lists, even if the file with that data is lost.
+        // Restic does not store data again that its own index lists, even if the file with that data is lost.
         self.restic.check_structure()?;
         let mut catalog = Catalog::read(self.restic)?;
         let stored = catalog.0.iter_mut().find(|backup| backup.name == self.backup.name);
@@ -458,6 +479,7 @@ impl<'a> Run<'a> {
             "the repository {location} has disappeared{elsewhere}. Mount its disk, or start a new one: {}",
             advice::isopod("backup create --init")
         );
+
         self.restic.init().map_err(|error| match doubt {
             Some(doubt) => anyhow::anyhow!("{doubt:#}; and {error:#}"),
             None => error,
@@ -484,7 +506,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The objects of a namespace say whose files the backup has.
+    /// Saves the objects of one namespace. In the backup of an application, they show which workloads the saved files
+    /// belong to.
     fn save_namespace(&mut self, namespace: &str) -> Result<()> {
         self.index.cluster_bytes = self.restic.save(index::CLUSTER_FILE, &self.backup.tags(), |out| {
             let mut archive = cluster_archive::Writer::new(out).only_namespace(namespace);
@@ -494,12 +517,15 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Records the failure of something that is not in the inventory.
+    /// Records in the index that the part `what` has failed, and lets the backup go on. Use it for parts that are not
+    /// in the inventory, such as images. Returns the error if a write to the repository has failed.
     fn fail(&mut self, what: &str, error: anyhow::Error) -> Result<()> {
         self.index.failures.push(tolerate(what, error)?);
         Ok(())
     }
 
+    /// Prints the outcome of the backup, and fails unless it is complete. `expiry` is the result of deleting the
+    /// expired backups, whose failure only gets a warning.
     fn conclude(&mut self, expiry: Result<()>) -> Result<()> {
         self.index.archive_notes().iter().for_each(|line| say!("{line}"));
         self.index.not_covered.iter().for_each(|line| say!("not covered: {line}"));
@@ -524,7 +550,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Turns an error into a failure that the backup goes on with, unless the repository is at fault.
+/// Turns the error of the part `what` into a message, so that the backup can go on without that part. Returns the error
+/// instead if a write to the repository has failed.
 fn tolerate(what: &str, error: anyhow::Error) -> Result<String> {
     if error.is::<WriteFailed>() {
         return Err(error);

@@ -1,17 +1,18 @@
 //! Backups of a cluster and its pods' files in a restic repository, their restore, and moving volumes between
 //! nodes.
 //!
-//! All of it runs as a command on a server, and blocks; only [`schedule`], [`status`] and `interrupted` run in the server.
-//! Nodes exchange files with that command through the API server, and never learn of the repository. Errors are
-//! sentences for the user.
+//! All of this runs as a blocking command on a server. Only [`schedule`], [`status`] and `interrupted` run in the
+//! server's own process. Nodes exchange files with the command through the API server, and never learn of the
+//! repository. Errors are sentences for the user.
 //!
-//! `restic` calls that program, and `files` shows it a node's listing through FUSE and reads files back by
-//! checksum. `catalog` groups its snapshots into backups, `lineage` distinguishes a restored cluster from its
-//! original, and `retention` picks the expired backups (pure). `inventory` lists the places where pods keep files,
-//! for all that report on backups. `members` finds the applications whose data belongs together.
+//! The module `restic` calls the program restic. `files` shows restic a node's file listing through FUSE, and reads
+//! saved files back to compare their checksums. `catalog` groups restic's snapshots into backups, `lineage`
+//! distinguishes a restored cluster from its original, and `retention` picks the expired backups (pure). `inventory`
+//! lists the _places_ (the volumes and host paths in which pods keep files), for all code that reports on backups.
+//! `members` finds the applications whose data belongs together.
 //!
-//! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `sequence`. Files that pods use are changed
-//! through the crate `recovery`. If the command is killed, the next one or `interrupted` cleans up.
+//! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `sequence`. Files that pods use are
+//! changed through the crate `recovery`. If the command is killed, the next command or `interrupted` cleans up.
 //!
 //! # Invariants
 //!

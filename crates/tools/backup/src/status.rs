@@ -21,39 +21,44 @@ use crate::index::Index;
 use crate::inventory::{Entry, State};
 pub use crate::summary::{describe, newer_files};
 
-/// In the namespace `kube-system`.
+/// The name of the ConfigMap in `kube-system` that has the [`Status`] of the backups.
 pub const CONFIG_MAP: &str = "isopod-backup";
+/// The longest time for which a failed backup or a restore postpones the next due backup.
 const RETRY_AFTER: SignedDuration = SignedDuration::from_hours(1);
-/// How long after its time a scheduled backup may still be running.
+/// How long after its scheduled time a backup counts as overdue. Until then, it may still be running.
 const OVERDUE_AFTER: SignedDuration = SignedDuration::from_hours(12);
 const FAILURE_CHARS_MAX: usize = 2000;
-/// What to do about [`Subject::Expiry`].
+/// The advice for the user when expired backups could not be deleted; see [`Subject::Expiry`].
 pub const EXPIRY_ADVICE: &str = "If the repository is append-only, set --backup-keep-daily, --backup-keep-weekly and \
     --backup-keep-monthly to 0.";
 
-/// What a problem is about. Each is reported by itself, so that a small one never hides that nothing is saved.
+/// The category of a problem with the backups. Each category is reported separately, so that a small problem never
+/// hides that nothing is saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// The latest attempt made no backup, or none was made in time.
+    /// The latest attempt made no backup, or no backup was made in time.
     Saving,
     /// Saved data cannot be read.
     Damage,
-    /// Volumes or host paths have no sound copy.
+    /// Some volumes or host paths have no sound copy in the latest backup.
     Coverage,
     /// Other parts of the latest backup have failed, such as images or hooks.
     Parts,
-    /// A backup to another repository than the servers' has failed.
+    /// A backup to a repository other than the servers' usual one has failed, or the second repository is behind.
     Elsewhere,
     /// Expired backups could not be deleted.
     Expiry,
 }
 
-/// What went wrong in a backup that was made, apart from the problems in its inventory.
+/// The errors of a backup that was made nevertheless, apart from the errors of single volumes and host paths.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Faults {
+    /// The failures of parts such as images or hooks.
     pub parts: Option<String>,
+    /// The damage that was found when saved files were read back.
     pub read_back: Option<String>,
+    /// Why expired backups could not be deleted.
     pub expiry: Option<String>,
 }
 
@@ -63,7 +68,8 @@ pub(crate) struct Faults {
 pub(crate) struct SecondRepository {
     /// Why the latest attempt made no complete backup.
     failure: Option<String>,
-    /// Since when only the first repository has had new backups. This reveals attempts that were killed or hang.
+    /// Since when the second repository lacks a complete backup that corresponds to one in the first. `None` while it
+    /// is up to date. This reveals attempts that were killed or hang.
     pub behind_since: Option<Timestamp>,
     /// Why expired backups could not be deleted.
     pub expiry: Option<String>,
@@ -76,14 +82,16 @@ impl SecondRepository {
         *self == SecondRepository::default()
     }
 
-    /// Records the error of a command that has ended between its backups to the two repositories, if it did.
+    /// Records `error` as the second repository's failure, if a command has ended after its backup to the first
+    /// repository and before completing the second. An earlier failure is kept.
     pub fn record_interruption(&mut self, error: String) {
         if self.behind_since.is_some() {
             self.failure.get_or_insert(shortened(error));
         }
     }
 
-    /// The rest of a sentence after "the".
+    /// Describes the problem with the second repository, if there is one. The text continues a sentence that begins
+    /// with "the".
     fn problem(&self, now: Timestamp) -> Option<String> {
         if let Some(why) = &self.failure {
             return Some(format!("latest backup to the second repository failed: {why}"));
@@ -96,10 +104,10 @@ impl SecondRepository {
 
 /// A volume or host path without a sound copy in the latest backup.
 pub struct UnprotectedPlace<'a> {
-    /// Short, and the same from one backup to the next.
+    /// A short hash that identifies the volume or host path, and stays the same from one backup to the next.
     pub id: String,
     pub label: &'a str,
-    /// The first of the namespaces that use it.
+    /// The first of the namespaces that use the volume or host path. Empty if none does.
     pub namespace: &'a str,
 }
 
@@ -107,37 +115,40 @@ fn shortened(text: String) -> String {
     text.chars().take(FAILURE_CHARS_MAX).collect()
 }
 
+/// The outcome of the cluster's backups, as it is stored in the ConfigMap [`CONFIG_MAP`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
     /// When backups were turned on.
     since: Option<Timestamp>,
     pub(crate) last_attempt: Option<Timestamp>,
-    /// Why that attempt made no backup.
+    /// Why the latest attempt made no backup. `None` if it made one.
     failure: Option<String>,
     pub(crate) faults: Faults,
-    /// When the latest backup began, be it a partial one.
+    /// When the latest backup began, even if that backup is partial.
     last_backup: Option<Timestamp>,
     /// When the latest complete backup began.
     pub last_success: Option<Timestamp>,
+    /// When the backups become overdue, unless a complete backup is made before then.
     overdue_at: Option<Timestamp>,
-    /// When not even a partial backup will have been made in time.
+    /// When the backups count as having stopped, unless at least a partial backup is made before then.
     partial_overdue_at: Option<Timestamp>,
-    /// The servers' repository. The outcomes above are of backups to this one.
+    /// The repository that the servers are configured with. The fields above describe the backups to this repository.
     pub(crate) usual_repository: Option<String>,
-    /// Why the latest attempt failed, if that was made to another repository.
+    /// Why the latest attempt failed, if that attempt was made to a repository other than `usual_repository`.
     failure_elsewhere: Option<String>,
     #[serde(skip_serializing_if = "SecondRepository::is_empty")]
     pub(crate) second: SecondRepository,
-    /// Every location that has had a backup.
+    /// The location of every repository in which this cluster has made a backup.
     repositories: BTreeSet<String>,
-    /// The PersistentVolumes in the latest backup.
+    /// The names of the PersistentVolumes in the latest backup.
     volumes: BTreeSet<String>,
-    /// The claims whose copy in it is not consistent.
+    /// The claims whose copy in the latest backup is not consistent.
     inconsistent: Vec<String>,
-    /// Its inventory. To fit into a ConfigMap, this leaves out the sound ones among `volumes`.
+    /// The volumes and host paths that the latest backup knew, each with the state of its copy. To fit into a
+    /// ConfigMap, this leaves out the PersistentVolumes that were saved without a problem; `volumes` has their names.
     pub(crate) inventory: Vec<Entry>,
-    /// The keys of the host paths that it found to be absent, sockets or devices.
+    /// The keys of the host paths that the latest backup found to be absent, or to be sockets or devices.
     pub(crate) without_files: BTreeSet<String>,
     /// When a share of the saved files was last read back, and found intact.
     last_read_back: Option<Timestamp>,
@@ -147,28 +158,31 @@ pub struct Status {
     /// When the latest restore ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_restore: Option<Timestamp>,
-    /// See `retention::inherited`.
+    /// The number of scheduled backups of each earlier cluster that this cluster was restored from, by that cluster's
+    /// ID. These backups never expire. See `retention::inherited`.
     pub(crate) inherited: BTreeMap<String, usize>,
-    /// The unfinished restores of versions up to 0.5.0, until the journal takes them over.
+    /// The unfinished restores that Isopod 0.5.0 and earlier recorded here. They stay until the journal takes them
+    /// over.
     #[serde(skip_serializing_if = "Map::is_empty")]
     rewrites: Map<String, Value>,
-    /// The repository that has failed `isopod backup verify`. It has a key of its own in the ConfigMap, so that a backup
-    /// which runs meanwhile does not overwrite it.
+    /// The location of the repository that has failed `isopod backup verify`, if one has. It has a key of its own in
+    /// the ConfigMap, so that a backup which runs meanwhile does not overwrite it.
     #[serde(skip)]
     damaged_repository: Option<String>,
 }
 
-/// What the latest backup holds of one volume.
+/// Whether and when the latest backup has saved one volume or host path.
 #[derive(Clone, Debug, Serialize)]
 pub struct VolumeBackup {
-    /// When that backup began; `None` if the volume is not in it.
+    /// When the latest backup began. `None` if it has no sound copy of the volume.
     pub time: Option<Timestamp>,
-    /// Why the volume is not in it, or what is wrong with its copy.
+    /// Why the volume is not in the latest backup, or what is wrong with its copy. `None` if the copy is sound.
     pub remark: Option<String>,
 }
 
 impl Status {
-    /// A ConfigMap that cannot be read is reported as a failure.
+    /// Parses the status in its ConfigMap, which is given as JSON. A damaged ConfigMap gives a status that reports a
+    /// failed backup.
     pub fn of(config_map: &Value) -> Status {
         client::view(config_map).map_or_else(Status::damaged, |config_map| Status::stored_in(&config_map))
     }
@@ -186,7 +200,8 @@ impl Status {
         }
     }
 
-    /// Does nothing unless `repository` is the one that this cluster's backups go to.
+    /// Records whether `repository` has passed `isopod backup verify`. Does nothing unless it is the repository that
+    /// this cluster's backups go to.
     pub(crate) fn record_verification(api: &Connection, repository: &str, is_intact: bool) -> Result<()> {
         let status = Status::load(api)?;
         if status.is_usual(repository) && status.has_used(repository) {
@@ -199,7 +214,8 @@ impl Status {
         Ok(())
     }
 
-    /// Postpones a backup that is due by now. Its hooks could overwrite a dump that the user has yet to load.
+    /// Records that a restore has just ended, which postpones a due backup by up to an hour. The backup's hooks could
+    /// overwrite a restored dump that the user has yet to load.
     pub(crate) fn record_restore(api: &Connection) -> Result<()> {
         let _lock = recovery::lock::take_status(api)?;
         Status { last_restore: Some(Timestamp::now()), ..Status::load(api)? }.save(api)
@@ -210,7 +226,8 @@ impl Status {
         self.last_restore.is_some_and(|restore| (time..=Timestamp::now()).contains(&restore))
     }
 
-    /// Records the outcome of an attempt at the second repository. It stands until the next such attempt.
+    /// Records the outcome of an attempt to back up to the second repository; `failure` is `None` for a success. The
+    /// outcome stands until the next such attempt.
     pub(crate) fn record_second_attempt(api: &Connection, failure: Option<String>) -> Result<()> {
         let _lock = recovery::lock::take_status(api)?;
         let mut status = Status::load(api)?;
@@ -250,18 +267,21 @@ impl Status {
         }
     }
 
-    /// When the cluster's last backup began, if `repository` should have it and has none that new. With several
-    /// servers, one path can name a directory on each of them.
+    /// Detects a repository that has lost the cluster's last backup. Returns when that backup began, if `repository` is
+    /// the usual one and its `catalog` has no backup that new. With several servers, this happens if one path names a
+    /// different directory on each server.
     pub(crate) fn last_backup_missing_from(&self, repository: &str, catalog: &Catalog) -> Option<Timestamp> {
         let is_missing =
             |last: &Timestamp| catalog.0.iter().all(|backup| backup.began.as_second() < last.as_second());
         self.last_backup.filter(|last| self.is_usual(repository) && is_missing(last))
     }
 
+    /// Whether `backup` is the latest backup or the latest complete backup that this status describes.
     pub(crate) fn mentions(&self, backup: &Backup) -> bool {
         [self.last_backup, self.last_success].contains(&Some(backup.began))
     }
 
+    /// Clears the records of the latest backups, after one of them has been deleted.
     pub(crate) fn forget_backups(&mut self) {
         self.since = self.last_backup;
         self.last_backup = None;
@@ -272,7 +292,8 @@ impl Status {
         self.inventory.clear();
     }
 
-    /// Nothing is due or failed afterwards. The repositories stay known, so that a missing one is still noticed later.
+    /// Resets the status when backups are turned off, so that no backup is due or failed. The repositories stay known,
+    /// so that a missing repository is still noticed later.
     pub(crate) fn turn_off(&mut self) {
         *self = Status {
             repositories: std::mem::take(&mut self.repositories),
@@ -290,7 +311,8 @@ impl Status {
         self.repositories.iter().any(|known| Path::new(known) == Path::new(repository))
     }
 
-    /// After a `failure`, the faults of the latest backup still stand.
+    /// Records that an attempt at a backup to the usual repository has ended at `now`, with the error `failure` if it
+    /// made no backup. After a failure, the faults of the latest backup still stand; otherwise they are cleared.
     pub(crate) fn record_attempt(&mut self, now: Timestamp, failure: Option<String>) {
         if failure.is_none() {
             self.faults = Faults::default();
@@ -308,17 +330,20 @@ impl Status {
         };
     }
 
+    /// Whether `repository` is the one that the servers are configured with. True if none is recorded.
     pub(crate) fn is_usual(&self, repository: &str) -> bool {
         self.usual_repository.as_ref().is_none_or(|usual| Path::new(usual) == Path::new(repository))
     }
 
-    /// A backup to another repository neither clears the usual one's failure nor postpones its next backup.
+    /// Records the outcome of a backup to a repository other than the usual one. Such a backup neither clears the usual
+    /// repository's failure nor postpones its next backup.
     pub(crate) fn record_elsewhere(&mut self, saved_to: Option<String>, failure: Option<String>) {
         self.repositories.extend(saved_to);
         self.failure_elsewhere = failure.map(shortened);
     }
 
-    /// Records what the next backup to the second repository needs to know.
+    /// Records the state that the next backup to the second repository needs: that the repository has been used, and
+    /// how the deletion of its expired backups went.
     pub(crate) fn record_second_backup(
         &mut self,
         saved_to: Option<String>,
@@ -342,7 +367,8 @@ impl Status {
         .any(Option::is_some)
     }
 
-    /// Notes when the next backup is overdue, for readers that do not know the schedule.
+    /// Computes from the schedule when the next backup will be overdue, and stores these times for readers that do not
+    /// know the schedule.
     pub(crate) fn follow(&mut self, schedule: Option<&Schedule>, now: Timestamp) {
         let since = *self.since.get_or_insert(now);
         let deadline = |last: Option<Timestamp>| {
@@ -353,18 +379,21 @@ impl Status {
         self.partial_overdue_at = deadline(self.last_backup);
     }
 
-    /// When the next backup is to start. That is in the past if one was missed.
+    /// Returns when the next scheduled backup is to start, which is in the past if a backup was missed. `None` if the
+    /// schedule has no further time.
     pub(crate) fn due(&self, schedule: &Schedule, now: Timestamp) -> Option<Timestamp> {
         let next = |after| schedule.next(after, &TimeZone::system());
         // A time that a wrong clock recorded must not suspend backups until then.
         let is_plausible = |time: &Timestamp| *time < now + RETRY_AFTER;
         let regular = self.last_backup.or(self.since).filter(is_plausible).map_or(Some(now), next)?;
+
         let failed = self.last_attempt.filter(|time| self.failure.is_some() && is_plausible(time));
         let Some(paused) = failed.max(self.last_restore.filter(is_plausible)) else { return Some(regular) };
         Some(regular.max(next(paused)?.min(paused + RETRY_AFTER)))
     }
 
-    /// What is wrong with the backups, the worst first. Each is the rest of a sentence after "the".
+    /// Describes each problem with the backups, by category, the worst first. Each text continues a sentence that
+    /// begins with "the".
     pub fn problems(&self, now: Timestamp) -> BTreeMap<Subject, String> {
         let explain = |what: &str, why: &Option<String>| why.as_ref().map(|why| format!("{what}: {why}"));
         let has_stopped = self.is_overdue(now) && self.partial_overdue_at.is_none_or(|at| at < now);
@@ -406,12 +435,13 @@ impl Status {
             return Some(shortened(format!("latest backup lacks a sound copy of {}", places.join("; "))));
         }
 
-        // A backup of the first format has no inventory.
+        // The backups of Isopod 0.3.0 (index format 1) have no inventory.
         (!self.inconsistent.is_empty())
             .then(|| format!("latest backup is not consistent: {}", terminal::names(&self.inconsistent)))
     }
 
-    /// The places that [`Subject::Coverage`] is about.
+    /// Returns the volumes and host paths without a sound copy in the latest backup, which [`Subject::Coverage`] is
+    /// about.
     pub fn unprotected_places(&self) -> impl Iterator<Item = UnprotectedPlace<'_>> {
         self.inventory.iter().filter(|entry| entry.problem().is_some()).map(|entry| UnprotectedPlace {
             id: volumes::short_hash(&[&entry.key]),
@@ -420,12 +450,13 @@ impl Status {
         })
     }
 
-    /// The usual repository, if its latest verification has failed.
+    /// Returns the location of the usual repository, if its latest verification has failed.
     pub(crate) fn damaged_repository(&self) -> Option<&str> {
         self.damaged_repository.as_deref().filter(|repository| self.is_usual(repository))
     }
 
-    /// What the latest backup holds of the place or the PersistentVolume with this key; `None` if it did not know it.
+    /// Returns the state of a volume's or host path's copy in the latest backup. `key` is its key in the inventory, or
+    /// the name of its PersistentVolume. `None` if the backup did not know it.
     pub(crate) fn state_of(&self, key: &str) -> Option<State> {
         let entry = self.inventory.iter().find(|entry| entry.has_volume(key));
         entry.map(|entry| entry.state.clone()).or(self.volumes.contains(key).then_some(State::Saved))
@@ -446,7 +477,8 @@ impl Status {
         }
     }
 
-    /// For a PersistentVolume and its claim.
+    /// Returns whether and when the latest backup has saved a PersistentVolume. The volume and its claim are given as
+    /// JSON.
     pub fn of_volume(&self, volume: &Value, claim: &Value) -> VolumeBackup {
         let (volume, claim) = match (PersistentVolume::new(volume.clone()), Claim::new(claim.clone())) {
             (Ok(volume), Ok(claim)) => (volumes::Volume::stored(&volume), claim),
@@ -464,7 +496,8 @@ impl Status {
         backup
     }
 
-    /// For a path that a workload of this namespace mounts, on whichever node. The copy of a directory above it counts.
+    /// Returns whether and when the latest backup has saved a host path that a workload of this namespace mounts, on
+    /// whichever node. The copy of a directory above the path counts.
     pub fn of_host_path(&self, namespace: &str, path: &str) -> VolumeBackup {
         let places = self.inventory.iter().filter(|entry| entry.namespaces.contains(namespace));
         let containing = places
@@ -476,7 +509,8 @@ impl Status {
         self.of_place(nearest.map_or(path, |(entry, _)| entry.key.as_str()))
     }
 
-    /// The label and the backup of each host path that has no claim.
+    /// Lists the host paths that have no claim, for one namespace or for all. Each comes with its label, such as
+    /// `node-1:/srv/shop`, and with whether the latest backup has saved it.
     pub fn of_host_paths(&self, namespace: Option<&str>) -> Vec<(&str, VolumeBackup)> {
         let unclaimed =
             self.inventory.iter().filter(|entry| entry.host.is_some() && entry.volumes.is_empty());
@@ -486,7 +520,8 @@ impl Status {
             .collect()
     }
 
-    /// Lines for `isopod status` about what is no problem.
+    /// Returns informational lines for `isopod status`, which are no problems: when files were last read back, and
+    /// which backups will never expire.
     pub(crate) fn remarks(&self) -> Vec<String> {
         let read_back = self.last_backup.map(|_| match self.last_read_back {
             Some(time) => format!("saved files were last read back intact on {}", time.strftime("%F %R UTC")),
@@ -513,7 +548,7 @@ impl Status {
         }
     }
 
-    /// In Prometheus' text format.
+    /// Returns the metrics of the backups, in Prometheus' text format.
     pub fn metrics(&self, now: Timestamp) -> String {
         let last_success = self.last_success.map_or(0, Timestamp::as_second);
         let problems = self.inventory.iter().filter_map(Entry::problem).count();
