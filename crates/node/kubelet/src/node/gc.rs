@@ -20,13 +20,17 @@ use crate::runtime::cri::api::{Container, Image};
 use crate::runtime::images::normalize;
 use crate::runtime::{layer_sizes, pod_logs, stats};
 
+/// How often image garbage collection runs.
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
-/// Images and logs have a loop each, because removing images may take minutes.
+/// Runs image garbage collection and log rotation until the kubelet stops. Each has its own loop, because removing
+/// images may take minutes.
 pub async fn run(deps: Arc<ReclaimDependencies>) {
     tokio::join!(collect_images(&deps), watch_logs(&deps));
 }
 
+/// Periodically removes unused images: when the image file system is too full, and when they are too old or superseded.
+/// Also cleans up stale log links and exit records.
 async fn collect_images(deps: &ReclaimDependencies) {
     let started_at = Instant::now();
     while deps.tasks.pause(IMAGE_PERIOD).await {
@@ -38,7 +42,7 @@ async fn collect_images(deps: &ReclaimDependencies) {
         let used = Space::of(&deps.runtime.image_dir)
             .map_or(0, |disk| 100 - disk.free_bytes * 100 / disk.bytes.max(1));
         if is_too_full(used, deps.config.image_gc_high_percent, deps.config.image_maximum_gc_age) {
-            let (wanted, freed) = (shortage(deps), free_images(deps, false).await);
+            let (wanted, freed) = (bytes_to_free(deps), free_images(deps, false).await);
             if freed < wanted {
                 let message = format!(
                     "The image file system is {used}% full. Removing unused images freed {freed} of {wanted} bytes."
@@ -47,19 +51,21 @@ async fn collect_images(deps: &ReclaimDependencies) {
             }
         }
 
-        // Also without a maximum age, because this notes which images are in use.
+        // This runs even without a maximum age, because it records which images are in use.
         let age = deps.config.image_maximum_gc_age.unwrap_or(Duration::MAX);
         remove_images(deps, unused_images(deps, Age::Unused(age)).await, u64::MAX).await;
-        // A board without a battery may have started with its clock years behind.
+        // Wait for enough uptime: a board without a clock battery may have started with its clock years behind, which
+        // makes every image look long unused.
         if deps.config.removes_superseded_images && started_at.elapsed() > superseded_images::UNUSED_FOR {
             remove_superseded_images(deps).await;
         }
     }
 }
 
+/// Removes the long-unused images whose repository has enough newer unused images on this node.
 async fn remove_superseded_images(deps: &ReclaimDependencies) {
     let mut unused = unused_images(deps, Age::Unused(superseded_images::UNUSED_FOR)).await;
-    // All images that this kubelet has not seen in use have the same time of last use.
+    // All images that this kubelet has not seen in use have the same time of last use, so their pull time decides.
     unused.order_by_key(|image| {
         let used_at = deps.images_in_use.lock().get(&image.id).copied();
         (used_at, deps.images.access.pulled_at(&image.id))
@@ -67,28 +73,31 @@ async fn remove_superseded_images(deps: &ReclaimDependencies) {
     remove_images(deps, superseded_images::select(unused), u64::MAX).await;
 }
 
-/// Whether images are collected at `used` percent. A threshold of 100 without a maximum age turns that off, although a
-/// nearly full disk is rounded up to it.
+/// Whether the image file system, at `used` percent, is full enough to remove images. A threshold of 100 without a
+/// maximum age turns the removal off, even though the usage of a nearly full disk is rounded up to 100.
 fn is_too_full(used: u64, high_percent: u8, maximum_age: Option<Duration>) -> bool {
     used >= u64::from(high_percent) && (high_percent < 100 || maximum_age.is_some())
 }
 
-/// The bytes that must be freed to reach the low threshold.
-fn shortage(deps: &ReclaimDependencies) -> u64 {
+/// The bytes that must be freed on the image file system to reach the low threshold of image garbage collection.
+fn bytes_to_free(deps: &ReclaimDependencies) -> u64 {
     Space::of(&deps.runtime.image_dir).map_or(0, |disk| {
         (disk.bytes * u64::from(100 - deps.config.image_gc_low_percent) / 100).saturating_sub(disk.free_bytes)
     })
 }
 
-/// Removes images that no container uses, the longest unused first, until enough is free. Returns the bytes freed.
+/// Removes images that no container uses, the longest unused first, until the low threshold is reached. With `all`, it
+/// goes on until no removable image is left. Returns the bytes freed.
 pub async fn free_images(deps: &ReclaimDependencies, all: bool) -> u64 {
     let unused = unused_images(deps, Age::Requested(deps.config.image_minimum_gc_age)).await;
-    remove_images(deps, unused, if all { u64::MAX } else { shortage(deps) }).await
+    remove_images(deps, unused, if all { u64::MAX } else { bytes_to_free(deps) }).await
 }
 
-/// Removes the exited containers with large layers that no pod's status depends on. Returns the bytes freed.
+/// Removes the exited containers that have large writable layers, and that no pod's status depends on. Returns the
+/// bytes freed.
 pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
-    // Removing smaller ones would cost their logs and gain little.
+    // The bytes or inodes above which a layer is worth removing. Removing a container with a smaller layer would cost
+    // its logs and gain little.
     const WORTHWHILE: (u64, u64) = (1 << 20, 1000);
     let mut exited = stats::usage_with_exited(&deps.cri).await.unwrap_or_default();
     exited.retain(|usage| {
@@ -115,8 +124,8 @@ pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
     freed
 }
 
-/// Removes all containers of finished pods: however small, each holds its image and its logs. Returns whether it
-/// removed any.
+/// Removes all containers of finished pods, because even a small container keeps its image and its logs on the disk.
+/// Returns whether it removed any.
 pub async fn free_finished_pods(deps: &ReclaimDependencies) -> bool {
     let mut has_removed = false;
     for handle in deps.pods.list().into_iter().filter(|handle| has_finished(handle)) {
@@ -129,12 +138,13 @@ pub async fn free_finished_pods(deps: &ReclaimDependencies) -> bool {
     has_removed
 }
 
-/// By the phase in the API, which then has the exit codes too.
+/// Whether the pod's phase in the API is `Succeeded` or `Failed`. The API then has the containers' exit codes too.
 fn has_finished(handle: &PodHandle) -> bool {
     matches!(handle.decode().and_then(|pod| pod.status?.phase).as_deref(), Some("Succeeded" | "Failed"))
 }
 
-/// Removes a container, and its logs, which are not served without it. Returns whether it is gone.
+/// Removes an exited container and its logs, which cannot be served without the container. Returns whether the
+/// container was removed.
 async fn remove_exited(deps: &ReclaimDependencies, handle: &PodHandle, instance: &Instance) -> bool {
     if let Err(error) = deps.cri.remove_container(&instance.id).await {
         tracing::warn!(
@@ -158,13 +168,15 @@ async fn remove_exited(deps: &ReclaimDependencies, handle: &PodHandle, instance:
 /// How old an unused image must be to be removed.
 #[derive(Clone, Copy)]
 pub(super) enum Age {
-    /// Since a pod last asked for it: that pod's container may not exist yet. The time of its last use must not count
-    /// here, or the image of an evicted pod would stay while further pods are evicted for its space.
+    /// The minimum time since a pod last asked for the image, because that pod's container may not exist yet. The time
+    /// of the image's last use must not count here, or the image of an evicted pod would stay while further pods are
+    /// evicted for its space.
     Requested(Duration),
-    /// Since a container last had it.
+    /// The minimum time since a container last used the image, or a pod asked for it.
     Unused(Duration),
 }
 
+/// Lists the runtime's images, and returns the [`removable`] ones. The result is empty if the runtime does not answer.
 async fn unused_images(deps: &ReclaimDependencies, age: Age) -> Vec<Image> {
     let (Ok(images), Ok(containers)) = (deps.cri.list_images().await, deps.cri.list_containers(None).await)
     else {
@@ -173,8 +185,9 @@ async fn unused_images(deps: &ReclaimDependencies, age: Age) -> Vec<Image> {
     removable(deps, images, &containers, age)
 }
 
-/// The unused images of that `age`, least recently used first. No registry may have those that were imported, so only
-/// images that the kubelet pulled count.
+/// Selects the `images` that may be removed, least recently used first: they are unused, older than `age`, and were
+/// pulled by the kubelet. Imported images stay, because no registry may have them. Also records which images are in use
+/// now.
 pub(super) fn removable(
     deps: &ReclaimDependencies,
     images: Vec<Image>,
@@ -184,17 +197,19 @@ pub(super) fn removable(
     let mounted = volume_images(deps);
     let (now, mut requested, mut used) = (clock::now(), deps.images.used.lock(), deps.images_in_use.lock());
     let sandbox = &deps.config.containerd.sandbox_image;
+
     let mut unused = Vec::new();
-    for i in images {
-        let is_mounted = i.repo_tags.iter().chain(&i.repo_digests).any(|name| mounted.contains(name));
+    for image in images {
+        let is_mounted = image.repo_tags.iter().chain(&image.repo_digests).any(|name| mounted.contains(name));
         let in_use = is_mounted
             || containers.iter().any(|c| {
-                c.image_ref == i.id
-                    || c.image.as_ref().is_some_and(|s| s.image == i.id)
-                    || i.repo_digests.contains(&c.image_ref)
+                c.image_ref == image.id
+                    || c.image.as_ref().is_some_and(|s| s.image == image.id)
+                    || image.repo_digests.contains(&c.image_ref)
             });
-        let requested_at = requested.entry(i.id.clone()).or_insert(deps.started_at);
-        let used_at = used.entry(i.id.clone()).or_insert(deps.started_at);
+
+        let requested_at = requested.entry(image.id.clone()).or_insert(deps.started_at);
+        let used_at = used.entry(image.id.clone()).or_insert(deps.started_at);
         // The clock may have gone back.
         *requested_at = now.min(*requested_at);
         *used_at = if in_use { now } else { now.min(*used_at).max(*requested_at) };
@@ -202,30 +217,33 @@ pub(super) fn removable(
             Age::Requested(age) => (*requested_at, age),
             Age::Unused(age) => (*used_at, age),
         };
+
         let access = &deps.images.access;
-        let is_imported =
-            !access.was_pulled(&i.id) || i.repo_tags.iter().any(|tag| access.is_imported_as(tag, &i));
+        let is_imported = !access.was_pulled(&image.id)
+            || image.repo_tags.iter().any(|tag| access.is_imported_as(tag, &image));
         let is_loaded =
-            deps.images.source.iter().any(|source| i.repo_tags.iter().any(|tag| source.keeps(tag)));
-        let is_kept = in_use || i.pinned || is_loaded || is_imported || i.repo_tags.contains(sandbox);
+            deps.images.source.iter().any(|source| image.repo_tags.iter().any(|tag| source.keeps(tag)));
+        let is_kept = in_use || image.pinned || is_loaded || is_imported || image.repo_tags.contains(sandbox);
         if !is_kept
             && now.duration_since(since) > SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX)
         {
-            unused.push((*used_at, i));
+            unused.push((*used_at, image));
         }
     }
+
     unused.order_by_key(|(at, _)| *at);
     unused.into_iter().map(|(_, image)| image).collect()
 }
 
-/// The full names of the images that active pods have as volumes. The runtime knows them only as mounts.
+/// The full names of the images that active pods mount as image volumes. The runtime does not report these as in use,
+/// because it knows them only as mounts.
 fn volume_images(deps: &ReclaimDependencies) -> Vec<String> {
     let active = deps.pods.list().into_iter().filter(|handle| !handle.is_inactive());
     let volumes = active.filter_map(|handle| handle.decode()?.spec?.volumes).flatten();
     volumes.filter_map(|volume| normalize(&volume.image?.reference?)).collect()
 }
 
-/// Removes images until `target` bytes are freed. Returns the bytes freed.
+/// Removes the `unused` images in order, until `target` bytes are freed. Returns the bytes freed.
 async fn remove_images(deps: &ReclaimDependencies, unused: Vec<Image>, target: u64) -> u64 {
     let mut freed = 0;
     for image in unused {
@@ -246,7 +264,8 @@ async fn remove_images(deps: &ReclaimDependencies, unused: Vec<Image>, target: u
     freed
 }
 
-/// Rotates the logs that are too large. Each rotation is a task, so that a container whose shim hangs holds up no other.
+/// Periodically rotates the container logs that are too large, and reopens missing ones. Each rotation is a task, so
+/// that a container whose shim hangs does not delay the others.
 async fn watch_logs(deps: &Arc<ReclaimDependencies>) {
     let mut rotations: HashMap<String, JoinHandle<()>> = HashMap::new();
     while deps.tasks.pause(deps.config.container_log_monitor_interval).await {
@@ -268,6 +287,7 @@ async fn watch_logs(deps: &Arc<ReclaimDependencies>) {
     }
 }
 
+/// Rotates the log of the container `id`, or has the runtime create the log file again if it `is_missing`.
 async fn renew_log(deps: Arc<ReclaimDependencies>, log: PathBuf, id: String, is_missing: bool) {
     let renewed = match is_missing {
         // After an interrupted rotation the runtime would fill the renamed file without limit.
@@ -279,17 +299,19 @@ async fn renew_log(deps: Arc<ReclaimDependencies>, log: PathBuf, id: String, is_
     }
 }
 
+/// Renames a container's log, has the runtime open a new one, and then compresses and prunes the rotated files.
 async fn rotate(deps: &ReclaimDependencies, path: &Path, id: &str) -> anyhow::Result<()> {
     let stamp = clock::now().strftime("%Y%m%d-%H%M%S").to_string();
     let rotated = format!("{}.{stamp}", path.display());
     std::fs::rename(path, &rotated)?;
     if let Err(error) = deps.cri.reopen_log(id).await {
-        // Restore the name, or the runtime would keep writing to a file that is never read.
+        // Undo the renaming, or the runtime would keep writing to a file that is never read.
         let _ = std::fs::rename(&rotated, path);
         return Err(error.into());
     }
+
     let (log, keep) = (path.to_owned(), (deps.config.container_log_max_files.max(2) - 1) as usize);
-    // Compression takes a processor, so the containers take turns.
+    // Compression occupies a whole CPU, so only one container's logs are compressed at a time.
     let _turn = deps.compressing_logs.lock().await;
     Ok(blocking(move || super::rotated_logs::shrink(&log, keep)).await?)
 }

@@ -26,21 +26,25 @@ pub use self::status::VERSION;
 use crate::model::api_error::RequestError;
 use crate::runtime::containerd::UpdateWatch;
 
-/// The status check interval while the node is not ready.
+/// How often the node's status is checked while the node is not ready, or its status could not be sent.
 const RECHECK: Duration = Duration::from_millis(250);
+/// Replaces [`RECHECK`] as the interval after many such checks in a row.
 const RECHECK_LATER: Duration = Duration::from_secs(2);
-/// Every start has a few checks that find the node not ready.
+/// How many status checks in a row must find the node not ready before a warning is logged. Every start has a few such
+/// checks.
 const CHECKS_BEFORE_WARNING: u32 = 40;
-/// A runtime that hangs or loses its network sends no event, so it is asked this often.
+/// How often the container runtime's health is polled. A runtime that hangs or loses its network sends no event.
 const RUNTIME_CHECK: Duration = Duration::from_secs(10);
-/// The timeout of node requests: a connection can die silently.
+/// The timeout of the API requests for this node's Node and Lease. It is needed because a connection can die silently.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Registers the node, and then renews its lease and updates its status until the kubelet stops.
 pub async fn run(deps: Arc<StatusDependencies>) {
     deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
     let mut is_registered = !deps.config.register_node || registration::register(&deps).await;
     // The Node may exist although admission fails the request, and without a lease it would lose its pods.
     let lease = deps.tasks.spawn(lease::keep(deps.clone()));
+
     while !is_registered {
         // Static pods run meanwhile, and the API server may be one of them.
         if deps.cri.status(false).await.is_err() {
@@ -51,11 +55,12 @@ pub async fn run(deps: Arc<StatusDependencies>) {
         }
         is_registered = registration::register(&deps).await;
     }
+
     keep_status(&deps).await;
     let _ = lease.await;
 }
 
-/// Awaits a request with a timeout.
+/// Awaits an API request for at most [`REQUEST_TIMEOUT`], and records whether the API server was reachable.
 async fn answered<T>(
     deps: &StatusDependencies,
     request: impl Future<Output = kube::Result<T>>,
@@ -73,6 +78,8 @@ async fn answered<T>(
     }
 }
 
+/// Keeps the Node's status and labels up to date until the kubelet stops. Also restarts the managed containerd when it
+/// has exited or is outdated.
 async fn keep_status(deps: &Arc<StatusDependencies>) {
     let nodes = deps.client.all::<Node>();
     // The Node may be deleted, or marked Unknown after it was unreachable.
@@ -82,17 +89,19 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
             deps.node.changed.notify_one();
         }
     });
+
     let mut sent: Option<Value> = None;
     let mut sent_at: Option<tokio::time::Instant> = None;
-    let mut cidr_reported = String::new();
+    let mut reported_cidrs = String::new();
     let (mut announced, mut unschedulable) = (false, false);
     let mut runtime = status::RuntimeHealth::default();
     let mut unready_checks = 0u32;
     let mut known_uid: Option<String> = None;
     let mut _labelling = tokio::task::JoinSet::new();
-    // A start may take minutes, and the status has to say so meanwhile.
+    // Restarts of the runtime run as a task: one may take minutes, and the status must be updated meanwhile.
     let mut revival = tokio::task::JoinSet::new();
     let mut updates = UpdateWatch::default();
+
     loop {
         let old = match deps.node_informer.get_typed("", &deps.config.node_name) {
             Some(node) => node,
@@ -107,15 +116,17 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
             deps.tasks.spawn(deps.tasks.shutdown.clone().run_until_cancelled_owned(enter));
             _labelling = registration::update(deps, &old).await;
         }
+
         let spec = old.spec.clone().unwrap_or_default();
         let cidrs = spec.pod_cidrs.map(|all| all.join(",")).or(spec.pod_cidr).unwrap_or_default();
         // Runtimes that write their own network configuration need the pod CIDRs; others ignore them.
         if !cidrs.is_empty()
-            && cidrs != cidr_reported
+            && cidrs != reported_cidrs
             && status::unless_slow(deps.cri.update_pod_cidr(cidrs.clone())).await.is_some()
         {
-            cidr_reported = cidrs;
+            reported_cidrs = cidrs;
         }
+
         if old.spec.is_some() {
             restore_labels(deps, &old).await;
             label_runtimes(deps, &old).await;
@@ -123,12 +134,13 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 announce_state(deps, if unschedulable { "NodeNotSchedulable" } else { "NodeSchedulable" });
             }
         }
+
         let old_status = old.status.clone().unwrap_or_default();
         let (new, ready) = status::compute(deps, &old_status, runtime.ask(&deps.cri).await).await;
         let comparable = status::comparable(&new);
         let overdue = sent_at.is_none_or(|at| at.elapsed() >= deps.config.node_status_report_frequency);
         if overdue || sent.as_ref() != Some(&comparable) || status::contradicts(&old_status, &new) {
-            match send(deps, &old_status, &new).await {
+            match send_status(deps, &old_status, &new).await {
                 Ok(()) => {
                     deps.csi.set_reported(new.volumes_in_use.clone().unwrap_or_default());
                     announce(deps, &old_status, &new, &mut announced);
@@ -148,6 +160,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 }
             }
         }
+
         revival.try_join_next();
         if runtime.is_down() && revival.is_empty() {
             let deps = deps.clone();
@@ -158,6 +171,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
             let deps = deps.clone();
             revival.spawn(async move { restart_runtime(&deps).await });
         }
+
         let settled = sent.is_some() && ready && !runtime.is_down();
         unready_checks = if settled { 0 } else { unready_checks + 1 };
         if unready_checks == CHECKS_BEFORE_WARNING
@@ -165,6 +179,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
         {
             tracing::warn!(reason = condition.message, "the node is not ready");
         }
+
         let pause = if settled {
             let period = deps.config.node_status_report_frequency;
             period.saturating_sub(sent_at.map_or(Duration::ZERO, |at| at.elapsed()))
@@ -185,6 +200,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
     }
 }
 
+/// Sets the Node's platform labels (operating system and architecture) again, if they were removed or changed.
 async fn restore_labels(deps: &StatusDependencies, node: &Node) {
     let has = |key: &str| node.metadata.labels.as_ref()?.get(key).map(String::as_str);
     let labels = std::collections::BTreeMap::from(status::platform_labels());
@@ -200,6 +216,8 @@ async fn restore_labels(deps: &StatusDependencies, node: &Node) {
     }
 }
 
+/// Labels the Node with the OCI runtimes that the managed containerd was started with. Does nothing for an external
+/// container runtime.
 async fn label_runtimes(deps: &StatusDependencies, node: &Node) {
     if deps.config.container_runtime_endpoint.is_some() {
         return;
@@ -216,7 +234,7 @@ async fn label_runtimes(deps: &StatusDependencies, node: &Node) {
     }
 }
 
-/// If the managed containerd has exited, starts a new one, which adopts its shims.
+/// Starts the managed containerd again if it does not answer. The new process adopts the running shims.
 async fn revive_runtime(deps: &StatusDependencies) {
     if deps.config.container_runtime_endpoint.is_some() || deps.cri.version().await.is_ok() {
         return;
@@ -224,7 +242,7 @@ async fn revive_runtime(deps: &StatusDependencies) {
     restart_runtime(deps).await;
 }
 
-/// Starts the managed containerd, in the place of one that has exited or is outdated.
+/// Starts the managed containerd, replacing a process that has exited or is outdated.
 async fn restart_runtime(deps: &StatusDependencies) {
     eviction::make_room(&deps.config.root_dir);
     if let Err(error) = deps.config.containerd.ensure().await {
@@ -238,6 +256,7 @@ async fn restart_runtime(deps: &StatusDependencies) {
     }
 }
 
+/// Whether the managed containerd is due for a restart, because its program on disk was replaced.
 fn is_update_due(deps: &StatusDependencies, updates: &mut UpdateWatch) -> bool {
     if deps.config.container_runtime_endpoint.is_none() {
         updates.look(&deps.config.containerd);
@@ -245,7 +264,7 @@ fn is_update_due(deps: &StatusDependencies, updates: &mut UpdateWatch) -> bool {
     updates.is_due()
 }
 
-/// Returns when the runtime fails, or its program was replaced.
+/// Polls the container runtime, and returns once it has a problem or its program on disk was replaced.
 async fn runtime_needs_attention(deps: &StatusDependencies, updates: &mut UpdateWatch) {
     loop {
         tokio::time::sleep(RUNTIME_CHECK).await;
@@ -256,7 +275,13 @@ async fn runtime_needs_attention(deps: &StatusDependencies, updates: &mut Update
     }
 }
 
-async fn send(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus) -> Result<(), RequestError> {
+/// Patches the Node's status from `old` to `new`. If the Node was deleted, this registers it again and returns an
+/// error, so that the caller sends the status once more.
+async fn send_status(
+    deps: &StatusDependencies,
+    old: &NodeStatus,
+    new: &NodeStatus,
+) -> Result<(), RequestError> {
     let old = serde_json::to_value(old)?;
     let mut new = serde_json::to_value(new)?;
     if old["addresses"] != new["addresses"]
@@ -265,13 +290,15 @@ async fn send(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus) -> 
     {
         list.push(json!({"$patch": "replace"}));
     }
+
     let mut patch = crate::model::status_patch::difference(&old, &new).unwrap_or_else(|| json!({}));
-    // Always: `old` may be behind the API, and a volume that the API does not list may be detached.
+    // This field is always sent: `old` may be behind the API, and a volume that the API does not list may be detached.
     patch["volumesInUse"] = new["volumesInUse"].take();
-    let of_plugins = deps.devices.counts();
+    let plugin_resources = deps.devices.counts();
     for field in ["capacity", "allocatable"] {
-        patch[field] = amounts_patch(&old[field], &new[field], |name| of_plugins.contains_key(name));
+        patch[field] = amounts_patch(&old[field], &new[field], |name| plugin_resources.contains_key(name));
     }
+
     // Every condition gets a new heartbeat time; fields of other writers are left alone.
     let body = json!({"status": patch});
     let request = http::Request::patch(format!("/api/v1/nodes/{}/status", deps.config.node_name))
@@ -294,8 +321,9 @@ async fn send(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus) -> 
     }
 }
 
-/// The patch for the capacity or the allocatable resources. As `old` may be behind the API, it has all of the kubelet's
-/// own amounts, and of other writers' only those that change.
+/// Builds the patch for the Node's `capacity` or `allocatable`. As `old` may be behind the API, the patch has every
+/// resource that the kubelet or a device plugin reports. Extended resources of other writers are included only if they
+/// change.
 fn amounts_patch(old: &Value, new: &Value, has_plugin: impl Fn(&str) -> bool) -> Value {
     let mut patch = new.as_object().cloned().unwrap_or_default();
     patch.retain(|name, amount| !name.contains('/') || has_plugin(name) || old.get(name) != Some(&*amount));
@@ -307,10 +335,13 @@ fn amounts_patch(old: &Value, new: &Value, has_plugin: impl Fn(&str) -> bool) ->
     Value::Object(patch)
 }
 
+/// Records events for a reboot and for the node conditions that differ between `old` and `new`. While `announced` is
+/// false, as on the first call, every condition gets an event.
 fn announce(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus, announced: &mut bool) {
     let get = |s: &NodeStatus, kind: &str| {
         s.conditions.iter().flatten().find(|c| c.type_ == kind).map(|c| c.status.clone()).unwrap_or_default()
     };
+
     let name = &deps.config.node_name;
     let boot_id =
         |status: &NodeStatus| status.node_info.as_ref().map(|info| info.boot_id.clone()).unwrap_or_default();
@@ -318,6 +349,7 @@ fn announce(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus, annou
         let text = format!("Node {name} has been rebooted, boot id: {}", boot_id(new));
         deps.events.warning(&deps.node.reference(), "Rebooted", text);
     }
+
     for (kind, yes, no) in [
         ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
         ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
@@ -332,6 +364,7 @@ fn announce(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus, annou
     *announced = true;
 }
 
+/// Records an event with the reason `state`, such as `NodeReady`, for the Node.
 fn announce_state(deps: &StatusDependencies, state: &str) {
     deps.events.normal(
         &deps.node.reference(),

@@ -34,11 +34,13 @@ use crate::runtime::{lifecycle, log_links, pod_logs};
 use crate::volumes::objects::Kind as ObjectKind;
 use crate::volumes::{self, PodVolumes, subpath};
 
-/// Why a container did not start, as its waiting reason.
+/// Why a container did not start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StartError {
+    /// The container's waiting reason in the pod's status, such as `CreateContainerError`.
     pub reason: &'static str,
     pub message: String,
+    /// The earliest time for the next attempt to start the container.
     pub retry_at: Timestamp,
 }
 
@@ -74,14 +76,16 @@ pub enum Error {
     Io(#[from] std::io::Error),
 }
 
-/// The delay before a failed step is retried.
+/// The delay before the start of a container is tried again after a failure.
 const RETRY: SignedDuration = SignedDuration::from_secs(10);
-/// While a container waits for the pod whose network it shares.
+/// How often a container's start is tried again while it waits for the pod whose network it shares.
 const SHARED_NETWORK_RETRY: SignedDuration = SignedDuration::from_secs(2);
-/// `kubectl run -i` attaches to a pod that is ready, and misses earlier output; of a finished one it prints the log. A
-/// short command gets this long to finish first.
+/// How long the start of a container with `stdinOnce` is held open, so that a short command can finish before the pod
+/// is reported as ready. `kubectl run -i` attaches to a ready pod and misses its earlier output, but prints the whole
+/// log of a finished pod.
 const BEFORE_ATTACH: Duration = Duration::from_secs(1);
 
+/// The volumes of one pod, shared between the tasks of its operations.
 pub type Volumes = Arc<tokio::sync::Mutex<PodVolumes>>;
 
 /// The context shared by all operations on a pod.
@@ -91,30 +95,35 @@ pub struct PodContext {
     pub handle: Arc<PodHandle>,
     pub pod: Arc<Pod>,
     pub volumes: Volumes,
-    /// Held for writing while volumes are refreshed, and for reading from a container's mounts until its start. A refresh
-    /// deletes the earlier files, and the runtime cannot mount a `subPath` whose file is deleted.
+    /// Keeps volume refreshes and container starts apart. It is held for writing while volumes are refreshed, and for
+    /// reading from the preparation of a container's mounts until its start. A refresh deletes the earlier files, and
+    /// the runtime cannot mount a `subPath` whose file is deleted.
     pub refreshing: Arc<RwLock<()>>,
     pub starts: Starts,
-    /// The sandboxes that this worker has stopped and not yet removed.
+    /// The IDs of the sandboxes that this worker has stopped and not yet removed.
     pub stopped_sandboxes: Arc<parking_lot::Mutex<BTreeSet<String>>>,
 }
 
-/// A container that is ready to start.
+/// A container that has been created in the runtime, and is ready to start.
 struct Created {
     id: String,
-    /// Keeps the pod's volumes from being refreshed.
+    /// A read lock on [`PodContext::refreshing`], which keeps the pod's volumes from being refreshed until the
+    /// container has started.
     steady_volumes: OwnedRwLockReadGuard<()>,
 }
 
 impl PodContext {
+    /// Records a warning event for the pod.
     pub(super) fn warn(&self, reason: &str, message: impl Into<String>) {
         self.deps.events.warning(&pod_reference(&self.pod), reason, message);
     }
 
+    /// The pod's IP addresses: the node's for a pod on the host's network, and otherwise its sandbox's.
     pub(super) fn pod_ips(&self, observed: &Observed) -> Vec<String> {
         if spec::host_network(&self.pod) { self.deps.node.host_ips() } else { observed.ips().to_vec() }
     }
 
+    /// Sets up the pod's missing volumes and refreshes the others. Failures are also reported as `FailedMount` events.
     pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), SandboxError> {
         if self.handle.volumes().is_empty() {
             Box::pin(self.report_covers(observed)).await;
@@ -132,6 +141,8 @@ impl PodContext {
         })
     }
 
+    /// The runtime handler of the pod's RuntimeClass. It is empty, which selects the default handler, if the pod has no
+    /// RuntimeClass.
     pub(super) async fn runtime_handler(&self) -> anyhow::Result<String> {
         let Some(class) = spec::spec(&self.pod).runtime_class_name.as_deref().filter(|c| !c.is_empty())
         else {
@@ -146,7 +157,8 @@ impl PodContext {
         Ok(class.handler)
     }
 
-    /// Why the runtime cannot give the pod its groups. An older one ignores the policy, and adds those of the image.
+    /// Returns an error message if the pod has `supplementalGroupsPolicy: Strict` and the runtime does not support it,
+    /// and otherwise `None`. Such a runtime would ignore the policy, and add the image's groups.
     pub(super) async fn groups_refusal(&self) -> cri::Result<Option<String>> {
         if sandbox::groups_policy(&self.pod) != cri::api::SupplementalGroupsPolicy::Strict {
             return Ok(None);
@@ -156,7 +168,8 @@ impl PodContext {
         Ok((!features.supplemental_groups_policy).then(|| text.to_owned()))
     }
 
-    /// Without a network plugin containerd keeps the sandbox that it failed to create, and cannot stop it either.
+    /// Fails if the pod needs the pod network and the runtime reports that network as not ready. Without a network
+    /// plugin, containerd keeps the sandbox that it failed to create, and cannot stop it either.
     async fn check_network(&self) -> Result<(), SandboxError> {
         if spec::host_network(&self.pod) {
             return Ok(());
@@ -210,7 +223,7 @@ impl PodContext {
             SandboxError::Other(text)
         })?;
 
-        // A volume that cannot be refreshed, as after its ConfigMap was deleted, serves with what it has.
+        // A volume that cannot be refreshed, as after its ConfigMap was deleted, is used with its existing content.
         if let Err(error) = self.sync_volumes(observed).await
             && !self.volumes.lock().await.are_usable(&self.deps.volumes, &self.pod)
         {
@@ -233,28 +246,30 @@ impl PodContext {
                 .map_err(|e| fail(e.to_string()))?;
         }
 
-        let own = &self.deps;
-        let users = user_namespace::allocate(&self.pod, &own.config.root_dir, "/etc".as_ref())
+        let deps = &self.deps;
+        let users = user_namespace::allocate(&self.pod, &deps.config.root_dir, "/etc".as_ref())
             .map_err(|e| fail(e.to_string()))?;
-        let (dns, warnings) = network::dns_config(&self.pod, &own.config).map_err(|e| fail(e.to_string()))?;
+        let (dns, warnings) =
+            network::dns_config(&self.pod, &deps.config).map_err(|e| fail(e.to_string()))?;
         for warning in warnings {
             self.warn("DNSConfigForming", warning);
         }
         let config =
-            sandbox::config(&self.pod, attempt, users, Some(dns), &own.config, &own.resources.cgroups);
+            sandbox::config(&self.pod, attempt, users, Some(dns), &deps.config, &deps.resources.cgroups);
 
-        let cri = own.cri.clone();
+        let cri = deps.cri.clone();
         let _waiting = self.handle.progress.begin(Work::Runtime("create the sandbox".into()));
         let created = self.starts.run(async move { cri.run_sandbox(config, handler).await }).await;
         created.map(drop).map_err(|e| fail(e.to_string()))
     }
 
-    /// The pod's sandboxes and containers as they are now.
+    /// Reads the pod's sandboxes and containers from the runtime, bypassing the worker's cache.
     pub(super) async fn observe(&self) -> cri::Result<Observed> {
         Observer::default().observe(&self.deps.cri, &self.deps.node.host_ips(), &self.handle.uid).await
     }
 
-    /// Caches the pod's RuntimeClass, pull secrets and sources of variables, so that it restarts while the API is down.
+    /// Keeps the pod's RuntimeClass, pull secrets, and the ConfigMaps and Secrets of its environment variables cached,
+    /// so that its containers can restart while the API is unavailable.
     pub(super) fn keep_objects(&self) {
         for name in credentials::secret_names(&self.pod) {
             self.deps.volumes.objects.keep(
@@ -267,6 +282,7 @@ impl PodContext {
         if spec::spec(&self.pod).runtime_class_name.is_some() {
             self.deps.client.informer::<RuntimeClass>();
         }
+
         for container in spec::init_containers(&self.pod).iter().chain(&spec::spec(&self.pod).containers) {
             let (maps, secrets) = env::needed(container);
             for (kind, names) in [(ObjectKind::ConfigMap, maps), (ObjectKind::Secret, secrets)] {
@@ -277,6 +293,8 @@ impl PodContext {
         }
     }
 
+    /// Resolves a container's environment variables to names and values, reading the ConfigMaps, Secrets and files that
+    /// they refer to.
     async fn environment(
         &self,
         container: &Container,
@@ -298,6 +316,7 @@ impl PodContext {
                 };
             }
         }
+
         let mounted = self.volumes.lock().await.mounted().clone();
         for (volume, path) in env::files(container) {
             let Some(root) = mounted.get(volume).map(|mounted| mounted.path.clone()) else { continue };
@@ -305,6 +324,7 @@ impl PodContext {
             let read = erased::spawn_blocking(move || env_file::read(&root, &path)).await;
             sources.files.insert(key, read?);
         }
+
         let services = self
             .deps
             .service_variables(namespace, spec::spec(&self.pod).enable_service_links.unwrap_or(true));
@@ -313,7 +333,7 @@ impl PodContext {
         Ok(env::variables(&self.pod, container, &services, &sources, &facts)?)
     }
 
-    /// Volumes that a container uses as devices.
+    /// The CRI devices for the block volumes in a container's `volumeDevices`.
     async fn volume_devices(&self, container: &Container) -> anyhow::Result<Vec<Device>> {
         let volumes = self.volumes.lock().await.mounted().clone();
         let devices = container.volume_devices.iter().flatten().map(|device| {
@@ -330,6 +350,8 @@ impl PodContext {
         devices.collect()
     }
 
+    /// Prepares and returns a container's CRI mounts: its volumes (with a bind mount for each `subPath`), `/etc/hosts`,
+    /// and the file for its termination message.
     async fn mounts(
         &self,
         container: &Container,
@@ -342,13 +364,15 @@ impl PodContext {
         let uid = spec::uid(&self.pod);
         let volumes = self.volumes.lock().await.mounted().clone();
         let mut mounts = Vec::new();
-        let requested = |m: &k8s_openapi::api::core::v1::VolumeMount| {
+
+        let wants_recursive = |m: &k8s_openapi::api::core::v1::VolumeMount| {
             m.recursive_read_only.as_deref().is_some_and(|mode| mode != "Disabled")
         };
-        let recursive = match container.volume_mounts.iter().flatten().any(requested) {
+        let recursive = match container.volume_mounts.iter().flatten().any(wants_recursive) {
             true => self.recursive_read_only().await?,
             false => false,
         };
+
         for (n, mount) in container.volume_mounts.iter().flatten().enumerate() {
             let volume = volumes.get(&mount.name).with_context(|| {
                 format!("volume {:?} of container {} is not mounted", mount.name, container.name)
@@ -360,13 +384,13 @@ impl PodContext {
                 (Some(part), _) if !part.is_empty() => part.to_owned(),
                 (_, Some(text)) if !text.is_empty() => {
                     let known = |name: &str| edits.variable(env, name).filter(|v| !v.is_empty());
-                    let missing_in = std::cell::Cell::new(false);
+                    let is_value_missing = std::cell::Cell::new(false);
                     let part = env::expand(text, |name| {
                         let value = known(name);
-                        missing_in.set(missing_in.get() || value.is_none());
+                        is_value_missing.set(is_value_missing.get() || value.is_none());
                         value
                     })?;
-                    if missing_in.get() {
+                    if is_value_missing.get() {
                         bail!("missing value for subPathExpr {text:?}");
                     }
                     if part.starts_with('/') || part.split('/').any(|p| p == "..") {
@@ -376,14 +400,17 @@ impl PodContext {
                 }
                 _ => String::new(),
             };
-            // The runtime would hang on it, without saying why.
+
+            // Check that the volume's storage answers. Otherwise the runtime would hang on the mount, without saying
+            // why.
             if volume.measure != Measure::Files {
                 let mounted: PathBuf = volume.path.join(&part).components().collect();
                 bounded::check_answers(&mounted).await?;
             }
+
             if !part.is_empty() {
                 volumes::host_path::create_if_missing(volume).await?;
-                let place = volumes::pod_dir(&config.root_dir, uid)
+                let bind_target = volumes::pod_dir(&config.root_dir, uid)
                     .join("volume-subpaths")
                     .join(&mount.name)
                     .join(&container.name)
@@ -394,10 +421,11 @@ impl PodContext {
                 let mounter = self.deps.volumes.mounter.clone();
                 let bind = blocking(move || {
                     let _guard = guard;
-                    subpath::bind(&mounter, &root, &part, &place)
+                    subpath::bind(&mounter, &root, &part, &bind_target)
                 });
                 host_path = bind.await?;
             }
+
             mounts.push(Mount {
                 container_path: if mount.mount_path.starts_with('/') {
                     mount.mount_path.clone()
@@ -416,6 +444,7 @@ impl PodContext {
                 ..Mount::default()
             });
         }
+
         let mounted_at = |mounts: &[Mount], path: &str| {
             mounts.iter().any(|m| m.container_path.trim_end_matches('/') == path)
         };
@@ -428,6 +457,7 @@ impl PodContext {
                 ..Mount::default()
             });
         }
+
         if let Some(path) = container.termination_message_path.as_deref().filter(|p| !p.is_empty()) {
             let log =
                 sandbox::log_dir(config, &self.pod).join(container::log_name(&container.name, restarts));
@@ -452,18 +482,20 @@ impl PodContext {
         Ok(handlers.any(|h| h.features.as_ref().is_some_and(|f| f.recursive_read_only_mounts)))
     }
 
+    /// Writes the file that the pod's containers see as `/etc/hosts`. Returns its path on the host.
     async fn hosts_file(&self, pod_ips: &[String]) -> anyhow::Result<PathBuf> {
         let dir = volumes::pod_dir(&self.deps.config.root_dir, spec::uid(&self.pod));
         let path = dir.join(network::HOSTS_FILE);
         let (name, domain) = network::hostname(&self.pod, &self.deps.config.cluster_domain);
         let host = spec::host_network(&self.pod);
-        let of_host = if host { std::fs::read("/etc/hosts").unwrap_or_default() } else { Vec::new() };
+        let hosts_of_node = if host { std::fs::read("/etc/hosts").unwrap_or_default() } else { Vec::new() };
         let aliases = spec::spec(&self.pod).host_aliases.as_deref().unwrap_or_default();
-        let text = network::hosts_file(host, &of_host, pod_ips, &name, &domain, aliases);
+        let text = network::hosts_file(host, &hosts_of_node, pod_ips, &name, &domain, aliases);
         write_file(path.clone(), text, 0o644).await?;
         Ok(path)
     }
 
+    /// Whether the container uses a volume that has not been set up yet.
     fn lacks_volumes(&self, container: &Container) -> bool {
         let mounts = container.volume_mounts.iter().flatten().map(|mount| mount.name.as_str());
         let devices = container.volume_devices.iter().flatten().map(|device| device.name.as_str());
@@ -472,7 +504,8 @@ impl PodContext {
         mounts.chain(devices).chain(files).any(|name| !known.contains_key(name))
     }
 
-    /// Ensures the image and creates a container. Returns `None` if it turns out to have started already.
+    /// Pulls the image if needed, and creates the container in the runtime. Returns `None` if an earlier attempt turns
+    /// out to have started the container already.
     async fn create(
         &self,
         container: &Container,
@@ -489,29 +522,36 @@ impl PodContext {
         let runtime_error = |cause: CriError| error("CreateContainerError", cause.to_string());
         let current = observed.current().context("the pod has no sandbox").map_err(config_error)?;
         let reset = plan::last_reset(&self.pod, observed);
+
         let mut reused = None;
-        // An interrupted start has left this, and may still be going on. Removing it then would kill the container.
-        if let Some(left) = observed.newest(&container.name).filter(|left| left.restarts == restarts) {
-            let fits =
-                left.sandbox == current.id && !left.is_outdated(container) && !plan::is_past(left, reset);
-            match deps.cri.container_status(&left.id).await {
+        // An interrupted start has left this instance, and may still be going on. Removing the instance then would kill
+        // the container.
+        if let Some(leftover) =
+            observed.newest(&container.name).filter(|leftover| leftover.restarts == restarts)
+        {
+            let fits = leftover.sandbox == current.id
+                && !leftover.is_outdated(container)
+                && !plan::is_past(leftover, reset);
+            match deps.cri.container_status(&leftover.id).await {
                 Ok(status) if status.started_at > 0 => return Ok(None),
                 Ok(status) if fits && status.state() == ContainerState::Created => reused = Some(status.id),
                 Ok(_) => deps
                     .cri
-                    .remove_container(&left.id)
+                    .remove_container(&leftover.id)
                     .await
                     .or_else(CriError::unless_not_found)
                     .map_err(runtime_error)?,
                 Err(error) => error.unless_not_found().map_err(runtime_error)?,
             }
         }
+
         let users =
             user_namespace::of(&self.pod, &deps.config.root_dir).map_err(|e| config_error(e.into()))?;
-        // The sandbox has its resolver's file already, so a container starts without the host's.
+        // The sandbox has its `resolv.conf` already, so a container can start even if the host's cannot be read.
         let dns = network::dns_config(&self.pod, &deps.config).ok().map(|(dns, _)| dns);
         let sandbox_config: PodSandboxConfig =
             sandbox::config(&self.pod, current.attempt, users, dns, &deps.config, &deps.resources.cgroups);
+
         let wanted = container.image.as_deref().unwrap_or_default();
         let read = |namespace, name| deps.volumes.objects.pull_secret(namespace, name);
         let credentials = credentials::of(&self.pod, wanted, read).await;
@@ -527,11 +567,11 @@ impl PodContext {
 
         // This container may be the first to use a volume, or the kubelet has just started.
         if self.lacks_volumes(container) {
-            // A failure may concern another volume. The container's own are checked with its mounts.
+            // A failure may concern another volume. The container's own volumes are checked with its mounts.
             let _ = Box::pin(self.sync_volumes(observed)).await;
         }
         let steady_volumes = self.refreshing.clone().read_owned().await;
-        // Also for a reused container: its `subPath` mounts may be of files that were replaced since.
+        // A reused container needs this too: its `subPath` mounts may be of files that have been replaced since.
         let config = self.container_config(container, restarts, &image, users, observed);
         let mut config = config.await.map_err(config_error)?;
         if let Some(id) = reused {
@@ -603,10 +643,10 @@ impl PodContext {
             limits.before_start().await;
         }
 
-        let (own, started) = (deps.clone(), id.clone());
+        let (task_deps, container_id) = (deps.clone(), id.clone());
         let start = async move {
             let _steady_volumes = steady_volumes;
-            own.cri.start_container(&started).await
+            task_deps.cri.start_container(&container_id).await
         };
         let starting = self.handle.progress.begin(Work::Runtime(format!("start container {name}")));
         if let Err(text) = self.starts.run(start).await.map_err(|failure| failure.to_string()) {
@@ -643,7 +683,7 @@ impl PodContext {
                 deps.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
                 let log_path = log.to_string_lossy().into_owned();
                 let instance = Instance { id, name: name.to_owned(), log_path, ..Instance::default() };
-                // A hook also fails when its container is done first, which the runtime shows a moment later.
+                // A hook also fails when its container exits first, which the runtime shows a moment later.
                 tokio::time::sleep(super::stops::PAUSE).await;
                 let status = deps.cri.container_status(&instance.id).await;
                 if !status.is_ok_and(|status| status.state() == ContainerState::Exited) {
@@ -659,7 +699,8 @@ impl PodContext {
         Ok(())
     }
 
-    /// Gathers what a container needs, and prepares its mounts and devices.
+    /// Builds a container's CRI configuration. For that, it resolves the environment variables, and prepares the
+    /// mounts, the devices and the log directory.
     async fn container_config(
         &self,
         container: &Container,
@@ -675,6 +716,7 @@ impl PodContext {
             (None, name) => (None, name.to_owned()),
         };
         container::check_non_root(&self.pod, container, &image_user)?;
+
         let env = self.environment(container, &pod_ips).await?;
         let unclaimed = crate::resources::devices::without_claimed(&self.pod, container);
         let devices = deps.resources.devices.prepare(spec::uid(&self.pod), &unclaimed).await?;
@@ -686,6 +728,7 @@ impl PodContext {
         if !cdi::is_known_to(&deps.runtime.name, &deps.runtime.version.lock()) {
             edits.resolve_cdi()?;
         }
+
         let log = sandbox::log_dir(&deps.config, &self.pod).join(name);
         blocking(move || std::fs::create_dir_all(log)).await?;
         let target_id = spec::ephemeral_containers(&self.pod)
@@ -697,6 +740,7 @@ impl PodContext {
             })
             .transpose()?
             .map(|i| i.id.clone());
+
         let mut config = container::config(
             container::Parts {
                 pod: &self.pod,
@@ -713,6 +757,7 @@ impl PodContext {
             &deps.config,
             &deps.resources.cgroups,
         )?;
+
         if let Some(resources) = config.linux.as_mut().and_then(|l| l.resources.as_mut()) {
             deps.resources.alignment.confine(spec::uid(&self.pod), name, resources);
         }
@@ -722,8 +767,9 @@ impl PodContext {
         Ok(config)
     }
 
-    /// Gives the pod cgroup its limits, with the resizes of other containers that were accepted during this operation.
-    /// If `container` itself is outdated, it has to fit as it is, and its own resize follows.
+    /// Sets the limits of the pod's cgroup, including the resizes of other containers that were accepted during this
+    /// operation. If `container` itself or the pod-level resources have been resized since, this operation's version of
+    /// the pod is used, so that the container fits as it is. That resize is applied afterwards.
     fn update_cgroup(&self, container: &Container) -> std::io::Result<()> {
         let latest = self.handle.resized().filter(|latest| {
             spec::spec(latest).resources == spec::spec(&self.pod).resources
@@ -748,7 +794,7 @@ impl PodContext {
         }
     }
 
-    /// Removes an old instance with its logs.
+    /// Removes an old instance of a container from the runtime, with its logs.
     pub async fn remove_instance(&self, instance: &Instance) -> Result<(), Error> {
         let log = PathBuf::from(&instance.log_path);
         if let Err(error) = blocking(move || pod_logs::remove_of_instance(&log)).await {
@@ -757,8 +803,9 @@ impl PodContext {
         Ok(self.deps.cri.remove_container(&instance.id).await.or_else(CriError::unless_not_found)?)
     }
 
+    /// Removes a sandbox from the runtime. It is stopped first, unless this worker has stopped it already.
     pub async fn remove_sandbox(&self, id: &str) -> Result<(), Error> {
-        // Each stop runs the network plugins. Only a removal that has failed is preceded by a second one.
+        // Each stop runs the network plugins, so a sandbox is stopped a second time only after its removal has failed.
         let is_stopped = self.stopped_sandboxes.lock().remove(id);
         if !is_stopped {
             self.deps.cri.stop_sandbox(id).await.or_else(CriError::unless_not_found)?;
@@ -766,7 +813,7 @@ impl PodContext {
         Ok(self.deps.cri.remove_sandbox(id).await.or_else(CriError::unless_not_found)?)
     }
 
-    /// Removes a pod's remaining runtime objects and files.
+    /// Removes a pod's remaining containers and sandboxes from the runtime, and deletes its logs.
     pub async fn remove(&self) -> Result<(), Error> {
         let observed = self.observe().await?;
         let mut outcome = Ok(());
@@ -784,11 +831,13 @@ impl PodContext {
             .await?)
     }
 
-    /// Unmounts and removes the volumes and the control group.
+    /// Releases the node resources of a stopped pod: unmounts and removes its volumes, and removes its cgroup. An
+    /// evicted pod also loses its containers and logs.
     pub async fn clean(&self) -> Result<(), Error> {
         self.deps.resources.release(&self.handle.uid);
-        // A pod that had ended before the kubelet started is not terminated.
+        // A pod that had ended before the kubelet started skips the termination, which otherwise saves this data.
         Box::pin(self.save_covered_data()).await?;
+
         let _volumes = self.volumes.lock().await;
         let started_at = Instant::now();
         let result = volumes::teardown::pod(&self.deps.volumes, &self.handle.uid).await;
@@ -800,7 +849,8 @@ impl PodContext {
                 result.is_ok(),
             );
         }
-        // A volume's driver may never come back.
+
+        // A volume's driver may never come back, so the containers of a deleted pod are removed without waiting for it.
         if result.is_err() && self.handle.is_gone() && !self.handle.observed().sandboxes.is_empty() {
             self.remove().await?;
             self.handle.observe_again();
@@ -810,6 +860,7 @@ impl PodContext {
             self.deps.leftovers.notify_one();
         }
         result?;
+
         self.handle.set_volumes(&Default::default());
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
             volumes::image::release(&self.deps.volumes, &self.handle.uid, &volume.name).await;
@@ -817,12 +868,14 @@ impl PodContext {
         self.deps.volumes.release(&self.handle.uid);
         self.deps.node.changed.notify_one();
         self.deps.resources.cgroups.remove_pod(&self.pod).await;
+
         // An evicted pod stays in the API for days, and its layers and logs may be what fills the disk.
         if self.handle.is_evicted() {
             self.remove().await?;
         }
         self.handle.cleaned.cancel();
-        // A pod that had ended before the kubelet started was not terminated here.
+        // A pod that had ended before the kubelet started skipped the termination, so its devices may still be
+        // prepared.
         if self.deps.resources.dra.holds(&self.handle.uid) {
             self.deps.leftovers.notify_one();
         }
@@ -830,7 +883,7 @@ impl PodContext {
     }
 }
 
-/// Writes a file that containers mount, in place and whatever the umask.
+/// Writes a file that containers mount. The file is overwritten in place, and gets `mode` regardless of the umask.
 async fn write_file(path: PathBuf, content: Vec<u8>, mode: u32) -> std::io::Result<()> {
     blocking(move || {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;

@@ -11,94 +11,96 @@ use crate::model::options;
 use crate::model::spec::{self, Kind};
 use crate::runtime::cri::api::ContainerState;
 
-/// The back-off is reset after a container has run this long.
+/// A container's CrashLoopBackOff delay is reset if more than this time has passed since the exit that last advanced
+/// it.
 const CRASH_LOOP_RESET: SignedDuration = SignedDuration::from_mins(10);
-/// The first and the longest delay of a container with quick restarts, and the length of a run that resets it.
+/// The first restart delay of a container with quick restarts (see `options::restarts_quickly`).
 const QUICK_FIRST: SignedDuration = SignedDuration::from_millis(100);
+/// The longest restart delay of a container with quick restarts.
 const QUICK_MAX: SignedDuration = SignedDuration::from_mins(1);
+/// How long a container with quick restarts must run for its restart delay to be reset.
 const QUICK_RESET: SignedDuration = SignedDuration::from_secs(10);
 
 /// A container's CrashLoopBackOff state.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
+    /// How long the restart after the container's next exit is delayed.
     pub delay: SignedDuration,
     /// The exit time of the last run that advanced the back-off.
     pub at: Timestamp,
 }
 
-/// A running container that must be killed.
+/// Why and how to kill a running container that has failed a probe.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unhealthy {
+    /// The message of the event that reports the kill.
     pub message: String,
+    /// The probe's own termination grace period in seconds. `None` means the pod's.
     pub grace: Option<i64>,
 }
 
-/// The worker's state, as input to the plan.
+/// The input to [`plan`] that only the pod's worker knows, and the runtime does not: probe results, back-offs, and
+/// operations under way.
 pub struct Knowledge<'a> {
     pub now: Timestamp,
-    /// Containers with an operation under way.
+    /// The names of the containers that have an operation (such as a start or a kill) under way.
     pub busy: &'a HashSet<String>,
-    /// A sandbox is being created or torn down, or volumes are being set up.
+    /// True while a sandbox is being created or torn down, or volumes are being set up. Nothing is planned meanwhile.
     pub sandbox_busy: bool,
     /// The earliest retry time after a failure, by container name; the empty name is the sandbox.
     pub not_before: &'a HashMap<String, Timestamp>,
+    /// The CrashLoopBackOff state of each container that has been restarted, by container name.
     pub crash_loops: &'a HashMap<String, Backoff>,
-    /// The first and the longest CrashLoopBackOff delay.
+    /// The first CrashLoopBackOff delay.
     pub crash_loop_first: SignedDuration,
+    /// The longest CrashLoopBackOff delay.
     pub crash_loop_max: SignedDuration,
-    /// Containers that have started up: no startup probe, or one that succeeded. By container id.
+    /// Returns whether a running container has started up: it has no startup probe, or that probe has succeeded.
     pub started: &'a dyn Fn(&Container, &Instance) -> bool,
-    /// By container id.
+    /// The running containers that have failed a probe and must be killed, by container ID.
     pub unhealthy: &'a HashMap<String, Unhealthy>,
 }
 
+/// One thing that a plan asks the pod's worker to do in the runtime.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    CreateSandbox {
-        attempt: u32,
-    },
+    /// Creates the pod's sandbox. `attempt` is 0 for the first sandbox, and grows with each replacement.
+    CreateSandbox { attempt: u32 },
     /// Stops unusable sandboxes and their containers, so that a new one can be created.
     ResetSandbox,
-    Start {
-        kind: Kind,
-        name: String,
-        restarts: u32,
-    },
-    Kill {
-        id: String,
-        name: String,
-        message: String,
-        grace: Option<i64>,
-    },
-    /// All containers have finished: terminate the pod.
+    /// Creates and starts an instance of a container. `restarts` is the restart count of the new instance.
+    Start { kind: Kind, name: String, restarts: u32 },
+    /// Stops a running instance. `grace` is the grace period in seconds; `None` means the pod's.
+    Kill { id: String, name: String, message: String, grace: Option<i64> },
+    /// Terminates the pod, because its containers have finished or one of its init containers has failed for good.
     Finish,
-    RemoveInstance {
-        id: String,
-    },
-    RemoveSandbox {
-        id: String,
-    },
+    /// Removes an old instance of a container from the runtime, with its logs.
+    RemoveInstance { id: String },
+    /// Removes an old sandbox that has no containers any more.
+    RemoveSandbox { id: String },
 }
 
+/// The result of [`plan`]: what to do now, and what the pod's worker must remember.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     pub actions: Vec<Action>,
-    /// The waiting reason and message of containers that should be running.
+    /// The waiting reason and message of each container that should be running but is not, by container name.
     pub waiting: BTreeMap<String, (String, String)>,
-    /// When to plan again, unless an event arrives first.
+    /// When to plan again, unless an event arrives first. `None` if only an event can change the plan.
     pub wake_at: Option<Timestamp>,
-    /// New values for `crash_loops`.
+    /// The back-offs that have changed, as container name and new value for [`Knowledge::crash_loops`].
     pub crash_loops: Vec<(String, Backoff)>,
 }
 
 impl Plan {
+    /// Asks for another plan at `at`, unless an earlier time was asked for already.
     fn wake(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |w| w.min(at)));
     }
 }
 
-/// Identifies the last exit that triggered `RestartAllContainers`; 0 if there was none. It is the exit's time in
-/// nanoseconds, but grows even if the clock goes back.
+/// Identifies the last container exit that triggered `RestartAllContainers` (a "reset"); 0 if there was none. The
+/// identifier is the exit's time in nanoseconds, but grows from reset to reset even if the clock goes back.
 pub fn last_reset(pod: &Pod, observed: &Observed) -> i64 {
     let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
     let with_rules = containers.filter(|c| c.restart_policy_rules.is_some());
@@ -106,22 +108,29 @@ pub fn last_reset(pod: &Pod, observed: &Observed) -> i64 {
         let runs = observed.instances.iter().filter(|i| i.name == container.name && i.exited());
         runs.filter(|run| spec::restarts_all(container, run.exit_code))
     });
-    // Only the first exit of a round counts. The restart causes the others, and would otherwise trigger itself.
-    // An instance of an earlier release is a round of its own.
+
+    // Only the first exit of a round (the instances started after the same reset) counts. The reset causes the other
+    // exits, and would otherwise trigger itself. Isopod 0.1.0 did not record an instance's reset, so each instance that
+    // it created is a round of its own.
     let round = |run: &Instance| run.reset.unwrap_or(run.finished_at - 1);
     ends.max_by_key(|run| (round(run), Reverse(reset_by(run)))).map_or(0, |run| reset_by(run))
 }
 
+/// The identifier of the reset that this instance's exit would trigger. See [`last_reset`].
 fn reset_by(run: &Instance) -> i64 {
     run.finished_at.max(run.reset.map_or(0, |reset| reset + 1))
 }
 
-/// Whether an instance predates a restart of all containers. Those of earlier releases have only their time.
+/// Whether a container instance was created before the restart of all containers that `reset` identifies (see
+/// [`last_reset`]). Isopod 0.1.0 did not record an instance's reset, so its instances are judged by their creation
+/// time.
 pub fn is_past(run: &Instance, reset: i64) -> bool {
     run.reset.unwrap_or(run.created_at) < reset
 }
 
-/// The last exit code, by the pod's status, of a container that the runtime has forgotten, as it does at `isopod down`.
+/// The last exit code, according to the pod's status, of a container that the runtime has forgotten, as happens at
+/// `isopod down`. A container that was reported as running counts as killed (137). `None` if the status shows neither a
+/// running nor a terminated container.
 fn forgotten_exit(pod: &Pod, name: &str) -> Option<i32> {
     let state = spec::reported(pod, name)?.state.as_ref()?;
     state.terminated.as_ref().map(|ended| ended.exit_code).or(state.running.as_ref().map(|_| 137))
@@ -132,7 +141,7 @@ fn next_restarts(pod: &Pod, observed: &Observed, name: &str) -> u32 {
     match (observed.newest(name), spec::reported(pod, name)) {
         (Some(instance), _) => instance.next_restarts(),
         (None, Some(status)) => {
-            // A run that was found missing is counted already, and has no ID.
+            // A run that was found missing is in the restart count already, and has no container ID.
             let last =
                 status.last_state.as_ref().and_then(|last| last.terminated.as_ref()?.container_id.as_ref());
             u32::try_from(status.restart_count).unwrap_or(0)
@@ -144,7 +153,7 @@ fn next_restarts(pod: &Pod, observed: &Observed, name: &str) -> u32 {
 
 /// Decides the next steps of a pod that ought to run: first its sandbox, then its init containers, then the others.
 ///
-/// `observed` is what the runtime has, and `know` is what only the kubelet knows, such as the results of probes.
+/// `observed` is the pod's state in the runtime. `know` is the state that only the kubelet has, such as probe results.
 pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
     let mut plan = Plan::default();
     if know.sandbox_busy {
@@ -190,6 +199,8 @@ pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
     plan
 }
 
+/// Plans for a pod without a ready sandbox: finishes the pod if nothing is left to run, and otherwise stops leftover
+/// containers or creates a sandbox.
 fn plan_sandbox(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, plan: &mut Plan) {
     let reset = last_reset(pod, observed);
     // The exit code of a container that does not run again.
@@ -206,6 +217,7 @@ fn plan_sandbox(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, plan: &mut
         plan.actions.push(Action::Finish);
         return;
     }
+
     if let Some(at) = know.not_before.get("").filter(|at| **at > know.now) {
         plan.wake(*at);
         return;
@@ -218,6 +230,7 @@ fn plan_sandbox(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, plan: &mut
     }
 }
 
+/// How far a pod's init containers have come.
 #[derive(PartialEq)]
 enum Init {
     Done,
@@ -225,12 +238,14 @@ enum Init {
     Failed,
 }
 
+/// The inputs for planning the containers of a pod that has a ready sandbox.
 struct Context<'a> {
     pod: &'a Pod,
     observed: &'a Observed,
     know: &'a Knowledge<'a>,
+    /// The ID of the pod's current sandbox.
     sandbox: &'a str,
-    /// See [`last_reset`].
+    /// Identifies the last restart of all containers; 0 if there was none. See [`last_reset`].
     reset: i64,
 }
 
@@ -239,22 +254,25 @@ impl Context<'_> {
         is_past(run, self.reset)
     }
 
+    /// Plans to kill an instance, unless its container has an operation under way.
     fn kill(&self, run: &Instance, message: String, grace: Option<i64>, plan: &mut Plan) {
         if !self.know.busy.contains(&run.name) {
             plan.actions.push(Action::Kill { id: run.id.clone(), name: run.name.clone(), message, grace });
         }
     }
 
-    /// Stops the instances that predate a restart of all containers. Returns true while any is running.
+    /// Plans to kill the instances that predate the last restart of all containers. Returns true while any of them may
+    /// still be running.
     fn stop_for_reset(&self, plan: &mut Plan) -> bool {
         const RESTARTING: (&str, &str) =
             ("RestartingAllContainers", "The container is removed because RestartAllContainers in place");
-        let known = |run: &&std::sync::Arc<Instance>| {
+        let predates_reset = |run: &&std::sync::Arc<Instance>| {
             self.is_past(run) && matches!(spec::find(self.pod, &run.name), Some((Kind::Init | Kind::Main, _)))
         };
-        let mut any = false;
-        for run in self.observed.instances.iter().filter(|run| run.may_run()).filter(known) {
-            any = true;
+
+        let mut any_may_run = false;
+        for run in self.observed.instances.iter().filter(|run| run.may_run()).filter(predates_reset) {
+            any_may_run = true;
             self.kill(
                 run,
                 format!("Container {} restarts with all others of the pod", run.name),
@@ -262,16 +280,18 @@ impl Context<'_> {
                 plan,
             );
         }
+
         for container in spec::init_containers(self.pod).iter().chain(&spec::spec(self.pod).containers) {
             if self.observed.newest(&container.name).is_some_and(|run| run.exited() && self.is_past(run)) {
                 plan.waiting.insert(container.name.clone(), (RESTARTING.0.into(), RESTARTING.1.into()));
             }
         }
-        any
+        any_may_run
     }
 
-    /// Whether the postStart hook of an earlier main container has yet to return. Service meshes rely on this to hold
-    /// an application until its proxy works. A container whose start has failed holds up nobody.
+    /// Whether the main container `name` must wait, because the postStart hook of an earlier main container has yet to
+    /// return. Service meshes rely on this to hold an application back until its proxy works. A container whose start
+    /// has failed does not delay the later ones.
     fn awaits_hook(&self, name: &str, plan: &Plan) -> bool {
         let earlier = spec::spec(self.pod).containers.iter().take_while(|c| c.name != name);
         earlier.filter(|c| spec::has_post_start(c) && !self.know.not_before.contains_key(&c.name)).any(|c| {
@@ -280,6 +300,8 @@ impl Context<'_> {
         })
     }
 
+    /// Plans to start a container, unless it is busy, waits for an earlier postStart hook, or has failed to start
+    /// recently.
     fn start(&self, kind: Kind, name: &str, plan: &mut Plan) {
         if self.know.busy.contains(name) || kind == Kind::Main && self.awaits_hook(name, plan) {
             return;
@@ -292,33 +314,37 @@ impl Context<'_> {
         plan.actions.push(Action::Start { kind, name: name.to_owned(), restarts });
     }
 
-    /// Restarts an exited container, unless it is in back-off.
+    /// Plans to restart a container that is not running, and advances its back-off. If the container is in
+    /// CrashLoopBackOff, this plans only a wake-up.
     fn restart(&self, kind: Kind, container: &Container, last: &Instance, plan: &mut Plan) {
         let name = &container.name;
         if self.know.busy.contains(name) {
             return;
         }
+
         // A changed image resets the back-off.
         if last.exited() && !last.is_outdated(container) {
             let ended = timestamp(last.finished_at);
-            let known = self.know.crash_loops.get(name);
+            let last_backoff = self.know.crash_loops.get(name);
             let is_quick = options::restarts_quickly(self.pod, name);
-            let is_reset = |backoff: &Backoff| expired(backoff, ended) || is_quick && has_run_steadily(last);
+            let is_reset =
+                |backoff: &Backoff| is_backoff_expired(backoff, ended) || is_quick && has_run_steadily(last);
 
-            if let Some(backoff) = known {
+            if let Some(backoff) = last_backoff {
                 let until = ended + backoff.delay;
                 if backoff.at != ended && (ended..until).contains(&self.know.now) && !is_reset(backoff) {
-                    plan.waiting.insert(name.clone(), crash_loop(self.pod, name, backoff.delay));
+                    plan.waiting.insert(name.clone(), crash_loop_reason(self.pod, name, backoff.delay));
                     plan.wake(until);
                     return;
                 }
             }
-            if known.is_none_or(|b| b.at != ended) {
+
+            if last_backoff.is_none_or(|b| b.at != ended) {
                 let (first, max) = match is_quick {
                     true => (QUICK_FIRST, QUICK_MAX.min(self.know.crash_loop_max)),
                     false => (self.know.crash_loop_first, self.know.crash_loop_max),
                 };
-                let previous = known.filter(|b| !is_reset(b)).map(|b| b.delay.unsigned_abs());
+                let previous = last_backoff.filter(|b| !is_reset(b)).map(|b| b.delay.unsigned_abs());
                 let delays = backoff::Backoff::exact(first.unsigned_abs(), max.unsigned_abs());
                 let delay =
                     SignedDuration::try_from(delays.following(previous.unwrap_or_default())).unwrap_or(max);
@@ -328,8 +354,13 @@ impl Context<'_> {
         self.start(kind, name, plan);
     }
 
-    /// Kills a running container that is unhealthy or differs from its spec; returns true in that case.
-    fn replace(&self, container: &Container, running: &Instance, plan: &mut Plan) -> bool {
+    /// Plans to kill a running container that is unhealthy or differs from its spec. Returns whether it is either.
+    fn kill_if_unhealthy_or_outdated(
+        &self,
+        container: &Container,
+        running: &Instance,
+        plan: &mut Plan,
+    ) -> bool {
         let (message, grace) = if let Some(unhealthy) = self.know.unhealthy.get(&running.id) {
             (unhealthy.message.clone(), unhealthy.grace)
         } else if running.is_outdated(container) {
@@ -341,7 +372,7 @@ impl Context<'_> {
         true
     }
 
-    /// Starts init containers and sidecars one at a time, in spec order.
+    /// Plans to start init containers and sidecars one at a time, in spec order. Returns how far they have come.
     fn init_containers(&self, plan: &mut Plan) -> Init {
         let is_seen = |c: &Container| {
             self.observed.newest(&c.name).is_some_and(|i| i.sandbox == self.sandbox && !self.is_past(i))
@@ -350,7 +381,8 @@ impl Context<'_> {
         let init = spec::init_containers(self.pod);
         for (n, container) in init.iter().enumerate() {
             let sidecar = spec::is_sidecar(container);
-            // Exited containers may be removed from the runtime; a later one shows that this one has succeeded.
+            // Exited containers may be removed from the runtime. An instance of a later init container shows that this
+            // one has succeeded.
             let later_seen = init[n + 1..].iter().any(is_seen);
             let was_removed = !is_seen(container) && later_seen;
             // A sidecar holds up the others only until it has started once.
@@ -358,6 +390,7 @@ impl Context<'_> {
             if (main_seen || was_removed) && !sidecar {
                 continue;
             }
+
             let newest = self.observed.newest(&container.name);
             let Some(instance) = newest.filter(|i| i.sandbox == self.sandbox && !self.is_past(i)) else {
                 self.start(Kind::Init, &container.name, plan);
@@ -367,10 +400,10 @@ impl Context<'_> {
                 return Init::Pending;
             };
             let ready = match instance.state {
-                // Other init containers run to their end, whatever becomes of their spec.
+                // Init containers other than sidecars run to their end, even if their spec changes.
                 ContainerState::Running => {
                     sidecar
-                        && !self.replace(container, instance, plan)
+                        && !self.kill_if_unhealthy_or_outdated(container, instance, plan)
                         && (self.know.started)(container, instance)
                 }
                 ContainerState::Unknown => false,
@@ -394,7 +427,8 @@ impl Context<'_> {
         Init::Done
     }
 
-    /// Returns whether the container is running or will run.
+    /// Plans the start, restart or kill that a main container needs. Returns whether the container is running or will
+    /// run.
     fn main_container(&self, container: &Container, plan: &mut Plan) -> bool {
         let Some(instance) = self.observed.newest(&container.name) else {
             let exit = forgotten_exit(self.pod, &container.name).filter(|_| self.reset == 0);
@@ -404,13 +438,14 @@ impl Context<'_> {
             self.start(Kind::Main, &container.name, plan);
             return true;
         };
+
         if self.is_past(instance) {
             self.start(Kind::Main, &container.name, plan);
             return true;
         }
         match instance.state {
             ContainerState::Running => {
-                self.replace(container, instance, plan);
+                self.kill_if_unhealthy_or_outdated(container, instance, plan);
                 true
             }
             ContainerState::Exited => {
@@ -430,15 +465,18 @@ impl Context<'_> {
     }
 }
 
-fn expired(backoff: &Backoff, ended: Timestamp) -> bool {
+/// Whether a back-off is old enough to be reset, for a container that exited at `ended`.
+fn is_backoff_expired(backoff: &Backoff, ended: Timestamp) -> bool {
     ended.duration_since(backoff.at) > CRASH_LOOP_RESET
 }
 
+/// Whether an instance ran long enough to reset the delay of quick restarts.
 fn has_run_steadily(run: &Instance) -> bool {
     run.started_at > 0 && SignedDuration::from_nanos(run.finished_at - run.started_at) >= QUICK_RESET
 }
 
-fn crash_loop(pod: &Pod, container: &str, delay: SignedDuration) -> (String, String) {
+/// The waiting reason and message of a container in CrashLoopBackOff.
+fn crash_loop_reason(pod: &Pod, container: &str, delay: SignedDuration) -> (String, String) {
     let message = format!(
         "back-off {} restarting failed container={container} pod={}_{}({})",
         crate::model::events::go_duration(delay),
@@ -449,19 +487,20 @@ fn crash_loop(pod: &Pod, container: &str, delay: SignedDuration) -> (String, Str
     ("CrashLoopBackOff".into(), message)
 }
 
-/// Removes old sandboxes, and all but the newest two instances of each container.
+/// Plans to remove old sandboxes, and all but the newest two instances of each container.
 fn collect_garbage(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, reset: i64, plan: &mut Plan) {
     let mut count: HashMap<&str, usize> = HashMap::new();
     for instance in &observed.instances {
         let n = count.entry(&instance.name).or_default();
         *n += 1;
-        let known = spec::find(pod, &instance.name).is_some();
+        let is_in_spec = spec::find(pod, &instance.name).is_some();
         // The instance that triggered a restart of all containers records when that happened.
-        let needed = instance.may_run() || reset > 0 && reset_by(instance) == reset;
-        if *n > 2 && known && !needed && !know.busy.contains(&instance.name) {
+        let is_needed = instance.may_run() || reset > 0 && reset_by(instance) == reset;
+        if *n > 2 && is_in_spec && !is_needed && !know.busy.contains(&instance.name) {
             plan.actions.push(Action::RemoveInstance { id: instance.id.clone() });
         }
     }
+
     for sandbox in observed.sandboxes.iter().skip(1) {
         if !observed.instances.iter().any(|i| i.sandbox == sandbox.id) {
             plan.actions.push(Action::RemoveSandbox { id: sandbox.id.clone() });

@@ -19,34 +19,42 @@ use crate::model::spec::{self, Kind};
 use crate::model::verdict::Verdict;
 use crate::runtime::cri::api::ContainerState as RuntimeState;
 
-/// The size of all termination messages of a pod together.
+/// The maximum size of all termination messages of a pod together. Each container gets an equal share.
 const MESSAGES_BYTES_MAX: usize = 12 << 10;
 
+/// Everything that [`generate`] computes a pod's status from.
 pub struct Inputs<'a> {
     pub pod: &'a Pod,
+    /// The pod's current status in the API.
     pub old: &'a PodStatus,
+    /// The pod's sandboxes and containers in the runtime.
     pub observed: &'a Observed,
     pub now: Timestamp,
-    /// The waiting reasons of containers that should be running.
+    /// The waiting reason and message of each container that should be running but is not, by container name.
     pub waiting: &'a BTreeMap<String, (String, String)>,
+    /// Returns whether a running container counts as ready, by its readiness probe.
     pub ready: &'a dyn Fn(&Container, &Instance) -> bool,
+    /// Returns whether a running container has started up, by its startup probe.
     pub started: &'a dyn Fn(&Container, &Instance) -> bool,
     pub host_ips: &'a [String],
-    /// A container's current resources, which a resize changes.
+    /// Returns the resources that a container runs with. They differ from its spec until a resize is applied.
     pub resources: &'a dyn Fn(&Container, &Instance) -> Option<ResourceRequirements>,
-    /// The health of a container's devices.
+    /// Returns the health of the devices that are allocated to a container.
     pub devices: &'a dyn Fn(&Container) -> Vec<ResourceStatus>,
-    /// The pod has yet to be stopped, or its devices to be unprepared. A terminal phase would give them to other pods.
+    /// True while the pod has yet to be stopped, or its devices have yet to be unprepared. No terminal phase is
+    /// reported until then, because that would give the pod's resources to other pods.
     pub holds_resources: bool,
-    /// A resize in progress: type, reason and message of the condition.
+    /// The type, reason and message of the condition for a resize in progress. `None` if no resize is in progress.
     pub resize: Option<&'a (&'static str, &'static str, String)>,
+    /// The reason and message of the `PodResizePending` condition. `None` unless a resize is waiting to be accepted.
     pub resize_pending: Option<&'a super::resize_admission::Pending>,
-    /// The prefix of container IDs, such as `containerd`.
+    /// The runtime's name, such as `containerd`, which is the prefix of container IDs in the status.
     pub runtime: &'a str,
-    /// Containers are not started any more.
+    /// True if the pod is being stopped or has been stopped, so that its containers are not started any more.
     pub terminating: bool,
-    /// The machine is being shut down.
+    /// True while the machine is being shut down.
     pub shutting_down: bool,
+    /// Why the kubelet rejected or ended the pod, such as an eviction. If this is set, the pod fails.
     pub verdict: Option<&'a Verdict>,
 }
 
@@ -74,7 +82,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
 
     let ended = is_terminal(phase);
     if ended && i.terminating {
-        give_up(&mut init, &mut main);
+        mark_waiting_containers_lost(&mut init, &mut main);
     }
 
     let conditions = pod_conditions(i, &init, &main, phase, reset.is_some());
@@ -98,7 +106,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
             .filter(|v| !v.is_empty()),
         pod_ip: ips.first().cloned(),
         pod_ips: Some(ips.into_iter().map(|ip| PodIP { ip }).collect::<Vec<_>>()).filter(|v| !v.is_empty()),
-        start_time: i.old.start_time.clone().or(Some(Time(whole(i.now)))),
+        start_time: i.old.start_time.clone().or(Some(Time(whole_seconds(i.now)))),
         qos_class: Some(spec::qos(pod).name().to_owned()),
         observed_generation: pod.metadata.generation,
         resources: Some(resources),
@@ -207,7 +215,7 @@ fn pod_conditions(
     conditions.put("Initialized", status, why, text);
 
     let ready = containers_ready(pod, init, main, phase);
-    let gates = readiness_gates(pod, i.old);
+    let gates = unmet_readiness_gates(pod, i.old);
     if !ready.0 || gates.is_empty() {
         conditions.put("Ready", ready.0, ready.1, ready.2.clone());
     } else {
@@ -291,19 +299,21 @@ fn allocated_resources(pod: &Pod) -> ResourceRequirements {
     }
 }
 
-/// Marks the containers of an ended pod that still wait for their start, except those whose turn had not come.
-fn give_up(init: &mut [ContainerStatus], main: &mut [ContainerStatus]) {
+/// Reports the containers of an ended pod that still wait for their start as terminated (`ContainerStatusUnknown`).
+/// Containers that are behind an unfinished init container stay waiting.
+fn mark_waiting_containers_lost(init: &mut [ContainerStatus], main: &mut [ContainerStatus]) {
     let waits = |s: &ContainerStatus| s.state.as_ref().is_some_and(|state| state.waiting.is_some());
-    let had_turn = |s: &ContainerStatus| !waits(s) || ended(s).is_some();
+    let had_turn = |s: &ContainerStatus| !waits(s) || last_exit_code(s).is_some();
     let is_initialized = init.last().is_none_or(|last| last.ready) || main.iter().any(had_turn);
     let reached = init.iter().rposition(had_turn).unwrap_or(0) + 1;
     let due = init.iter_mut().take(reached).chain(main.iter_mut().filter(|_| is_initialized));
     for status in due.filter(|status| waits(status)) {
-        status.state = Some(lost(None));
+        status.state = Some(lost_state(None));
     }
 }
 
-fn lost(container_id: Option<String>) -> ContainerState {
+/// The terminated state of a container whose fate is unknown: `ContainerStatusUnknown`, with exit code 137.
+fn lost_state(container_id: Option<String>) -> ContainerState {
     terminated_state(ContainerStateTerminated {
         container_id,
         exit_code: 137,
@@ -313,17 +323,19 @@ fn lost(container_id: Option<String>) -> ContainerState {
     })
 }
 
-/// Truncates to seconds, the API's precision; a fraction would look like a change.
-fn whole(at: Timestamp) -> Timestamp {
+/// Truncates a time to whole seconds, the API's precision. A fraction would look like a change of the status.
+fn whole_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
 
+/// Builds a pod's list of conditions.
 struct Conditions<'a> {
     inputs: &'a Inputs<'a>,
     list: Vec<PodCondition>,
 }
 
 impl Conditions<'_> {
+    /// Appends a condition. It keeps its old `lastTransitionTime` unless its status has changed.
     fn put(&mut self, type_: &str, status: bool, reason: &str, message: String) {
         let status = if status { "True" } else { "False" };
         let old = self.inputs.old.conditions.iter().flatten().find(|c| c.type_ == type_);
@@ -336,7 +348,7 @@ impl Conditions<'_> {
             status: status.to_owned(),
             reason: Some(reason.to_owned()).filter(|r| !r.is_empty()),
             message: Some(message).filter(|m| !m.is_empty()),
-            last_transition_time: since.or(Some(Time(whole(self.inputs.now)))),
+            last_transition_time: since.or(Some(Time(whole_seconds(self.inputs.now)))),
             last_probe_time: None,
             observed_generation: self.inputs.pod.metadata.generation,
         });
@@ -351,6 +363,7 @@ fn bracketed(names: &[&str]) -> String {
     format!("[{}]", names.join(" "))
 }
 
+/// The status, reason and message of the `Initialized` condition.
 fn initialized(
     pod: &Pod,
     init: &[ContainerStatus],
@@ -360,6 +373,7 @@ fn initialized(
     if phase == "Succeeded" {
         return (true, "PodCompleted", String::new());
     }
+
     let main_started = main.iter().any(|s| {
         s.started == Some(true)
             || s.state.as_ref().is_some_and(|s| s.running.is_some() || s.terminated.is_some())
@@ -367,6 +381,7 @@ fn initialized(
     if main_started {
         return (true, "", String::new());
     }
+
     let incomplete: Vec<&str> = spec::init_containers(pod)
         .iter()
         .filter(|c| {
@@ -385,6 +400,7 @@ fn initialized(
     )
 }
 
+/// The status, reason and message of the `ContainersReady` condition.
 fn containers_ready(
     pod: &Pod,
     init: &[ContainerStatus],
@@ -396,6 +412,7 @@ fn containers_ready(
         "Failed" => return (false, "PodFailed", String::new()),
         _ => {}
     }
+
     let sidecars = spec::init_containers(pod)
         .iter()
         .filter(|c| spec::is_sidecar(c))
@@ -409,13 +426,15 @@ fn containers_ready(
     (false, "ContainersNotReady", format!("containers with unready status: {}", bracketed(&unready)))
 }
 
-/// Whether a kubelet has reported the pod's end. Others change the phase, but not this condition.
+/// Whether a kubelet has reported that the pod ended. This reads the `ContainersReady` condition, because other
+/// components may set a terminal phase, but leave that condition alone.
 pub fn has_own_end(status: &PodStatus) -> bool {
     let mut ready = status.conditions.iter().flatten().filter(|c| c.type_ == "ContainersReady");
     ready.any(|c| matches!(c.reason.as_deref(), Some("PodCompleted" | "PodFailed")))
 }
 
-fn readiness_gates(pod: &Pod, old: &PodStatus) -> Vec<String> {
+/// Returns a message for each of the pod's readiness gates that is not met.
+fn unmet_readiness_gates(pod: &Pod, old: &PodStatus) -> Vec<String> {
     let mut unmet = Vec::new();
     for gate in spec::spec(pod).readiness_gates.as_deref().unwrap_or_default() {
         let kind = &gate.condition_type;
@@ -431,26 +450,27 @@ fn readiness_gates(pod: &Pod, old: &PodStatus) -> Vec<String> {
     unmet
 }
 
-/// The last exit code of a container that is not running.
-fn ended(status: &ContainerStatus) -> Option<i32> {
-    let of = |s: &Option<ContainerState>| s.as_ref()?.terminated.as_ref().map(|t| t.exit_code);
+/// The last exit code of a container that is not running. `None` if the container is running or has never exited.
+fn last_exit_code(status: &ContainerStatus) -> Option<i32> {
+    let exit_code = |s: &Option<ContainerState>| s.as_ref()?.terminated.as_ref().map(|t| t.exit_code);
     match status.state.as_ref() {
-        Some(s) if s.terminated.is_some() => of(&status.state),
-        Some(s) if s.waiting.is_some() => of(&status.last_state),
+        Some(s) if s.terminated.is_some() => exit_code(&status.state),
+        Some(s) if s.waiting.is_some() => exit_code(&status.last_state),
         _ => None,
     }
 }
 
+/// The pod's phase as it follows from its containers' states and restart policies alone.
 fn phase(pod: &Pod, init: &[ContainerStatus], main: &[ContainerStatus], terminating: bool) -> &'static str {
     let running = |s: &ContainerStatus| s.state.as_ref().is_some_and(|s| s.running.is_some());
-    let main_started = main.iter().any(|s| running(s) || ended(s).is_some());
+    let main_started = main.iter().any(|s| running(s) || last_exit_code(s).is_some());
     let mut initializing = false;
     for container in spec::init_containers(pod) {
         let Some(status) = status_of(init, &container.name) else { continue };
         if spec::is_sidecar(container) {
-            initializing |= status.started != Some(true) && ended(status).is_none();
+            initializing |= status.started != Some(true) && last_exit_code(status).is_none();
         } else {
-            match ended(status) {
+            match last_exit_code(status) {
                 Some(0) => {}
                 Some(code) if !spec::restarts(pod, container, code) => return "Failed",
                 Some(_) => initializing = true,
@@ -458,27 +478,30 @@ fn phase(pod: &Pod, init: &[ContainerStatus], main: &[ContainerStatus], terminat
             }
         }
     }
+
     if initializing && !main_started {
         return if terminating { terminal_before_start(pod) } else { "Pending" };
     }
-    let (mut up, mut waiting, mut stopped, mut succeeded, mut again) = (0, 0, 0, 0, 0);
+
+    let (mut running_count, mut waiting, mut stopped, mut succeeded, mut restarting) = (0, 0, 0, 0, 0);
     for container in &spec::spec(pod).containers {
         let Some(status) = status_of(main, &container.name) else { continue };
         if running(status) {
-            up += 1;
-        } else if let Some(code) = ended(status) {
+            running_count += 1;
+        } else if let Some(code) = last_exit_code(status) {
             stopped += 1;
             succeeded += usize::from(code == 0);
-            again += usize::from(spec::restarts(pod, container, code));
+            restarting += usize::from(spec::restarts(pod, container, code));
         } else {
             waiting += 1;
         }
     }
-    match (waiting, up, stopped) {
+
+    match (waiting, running_count, stopped) {
         (1.., 0, _) if terminating => terminal_before_start(pod),
         (1.., ..) => "Pending",
         (_, 1.., _) => "Running",
-        (_, 0, 1..) if terminating || again == 0 => {
+        (_, 0, 1..) if terminating || restarting == 0 => {
             if stopped == succeeded {
                 "Succeeded"
             } else {
@@ -495,6 +518,8 @@ fn terminal_before_start(_pod: &Pod) -> &'static str {
     "Failed"
 }
 
+/// The statuses of a pod's `containers` of one kind. Init containers are in spec order, and the others are sorted by
+/// name.
 fn container_statuses(
     i: &Inputs<'_>,
     kind: Kind,
@@ -508,22 +533,26 @@ fn container_statuses(
     };
     let old = old.as_deref().unwrap_or_default();
     let mains_started = spec::spec(i.pod).containers.iter().any(|c| i.observed.newest(&c.name).is_some());
+
     let mut out: Vec<ContainerStatus> = containers
         .iter()
         .map(|c| {
             let mut status = match i.observed.newest(&c.name) {
-                Some(instance) => of_instance(i, kind, c, instance, status_of(old, &c.name)),
-                None => of_absent(i, kind, c, status_of(old, &c.name), has_init, mains_started),
+                Some(instance) => status_from_instance(i, kind, c, instance, status_of(old, &c.name)),
+                None => status_without_instance(i, kind, c, status_of(old, &c.name), has_init, mains_started),
             };
+
             if let Some(old) = status_of(old, &c.name) {
                 status.restart_count = status.restart_count.max(old.restart_count);
-                // The API would refuse the whole status, as when an init container runs again after a reboot.
+                // A finished container keeps its old status. The API would refuse the whole pod status if the container
+                // left the terminated state, as when an init container runs again after a reboot.
                 if spec::has_finished(i.pod, c)
                     && status.state.as_ref().is_none_or(|s| s.terminated.is_none())
                 {
                     return old.clone();
                 }
             }
+
             if kind != Kind::Ephemeral
                 && let Some(resources) = resources_of(i, c)
             {
@@ -539,13 +568,15 @@ fn container_statuses(
             status
         })
         .collect();
+
     if kind != Kind::Init {
         out.order_by(|a, b| a.name.cmp(&b.name));
     }
     out
 }
 
-/// What a container runs with, or would start with. The next kubelet has no other record of what is allocated.
+/// The resources that a container runs with, or would start with. `None` if the pod is terminating and the container
+/// has no instance. After a kubelet restart, this part of the status is the only record of what is allocated.
 fn resources_of(i: &Inputs<'_>, container: &Container) -> Option<ResourceRequirements> {
     let resources = match i.observed.newest(&container.name) {
         Some(instance) if instance.running() || i.terminating => (i.resources)(container, instance),
@@ -555,6 +586,8 @@ fn resources_of(i: &Inputs<'_>, container: &Container) -> Option<ResourceRequire
     Some(resources.unwrap_or_default())
 }
 
+/// The statuses of a container's volume mounts. `recursive_paths` are the paths in the container that the runtime has
+/// mounted recursively read-only.
 fn volume_mounts(container: &Container, recursive_paths: &[String]) -> Option<Vec<VolumeMountStatus>> {
     let mounts: Vec<_> = container
         .volume_mounts
@@ -580,8 +613,8 @@ fn volume_mounts(container: &Container, recursive_paths: &[String]) -> Option<Ve
     Some(mounts).filter(|m| !m.is_empty())
 }
 
-/// The status of a container that has no instance in the runtime.
-fn of_absent(
+/// The status of a container that has no instance in the runtime: it was not created yet, or has been removed.
+fn status_without_instance(
     i: &Inputs<'_>,
     kind: Kind,
     container: &Container,
@@ -595,6 +628,7 @@ fn of_absent(
         started: Some(false),
         ..ContainerStatus::default()
     };
+
     let was = old.and_then(|o| o.state.as_ref());
     if let (Some(old), Some(state)) = (old, was)
         && state.terminated.is_some()
@@ -606,10 +640,12 @@ fn of_absent(
             ..old.clone()
         };
     }
+
     if let Some(old) = old {
         status.restart_count = old.restart_count;
         status.last_state = old.last_state.clone();
     }
+
     if kind == Kind::Init && !spec::is_sidecar(container) && mains_started {
         status.state = Some(terminated_state(ContainerStateTerminated {
             exit_code: 0,
@@ -623,9 +659,10 @@ fn of_absent(
         status.ready = true;
         return status;
     }
+
     if was.is_some_and(|s| s.running.is_some()) {
         if kind == Kind::Ephemeral || !spec::restarts(i.pod, container, 137) {
-            return ContainerStatus { state: Some(lost(None)), ..status };
+            return ContainerStatus { state: Some(lost_state(None)), ..status };
         }
         status.last_state = Some(terminated_state(ContainerStateTerminated {
             exit_code: 137,
@@ -640,6 +677,7 @@ fn of_absent(
             status.restart_count += 1;
         }
     }
+
     let default = if has_init { "PodInitializing" } else { "ContainerCreating" };
     let (reason, message) = match i.waiting.get(&container.name) {
         Some((reason, message)) => (reason.clone(), Some(message.clone()).filter(|m| !m.is_empty())),
@@ -660,17 +698,20 @@ fn terminated_state(terminated: ContainerStateTerminated) -> ContainerState {
     ContainerState { terminated: Some(terminated), ..ContainerState::default() }
 }
 
+/// Converts a runtime timestamp, in nanoseconds since the epoch, to an API time.
 fn time(nanos: i64) -> Option<Time> {
     // A container that never started has no such time; the API shows the epoch then, as upstream does.
-    Some(Time(whole(timestamp(nanos.max(0)))))
+    Some(Time(whole_seconds(timestamp(nanos.max(0)))))
 }
 
+/// The terminated state of an exited instance, with its message cut to the container's share of [`MESSAGES_BYTES_MAX`].
 fn terminated(i: &Inputs<'_>, instance: &Instance) -> ContainerState {
     let containers = spec::init_containers(i.pod).len()
         + spec::spec(i.pod).containers.len()
         + spec::ephemeral_containers(i.pod).len();
     let share = MESSAGES_BYTES_MAX / containers.max(1);
     let message = (0..=share.min(instance.message.len())).rev().find_map(|end| instance.message.get(..end));
+
     terminated_state(ContainerStateTerminated {
         container_id: Some(format!("{}://{}", i.runtime, instance.id)),
         exit_code: instance.exit_code,
@@ -682,7 +723,8 @@ fn terminated(i: &Inputs<'_>, instance: &Instance) -> ContainerState {
     })
 }
 
-fn of_instance(
+/// The status of a container whose newest instance in the runtime is `instance`.
+fn status_from_instance(
     i: &Inputs<'_>,
     kind: Kind,
     container: &Container,
@@ -714,6 +756,7 @@ fn of_instance(
         }),
         ..ContainerStatus::default()
     };
+
     if status.last_state.is_none() {
         // The previous instance may have been removed; keep its last reported state.
         status.last_state = old
@@ -721,6 +764,7 @@ fn of_instance(
             .and_then(|o| o.last_state.clone())
             .filter(|s| s.terminated.as_ref().is_some_and(|t| t.container_id != status.container_id));
     }
+
     status.state = Some(match instance.state {
         RuntimeState::Running => ContainerState {
             running: Some(ContainerStateRunning { started_at: time(instance.started_at) }),
@@ -734,10 +778,12 @@ fn of_instance(
                 reason.map(|r| r.1.clone()),
             )
         }
-        RuntimeState::Unknown => lost(status.container_id.clone()),
+        RuntimeState::Unknown => lost_state(status.container_id.clone()),
     });
-    // The API lets no container leave a termination that its exit code makes final.
-    let is_exception =
+
+    // The API lets no container leave the terminated state if its exit code rules out a restart. A container that
+    // restarts anyway, such as an interrupted one, is therefore reported as waiting from the start.
+    let restarts_despite_exit_code =
         instance.is_restarted(i.pod, container) && !spec::restarts(i.pod, container, instance.exit_code);
     // Only a regular init container is ready after its exit.
     let runs_again = instance.is_restarted(i.pod, container) && !status.ready
@@ -748,7 +794,7 @@ fn of_instance(
         && runs_again
         && kind != Kind::Ephemeral
         && let Some((reason, message)) =
-            i.waiting.get(&container.name).or(is_exception.then_some(&restarting))
+            i.waiting.get(&container.name).or(restarts_despite_exit_code.then_some(&restarting))
     {
         // The container will restart, so its termination becomes the last state.
         status.last_state = status.state.take();

@@ -27,32 +27,42 @@ use crate::model::verdict::Verdict;
 use crate::model::{admission, spec, sysctls};
 use crate::runtime::observer::Observer;
 
+/// The result of an operation's task.
 type Ended = Result<(), Failure>;
 
-/// For changes of the node's allocatable resources. Other pods that free resources wake the worker at once.
+/// How often a deferred resize is tried again, in case the node's allocatable resources have changed. A pod that frees
+/// resources wakes the worker at once, without this delay.
 const RESIZE_RETRY: SignedDuration = SignedDuration::from_secs(30);
 
-/// The step of reading the runtime's state, in reports.
+/// The name under which pod reports show the step that reads the runtime's state.
 const OBSERVING: &str = "list the pod's containers";
 
+/// The state of the task that manages one pod on this node.
 struct Worker {
     context: PodContext,
     observer: Observer,
-    /// The runtime's state; `None` until its first response, since acting earlier could be wrong.
+    /// The pod's sandboxes and containers as last read from the runtime. `None` until the runtime's first response; the
+    /// worker does nothing until then.
     observed: Option<Arc<Observed>>,
-    /// Set after the runtime's first response.
+    /// The pod's state machine. `None` until the runtime's first response.
     state: Option<State>,
     probes: Probes,
     resize: Resize,
     user_namespace: user_namespace::Start,
+    /// The tasks of the operations that are under way.
     tasks: JoinSet<Ended>,
+    /// The operation that each of `tasks` executes, by task ID.
     operations: HashMap<Id, Operation>,
-    /// Containers and sandboxes whose exit event has arrived but is not yet in the runtime's status, and the number of reads so far.
-    expected: Vec<String>,
-    reads: u32,
+    /// The IDs of the containers and sandboxes whose exit event has arrived, but which the runtime's status does not
+    /// show as exited yet.
+    expected_exits: Vec<String>,
+    /// How many reads of the runtime in a row have lacked one of `expected_exits`. The delay before the next read grows
+    /// with it.
+    stale_reads: u32,
 }
 
-/// Starts the worker of a pod that is not known yet.
+/// Registers a new pod and spawns its worker. If the pod returns to the API while it is being removed, another worker
+/// is started afterwards.
 pub fn start(deps: &Arc<Dependencies>, handle: Arc<PodHandle>) {
     deps.pods.insert(handle.clone());
     let (tasks, deps) = (&deps.tasks, deps.clone());
@@ -69,7 +79,8 @@ pub fn start(deps: &Arc<Dependencies>, handle: Arc<PodHandle>) {
     });
 }
 
-/// Runs until the pod is fully removed, or the kubelet stops.
+/// The loop of a pod's worker: syncs, and waits for an event or a timer. Runs until the pod is fully removed, or the
+/// kubelet stops.
 async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: CancellationToken) {
     let Some(pod) = handle.decode() else {
         tracing::error!("failed to decode the Pod object; the pod will not run");
@@ -84,6 +95,7 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
         starts: Starts::default(),
         stopped_sandboxes: Arc::default(),
     };
+
     let mut worker = Worker {
         context,
         observer: Observer::default(),
@@ -94,9 +106,10 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
         user_namespace: Default::default(),
         tasks: JoinSet::new(),
         operations: HashMap::new(),
-        expected: vec![],
-        reads: 0,
+        expected_exits: vec![],
+        stale_reads: 0,
     };
+
     let mut pace = Pace::new();
     let mut timer = wall_clock::Timer::new();
     loop {
@@ -104,19 +117,21 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
         let wake_at = Box::pin(worker.sync()).await;
         worker.context.deps.metrics.worked(is_first, started_at.elapsed());
         // Rate-limited, so that a bug here cannot starve other tasks of CPU.
-        pace.keep().await;
+        pace.throttle().await;
+
         let now = clock::now();
         let pause = wake_at.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
         tokio::select! {
             biased;
             _ = stop.cancelled() => return,
             _ = handle.woken() => {}
-            Some(ended) = worker.tasks.join_next_with_id() => worker.ended(ended),
+            Some(ended) = worker.tasks.join_next_with_id() => worker.operation_ended(ended),
             _ = timer.sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
         while let Some(ended) = worker.tasks.try_join_next_with_id() {
-            worker.ended(ended);
+            worker.operation_ended(ended);
         }
+
         if worker.state.as_ref().is_some_and(|state| state.stage == Stage::Removed) {
             tracing::debug!("removed the pod from the node");
             worker.context.deps.images.forget(&handle.uid);
@@ -128,10 +143,13 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
 
 /// Rate-limits a worker's syncs.
 struct Pace {
+    /// When the current one-second window began.
     since: tokio::time::Instant,
+    /// The number of syncs in the current window.
     syncs: u32,
 }
 
+/// How many syncs a worker may run within a second before each further one is delayed.
 const SYNCS_PER_SECOND_MAX: u32 = 100;
 
 impl Pace {
@@ -139,7 +157,8 @@ impl Pace {
         Pace { since: tokio::time::Instant::now(), syncs: 0 }
     }
 
-    async fn keep(&mut self) {
+    /// Counts a sync, and sleeps briefly if the worker is over [`SYNCS_PER_SECOND_MAX`].
+    async fn throttle(&mut self) {
         if self.since.elapsed() > Duration::from_secs(1) {
             *self = Pace::new();
         }
@@ -159,15 +178,16 @@ impl Worker {
         &self.context.handle
     }
 
-    /// One round of a pod's worker: reads its containers from the runtime, acts on what differs from the spec, and
-    /// reports its status. Returns the latest time for the next round.
+    /// Runs one round of a pod's worker: reads the pod's containers from the runtime, acts where they differ from the
+    /// spec, and reports the pod's status. Returns the latest time for the next round, or `None` if only an event needs
+    /// one.
     async fn sync(&mut self) -> Option<Timestamp> {
         let update = self.handle().take();
-        self.expected.extend(update.ended.iter().cloned());
+        self.expected_exits.extend(update.ended.iter().cloned());
 
         let observe_at = match self.observe().await {
             Ok(again_at) => again_at,
-            // What was seen before may lack the effects of the operations that have ended since.
+            // Do not go on with the previous observation: it may lack the effects of operations that have ended since.
             Err(error) => {
                 tracing::warn!(%error, "failed to read the pod's containers from the runtime; will retry");
                 self.handle().progress.failed(OBSERVING, &error.to_string(), true);
@@ -187,7 +207,7 @@ impl Worker {
             None => self.take_over(&desired, &old, &observed, &update).await,
         };
 
-        // Gather all that the pure `step` decides from.
+        // Gather the inputs of the pure function `step`.
         let deps = self.context.deps.clone();
         let pod = self.resize.admit(&deps, &self.context.handle, &self.context.pod, desired);
         self.context.pod = pod.clone();
@@ -237,13 +257,15 @@ impl Worker {
         wake_at
     }
 
-    /// Reads the pod's containers from the runtime if they may have changed. Returns when to do so again.
+    /// Reads the pod's containers from the runtime if they may have changed. Returns when to read again if the
+    /// runtime's status still lacks an exit that an event has announced.
     async fn observe(&mut self) -> crate::runtime::cri::Result<Option<Timestamp>> {
         let runtime_changed = self.handle().runtime_changed.swap(false, Ordering::AcqRel);
         // An event may have arrived since the update was taken.
-        if !runtime_changed && self.expected.is_empty() {
+        if !runtime_changed && self.expected_exits.is_empty() {
             return Ok(None);
         }
+
         let deps = self.context.deps.clone();
         let waiting = self.context.handle.progress.begin(Work::Runtime(OBSERVING.into()));
         let mut observed =
@@ -265,34 +287,36 @@ impl Worker {
         deps.pods.own(self.handle(), &observed);
         // The runtime sends an exit event shortly before its status shows the exit, or even the start; under load this
         // delay can be long.
-        self.expected.retain(|id| {
+        self.expected_exits.retain(|id| {
             observed.by_id(id).is_some_and(|i| !i.exited())
                 || observed.sandboxes.iter().any(|s| s.id == *id && s.ready)
         });
         self.observed = Some(observed);
-        if self.expected.is_empty() {
-            self.reads = 0;
+
+        if self.expected_exits.is_empty() {
+            self.stale_reads = 0;
             return Ok(None);
         }
-        self.reads += 1;
+        self.stale_reads += 1;
         let pause =
-            backoff::Backoff::exact(Duration::from_millis(4), Duration::from_secs(1)).after(self.reads);
+            backoff::Backoff::exact(Duration::from_millis(4), Duration::from_secs(1)).after(self.stale_reads);
         self.handle().runtime_changed.store(true, Ordering::Release);
         Ok(Some(clock::now() + pause))
     }
 
-    /// The pod's current status in the API.
+    /// The pod's current status in the API. For a static pod, it is the status of the mirror pod.
     fn old_status(&self, update: &Update, pod: &Pod) -> PodStatus {
         let source = if self.handle().is_static {
             let mirror = update.mirror.as_ref().and_then(|m| m.decode::<Pod>().ok());
-            let goes_on =
+            let is_running =
                 self.state.as_ref().is_none_or(|s| s.stage == Stage::Running && s.verdict.is_none());
             let can_finish = spec::spec(pod).restart_policy.as_deref() != Some("Always");
             mirror.and_then(|p| p.status).map(|mut status| {
-                // Others mark a mirror as failed, as when its node is deleted. That does not end the static pod.
+                // Other components mark a mirror pod as failed, as when its node is deleted. That does not end the
+                // static pod.
                 let has_finished = can_finish && status::has_own_end(&status);
                 status.phase.take_if(|phase| {
-                    goes_on && !has_finished && matches!(phase.as_str(), "Failed" | "Succeeded")
+                    is_running && !has_finished && matches!(phase.as_str(), "Failed" | "Succeeded")
                 });
                 status
             })
@@ -302,7 +326,8 @@ impl Worker {
         source.unwrap_or_default()
     }
 
-    /// Initializes a pod, which may predate a kubelet restart. Runs admission unless it is terminal or terminating.
+    /// Builds the worker's initial state for a pod, which may have been running since before a kubelet restart. Runs
+    /// the kubelet's admission unless the pod is terminal or terminating.
     async fn take_over(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed, update: &Update) -> State {
         for status in old.container_statuses.iter().chain(&old.init_container_statuses).flatten() {
             let id = status.container_id.as_deref().and_then(|id| id.split_once("://")).map(|(_, id)| id);
@@ -312,12 +337,14 @@ impl Worker {
                 self.probes.assume_ready(id, status.ready, status.started == Some(true));
             }
         }
+
         let pod = Arc::new(resize_admission::as_reported(pod));
         if pod.metadata.generation > Some(1) {
             // The pod cgroup may still lack a resize that the previous kubelet accepted.
             self.handle().set_resized(pod.clone());
         }
         self.context.pod = pod.clone();
+
         let mut state = State::new(&pod, old, observed);
         state.crash_loop_first = self.context.deps.config.crash_loop_first;
         state.crash_loop_max = self.context.deps.config.crash_loop_max;
@@ -327,42 +354,55 @@ impl Worker {
                 self.context.keep_objects();
             }
         }
+
         self.context.deps.pods.admission_ended(self.handle());
         self.context.deps.resources.balance_classes();
         state
     }
 
-    /// Reserves the pod's node resources. Returns a verdict if the pod is rejected.
+    /// Runs the kubelet's admission for the pod, and reserves its node resources. Returns why the pod is rejected, or
+    /// `None` if it is admitted.
     async fn admit(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed) -> Option<Verdict> {
         let deps = &self.context.deps;
         let reference = crate::model::events::pod_reference(pod);
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
-        let runs = self.handle().is_static
+        let is_established = self.handle().is_static
             || self.handle().ran_before
             || !observed.sandboxes.is_empty()
             || is_deleted;
-        while !runs && deps.pods.are_being_adopted() && deps.tasks.pause(Duration::from_millis(20)).await {}
+        // A new pod waits until the pods from before the kubelet's start have claimed their resources again.
+        while !is_established
+            && deps.pods.are_being_adopted()
+            && deps.tasks.pause(Duration::from_millis(20)).await
+        {}
+
         let has_ended = is_deleted || matches!(old.phase.as_deref(), Some("Failed" | "Succeeded"));
         let taints =
             deps.node_informer.get_typed("", &deps.config.node_name).and_then(|node| node.spec?.taints);
         let mut allowed =
-            if runs { Ok(()) } else { admission::admit_tainted(&taints.unwrap_or_default(), pod) };
+            if is_established { Ok(()) } else { admission::admit_tainted(&taints.unwrap_or_default(), pod) };
         if allowed.is_ok() && observed.sandboxes.is_empty() {
-            allowed = self.check_support(pod, runs).await;
+            allowed = self.check_support(pod, is_established).await;
         }
+
         let is_critical = self.handle().is_static || spec::is_critical(pod);
         let may_preempt = allowed.is_ok() && !has_ended && observed.sandboxes.is_empty() && is_critical;
         let has_room = may_preempt && Box::pin(super::preemption::make_room(deps, self.handle(), pod)).await;
+
         let pressure = *deps.node.pressure.lock();
-        let endured = if runs { Ok(()) } else { admission::admit_under(pressure, pod) };
-        let allocated = match endured.and(allowed) {
+        let allowed_under_pressure =
+            if is_established { Ok(()) } else { admission::admit_under(pressure, pod) };
+        let allocated = match allowed_under_pressure.and(allowed) {
             Ok(()) if !has_ended => deps.resources.allocate(pod, observed).await,
             outcome => outcome,
         };
+
         let name = &deps.config.node_name;
-        let labels = if runs { None } else { node_labels(deps, pod).await };
+        let labels = if is_established { None } else { node_labels(deps, pod).await };
         let node = labels.as_ref().map(|labels| NodeView { name, labels });
-        let admit = |()| deps.pods.admit(self.handle(), pod, runs || has_room, &deps.node.allocatable, node);
+        let admit = |()| {
+            deps.pods.admit(self.handle(), pod, is_established || has_room, &deps.node.allocatable, node)
+        };
         if let Err(refusal) = allocated.and_then(admit) {
             tracing::info!(reason = refusal.reason, detail = refusal.message, "rejected the pod");
             deps.events.warning(&reference, &refusal.reason, refusal.message.clone());
@@ -373,29 +413,31 @@ impl Worker {
             uid = self.handle().uid,
             is_static = self.handle().is_static,
             is_critical,
-            checked_resources = !runs,
+            checked_resources = !is_established,
             node_pressure = ?pressure.names(),
             "admitted the pod"
         );
         None
     }
 
-    /// Refuses a pod with settings that this node cannot honour.
-    async fn check_support(&self, pod: &Pod, runs: bool) -> Result<(), admission::Refusal> {
+    /// Rejects a pod with settings that this node cannot honour: forbidden sysctls, or a `supplementalGroupsPolicy`
+    /// that the runtime lacks. The latter is not checked if `is_established`, as for a static pod or one that ran
+    /// before.
+    async fn check_support(&self, pod: &Pod, is_established: bool) -> Result<(), admission::Refusal> {
         let refuse = |reason: &str, why: String| {
             Err(admission::Refusal { reason: reason.into(), message: format!("Pod was rejected: {why}") })
         };
         if let Some(why) = sysctls::refusal(pod, &self.context.deps.config.allowed_unsafe_sysctls) {
             return refuse("SysctlForbidden", why);
         }
-        // A rejection is final. A runtime that does not answer is asked again before each sandbox.
-        if !runs && let Ok(Some(why)) = self.context.groups_refusal().await {
+        // A rejection is final, so a runtime that does not answer causes none. It is asked again before each sandbox.
+        if !is_established && let Ok(Some(why)) = self.context.groups_refusal().await {
             return refuse("SupplementalGroupsPolicyNotSupported", why);
         }
         Ok(())
     }
 
-    /// Returns when the next step is due.
+    /// Performs the actions that `step` has returned. Returns the earliest wake-up time that they ask for, if any.
     fn carry_out(&mut self, actions: Vec<Action>) -> Option<Timestamp> {
         let mut wake_at = None;
         for action in actions {
@@ -424,6 +466,7 @@ impl Worker {
         wake_at
     }
 
+    /// Spawns the task that executes an operation.
     fn begin(&mut self, operation: Operation) {
         let (context, observed) = (self.context.clone(), self.observed.clone().unwrap_or_default());
         log::operation_begins(&operation, &observed);
@@ -432,29 +475,33 @@ impl Worker {
         self.operations.insert(task.id(), operation);
     }
 
-    fn ended(&mut self, ended: Result<(Id, Ended), JoinError>) {
+    /// Passes the result of a finished operation to the state machine, and performs the resulting actions.
+    fn operation_ended(&mut self, ended: Result<(Id, Ended), JoinError>) {
         let (id, result) = match ended {
             Ok((id, result)) => (id, result),
             Err(error) => (error.id(), Err(Failure::Other(error.to_string()))),
         };
         let Some(operation) = self.operations.remove(&id) else { return };
         let Some(mut state) = self.state.take() else { return };
+
         if let Operation::Planned(action) = &operation
             && let Some(worked) = self.user_namespace.after(&self.context.pod, action, result.is_ok())
         {
             self.context.deps.metrics.user_namespace_started(worked);
         }
-        record(&self.handle().progress, &operation, &result);
+        record_progress(&self.handle().progress, &operation, &result);
         if let Err(failure) = &result {
             log::operation_failed(&operation, failure);
         }
+
         let actions = step(&mut state, Event::Ended { operation, result }, clock::now());
         self.state = Some(state);
         // The next sync follows at once and computes the wake-up time.
         self.carry_out(actions);
     }
 
-    /// Computes the status; returns the object to write it to, and the patch.
+    /// Computes the pod's status, and stores it in the pod's handle. Returns the API object to write it to (`None` for
+    /// a static pod without a mirror), and the patch (`None` if nothing has changed).
     fn status(
         &self,
         state: &State,
@@ -474,6 +521,7 @@ impl Worker {
             health.extend(deps.resources.dra.health(pod, c));
             health
         };
+
         // The machine's shutdown stops pods without their workers.
         let shutting_down = deps.node.going_down.load(Ordering::Acquire);
         let is_stopped = !matches!(state.stage, Stage::Running | Stage::Terminating { .. }) || shutting_down;
@@ -496,6 +544,7 @@ impl Worker {
             terminating: state.stage != Stage::Running,
             verdict: state.verdict.as_ref(),
         });
+
         let target = if self.handle().is_static { update.mirror.as_ref() } else { Some(&update.pod) };
         let object = target.map(|object| ObjectId {
             namespace: object.namespace().to_owned(),
@@ -506,6 +555,7 @@ impl Worker {
         let (Ok(new), Ok(old)) = (serde_json::to_value(&new), serde_json::to_value(old)) else {
             return (object, None);
         };
+
         let new = Arc::new(new);
         let before = self.handle().set_status(new.clone());
         deps.pods.changes.send_replace(());
@@ -515,7 +565,8 @@ impl Worker {
     }
 }
 
-/// The node's labels. A rejection is final, so they are read anew if the cached ones do not suit the pod.
+/// The node's labels, for checking the pod's node selector and affinity. `None` if the Node is not cached. If the
+/// cached labels do not suit the pod, they are read from the API again, because a rejection is final.
 async fn node_labels(deps: &Dependencies, pod: &Pod) -> Option<BTreeMap<String, String>> {
     let (name, spec) = (&deps.config.node_name, spec::spec(pod));
     let labels = deps.node_informer.get_typed("", name)?.metadata.labels.unwrap_or_default();
@@ -528,8 +579,9 @@ async fn node_labels(deps: &Dependencies, pod: &Pod) -> Option<BTreeMap<String, 
     Some(live.ok().and_then(|node| node.metadata.labels).unwrap_or(labels))
 }
 
-/// Keeps the error of an operation that holds the pod up, for reports.
-fn record(progress: &Progress, operation: &Operation, result: &Ended) {
+/// Records an operation's result for pod reports: keeps an error that holds the pod up, or clears the error after a
+/// success.
+fn record_progress(progress: &Progress, operation: &Operation, result: &Ended) {
     let step = operation.name();
     let is_teardown = matches!(
         operation,
@@ -558,10 +610,12 @@ fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::Other(error.to_string())
 }
 
+/// Converts the error of an API request. An unreachable API server gives [`Failure::Quiet`].
 fn request_failed(error: RequestError) -> Failure {
     if matches!(error, RequestError::Unreachable) { Failure::Quiet } else { failed(error) }
 }
 
+/// Executes one operation on a pod. This is the body of the operation's task.
 async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operation) -> Ended {
     let deps = &context.deps;
     let _step = context.handle.progress.begin(Work::Step(operation.name().into()));
@@ -615,8 +669,9 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
     }
 }
 
+/// Executes one action of a plan.
 async fn execute_planned(context: &PodContext, observed: &Observed, action: plan::Action) -> Ended {
-    // These are planned again as soon as they have ended.
+    // Pauses after a failure, because these actions are planned again as soon as they have ended.
     let paced = async |outcome: Result<(), super::operations::Error>| {
         if outcome.is_err() {
             tokio::time::sleep(stops::PAUSE).await;

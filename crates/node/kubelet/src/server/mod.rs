@@ -55,12 +55,15 @@ use crate::model::pods::PodHandle;
 use crate::runtime::cri::api::{AttachRequest, ExecRequest, PortForwardRequest};
 use crate::runtime::logs;
 
+/// The body of the kubelet API's responses.
 pub type Body = BoxBody<Bytes, std::io::Error>;
 
+/// A response body that consists of `bytes`.
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never: Infallible| match never {}).boxed()
 }
 
+/// A plain-text response.
 pub fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
     let mut response = Response::new(full(message.into()));
     *response.status_mut() = status;
@@ -76,9 +79,10 @@ fn as_json(value: &Value) -> Response<Body> {
     response
 }
 
+/// The timeout of a client's TLS handshake.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 
-/// Starts the server and, if it is configured, the read-only one.
+/// Starts the listeners of the kubelet API that are enabled: the authenticated TLS port, and the read-only HTTP port.
 pub fn start(deps: &Arc<Dependencies>) -> Result<()> {
     volume_copies::clean_up(deps);
     past_usage::start(deps);
@@ -111,6 +115,8 @@ fn listen_on(address: std::net::SocketAddr) -> Result<TcpListener> {
     }
 }
 
+/// Accepts connections until the kubelet stops, and runs `serve` for each. If too many connections have not made an
+/// authorized request yet, the oldest of them is closed.
 async fn accept<F>(
     deps: Arc<Dependencies>,
     listener: TcpListener,
@@ -140,7 +146,8 @@ async fn serve_tls(
     serve_http(deps, stream, Some((auth, chain, ticket))).await;
 }
 
-/// How a connection's requests are authorized, its client's certificates, and its ticket. `None` on the read-only port.
+/// What is needed to authorize a connection's requests: the authorizer, the client's certificate chain, and the
+/// connection's ticket in the limit on unauthorized connections. `None` on the read-only port.
 type Guard = Option<(Arc<auth::Auth>, component::delegated::Chain, Arc<Ticket>)>;
 
 async fn serve_http(
@@ -152,20 +159,23 @@ async fn serve_http(
     http1::serve(stream, http1::options_for_long_headers(), respond).await;
 }
 
+/// Routes, authorizes and handles one request, and counts it in the metrics.
 async fn answer(deps: Arc<Dependencies>, request: Request<Incoming>, guard: Guard) -> Response<Body> {
     let (started_at, method, path) =
         (Instant::now(), request.method().clone(), request.uri().path().to_owned());
     let call = Call::read(&method, &path);
+
     let (server, route) = match guard {
         Some((auth, chain, ticket)) => {
-            let checked = auth.check(&request, &call, chain).await;
-            if checked.is_ok() {
+            let authorized = auth.check(&request, &call, chain).await;
+            if authorized.is_ok() {
                 ticket.mark_authorized();
             }
-            ("readwrite", checked.map(|()| call.route))
+            ("readwrite", authorized.map(|()| call.route))
         }
         None => ("readonly", Ok(if call.route.is_public() { call.route } else { Route::NotFound })),
     };
+
     let response = match route {
         Ok(route) => handle(&deps, route, request).await.unwrap_or_else(|refusal| *refusal),
         Err(refusal) => refusal,
@@ -174,17 +184,20 @@ async fn answer(deps: Arc<Dependencies>, request: Request<Incoming>, guard: Guar
     response
 }
 
+/// The decoded query parameters of a request, as names and values.
 type Query = Vec<(String, String)>;
 
 fn get<'a>(query: &'a Query, key: &str) -> Option<&'a str> {
     query.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str())
 }
 
-/// A parameter that is given is true unless it says otherwise.
+/// Whether any of the boolean query parameters `names` is true. A parameter that is present is true unless its value is
+/// `0` or `false`.
 fn flag(query: &Query, names: &[&str]) -> bool {
     names.iter().any(|n| get(query, n).is_some_and(|v| v != "0" && !v.eq_ignore_ascii_case("false")))
 }
 
+/// Calls the handler of an authorized request's route.
 async fn handle(deps: &Arc<Dependencies>, route: Route, request: Request<Incoming>) -> Answer {
     let query: Query =
         form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes()).into_owned().collect();
@@ -194,6 +207,7 @@ async fn handle(deps: &Arc<Dependencies>, route: Route, request: Request<Incomin
     {
         return Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "Debug endpoints are disabled.\n"));
     }
+
     let ok = |body: String| text(StatusCode::OK, body);
     match route {
         Route::Health => config
@@ -254,7 +268,7 @@ async fn handle(deps: &Arc<Dependencies>, route: Route, request: Request<Incomin
     }
 }
 
-/// The error response is boxed: it is rare, and large.
+/// A handler's result: the response, or an error response. The error response is boxed, because it is rare and large.
 type Answer = Result<Response<Body>, Box<Response<Body>>>;
 
 fn refuse(status: StatusCode, message: impl Into<String>) -> Box<Response<Body>> {
@@ -273,7 +287,7 @@ fn find_pod(deps: &Dependencies, pod: &PodName) -> Result<Arc<PodHandle>, Box<Re
         .ok_or_else(|| refuse(StatusCode::NOT_FOUND, format!("pod \"{name}_{namespace}\" does not exist")))
 }
 
-/// The id of a container that runs.
+/// The runtime's ID of a pod's running container. The error is a 404 response if the container is not running.
 fn running(deps: &Dependencies, pod: &PodName, container: &str) -> Result<String, Box<Response<Body>>> {
     let handle = find_pod(deps, pod)?;
     let observed = handle.observed();
@@ -283,7 +297,7 @@ fn running(deps: &Dependencies, pod: &PodName, container: &str) -> Result<String
     }
 }
 
-/// The pods in API form, each with the kubelet's latest status.
+/// The PodList that `/pods` serves: this node's pods, each with the kubelet's latest status.
 fn pod_list(deps: &Dependencies) -> Value {
     let mut items = Vec::new();
     for handle in deps.pods.list() {
@@ -296,6 +310,7 @@ fn pod_list(deps: &Dependencies) -> Value {
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
+/// The KubeletConfiguration that `/configz` serves.
 fn configz(deps: &Dependencies) -> Value {
     let c = &deps.config;
     let mut settings = json!({
@@ -346,7 +361,8 @@ fn configz(deps: &Dependencies) -> Value {
         "imageGCLowThresholdPercent": c.image_gc_low_percent,
         "containerRuntimeEndpoint": format!("unix://{}", deps.cri.socket().display()),
     });
-    // Apart, because `json!` recurses once for each member.
+
+    // These fields are added separately, because `json!` recurses once for each member and would hit the limit.
     for (name, value) in [
         ("enableSystemLogHandler", json!(c.enable_system_log_handler)),
         ("enableSystemLogQuery", json!(c.enable_system_log_query)),
@@ -371,6 +387,7 @@ fn configz(deps: &Dependencies) -> Value {
     json!({"kubeletconfig": settings})
 }
 
+/// Streams a container's log, as for `kubectl logs`.
 fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, query: &Query) -> Answer {
     let handle = find_pod(deps, pod)?;
     let PodName { namespace, name: pod, .. } = pod;
@@ -380,6 +397,7 @@ fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, quer
         let message = format!("container {container:?} not found in pod \"{pod}_{namespace}\"");
         return Err(refuse(StatusCode::NOT_FOUND, message));
     }
+
     let Some(instance) = &handle.logged_instance(container, previous) else {
         let message = if previous {
             format!("previous terminated container {container:?} in pod \"{pod}\" not found")
@@ -394,9 +412,11 @@ fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, quer
             format!("unable to retrieve container logs for {}://{}", deps.runtime.name, instance.id);
         return Err(refuse(StatusCode::BAD_REQUEST, message));
     }
+
     let options = log_options::read(query, Timestamp::now())
         .map_err(|error| refuse(error.status(), error.to_string()))?;
     let options = logs::Options { first_output_timeout: first_output_timeout(instance), ..options };
+
     let (sink, source) = mpsc::channel(4);
     let following = options.follow.then(|| (handle.clone(), instance.id.clone()));
     let path = std::path::PathBuf::from(&instance.log_path);
@@ -407,6 +427,7 @@ fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, quer
             _ = Box::pin(logs::send(path, options, following, sink)) => {}
         }
     });
+
     let stream = tokio_stream::wrappers::ReceiverStream::new(source);
     let frames = futures::StreamExt::map(stream, |part| part.map(Frame::data));
     let mut response = Response::new(BodyExt::boxed(StreamBody::new(frames)));
@@ -416,10 +437,10 @@ fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, quer
 
 /// How long a log request waits for the first output of a container that has just started.
 fn first_output_timeout(instance: &crate::model::observed::Instance) -> Duration {
-    const FIRST_WORDS: SignedDuration = SignedDuration::from_millis(500);
-    let left =
-        FIRST_WORDS - Timestamp::now().duration_since(crate::model::observed::timestamp(instance.started_at));
-    Duration::try_from(left.min(FIRST_WORDS)).unwrap_or_default()
+    const WAIT_AFTER_START: SignedDuration = SignedDuration::from_millis(500);
+    let remaining = WAIT_AFTER_START
+        - Timestamp::now().duration_since(crate::model::observed::timestamp(instance.started_at));
+    Duration::try_from(remaining.min(WAIT_AFTER_START)).unwrap_or_default()
 }
 
 /// The waiting reason in a container's status.
@@ -427,10 +448,12 @@ fn waiting_reason(handle: &PodHandle, container: &str) -> Option<String> {
     handle.container_status(container)?["state"]["waiting"]["reason"].as_str().map(str::to_owned)
 }
 
+/// The command of an exec request and its arguments, from the repeated `command` parameter.
 fn commands(query: &Query) -> Vec<String> {
     query.iter().filter(|(k, _)| k == "command").map(|(_, v)| v.clone()).collect()
 }
 
+/// The streams that an exec or attach request asks for.
 fn streams(query: &Query) -> Streams {
     let has = |names: [&str; 2]| names.iter().any(|n| get(query, n).is_some_and(|v| v == "1" || v == "true"));
     Streams {

@@ -57,20 +57,23 @@ use crate::plugins::host_view::{self, Scope};
 /// The volumes of one pod.
 #[derive(Default)]
 pub struct PodVolumes {
+    /// The volumes that have been set up, by their name in the pod's spec.
     mounted: HashMap<String, Mounted>,
-    /// From the group annotation of persistent volumes.
+    /// The supplemental group IDs that the pod's persistent volumes require through their group annotation.
     groups: BTreeSet<u32>,
-    /// By volume and path.
+    /// The projected service account tokens, by volume name and path within the volume.
     tokens: HashMap<(String, String), Token>,
-    /// When to see whether a driver has something to do for a volume in use: it may have grown, or want newer tokens.
+    /// When to sync the mounted volumes again: a volume may have grown, its driver may want newer tokens, or its
+    /// refresh has failed. `None` if no volume needs that.
     resync_at: Option<Timestamp>,
 }
 
-/// How long the setup of a volume may take without an event.
+/// How long the setup of a volume may take before a `FailedMount` event reports that it is still waiting.
 const SLOW_SETUP: Duration = Duration::from_secs(30);
 const TMPFS: &str = "tmpfs";
 const HOST_PATH: &str = "kubernetes.io/host-path";
 
+/// The directory of a pod's volumes and other files, below the kubelet's root directory.
 pub fn pod_dir(root: &Path, uid: &str) -> PathBuf {
     root.join("pods").join(uid)
 }
@@ -80,6 +83,7 @@ fn volume_dir(root: &Path, uid: &str, plugin: &str, name: &str) -> PathBuf {
 }
 
 impl PodVolumes {
+    /// The volumes that have been set up, by their name in the pod's spec.
     pub fn mounted(&self) -> &HashMap<String, Mounted> {
         &self.mounted
     }
@@ -93,7 +97,7 @@ impl PodVolumes {
         }
     }
 
-    /// When the next token renewal or volume resync is due.
+    /// When the next token renewal or volume resync is due. `None` if the pod needs neither.
     pub fn refresh_at(&self) -> Option<Timestamp> {
         let now = Timestamp::now();
         // After the clock went back, the resync must not wait until it has caught up.
@@ -102,7 +106,7 @@ impl PodVolumes {
         self.tokens.values().map(|token| token.due(now)).chain(resync_at).min()
     }
 
-    /// Whether the pod has all its volumes, be they up to date or not.
+    /// Whether every volume that the pod uses is set up and still mounted, even if its content is out of date.
     pub fn are_usable(&self, deps: &Dependencies, pod: &Pod) -> bool {
         let is_there = |volume: &Mounted| {
             !matches!(volume.measure, Measure::FileSystem | Measure::Driver { .. })
@@ -111,7 +115,8 @@ impl PodVolumes {
         spec::used_volumes(pod).iter().all(|volume| self.mounted.get(&volume.name).is_some_and(is_there))
     }
 
-    /// Sets up what is missing and brings the rest up to date.
+    /// Sets up the pod's missing volumes and refreshes the others. The error has one failure for each volume that
+    /// failed.
     pub async fn sync(
         &mut self,
         deps: &Dependencies,
@@ -124,17 +129,20 @@ impl PodVolumes {
         let mut volumes = spec::used_volumes(pod);
         // Some CSI drivers put a socket into an emptyDir of the pod.
         volumes.order_by_key(|volume| volume.empty_dir.is_none());
+
         for volume in volumes {
             let next_resync = &mut self.resync_at;
             let mut setup = Setup { deps, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };
             let mounted = self.mounted.contains_key(&volume.name);
-            // Checking again would fail, or create the path, while a program of the host replaces it.
+            // A host path is checked only once. Checking again would fail, or create the path, while a program of the
+            // host replaces it.
             if self.mounted.get(&volume.name).is_some_and(|known| known.plugin == HOST_PATH) {
                 continue;
             }
             if !mounted {
                 tracing::debug!(volume = volume.name, "setting up a volume");
             }
+
             let mut fail = |step, message: String| {
                 if mounted {
                     tracing::debug!(volume = volume.name, error = %message, "failed to refresh a volume");
@@ -143,6 +151,7 @@ impl PodVolumes {
                 }
                 failures.push(Failure { volume: volume.name.clone(), step, mounted, message })
             };
+
             let claim = match claims::resolve(&deps.client, pod, volume).await {
                 Ok(claim) => claim,
                 Err(error) => {
@@ -152,6 +161,7 @@ impl PodVolumes {
             };
             let plugin = plugin(volume, claim.as_deref());
             self.groups.extend(claim.as_ref().and_then(|bound| bound.group()));
+
             let started_at = Instant::now();
             let _waiting = handle.progress.begin(match &volume.image {
                 Some(image) => pod_report::Work::Image(image.reference.clone().unwrap_or_default()),
@@ -163,6 +173,7 @@ impl PodVolumes {
                 // A pull has events of its own.
                 never = report_waiting(deps, pod, &volume.name, &plugin), if volume.image.is_none() => match never {},
             };
+
             let step = outcome.as_ref().err().map_or(Step::SetUp, SetupError::step);
             if !mounted && step == Step::SetUp {
                 deps.metrics.volume_operation(&plugin, "volume_mount", started_at.elapsed(), outcome.is_ok());
@@ -178,6 +189,7 @@ impl PodVolumes {
                 Err(error) => fail(step, error.to_string()),
             }
         }
+
         if failures.iter().any(|failure| failure.mounted) {
             self.resync_at = Some(Timestamp::now() + RESYNC_INTERVAL);
         }
@@ -187,7 +199,8 @@ impl PodVolumes {
     }
 }
 
-/// Names a volume whose setup takes long, until it is dropped. Formatting a disk or applying `fsGroup` must not be cut short.
+/// Records a `FailedMount` event every so often while the setup of a volume is slow, until this future is dropped. The
+/// setup has no timeout, because formatting a disk or applying `fsGroup` must not be cut short.
 async fn report_waiting(
     deps: &Dependencies,
     pod: &Pod,
@@ -204,17 +217,19 @@ async fn report_waiting(
     }
 }
 
-/// Sets up one volume by its type, or by that of the persistent volume which it claims.
+/// Sets up one volume according to its type. For a claim, the type of the bound persistent volume decides.
 async fn set_up(setup: &mut Setup<'_>, volume: &Volume, claim: Option<&BoundClaim>) -> Outcome {
     refuse_git_repo(volume)?;
     let Some(bound) = claim else {
         let inline = types::inline(volume).ok_or(SetupError::UnsupportedType("volume"))?;
         return inline.set_up(setup, &volume.name).await;
     };
+
     bound.check_not_restoring(setup)?;
-    // The scheduler sees to both, but not for pods that name their node themselves.
+    // The scheduler checks node affinity and `ReadWriteOncePod` too, but not for pods that set `nodeName` themselves.
     bound.check_node(setup).await?;
     bound.reserve(setup)?;
+
     let name = bound.volume.metadata.name.as_deref().unwrap_or_default();
     let mut mounted = match (types::persistent(bound), claims::is_block(&bound.volume)) {
         (Some(persistent), false) => persistent.set_up(setup, name).await?,
@@ -222,15 +237,17 @@ async fn set_up(setup: &mut Setup<'_>, volume: &Volume, claim: Option<&BoundClai
         (None, false) => return Err(SetupError::UnsupportedType("persistent volume")),
         (None, true) => return Err(SetupError::NoBlockMode),
     };
+
     mounted.read_only |=
         volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true));
     mounted.persistent_volume = Some(name.to_owned());
-    // A holder's SELinux label would lock the application out of its files.
+    // A holder pod only keeps the volume mounted for a backup or restore. Its SELinux label would lock the application
+    // out of its files.
     mounted.relabel &= !claims::is_holder(setup.pod);
     Ok(mounted)
 }
 
-/// Cloning would run the repository's hooks as root on the node.
+/// Fails for a `gitRepo` volume, because cloning would run the repository's hooks as root on the node.
 fn refuse_git_repo(volume: &Volume) -> Result<(), SetupError> {
     match volume.git_repo {
         Some(_) => Err(SetupError::GitRepo),

@@ -13,36 +13,42 @@ use crate::host::files::{blocking, entries, is_same_file, remove_tree, try_all};
 use crate::model::mounted::{Measure, Mounted};
 use crate::plugins::host_view::{self, Scope};
 
+/// The directory, within a pod's directory, that has the bind mounts for `subPath`s.
 const SUBPATHS: &str = "volume-subpaths";
 
-/// Unpublishes and unmounts a pod's volumes, and removes its directory.
+/// Tears down a pod's volumes: unpublishes its CSI volumes, unmounts the others, and removes the pod's directory.
 pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error> {
     let (mounter, root) = (deps.mounter.clone(), deps.paths.root.clone());
-    // These keep a volume's file system busy, so they go before its driver unstages it.
+    // The `subPath` mounts keep a volume's file system busy, so they are unmounted before the volume's driver unstages
+    // it.
     let subpaths = pod_dir(&root, uid).join(SUBPATHS);
     if subpaths.exists() {
         let mounter = mounter.clone();
         blocking(move || unmount_subpaths(&mounter, &subpaths)).await?;
     }
-    let own = {
+
+    let removing_own_volumes = {
         let (mounter, root, uid) = (mounter.clone(), root.clone(), uid.to_owned());
         blocking(move || remove_own_volumes(&mounter, &root, &uid))
     };
-    let (unpublished, removed) = futures::join!(super::csi::volumes::tear_down(&deps.csi, uid), own);
+    let (unpublished, removed) =
+        futures::join!(super::csi::volumes::tear_down(&deps.csi, uid), removing_own_volumes);
     if let Err(error) = removed {
         // Removing the pod's directory tries again.
         tracing::warn!(pod_uid = uid, %error, "failed to remove a pod's ephemeral volumes");
     }
+
     let uid = uid.to_owned();
     if unpublished.is_err() {
-        // Another node may be waiting for them.
+        // The iSCSI disks are unmounted anyway, because another node may be waiting for them.
         blocking(move || unmount_iscsi_disks(&mounter, &root, &uid)).await?;
         return unpublished;
     }
     Ok(blocking(move || remove_pod_dir(&mounter, &root, &uid)).await?)
 }
 
-/// Frees the node's disk and memory without waiting for a driver, which may itself be down for lack of them.
+/// Removes a pod's volumes that the kubelet itself fills or provides, such as `emptyDir`, Secret and ConfigMap volumes.
+/// This frees the node's disk and memory without waiting for a CSI driver, which may itself be down for lack of them.
 fn remove_own_volumes(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
     try_all(in_memory::PLUGINS.into_iter().chain(["empty-dir", "configmap"]), |plugin| {
         try_all(entries(&volume_dir(root, uid, plugin, ""))?, |volume| {
@@ -52,8 +58,8 @@ fn remove_own_volumes(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<(
     })
 }
 
-/// Writes out what is cached for volumes that stay mounted: their drivers and the network may stop before they are
-/// unmounted.
+/// Flushes the cached writes of the persistent file systems among `volumes` to their storage. This is for volumes that
+/// stay mounted: their drivers and the network may stop before they are unmounted.
 pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
     for (name, volume) in volumes {
         let is_persistent = matches!(volume.measure, Measure::FileSystem | Measure::Driver { .. });
@@ -61,15 +67,15 @@ pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
             continue;
         }
         let path = volume.path.display().to_string();
-        // A program, because that can be given up if the storage does not answer.
+        // This runs the `sync` program, because a process can be abandoned if the storage does not answer.
         if let Err(error) = super::disk::succeed(mounter, Path::new("sync"), &["-f", &path], &[]).await {
             tracing::warn!(volume = name.as_str(), %error, "failed to sync a volume's cached writes to its storage");
         }
     }
 }
 
-/// Releases the local disks that no pod uses. Returns whether that leaves nothing for [`unused_disks`], which a pod must
-/// not wait for: any iSCSI target of the node may hang.
+/// Releases the local disks that no pod uses. Returns true if that succeeded and the node has no iSCSI disks. Otherwise
+/// [`unused_disks`] must run later, and a pod must not wait for it, because any iSCSI target of the node may hang.
 pub async fn unused_local_disks(deps: &Dependencies) -> bool {
     let released = local::release(&deps.mounter, &deps.paths.root).await;
     released.is_ok() && iscsi::in_use(&deps.paths.root).is_empty()
@@ -85,25 +91,29 @@ pub async fn unused_disks(deps: &Dependencies) -> bool {
     iscsi_released && local_released
 }
 
-/// Unmounts and removes everything of a pod, logs excepted.
+/// Unmounts everything below a pod's directory, and removes the directory. The pod's logs are elsewhere, and stay.
 pub fn remove_pod_dir(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
     let dir = pod_dir(root, uid);
     if !dir.exists() {
         return Ok(());
     }
+
     unmount_subpaths(mounter, &dir.join(SUBPATHS))?;
     unmount_iscsi_disks(mounter, root, uid)?;
     unmount_below(mounter, &dir)?;
+
     remove_mount_points(root, uid)?;
     block::unlink(root, uid)?;
-    // A cancelled mount may still complete; this stops at it.
+    // A cancelled mount may still complete. `remove_tree` stops at a mount point, so it deletes no files of that
+    // volume.
     remove_tree(&dir)?;
     host_view::update(root, Scope::Pod(uid));
     Ok(())
 }
 
-/// If the kubelet's directory is a bind mount, its other paths have copies of the mounts. Those with submounts are
-/// detached without propagation, so each copy has to be detached too.
+/// Unmounts a pod's `subPath` mounts, also under the other paths of their directory. If the kubelet's directory is a
+/// bind mount, those paths have copies of the mounts. A mount with submounts is detached without propagation, so each
+/// copy has to be detached too.
 fn unmount_subpaths(mounter: &Mounter, subpaths: &Path) -> io::Result<()> {
     if !subpaths.exists() {
         return Ok(());
@@ -118,22 +128,24 @@ fn unmount_subpaths(mounter: &Mounter, subpaths: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails while a file is open. A detached mount would live on unseen, and the logout would lose what it has not written.
+/// Unmounts a pod's iSCSI volumes, and fails while a file on one is open. A lazily detached mount would live on unseen,
+/// and the iSCSI logout would lose its unwritten data.
 fn unmount_iscsi_disks(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
     try_all(entries(&volume_dir(root, uid, "iscsi", ""))?, |volume| match &mounter.points_below(&volume)?[..]
     {
         [point] => mounter.unmount(point, MntFlags::empty()).map_err(unmounting(point)),
-        // One with submounts can only be detached.
+        // A mount with submounts can only be detached, which `unmount_below` does later.
         _ => Ok(()),
     })
 }
 
+/// Returns a function that adds the mount point to the error of a failed unmount.
 fn unmounting(point: &Path) -> impl Fn(nix::Error) -> io::Error {
     move |error| io::Error::other(format!("unmounting {}: {error}", point.display()))
 }
 
-/// Fails at files in the mount point of a volume that outlives the pod. A container wrote them while the mount was
-/// missing, and they may be the only copy.
+/// Removes the empty mount points of a pod's volumes that outlive the pod. Fails if one of them has files: a container
+/// wrote them while the mount was missing, and they may be the only copy.
 fn remove_mount_points(root: &Path, uid: &str) -> io::Result<()> {
     for plugin in ["csi", "file-system", "iscsi", "local-volume", "nfs"] {
         for volume in entries(&volume_dir(root, uid, plugin, ""))? {
@@ -148,6 +160,7 @@ fn remove_mount_points(root: &Path, uid: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// Detaches all mounts at and below `dir`.
 fn unmount_below(mounter: &Mounter, dir: &Path) -> io::Result<()> {
     // Detaching a mount may uncover others.
     loop {
@@ -156,6 +169,7 @@ fn unmount_below(mounter: &Mounter, dir: &Path) -> io::Result<()> {
         if mounts.is_empty() {
             return Ok(());
         }
+
         let contains = |outer: &Path, inner: &Path| inner != outer && inner.starts_with(outer);
         let outermost = mounts.iter().filter(|inner| !mounts.iter().any(|outer| contains(outer, inner)));
         try_all(outermost, |target| {
