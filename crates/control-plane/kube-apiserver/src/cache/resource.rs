@@ -22,64 +22,67 @@ use super::ring::Ring;
 pub use super::subscribers::Matches;
 use super::subscribers::{Subscriber, Subscribers};
 
-/// What it costs about to wake a watcher and to send it what it has not seen.
+/// The estimated time that it takes to wake one watcher and send it its pending events.
 const WATCHER_TURN: Duration = Duration::from_micros(8);
-/// The resolution of the runtime's timers.
+/// The resolution of Tokio's timers. Events are not held back for a shorter time than this.
 const TICK: Duration = Duration::from_millis(1);
-/// The fewest stored objects that are worth a thread of their own to decode them.
+/// The minimum number of stored objects that each thread decodes when a listing is split among threads.
 const OBJECTS_PER_THREAD_MIN: usize = 2048;
 
-/// Selectable fields of an object, read when it enters the cache.
+/// A function that extracts an object's selectable fields (for field selectors), as names and values. It is called when
+/// the object enters the cache.
 pub type FieldsOf = Arc<dyn Fn(&Value) -> Vec<(&'static str, String)> + Send + Sync>;
 
-/// Turns stored values of any encoding, version and age into the JSON that this server keeps.
+/// Converts stored values, in any encoding and API version and from any release, into the JSON that this server caches.
 pub trait Decoder: Send + Sync {
-    /// Whether the value has the encoding and version that this server writes.
+    /// Whether the stored value has the encoding and API version that this server writes.
     fn is_native(&self, stored: &[u8]) -> bool;
     /// Returns the converted and defaulted object, and its JSON.
     fn decode(&self, stored: &Bytes) -> Result<(Value, Bytes), ParseError>;
-    /// A quicker [`Decoder::decode`] for a value that decoding would not change. The object lacks its managed fields.
+    /// A quicker [`Decoder::decode`] for a value that needs no conversion or defaulting. The returned object lacks its
+    /// managed fields. `None` means that `decode` must be used.
     fn decode_if_current(&self, _stored: &[u8]) -> Option<Value> {
         None
     }
 }
 
-/// Why stored bytes are not an object.
+/// Why a stored value cannot be decoded into an object.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     #[error(transparent)]
     Json(serde_json::Error),
     #[error(transparent)]
     Decode(apimachinery::codec::DecodeError),
-    /// Another release may have stored it.
+    /// The value's API version and kind are unknown to this server. Another release may have stored it.
     #[error("{api_version} {kind} is not known")]
     UnknownKind { api_version: String, kind: String },
     #[error("not an object")]
     NotAnObject,
 }
 
-/// Describes a resource to its cache.
+/// Tells a [`ResourceCache`] where its resource is stored, and how to read its objects.
 #[derive(Clone)]
 pub struct ResourceKind {
-    /// Below `/registry/`, with a slash at the end: `pods/`.
+    /// The resource's key prefix below `/registry/`, with a slash at the end, such as `pods/`.
     pub prefix: String,
     pub fields: FieldsOf,
+    /// Converts stored values for the cache. `None` if they are used as they are.
     pub decoder: Option<Arc<dyn Decoder>>,
 }
 
 /// Where a watch begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// The present state as additions, then what follows.
+    /// The watch first reports every existing object as added, and then the later changes.
     State,
-    /// Changes after the present state.
+    /// The watch reports only the changes after the cache's present state.
     Now,
-    /// Changes after this revision.
+    /// The watch reports the changes after this revision.
     After(u64),
 }
 
-/// The store key of an object that cannot be decrypted or parsed. Reads that would include it fail, because whoever took
-/// it for absent would skip a policy, or delete what depends on it.
+/// An error with the store key of an object that cannot be decrypted or parsed. Reads that would include the object
+/// fail, because a client that took it for absent might skip a policy, or delete the object's dependents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unreadable(pub String);
 
@@ -92,14 +95,14 @@ impl From<Unreadable> for Status {
 /// Why a watch cannot begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unwatchable {
-    /// The ring no longer reaches back so far.
-    TooOld {
-        oldest: u64,
-    },
+    /// The cache's ring of recent events no longer reaches back to the requested revision. `oldest` is the oldest
+    /// revision from which the watch could resume.
+    TooOld { oldest: u64 },
+    /// The watch would include an object that cannot be read.
     Unreadable(Unreadable),
 }
 
-/// The present objects in key order, and the revision they are a state of.
+/// Cached objects in key order, and the store revision at which they were all current.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub items: Vec<Arc<Encoded>>,
@@ -109,40 +112,48 @@ pub struct Snapshot {
 /// A store event to be applied to a cache.
 pub(super) struct Incoming {
     pub event: Event,
-    /// Where the object's own key begins in the store's.
+    /// The byte offset in the event's store key at which the cache's key (`namespace/name` or `name`) begins.
     pub at: usize,
-    /// The object, where this server wrote it and need not read it again.
+    /// The encoded object, if this server wrote it and so need not parse the stored value.
     pub prepared: Option<Arc<Encoded>>,
 }
 
+/// The mutable part of a [`ResourceCache`].
 #[derive(Default)]
 struct State {
     objects: Collection,
-    /// Keys whose stored values are [`Unreadable`].
+    /// The keys of the objects whose stored values are [`Unreadable`].
     unreadable: BTreeSet<Arc<str>>,
-    /// The revision of the listing that the cache was filled with; `None` until then.
+    /// The revision of the store listing that the cache was filled from; `None` until the cache is filled.
     listed: Option<u64>,
-    /// The last revision of each key that changed before [`ResourceCache::fill`] came with its listing.
+    /// The keys that changed before [`ResourceCache::fill`] delivered the listing, each with the revision of its last
+    /// change.
     changed_early: HashMap<Arc<str>, u64>,
+    /// The recent events, from which a watch can resume.
     ring: Ring,
-    /// What changed before `listed`.
+    /// A summary of the store's history shortly before `listed`. It lets a watch resume from an older revision than
+    /// `ring` has, if the resource did not change.
     past: LaterPast,
     /// Revision of the newest event or listing applied.
     revision: u64,
     subscribers: Subscribers,
     next_subscriber: u64,
-    /// Events not yet sent to watchers.
+    /// Events that are held back, and have not been sent to the watchers yet.
     held: Vec<Frame>,
-    /// Estimated time, on one core, at which the watchers finish the last batch. Events accumulate until then, because
-    /// a batch costs little more than one event.
+    /// The estimated time at which the watchers, on one core, will have processed the last batch. Events accumulate in
+    /// `held` until then, because a batch costs little more than one event.
     busy_until: Option<Instant>,
+    /// True once the cache is closed. New watches then end at once.
     closed: bool,
 }
 
+/// The watch cache of one resource: its current objects, its recent events, and its watchers.
 pub struct ResourceCache {
     kind: ResourceKind,
     state: RwLock<State>,
+    /// Publishes the revision of this resource's latest change or listing.
     changes: watch::Sender<u64>,
+    /// The store revision up to which all caches have been updated. It is shared by the caches of all resources.
     progress: Arc<AtomicU64>,
 }
 
@@ -155,11 +166,13 @@ impl ResourceCache {
         &self.kind.prefix
     }
 
-    /// `None` does not show that there is no such object; [`ResourceCache::try_get`] does.
+    /// Returns the cached object with this key. `None` may also mean that the object exists but is unreadable;
+    /// [`ResourceCache::try_get`] tells the two cases apart.
     pub fn get(&self, key: &str) -> Option<Arc<Encoded>> {
         self.state.read().objects.get(key).cloned()
     }
 
+    /// Returns the cached object with this key, `None` if there is no such object, or an error if it is unreadable.
     pub fn try_get(&self, key: &str) -> Result<Option<Arc<Encoded>>, Unreadable> {
         let state = self.state.read();
         match state.unreadable.contains(key) {
@@ -168,7 +181,7 @@ impl ResourceCache {
         }
     }
 
-    /// The objects that `filter` wants, without those that are unreadable.
+    /// Returns the objects that `filter` selects, silently skipping unreadable ones.
     pub fn readable(&self, filter: Filter<'_>) -> Vec<Arc<Encoded>> {
         self.state.read().objects.select(filter).cloned().collect()
     }
@@ -178,7 +191,8 @@ impl ResourceCache {
         self.state.read().ring.changed_since(revision)
     }
 
-    /// One of the unreadable objects, another at each `turn`.
+    /// Returns one of the unreadable objects, or `None` if all are readable. Successive values of `turn` cycle through
+    /// them.
     pub(super) fn some_unreadable(&self, turn: usize) -> Option<Unreadable> {
         let state = self.state.read();
         state.unreadable.iter().nth(turn.checked_rem(state.unreadable.len())?).map(|key| self.unreadable(key))
@@ -188,6 +202,7 @@ impl ResourceCache {
         Unreadable(format!("{}{}{key}", super::ROOT, self.kind.prefix))
     }
 
+    /// Fails if an unreadable object has a key that begins with `prefix`.
     fn check_readable(&self, state: &State, prefix: &str) -> Result<(), Unreadable> {
         let first = state.unreadable.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).next();
         first.filter(|key| key.starts_with(prefix)).map_or(Ok(()), |key| Err(self.unreadable(key)))
@@ -206,21 +221,23 @@ impl ResourceCache {
         self.len() == 0
     }
 
-    /// Ages the cached protobuf encodings. Returns whether any remain.
+    /// Ages the objects' cached protobuf encodings, so that unused ones are freed. Returns whether any remain.
     pub(super) fn age_messages(&self) -> bool {
         self.state.read().objects.values().fold(false, |any, object| object.message.grow_older() | any)
     }
 
+    /// Frees the objects of the recent events up to `revision`.
     pub(super) fn expire_history(&self, revision: u64) {
         self.state.write().ring.expire(revision);
     }
 
-    /// A value that changes with every change.
+    /// Returns a receiver that is notified whenever the cache's content changes. Its value is the revision of that
+    /// change.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// The value of [`ResourceCache::changes`] as of now.
+    /// The revision of the cache's latest change, which is the current value of [`ResourceCache::changes`].
     pub fn changed(&self) -> u64 {
         *self.changes.borrow()
     }
@@ -234,8 +251,8 @@ impl ResourceCache {
         Ok(self.first(Filter { prefix, matches, required: None }, usize::MAX)?.0)
     }
 
-    /// The first `limit` objects that `filter` wants, and how many more there are. With `Filter::matches`, the count stops
-    /// at one, because it would cost a scan.
+    /// Returns the first `limit` objects that `filter` selects, and how many more it selects. If `Filter::matches` is
+    /// set, that count is at most 1, because an exact count would cost a scan.
     pub fn first(&self, filter: Filter<'_>, limit: usize) -> Result<(Snapshot, usize), Unreadable> {
         let state = self.state.read();
         self.check_readable(&state, filter.prefix)?;
@@ -250,11 +267,12 @@ impl ResourceCache {
         Ok((Snapshot { revision: self.current(&state), items }, left))
     }
 
+    /// The store revision up to which this cache is known to be current.
     fn current(&self, state: &State) -> u64 {
         self.progress.load(Ordering::Acquire).max(state.revision)
     }
 
-    /// Parses stored bytes into what the cache holds.
+    /// Decodes a stored value into the form in which the cache holds objects.
     pub fn encoded(&self, kv: &KeyValue) -> Result<Arc<Encoded>, ParseError> {
         let Some(decoder) = &self.kind.decoder else { return self.verbatim(kv) };
         let (object, body) = match decoder.decode_if_current(&kv.value) {
@@ -264,11 +282,12 @@ impl ResourceCache {
         Ok(Arc::new(Encoded::with_value(body, kv.mod_revision as u64, &object, (self.kind.fields)(&object))))
     }
 
-    /// `None` if the stored values are used as they are.
+    /// The resource's decoder, or `None` if its stored values are used as they are.
     pub fn decoder(&self) -> Option<&dyn Decoder> {
         self.kind.decoder.as_deref()
     }
 
+    /// Wraps a stored JSON value for the cache, without conversion or defaulting.
     fn verbatim(&self, kv: &KeyValue) -> Result<Arc<Encoded>, ParseError> {
         // Upstream's JSON ends with a newline, which would split a watch event into two lines.
         let body = kv.value.slice(..kv.value.trim_ascii_end().len());
@@ -277,8 +296,9 @@ impl ResourceCache {
             .map_err(ParseError::Json)
     }
 
-    /// As [`ResourceCache::decoded`], for a value that was stored just now. If another Isopod server wrote it, it has
-    /// its defaults already.
+    /// Like [`ResourceCache::decoded`], but quicker, for a value that was stored just now. If the value has this
+    /// server's encoding and version, it is taken to come from another Isopod server, and so to have its defaults
+    /// already.
     fn just_written(&self, kv: &KeyValue) -> Option<Arc<Encoded>> {
         if self.kind.decoder.as_ref().is_some_and(|decoder| decoder.is_native(&kv.value))
             && let Ok(object) = self.verbatim(kv)
@@ -288,7 +308,7 @@ impl ResourceCache {
         self.decoded(kv)
     }
 
-    /// As [`ResourceCache::encoded`]; objects that cannot be read are logged.
+    /// Like [`ResourceCache::encoded`], but logs the error and returns `None` if the value cannot be decoded.
     fn decoded(&self, kv: &KeyValue) -> Option<Arc<Encoded>> {
         self.encoded(kv)
             .inspect_err(|error| {
@@ -301,7 +321,8 @@ impl ResourceCache {
             .ok()
     }
 
-    /// Decodes a listing of the store, on all cores if it is long: the server answers nothing until that is done.
+    /// Decodes a listing of the store into cache keys and objects, with `None` for an unreadable object. A long listing
+    /// is decoded on all cores, because the server answers nothing until that is done.
     fn decode_listing(&self, kvs: &[Arc<KeyValue>]) -> Vec<(Arc<str>, Option<Arc<Encoded>>)> {
         let start = super::ROOT.len() + self.kind.prefix.len();
         let decode = |kvs: &[Arc<KeyValue>]| -> Vec<_> {
@@ -322,7 +343,8 @@ impl ResourceCache {
         })
     }
 
-    /// Replaces everything; watchers end, since what they missed is not known.
+    /// Replaces the cache's content with a listing at `revision`. All watches end, because the events that they missed
+    /// are unknown.
     pub(super) fn reset(&self, kvs: Vec<Arc<KeyValue>>, revision: u64, past: LaterPast) {
         let decoded = self.decode_listing(&kvs);
         let unreadable =
@@ -346,7 +368,8 @@ impl ResourceCache {
         self.changes.send_replace(revision);
     }
 
-    /// Adds what was listed at `revision`, except where a newer event was applied already.
+    /// Fills a new cache with a listing at `revision`. Keys for which a newer event was applied already keep their
+    /// state.
     pub(super) fn fill(&self, kvs: &[Arc<KeyValue>], revision: u64) {
         let decoded = self.decode_listing(kvs);
 
@@ -365,13 +388,14 @@ impl ResourceCache {
 
         state.listed = Some(revision);
         state.revision = state.revision.max(revision);
-        // The early events lack the objects that they replaced or deleted.
+        // No watch may resume from the early events, because they lack the objects that they replaced or deleted.
         let complete_after = state.revision;
         state.ring.start_after(complete_after);
         drop(state);
         self.changes.send_replace(revision);
     }
 
+    /// Sends the pending events, and ends all watches, including future ones.
     pub(super) fn close(&self) {
         let mut state = self.state.write();
         state.notify();
@@ -383,12 +407,12 @@ impl ResourceCache {
     ///
     /// If the watchers are still busy, it returns the time at which the caller must call [`ResourceCache::notify`].
     pub(super) fn apply(&self, changes: impl IntoIterator<Item = Incoming>) -> Option<Instant> {
-        let ready: Vec<_> = changes.into_iter().filter_map(|change| self.ready(change)).collect();
+        let decoded: Vec<_> = changes.into_iter().filter_map(|change| self.ready(change)).collect();
 
         let mut state = self.state.write();
-        let mut events = Vec::with_capacity(ready.len());
+        let mut events = Vec::with_capacity(decoded.len());
         let (mut newest, mut gap) = (0, None);
-        for (key, revision, put) in ready {
+        for (key, revision, put) in decoded {
             match state.listed {
                 // The store's watch can lag behind a listing.
                 Some(listed) if revision <= listed => continue,
@@ -452,14 +476,15 @@ impl ResourceCache {
         later
     }
 
-    /// Sends watchers what was held back.
+    /// Sends the watchers the events that were held back while they were busy.
     pub(super) fn notify(&self) {
         if !self.state.read().held.is_empty() {
             self.state.write().notify();
         }
     }
 
-    /// A change as key, revision and what became of the object; `None` where the key is none of this resource's.
+    /// Decodes a store event into the cache key, the revision and the change to the object. `None` if the store key is
+    /// too short or not UTF-8.
     fn ready(&self, change: Incoming) -> Option<(Arc<str>, u64, Change)> {
         let Incoming { event, at, prepared } = change;
         let revision = event.revision() as u64;
@@ -491,9 +516,11 @@ impl ResourceCache {
     ) -> Result<Watcher, Unwatchable> {
         let mut state = self.state.write();
         self.check_readable(&state, prefix).map_err(Unwatchable::Unreadable)?;
-        // The new watcher finds those in the state or in the ring.
+        // Send the held events first. The new watcher finds them in the state or in the ring, and must not get them
+        // twice.
         state.notify();
         let current = self.current(&state);
+
         let prefix = prefix.to_owned();
         let matches: Option<Matches> = match (prefix.strip_suffix('/'), matches) {
             (None, matches) => matches,
@@ -507,6 +534,7 @@ impl ResourceCache {
             }
         };
         let accept = |a: &Attributes| matches.as_ref().is_none_or(|m| m(a));
+
         let mut initial = Vec::new();
         let mut missed = None;
         match start {
@@ -525,6 +553,7 @@ impl ResourceCache {
                 missed = WatchBatch::new(&frames, |event| event.kind_for(accept));
             }
         }
+
         let (sender, receiver) = mailbox::new();
         let id = state.next_subscriber;
         state.next_subscriber += 1;
@@ -546,7 +575,8 @@ enum Change {
 }
 
 impl State {
-    /// A later revision up to which the objects that `filter` wants are known to have stayed as they were at `revision`.
+    /// Returns a later revision up to which the objects that `filter` selects are known to be the same as at
+    /// `revision`, so that a watch can resume from there instead. `None` if no such revision is known.
     fn unchanged_until(&self, resource: &str, filter: Filter<'_>, revision: u64) -> Option<u64> {
         let past = self.past.get().filter(|past| revision >= past.after)?;
 
@@ -556,8 +586,9 @@ impl State {
         self.listed.filter(|listed| revision < *listed && past.is_quiet_since(resource, revision))
     }
 
-    /// Takes in events in the order of their revisions. Returns when to notify watchers, if that is not done yet
-    /// and not owed already.
+    /// Adds events, in the order of their revisions, to the ring, and sends them unless the watchers are busy. Returns
+    /// when the caller must call `notify`; `None` if the events were sent, or an earlier call has asked for that
+    /// already.
     fn publish(&mut self, events: Vec<CachedEvent>) -> Option<Instant> {
         let owed = !self.held.is_empty();
         for event in events.into_iter().map(Arc::new) {
@@ -571,7 +602,8 @@ impl State {
         later.filter(|_| !owed && !self.held.is_empty())
     }
 
-    /// Every watcher gets all its events before the next one gets any: it wakes up once and finds them together.
+    /// Sends the held events to the watchers. Each watcher gets all its events as one batch, so that it wakes up only
+    /// once.
     fn notify(&mut self) {
         if self.held.is_empty() {
             return;
@@ -587,10 +619,11 @@ fn key_text(key: &[u8], start: usize) -> Option<&str> {
     std::str::from_utf8(key.get(start..)?).ok()
 }
 
-/// A change as a watcher sees it, and how many more are there already.
+/// The next event of a watch.
 pub struct Next<'a> {
     pub kind: EventKind,
     pub frame: &'a Frame,
+    /// How many further events are already queued for this watcher.
     pub waiting: usize,
 }
 
@@ -598,42 +631,45 @@ pub struct Next<'a> {
 pub struct Watcher {
     id: u64,
     cache: Arc<ResourceCache>,
-    /// The state at `revision`, with [`Start::State`].
+    /// The objects that existed at `revision`, if the watch began with [`Start::State`]. Otherwise this is empty.
     pub initial: Vec<Arc<Encoded>>,
+    /// The revision of the cache when the watch began.
     pub revision: u64,
-    /// The batch it reads, and how many of its events it has taken.
+    /// The batch of events that the watcher is reading.
     batch: Option<WatchBatch>,
+    /// How many events of `batch` have been returned.
     seen: usize,
     receiver: mailbox::Receiver,
 }
 
 impl Watcher {
-    /// The next change; `None` when the watcher was cut off or the cache was rebuilt.
+    /// Waits for the next event. `None` means that the watch has ended: the watcher was cut off, or the cache was
+    /// rebuilt.
     pub async fn next(&mut self) -> Option<Next<'_>> {
         if self.unseen() == 0 {
-            // Sleeping, it holds nothing.
+            // Free the finished batch, so that a sleeping watcher keeps no events in memory.
             self.batch = None;
             let batch = self.receiver.receive().await?;
-            self.take(batch);
+            self.start_batch(batch);
         }
-        self.see()
+        self.advance()
     }
 
-    /// The next change if it is there already.
+    /// Returns the next event if one is queued already, without waiting.
     pub fn ready(&mut self) -> Option<Next<'_>> {
         if self.unseen() == 0 {
             self.batch = None;
             let batch = self.receiver.try_receive()?;
-            self.take(batch);
+            self.start_batch(batch);
         }
-        self.see()
+        self.advance()
     }
 
-    fn take(&mut self, batch: WatchBatch) {
+    fn start_batch(&mut self, batch: WatchBatch) {
         (self.batch, self.seen) = (Some(batch), 0);
     }
 
-    fn see(&mut self) -> Option<Next<'_>> {
+    fn advance(&mut self) -> Option<Next<'_>> {
         self.seen += 1;
         let waiting = self.unseen() + self.receiver.waiting_events();
         let (kind, frame) = self.batch.as_ref()?.get(self.seen - 1)?;
@@ -644,17 +680,17 @@ impl Watcher {
         self.batch.as_ref().map_or(0, |batch| batch.events() - self.seen)
     }
 
-    /// Every change up to this revision is in the cache, though watchers may not have been notified yet.
+    /// The revision up to which every change is in the cache. The watchers may not have been notified of them all yet.
     pub fn cached(&self) -> u64 {
         self.cache.progress.load(Ordering::Acquire).max(self.revision)
     }
 
-    /// A revision up to which this watcher has been sent everything, provided [`Watcher::ready`] answers `None`
-    /// after the call.
+    /// Returns a revision up to which this watcher has seen every event, provided that [`Watcher::ready`] returns
+    /// `None` after this call. Returns 0 if the watcher was cut off.
     pub fn progress(&self) -> u64 {
         let progress = self.cached();
         self.cache.notify();
-        // One that was cut off has missed events, and must not resume behind them.
+        // A watcher that was cut off has missed events, and its client must not resume after them.
         if self.receiver.is_closed() { 0 } else { progress }
     }
 }

@@ -1,7 +1,7 @@
 //! The filter chain: identification, authentication, impersonation, limits, authorization, and the response format.
 //!
-//! Futures of rare paths are boxed, here and in the handlers: a request's future is as large as its largest branch, and is
-//! copied several times.
+//! Futures of rare paths are boxed, here and in the handlers: a request's future is as large as its largest branch, and
+//! is copied several times.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -35,9 +35,10 @@ use crate::server::{Asked, Impersonation, Server};
 /// How long a request may queue when the server is at its concurrency limit.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How long a request waits for a starting server to load what is stored.
+/// How long a request waits for a starting server to load the stored objects, before it gets a 503.
 const LOADING_WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// The maximum size of a request body for the routes that the embedding program has added, such as `/isopod/servers`.
 const EXTENSION_BODY_MAX: usize = 64 << 10;
 
 static AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
@@ -47,17 +48,18 @@ static PRIORITY_LEVEL: HeaderName = HeaderName::from_static("x-kubernetes-pf-pri
 /// The origin of a request.
 #[derive(Clone, Debug)]
 pub enum Caller {
-    /// A component in this process.
+    /// A component in this process, which needs no authentication.
     Known(UserInfo),
-    /// A network client, not yet authenticated.
+    /// A network client that is not authenticated yet, with its TLS certificate chain and its address.
     Wire { certificates: Arc<[Vec<u8>]>, peer: Option<SocketAddr> },
 }
 
-/// Marks the response to a client that has not proved an identity.
+/// A response extension that marks the client as anonymous or unauthenticated.
 #[derive(Clone, Copy)]
 pub(super) struct Unauthenticated;
 
-/// Handles a request. Never fails: a panic becomes a 500.
+/// Handles one request to the API server, from parsing it to the response's headers, audit event and metrics. Never
+/// fails: an error becomes a Status response, and a panic becomes a 500.
 pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller) -> Response<Body> {
     let started = Instant::now();
     let (mut parts, body) = request.into_parts();
@@ -65,6 +67,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     let mut info = request_info::parse(&parts.method, parts.uri.path(), &query);
     info.route.is_streaming = server.streaming_handler(&info).is_some();
     let upgrade = parts.extensions.remove::<hyper::upgrade::OnUpgrade>();
+
     let origin = server.browsers.origin(&parts.headers);
     if origin.is_some() && parts.method == Method::OPTIONS {
         // A preflight request, which carries no credentials.
@@ -73,8 +76,9 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         server.browsers.add_headers(response.headers_mut(), origin);
         return response;
     }
+
     let mut audit_id = audit_id(&parts.headers);
-    // Keeps it out of HTTP/2's header table, where it would evict the headers that do repeat.
+    // This keeps the ID out of HTTP/2's header table, where it would evict the headers that do repeat.
     audit_id.set_sensitive(true);
     // Streamed responses must reach the client immediately, but a compressor buffers bytes.
     let live = is_long(&info);
@@ -101,6 +105,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         routed: false,
         deprecated: false,
     };
+
     let answered = AssertUnwindSafe(answer(server, &mut call, caller, &audit_id)).catch_unwind().await;
     let result = answered.unwrap_or_else(|panic| {
         let what = panic
@@ -125,11 +130,13 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
             (respond::status(&status, Accept { view: Default::default(), ..accept }), Some(status))
         }
     };
+
     if let Some(record) = call.record.take() {
         response =
             Box::pin(record.end(response, failure.as_ref(), &call.notes.annotations, is_long(&call.info)))
                 .await;
     }
+
     let streams = call.info.verb == "watch" || call.info.resource == "pods" && call.info.subresource == "log";
     if streams
         && response.status().is_success()
@@ -150,6 +157,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     {
         response = compression::compress_watch(response);
     }
+
     if call.user.name.is_empty() || call.user.name == ANONYMOUS {
         response.extensions_mut().insert(Unauthenticated);
     }
@@ -170,21 +178,24 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
             headers.append(header::WARNING, value);
         }
     }
+
     if call.deprecated {
         server.metrics.deprecated(&call.request_labels());
     }
-    if call.routed { counted(server, &call, response, started) } else { response }
+    if call.routed { count_in_metrics(server, &call, response, started) } else { response }
 }
 
-/// A response that is being streamed; counted in the metrics when it is dropped.
+/// Tracks a response while it is streamed, and records the request in the metrics when it is dropped.
 struct Streaming {
     server: Arc<Server>,
     labels: requests::Key,
     started: Instant,
+    /// The time that the request has spent in queues and waiting for webhooks.
     waited: Duration,
+    /// The bytes sent so far.
     size: u64,
-    /// Whether it is a watch, a log or the like.
-    lasts: bool,
+    /// True for a long-running request, such as a watch or a log.
+    is_long_running: bool,
 }
 
 impl Streaming {
@@ -199,14 +210,20 @@ impl Drop for Streaming {
         let answer =
             requests::Answer { code: self.labels.code, took, waited: self.waited, size: Some(self.size) };
         self.server.metrics.answered(labels, &answer);
-        if self.lasts {
+        if self.is_long_running {
             self.server.metrics.lasting(&labels, -1.0);
         }
     }
 }
 
-/// Counts the request once its response has been sent, streamed parts included.
-fn counted(server: &Arc<Server>, call: &Call, response: Response<Body>, started: Instant) -> Response<Body> {
+/// Wraps a response so that the request is counted in the metrics: at once, or for a streamed body when the stream
+/// ends.
+fn count_in_metrics(
+    server: &Arc<Server>,
+    call: &Call,
+    response: Response<Body>,
+    started: Instant,
+) -> Response<Body> {
     let (labels, code, waited) = (call.request_labels(), response.status().as_u16(), call.notes.waited);
     response.map(|body| {
         let Body::Stream(stream) = body else {
@@ -217,16 +234,18 @@ fn counted(server: &Arc<Server>, call: &Call, response: Response<Body>, started:
             return body;
         };
 
-        let lasts = is_long(&call.info);
-        if lasts {
+        let is_long_running = is_long(&call.info);
+        if is_long_running {
             server.metrics.lasting(&labels, 1.0);
         }
         let labels = requests::Key::new(labels, code);
-        let mut streaming = Streaming { server: server.clone(), labels, started, waited, size: 0, lasts };
+        let mut streaming =
+            Streaming { server: server.clone(), labels, started, waited, size: 0, is_long_running };
         Body::stream(stream.inspect(move |piece| streaming.sent(piece.as_ref().map_or(0, Bytes::len))))
     })
 }
 
+/// The request's audit ID: the client's `Audit-ID` header if that has at most 64 bytes, and otherwise a new UID.
 fn audit_id(headers: &http::HeaderMap) -> HeaderValue {
     headers
         .get(&AUDIT_ID)
@@ -236,7 +255,7 @@ fn audit_id(headers: &http::HeaderMap) -> HeaderValue {
         .unwrap_or(HeaderValue::from_static("unknown"))
 }
 
-/// `299 - "text"`, with quotes escaped and line ends taken out.
+/// Formats the value of a `Warning` header, `299 - "text"`. Quotes are escaped, and control characters become spaces.
 fn warning_value(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 10);
     out.push_str("299 - \"");
@@ -266,7 +285,7 @@ async fn answer(
     let trusted = matches!(caller, Caller::Known(_));
     let policy = server.registry.policy()?;
 
-    // Find out who calls. A failure is returned only after the request has its audit record.
+    // Authenticate the caller. A failure is returned only after the request has its audit record.
     let identified = async {
         let limit = time_limit(call, server.request_timeout)?;
         wait_until_loaded(server, &call.info).await?;
@@ -294,10 +313,10 @@ async fn answer(
     if let Some(record) = &mut call.record
         && Box::pin(record.begin()).await.is_err()
     {
-        return Ok(broken(call, "failed to store audit event"));
+        return Ok(internal_error(call, "failed to store audit event"));
     }
 
-    // Reserved routes are checked before impersonation, by which an administrator becomes anybody.
+    // Reserved routes are checked before impersonation, because an administrator can impersonate their owner.
     if call.method == Method::POST && !call.info.is_resource {
         check_reserved(server, &policy, call)?;
     }
@@ -318,11 +337,12 @@ async fn answer(
     }
     policy.authenticator.remove_credentials(&mut call.headers);
 
-    // Flow control. A watch has a seat while it begins. Other long requests would never give theirs back.
+    // Flow control. A watch holds a seat only while it begins. Other long-running requests get none, because they would
+    // never give it back.
     let long = is_long(&call.info);
     let (mut _slot, mut permit) = (None, None);
     if !trusted && server.flow_control.is_on() && (!long || call.info.verb == "watch") {
-        let objects = objects_of(server, &call.info);
+        let objects = objects_to_scan(server, &call.info);
         let (ids, admitted) = server.flow_control.admit(&call.user, &call.info, objects).await;
         call.flow = ids;
         permit = admitted.inspect_err(|_| call.turned_away(&server.metrics))?;
@@ -343,7 +363,7 @@ async fn answer(
     });
 
     // Authorization. Health probes must work before the roles that allow them exist.
-    let open = is_health(&call.info.path) && !server.registry.is_started();
+    let is_early_probe = is_health(&call.info.path) && !server.registry.is_started();
     let began = Instant::now();
     let decision = match &mut call.record {
         Some(record) => {
@@ -356,9 +376,9 @@ async fn answer(
     server.metrics.access.authorized(&decision, began.elapsed());
     match decision {
         Decision::Allow => {}
-        _ if open => {}
+        _ if is_early_probe => {}
         Decision::Deny(reason) => return Err(failure::access_denied(&call.user, &call.info, &reason)),
-        Decision::Failed(why) => return Ok(broken(call, &why)),
+        Decision::Failed(why) => return Ok(internal_error(call, &why)),
     }
 
     // Only short requests have a time limit.
@@ -378,6 +398,7 @@ async fn answer(
     }
 }
 
+/// Refuses a request to a reserved path, unless it has the static token of the user for whom the path is reserved.
 fn check_reserved(server: &Server, policy: &Policy, call: &Call) -> Result<(), Status> {
     match server.reserved.read().get(call.info.path.as_str()) {
         Some(owner) if !policy.authenticator.has_own_token(&call.headers, owner) => {
@@ -401,6 +422,8 @@ fn time_limit(call: &Call, max: Duration) -> Result<Duration, Status> {
     })
 }
 
+/// Authenticates a network client, and counts the attempt in the metrics. For an upgrade request, such as exec, it also
+/// keeps the credentials, so that the session can end when they are revoked.
 async fn authenticate(
     server: &Server,
     policy: &Policy,
@@ -423,14 +446,16 @@ async fn authenticate(
     user
 }
 
-/// Holds API requests back while a starting server would take what it has not loaded yet for absent: service accounts,
-/// roles, admission webhooks, custom resources.
+/// Delays an API request until a starting server has loaded the stored objects, or fails with a 503 after
+/// [`LOADING_WAIT_MAX`]. Until then the server would take service accounts, roles, admission webhooks and custom
+/// resources for absent.
 async fn wait_until_loaded(server: &Server, info: &RequestInfo) -> Result<(), Status> {
     let registry = &server.registry;
     let is_return = info.path == returning_node::PATH;
     if *registry.definitions_loaded.borrow() || !(info.path.starts_with("/api") || is_return) {
         return Ok(());
     }
+
     let waiting = async {
         let known = registry.table.load().find(&info.group, &info.version, &info.resource).is_some();
         if known || is_return {
@@ -446,7 +471,7 @@ async fn wait_until_loaded(server: &Server, info: &RequestInfo) -> Result<(), St
 }
 
 /// The response for an internal failure before the request reaches its handler.
-fn broken(call: &Call, why: &str) -> Response<Body> {
+fn internal_error(call: &Call, why: &str) -> Response<Body> {
     let uri = call.uri.path_and_query().map_or("/", |p| p.as_str());
     let text = failure::for_browsers(&format!("Internal Server Error: {uri:?}: {why}\n"));
     respond::text(http::StatusCode::INTERNAL_SERVER_ERROR, text)
@@ -519,15 +544,15 @@ fn is_health(path: &str) -> bool {
     matches!(first, "healthz" | "livez" | "readyz")
 }
 
-/// Whether a request may last for ever, and so has no deadline.
+/// Whether a request is long-running, such as a watch, a log or an exec. Such a request has no deadline.
 pub(super) fn is_long(info: &RequestInfo) -> bool {
     info.verb == "watch"
         || info.route.is_streaming
         || matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")
 }
 
-/// How many objects a request may have to scan.
-fn objects_of(server: &Server, info: &RequestInfo) -> usize {
+/// Estimates how many objects a request has to scan, as its cost for flow control.
+fn objects_to_scan(server: &Server, info: &RequestInfo) -> usize {
     if info.verb != "list" && info.verb != "deletecollection" {
         return 1;
     }
@@ -542,6 +567,8 @@ fn objects_of(server: &Server, info: &RequestInfo) -> usize {
     entry.and_then(|e| server.registry.cache_of(e).ok()).map_or(1, |cache| cache.len())
 }
 
+/// Acquires one of the in-flight slots for reads or for writes, which limit concurrency while API Priority and Fairness
+/// is off. Fails with a 429 after [`QUEUE_TIME_MAX`].
 async fn slot(server: &Server, info: &RequestInfo) -> Result<tokio::sync::OwnedSemaphorePermit, Status> {
     let slots = match info.verb.as_str() {
         "get" | "list" => &server.reading,

@@ -1,4 +1,4 @@
-//! From an authorized resource request to the code that answers it.
+//! Routes an authorized resource request to the function for its verb or subresource.
 
 use std::sync::Arc;
 
@@ -17,8 +17,9 @@ use crate::http::{Body, request_info};
 use crate::interfaces::RequestInfo;
 use crate::server::Server;
 
-/// Refuses paths that the resource does not have. They were authorized as something else than the handler would do: a
-/// cluster-scoped object by the roles of a namespace, or a write to a subresource as a watch.
+/// Refuses a request whose path does not exist for the resource. Such a request was authorized as something other than
+/// the handler would do: for example, access to a cluster-scoped object by the roles of a namespace, or a write to a
+/// subresource as a watch.
 fn check_path(entry: &Entry, info: &RequestInfo) -> Result<(), Status> {
     let route = &info.route;
     if route.below_namespace && !entry.namespaced
@@ -27,6 +28,7 @@ fn check_path(entry: &Entry, info: &RequestInfo) -> Result<(), Status> {
     {
         return Err(Status::no_such_resource());
     }
+
     if entry.namespaced && !route.below_namespace {
         let is_read = matches!(info.verb.as_str(), "list" | "watch");
         if route.name_in_path || !is_read && entry.strategy.is_unstructured() {
@@ -36,6 +38,7 @@ fn check_path(entry: &Entry, info: &RequestInfo) -> Result<(), Status> {
             return Err(Status::no_such_method());
         }
     }
+
     match path_segment_name(&info.name) {
         wrong if wrong.is_empty() => Ok(()),
         wrong => {
@@ -44,7 +47,8 @@ fn check_path(entry: &Entry, info: &RequestInfo) -> Result<(), Status> {
     }
 }
 
-/// Answers a resource request. One for a custom resource starts over if its CRD changes before it takes effect.
+/// Answers a request for a resource. A request for a custom resource starts over if its CRD changes before the request
+/// takes effect.
 pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body>, Status> {
     if call.info.route.has_empty_segment {
         return Err(Status::no_such_resource());
@@ -79,6 +83,8 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
     }
 }
 
+/// The 404 for a resource that this server does not serve: a plain page if the whole API group is unknown, and
+/// otherwise a Status.
 fn not_served(server: &Server, info: &RequestInfo) -> Result<Response<Body>, Status> {
     let registry = &server.registry;
     if !info.group.is_empty() && !registry.table.load().groups().any(|(known, _)| known == info.group) {
@@ -108,7 +114,7 @@ async fn serve_entry(
         return Err(Status::no_such_method());
     }
 
-    // An object is created at its collection's path, and is changed at its own.
+    // An object is created at its collection's path, and is changed at its own path.
     let misplaced = match info.verb.as_str() {
         "create" => !info.name.is_empty(),
         "update" | "patch" => info.name.is_empty(),

@@ -26,12 +26,13 @@ use crate::http::respond;
 use crate::interfaces::{Notes, RequestInfo};
 
 impl Call {
-    /// Takes over a write's warnings, audit annotations and webhook latency.
+    /// Moves a write's warnings, audit annotations and webhook latency into this request.
     pub fn absorb(&mut self, write: &mut Write<'_>) {
         self.notes.append(&mut write.notes);
     }
 
-    /// Begins a write of `entry`.
+    /// Creates the [`Write`] with which this request changes an object of the resource `entry`, or its subresource
+    /// `sub`.
     pub fn write<'a>(
         &self,
         registry: &'a Registry,
@@ -53,17 +54,20 @@ impl Call {
         })
     }
 
-    /// Refuses what upstream's router refuses: routes of built-in resources name the types they take and give.
+    /// Refuses a request whose patch type or `Accept` header upstream's router would refuse. Upstream's routes for
+    /// built-in resources list the media types that they consume and produce.
     pub fn check_route(&self, entry: &Entry) -> Result<(), Status> {
         if entry.strategy.is_unstructured()
             || matches!(&*self.info.subresource, "proxy" | "exec" | "attach" | "portforward")
         {
             return Ok(());
         }
+
         if self.info.verb == "patch" && PatchKind::routed(negotiation::content_type(&self.headers)).is_none()
         {
             return Err(Status::unsupported_by_route());
         }
+
         let mut produced =
             vec!["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
         match (&*self.info.verb, &*self.info.subresource) {
@@ -84,11 +88,12 @@ impl Call {
         }
     }
 
+    /// Negotiates how the response shows objects: their encoding, and whether whole, as metadata or as a table.
     pub fn show<'a>(&self, entry: &'a Entry, registry: &Registry) -> Result<Show<'a>, Status> {
         let mut accept = self.accept(true)?;
         let of_list = matches!(&*self.info.verb, "list" | "deletecollection");
         if accept.view == View::Metadata && self.info.verb != "watch" && accept.list != of_list {
-            return Err(other_metadata(entry, of_list));
+            return Err(wrong_metadata_kind(entry, of_list));
         }
         if accept.encoding == Encoding::Protobuf && !encoding::has_protobuf(entry, accept.view) {
             accept.encoding = Encoding::Json;
@@ -106,8 +111,9 @@ impl Call {
     }
 }
 
-/// Metadata of a list was requested of an object, or of an object of a list.
-fn other_metadata(entry: &Entry, of_list: bool) -> Status {
+/// The 406 error for a request that asks for `PartialObjectMetadata` of a list (if `of_list`), or for
+/// `PartialObjectMetadataList` of a single object.
+fn wrong_metadata_kind(entry: &Entry, of_list: bool) -> Status {
     let (package, kind, list_kind) = match entry.group.split('.').next() {
         _ if entry.strategy.is_unstructured() => ("unstructured", "Unstructured", "UnstructuredList"),
         None | Some("") => ("core", &*entry.kind, &*entry.list_kind),
@@ -125,6 +131,7 @@ fn other_metadata(entry: &Entry, of_list: bool) -> Status {
     Status { message, ..Status::not_acceptable(&[]) }
 }
 
+/// Answers a GET of one object.
 pub async fn get(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Result<Response<Body>, Status> {
     let show = call.show(entry, registry)?;
     if call.query.non_empty("export").is_some() {
@@ -136,6 +143,8 @@ pub async fn get(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Re
     show.response(StatusCode::OK, &object)
 }
 
+/// Reads the object that a request names. With a `resourceVersion` parameter, the result is at least that new; without
+/// it, the result is the latest.
 pub async fn read_one(
     registry: &Registry,
     entry: &Entry,
@@ -155,12 +164,13 @@ pub async fn read_one(
             cache.try_get(&key)?
         }
     };
+
     let object = found.ok_or_else(|| Status::not_found(&entry.resource, &entry.group, &info.name))?;
     registry.check_definition(entry, object.resource_version).await?;
     Ok(object)
 }
 
-/// Checks the namespace in an object, if there is one, against that of the path.
+/// Fails if the object has a namespace that differs from the namespace in the request's path.
 pub fn check_namespace(info: &RequestInfo, object: &Value) -> Result<(), Status> {
     let namespace = meta::text(object, "namespace");
     if namespace.is_empty() || namespace == info.namespace {
@@ -171,7 +181,8 @@ pub fn check_namespace(info: &RequestInfo, object: &Value) -> Result<(), Status>
     ))
 }
 
-/// Checks the namespace and name in an object against those of the path.
+/// Checks an object's namespace against the request's path, and sets it if it is missing. Clears the namespace of a
+/// cluster-scoped object.
 fn check_identity(entry: &Entry, info: &RequestInfo, object: &mut Value) -> Result<(), Status> {
     if entry.namespaced {
         check_namespace(info, object)?;
@@ -184,7 +195,7 @@ fn check_identity(entry: &Entry, info: &RequestInfo, object: &mut Value) -> Resu
     Ok(())
 }
 
-/// Checks that an object is of the name in the path.
+/// Fails unless the object's name is the name in the request's path.
 pub fn check_name(info: &RequestInfo, object: &Value) -> Result<(), Status> {
     match meta::text(object, "name") {
         "" => Err(Status::bad_request(format!(
@@ -216,6 +227,7 @@ pub async fn create(
     show.response(StatusCode::CREATED, &written?.object)
 }
 
+/// Answers a PUT: replaces the object, or its subresource `sub`, with the request's body.
 pub async fn update(
     registry: &Registry,
     entry: &Arc<Entry>,
@@ -232,7 +244,7 @@ pub async fn update(
         Ok(object)
     };
 
-    // Few updates need a second attempt, so that one decodes the body again, and the first needs no copy.
+    // Few updates need a second attempt. So later attempts decode the body again, and the first needs no copy.
     let first = Mutex::new(Some(working_form(object)?));
     let replacement = || match first.lock().take() {
         Some(object) => Ok(object),
@@ -246,6 +258,7 @@ pub async fn update(
     show.response(if created { StatusCode::CREATED } else { StatusCode::OK }, &object)
 }
 
+/// Applies `change` to the stored object that the request names, and adds the write's warnings to the request.
 pub async fn change_stored(
     registry: &Registry,
     entry: &Entry,
@@ -260,6 +273,7 @@ pub async fn change_stored(
     written
 }
 
+/// The type of patch that the request's `Content-Type` names. Fails with a 415 if the resource does not support it.
 pub fn patch_kind(call: &Call, entry: &Entry) -> Result<PatchKind, Status> {
     let kind = PatchKind::of(negotiation::content_type(&call.headers));
     match kind {
@@ -276,6 +290,7 @@ pub fn patch_kind(call: &Call, entry: &Entry) -> Result<PatchKind, Status> {
     })
 }
 
+/// Answers a PATCH of the object or of its subresource `sub`, including server-side apply.
 pub async fn patch(
     registry: &Registry,
     entry: &Arc<Entry>,
@@ -288,6 +303,7 @@ pub async fn patch(
     let body = call.take_body().await?;
     let force = call.query.flag("force");
     call.check_patch_options(kind)?;
+
     if kind == PatchKind::Apply {
         let (mut config, strict_errors) = decoding::decode_apply(&body, strictness, entry.shape())?;
         call.audit_object(&config);
@@ -300,12 +316,14 @@ pub async fn patch(
         let Written { object, created } = Box::pin(applying).await?;
         return show.response(if created { StatusCode::CREATED } else { StatusCode::OK }, &object);
     }
+
     let info = &call.info;
     let mut write = call.write(registry, entry, &call.user, sub)?;
     if let Some(object) = write.patch_partially(&info.namespace, &info.name, &body, kind).await? {
         call.notes.append(&mut write.notes);
         return show.response(StatusCode::OK, &object);
     }
+
     let compute = |old: &Value| {
         let apply = |target: &Value| {
             let patched = patching::apply_patch(target, &body, kind, entry.shape())?;
@@ -330,12 +348,13 @@ pub async fn patch(
         entry.strategy.read_request(&mut new);
         Ok((new, warnings))
     };
+
     let written = Box::pin(write.update(&info.namespace, &info.name, Change::With(&compute))).await;
     call.notes.append(&mut write.notes);
     show.response(StatusCode::OK, &written?.object)
 }
 
-/// DeleteOptions from the body, or from the query.
+/// Reads a request's DeleteOptions from its body or, if that is empty, from its query. Returns them parsed and as JSON.
 async fn delete_options(call: &mut Call) -> Result<(DeleteOptions, Value), Status> {
     let encoding = call.encoding_of_body();
     let body = call.take_body().await?;
@@ -344,6 +363,7 @@ async fn delete_options(call: &mut Call) -> Result<(DeleteOptions, Value), Statu
     } else {
         decoding::decode_options(&body, encoding?)?
     };
+
     if body.is_empty() {
         if let Some(seconds) = call.query.non_empty("gracePeriodSeconds") {
             let seconds: i64 = seconds
@@ -372,12 +392,14 @@ async fn delete_options(call: &mut Call) -> Result<(DeleteOptions, Value), Statu
     Ok((DeleteOptions::from_value(&value)?, value))
 }
 
-/// Whether a deletion answers the object rather than a Status. Some do although the documents promise a Status.
+/// Whether a successful DELETE of this resource returns the deleted object rather than a Status. Some resources do,
+/// although their OpenAPI documents promise a Status.
 fn answers_object(entry: &Entry) -> bool {
     entry.rules.returns_deleted || deletes_to_object(&entry.group, &entry.resource)
 }
 
-/// Warns of what a deletion does by default.
+/// Adds the resource's warning that a deletion orphans dependents by default, if it has such a warning and the request
+/// chooses no propagation policy.
 fn warn_of_orphans(entry: &Entry, call: &mut Call, options: &DeleteOptions) {
     let warning = entry.rules.orphan_warning;
     if !warning.is_empty() && options.propagation.is_none() && options.orphan_dependents.is_none() {
@@ -385,6 +407,7 @@ fn warn_of_orphans(entry: &Entry, call: &mut Call, options: &DeleteOptions) {
     }
 }
 
+/// Answers a DELETE of one object.
 pub async fn delete(
     registry: &Registry,
     entry: &Arc<Entry>,
@@ -411,6 +434,7 @@ pub async fn delete(
     let deleted = write.delete(&call.info.namespace, &call.info.name, &options).await;
     call.absorb(&mut write);
     let deleted = deleted?;
+
     if deleted.gone && !answers_object(entry) {
         return Ok(success(&call.info.name, deleted.object.uid()));
     }
@@ -418,6 +442,7 @@ pub async fn delete(
     show.response(if accepted { StatusCode::ACCEPTED } else { StatusCode::OK }, &deleted.object)
 }
 
+/// Answers a DELETE of a collection: deletes the selected objects one by one, and returns them as a list.
 pub async fn delete_collection(
     registry: &Registry,
     entry: &Arc<Entry>,
@@ -430,12 +455,14 @@ pub async fn delete_collection(
     if unsafe_delete::is_requested(registry, &value) {
         return Err(unsafe_delete::invalid("is not allowed with DELETECOLLECTION"));
     }
+
     warn_of_orphans(entry, call, &options);
     let mut page = registry.list(entry, selection, &list_options).await?;
     let user = call.user.clone();
     let mut write = call.write(registry, entry, &user, "")?;
     write.dry_run |= options.dry_run;
     write.options = value;
+
     let mut deleted = Vec::with_capacity(page.items.len());
     for object in &page.items {
         let uid = Some(object.uid().to_owned());
@@ -447,6 +474,7 @@ pub async fn delete_collection(
             Err(status) => return Err(status),
         }
     }
+
     page.items = deleted;
     list::response(show, page).await
 }

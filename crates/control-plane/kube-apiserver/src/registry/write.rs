@@ -29,47 +29,54 @@ use crate::interfaces::{
 use crate::resource::Findings;
 use crate::security::failure;
 
-/// How often an update tries to create a missing object whose name is reported as taken. Admission may report that for ever.
+/// How many times an update tries to create a missing object whose name is then reported as taken. The limit is needed
+/// because admission may report that for ever.
 const CREATIONS_MAX: usize = 8;
-/// Names tried for an object with `generateName`.
+/// How many random names are tried for an object with `generateName` before the request fails with a conflict.
 const NAMES_MAX: usize = 8;
+/// The part of the warning about duplicate owner references which says that mutating admission added them.
 const AFTER_ADMISSION: &str = " after mutating admission happens";
-/// How much deeper than an object its managed fields can be: they repeat its fields four levels down, with a level for each
-/// scalar.
+/// How many levels deeper than an object its managed fields can nest: they repeat the object's fields four levels down,
+/// with another level for each scalar.
 const MANAGED_FIELDS_LEVELS: usize = 5;
-/// Memory a thread keeps for encoding.
+/// The largest buffer that a thread keeps between encodings of objects.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
-/// One write request: what to write with, besides the object.
+/// The context of one write request: the resource, the user and the options, but not the object itself.
 pub struct Write<'a> {
     pub registry: &'a Registry,
+    /// The resource that is written.
     pub entry: &'a Entry,
-    /// Empty for the object as a whole.
+    /// The subresource that is written, such as `status`. Empty for the object as a whole.
     pub subresource: &'a str,
     pub user: &'a UserInfo,
-    /// Who acts as `user`; empty unless that is somebody else.
+    /// The name of the authenticated user who impersonates `user`. Empty without impersonation.
     pub impersonator: String,
-    /// Absent for the server's own writes, which no admission sees.
+    /// The admission and authorization for this write. `None` for the server's own writes, which bypass admission.
     pub policy: Option<Arc<Policy>>,
     pub dry_run: bool,
+    /// The field manager that is recorded in the object's managed fields.
     pub manager: String,
-    /// CreateOptions, UpdateOptions, PatchOptions or DeleteOptions, for admission.
+    /// The request's CreateOptions, UpdateOptions, PatchOptions or DeleteOptions, which are passed to admission.
     pub options: Value,
+    /// Collects the write's warnings, audit annotations and webhook latency.
     pub notes: Notes,
 }
 
-/// The change that an update applies to the stored object, all in its [working form](crate::resource::Resource) except
-/// for apply configurations.
+/// The change that an update applies to the stored object. Objects are in their [working
+/// form](crate::resource::Resource), the API version in which the resource's rules are written. Apply configurations
+/// are not.
 pub enum Change<'a> {
-    /// Puts another object in its place, which this returns for each attempt, decoded and with schema defaults.
+    /// Replaces the object. The function returns the replacement, decoded and with schema defaults, and is called again
+    /// for each attempt.
     Replace(&'a (dyn Fn() -> Result<Value, Status> + Send + Sync)),
-    /// Computes the new object from the old one. Also returns warnings.
+    /// Computes the new object from the old one, as a patch does. The function also returns warnings.
     With(&'a (dyn Fn(&Value) -> Result<(Value, Vec<String>), Status> + Send + Sync)),
     /// Server-side apply.
     Apply { config: Value, force: bool },
 }
 
-/// Changes an object in place, and returns whether it changed anything.
+/// A function that changes an object in place, and returns whether it changed anything.
 pub type Amendment<'a> = dyn Fn(&mut Value) -> Result<bool, Status> + Send + Sync + 'a;
 
 /// A phase of admission.
@@ -78,14 +85,15 @@ pub(super) enum Phase {
     Validating,
 }
 
-/// An object as it was written.
+/// The result of a successful create or update.
 pub struct Written {
     pub object: Arc<Encoded>,
+    /// True if the write created the object, and false if the object existed.
     pub created: bool,
 }
 
 impl<'a> Write<'a> {
-    /// A write of the server's own, which no admission sees.
+    /// Creates a write that the API server makes on its own behalf, and that bypasses admission.
     pub fn own(registry: &'a Registry, entry: &'a Entry, user: &'a UserInfo) -> Write<'a> {
         Write {
             registry,
@@ -102,7 +110,8 @@ impl<'a> Write<'a> {
     }
 }
 
-/// An admitted write of a built-in resource that borrows nothing from its request, and so can outlive it.
+/// An owned copy of a [`Write`] of a built-in resource that has passed admission. It borrows nothing from the request,
+/// and so can outlive it.
 pub(super) struct OwnedWrite {
     registry: Arc<Registry>,
     entry: Arc<Entry>,
@@ -129,7 +138,7 @@ impl OwnedWrite {
         })
     }
 
-    /// The write, which admission does not see again.
+    /// Returns a [`Write`] that continues the original one. It does not go through admission again.
     pub fn resume(&self) -> Write<'_> {
         Write {
             subresource: &self.subresource,
@@ -142,7 +151,7 @@ impl OwnedWrite {
 }
 
 impl Write<'_> {
-    /// The owner of the fields that this write sets.
+    /// The field manager to which this write's fields are attributed in the managed fields.
     pub fn owner(&self) -> Owner<'_> {
         let now = self.registry.clock.now_rfc3339();
         Owner { entry: self.entry, subresource: self.subresource, manager: &self.manager, now }
@@ -161,8 +170,8 @@ impl Write<'_> {
         self.policy.as_ref().is_some_and(|p| p.admission.shows_objects(&target))
     }
 
-    /// The working form of a stored object. Its managed fields, which are about half of it, are returned apart as JSON
-    /// if no webhook, policy or conversion can read them.
+    /// Decodes a stored object into its working form. If no webhook, policy or conversion can read the managed fields,
+    /// which are about half of the object, they are left out and returned separately as JSON text.
     pub(super) fn decode_stored(
         &self,
         operation: Operation,
@@ -174,16 +183,17 @@ impl Write<'_> {
         stored.to_value_and_managed_fields().map_err(Status::internal)
     }
 
+    /// Fails with an `Invalid` status if there are any validation `errors`.
     fn invalid(&self, name: &str, errors: Vec<FieldError>) -> Result<(), Status> {
         if errors.is_empty() {
             return Ok(());
         }
-        // Events are reported as those of the core group, through whichever they came.
+        // An Event is reported as belonging to the core group, through whichever API group it was sent.
         Err(Status::invalid(&self.entry.kind, &self.entry.storage_group, name, errors))
     }
 
-    /// Adds what is wrong with the expressions of webhook configurations and admission policies; one that is missing does
-    /// not count as one that cannot be compiled.
+    /// Adds the errors in the CEL expressions of a webhook configuration or admission policy to `errors`. Fields that
+    /// have an error already are skipped, so a missing expression is not also reported as failing to compile.
     fn check_expressions(&self, object: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
         if !self.entry.rules.has_expressions {
             return;
@@ -194,7 +204,8 @@ impl Write<'_> {
         errors.extend(fresh);
     }
 
-    /// Admits a write of the object or, for the subresource `scale`, of its Scale.
+    /// Runs one phase of admission on `object`, which the mutating phase may change. For the subresource `scale`,
+    /// admission sees the object's Scale instead.
     pub(super) async fn admit(
         &mut self,
         operation: Operation,
@@ -208,6 +219,7 @@ impl Write<'_> {
         let Some(scale) = strategy.scale().filter(|_| self.subresource == "scale") else {
             return self.admit_as_given(operation, namespace, name, object, old, phase).await;
         };
+
         let scale_of = |object: &Value| {
             let mut object = object.clone();
             strategy.to_request(&mut object);
@@ -224,7 +236,8 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// A grant outlasts the permissions of its author, so it must not be judged by roles that have been changed since.
+    /// Before an RBAC object is admitted, waits until the cached roles are up to date. A grant outlasts the permissions
+    /// of its author, so the check against privilege escalation must not use outdated roles.
     async fn wait_for_roles(&self) -> Result<(), Status> {
         if self.entry.group != "rbac.authorization.k8s.io" || self.user.in_group(SYSTEM_MASTERS) {
             return Ok(());
@@ -235,6 +248,7 @@ impl Write<'_> {
         }
     }
 
+    /// Runs one phase of admission on exactly `object`. Does nothing for the server's own writes.
     async fn admit_as_given(
         &mut self,
         operation: Operation,
@@ -251,6 +265,7 @@ impl Write<'_> {
         {
             return Err(Status::forbidden(&self.entry.resource, &self.entry.group, name, why));
         }
+
         if matches!(phase, Phase::Validating) {
             self.wait_for_roles().await?;
         }
@@ -258,6 +273,7 @@ impl Write<'_> {
             Some(s) if !self.subresource.is_empty() => &s.kind,
             _ => &self.entry.kind,
         };
+
         let mut request = AdmissionRequest {
             versions: &VersionsOf::new(self.entry),
             operation,
@@ -275,6 +291,7 @@ impl Write<'_> {
             old_object: old,
             notes: &mut self.notes,
         };
+
         match phase {
             Phase::Mutating => policy.admission.admit(&mut request).await?,
             Phase::Validating => return policy.admission.validate(&mut request).await,
@@ -285,7 +302,8 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// Drops repeated owner references with a warning, in which `when` follows the finding.
+    /// Removes duplicate owner references from an object, and adds a warning if it had any. `when` is inserted into the
+    /// warning: it is empty, or [`AFTER_ADMISSION`].
     fn drop_duplicate_owners(&mut self, object: &mut Value, when: &str) {
         if let Some(duplicates) = meta::distinct_owners(meta::metadata(object)) {
             self.notes.warnings.push(format!(
@@ -303,10 +321,10 @@ impl Write<'_> {
         entry.strategy.defaults(&mut object);
 
         // Record who owns which field. Webhooks for admission or conversion need that record inside the object.
-        let shown = self.has_external_admission(Operation::Create);
-        let managed = match shown || entry.strategy.is_unstructured() {
+        let has_external_admission = self.has_external_admission(Operation::Create);
+        let managed = match has_external_admission || entry.strategy.is_unstructured() {
             true => Err(Unusual),
-            // Nobody looks at the managed fields before they are stored: they need not become values.
+            // Nothing reads the managed fields before they are stored, so they are written directly as JSON text.
             false => ownership::created_json(&self.owner(), &object),
         };
         let managed = managed.unwrap_or_else(|Unusual| {
@@ -314,19 +332,19 @@ impl Write<'_> {
             None
         });
 
-        self.finish_create(namespace, object, managed, shown).await
+        self.finish_create(namespace, object, managed, has_external_admission).await
     }
 
     /// Runs mutating admission on a new object, gives it a UID and a name, and stores it.
     ///
-    /// `managed` has the managed fields as JSON, unless they are in the object. `shown` is true if a webhook or policy may
-    /// change the object, which then needs its defaults again.
+    /// `managed` has the managed fields as JSON, unless they are in the object. `has_external_admission` is true if a
+    /// webhook or policy may change the object, which then needs its defaults again.
     async fn finish_create(
         &mut self,
         namespace: &str,
         mut object: Value,
         managed: Option<String>,
-        shown: bool,
+        has_external_admission: bool,
     ) -> Result<Written, Status> {
         let (entry, registry) = (self.entry, self.registry);
         if entry.namespaced {
@@ -336,7 +354,7 @@ impl Write<'_> {
         let name = meta::text(&object, "name").to_owned();
         let namespace_seen = entry.namespace_of(namespace, &name).to_owned();
         self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Mutating).await?;
-        if shown {
+        if has_external_admission {
             self.drop_duplicate_owners(&mut object, AFTER_ADMISSION);
             entry.strategy.defaults(&mut object);
         }
@@ -356,7 +374,8 @@ impl Write<'_> {
             return self.insert(namespace, &namespace_seen, object, managed).await;
         }
 
-        // Each name is prepared, validated and admitted anew: some kinds repeat it in labels, and policies may judge it.
+        // Each name is prepared, validated and admitted anew: some kinds repeat it in labels, and policies may
+        // judge it.
         let mut unnamed = Vec::with_capacity(1024);
         write_json(&mut unnamed, &object);
         let mut attempts = 0;
@@ -374,7 +393,8 @@ impl Write<'_> {
         }
     }
 
-    /// Prepares, validates and stores a new object that mutating admission is done with.
+    /// Prepares, validates and stores a new object that has passed mutating admission. `namespace_seen` is the
+    /// namespace that admission is told, which for a Namespace is its own name.
     async fn insert(
         &mut self,
         namespace: &str,
@@ -404,7 +424,9 @@ impl Write<'_> {
         written
     }
 
-    /// Passes a complete new object through validating admission. Takes `allocation` if the write reaches the store.
+    /// Passes a complete new object through validating admission, encodes it and stores it. If the write reaches the
+    /// store, this empties `allocation` (a Service's reserved addresses and ports), so that the caller does not release
+    /// it.
     async fn admit_and_insert(
         &mut self,
         namespace: &str,
@@ -430,7 +452,7 @@ impl Write<'_> {
 
         if self.dry_run {
             return match cache.get(&entry.key(namespace, &name)) {
-                Some(there) => Err(self.taken(&name, Some(&there))),
+                Some(there) => Err(self.already_exists(&name, Some(&there))),
                 // A dry run returns the resourceVersion that was sent.
                 None if given != 0 => {
                     let object = Arc::new(Encoded { resource_version: given, ..encoded });
@@ -449,19 +471,21 @@ impl Write<'_> {
                 let object = Arc::new(Encoded { resource_version: revision, ..encoded });
                 Ok(Written { object, created: true })
             }
-            Stored::Changed(there) => Err(self.taken(encoded.name(), there.as_deref())),
+            Stored::Changed(there) => Err(self.already_exists(encoded.name(), there.as_deref())),
         }
     }
 
-    /// Another object has the name; one that is on its way out may free it soon.
-    fn taken(&self, name: &str, there: Option<&Encoded>) -> Status {
+    /// The `AlreadyExists` error for a name that the object `existing` has. The message says if that object is being
+    /// deleted, because the name may then be free soon.
+    fn already_exists(&self, name: &str, existing: Option<&Encoded>) -> Status {
         let mut status = Status::already_exists(&self.entry.resource, &self.entry.group, name);
-        if there.is_some_and(|object| object.attributes.deleting) {
+        if existing.is_some_and(|object| object.attributes.deleting) {
             status.message = format!("object is being deleted: {}", status.message);
         }
         status
     }
 
+    /// The store lease to write the object with: a shared lease for Events, which expire, and otherwise 0 for none.
     async fn lease(&self) -> Result<LeaseId, Status> {
         if !self.entry.rules.expires {
             return Ok(0);
@@ -469,7 +493,7 @@ impl Write<'_> {
         Box::pin(self.registry.leases.for_events(&*self.registry.store, &self.registry.clock)).await
     }
 
-    /// The allocators, if the resource has cluster IPs and node ports.
+    /// The allocators of cluster IPs and node ports. `None` if the resource's objects need neither.
     pub(super) fn allocators(&self) -> Option<Arc<dyn Allocators>> {
         if !self.entry.rules.allocates {
             return None;
@@ -478,6 +502,7 @@ impl Write<'_> {
         self.registry.policy.load_full().map(|policy| policy.allocators.clone())
     }
 
+    /// Gives a Service its cluster IPs and node ports, and returns their reservation. A dry run reserves nothing.
     async fn allocate(&self, object: &mut Value, old: Option<&Value>) -> Result<Allocation, Status> {
         match self.allocators().filter(|_| self.subresource.is_empty()) {
             None => Ok(Allocation::default()),
@@ -488,8 +513,8 @@ impl Write<'_> {
         }
     }
 
-    /// Updates a stored object. Unless the request specifies a resource version, it is repeated for as long as other
-    /// writes come first; only the request's timeout limits that.
+    /// Applies `change` to a stored object. If another write comes first, the update is repeated on the newer object,
+    /// unless the request specifies a resource version. Only the request's timeout limits the repetitions.
     pub async fn update(
         &mut self,
         namespace: &str,
@@ -502,7 +527,8 @@ impl Write<'_> {
         written
     }
 
-    /// Leaves in `allocation` what the last attempt has reserved, if that attempt did not reach the store.
+    /// The retry loop of [`Write::update`]. If the last attempt does not reach the store, the addresses and ports that
+    /// it reserved are left in `allocation` for the caller to release.
     async fn update_until_stored(
         &mut self,
         namespace: &str,
@@ -519,6 +545,7 @@ impl Write<'_> {
             current = registry.read(cache, &key).await?;
             fresh = true;
         }
+
         let warnings = self.notes.warnings.len();
         let mut creations = 0;
         loop {
@@ -527,7 +554,7 @@ impl Write<'_> {
             let Some(stored) = current.clone() else {
                 creations += 1;
                 match Box::pin(self.create_instead(namespace, name, &change)).await {
-                    // Somebody else was first: change what they made.
+                    // Another client created the object first, so update that object.
                     Err(status) if status.reason == "AlreadyExists" && creations < CREATIONS_MAX => {
                         current = registry.read(cache, &key).await?;
                         fresh = true;
@@ -536,13 +563,14 @@ impl Write<'_> {
                     done => return done,
                 }
             };
+
             let (mut old, mut managed) = match (&change, self.subresource) {
                 (Change::Replace(_), "status") => self.decode_stored(Operation::Update, &stored)?,
                 _ => (output::working(entry, &stored)?, None),
             };
             let attempted =
                 self.change_once(namespace, name, &mut old, &mut managed, &change, allocation).await;
-            let settled = match &attempted {
+            let needs_write = match &attempted {
                 Ok(new) => {
                     !meta::same(new, &old)
                         || should_remove(entry, new, &old)
@@ -556,8 +584,10 @@ impl Write<'_> {
                 }
                 Err(_) => false,
             };
-            if !settled && !fresh {
-                // The cache may lag: neither a failure nor "nothing changed" counts against an old state.
+
+            if !needs_write && !fresh {
+                // The cache may lag, so a failure or "nothing changed" is not final until the stored object is
+                // confirmed.
                 let now = registry.read(cache, &key).await?;
                 fresh = true;
                 if now.as_ref().map(|n| n.resource_version) != Some(stored.resource_version) {
@@ -565,12 +595,12 @@ impl Write<'_> {
                     continue;
                 }
             }
-            if !settled {
-                // Nor does either count under an outdated schema, which may have pruned the change.
+            if !needs_write {
+                // Nor is either final under an outdated CRD schema, which may have pruned the change.
                 registry.check_definition(entry, stored.resource_version).await?;
             }
             let mut new = attempted?;
-            if !settled {
+            if !needs_write {
                 return Ok(Written { object: stored, created: false });
             }
 
@@ -586,13 +616,14 @@ impl Write<'_> {
             if encoded.attributes == stored.attributes {
                 encoded.attributes = stored.attributes.clone();
             }
-            // Not kept during the wait for the disk, as in `finish_create`.
+            // The decoded objects are large, so they are not kept during the wait for the disk.
             drop((new, old));
 
             if self.dry_run {
                 let object = Encoded { resource_version: stored.resource_version, ..encoded };
                 return Ok(Written { object: Arc::new(object), created: false });
             }
+
             let outcome = if removing {
                 self.remove(&key, &stored).await
             } else {
@@ -621,22 +652,29 @@ impl Write<'_> {
         }
     }
 
-    /// The object is not the one that was meant.
-    fn other_uid(&self, namespace: &str, name: &str, meant: &str, is: &str) -> Result<Status, Status> {
+    /// Builds the Conflict error for a request that expects the UID `expected`, while the stored object has `actual`.
+    fn uid_conflict(
+        &self,
+        namespace: &str,
+        name: &str,
+        expected: &str,
+        actual: &str,
+    ) -> Result<Status, Status> {
         let entry = self.entry;
         let cache = self.registry.cache_of(entry)?;
-        // A dry run ends before the store, which is what knows the root.
+        // Upstream's dry run ends before the store adds its root to the key, so its message lacks the root.
         let root = if self.dry_run { "/" } else { ROOT };
         let why = format!(
             "StorageError: invalid object, Code: 4, Key: {root}{}{}, ResourceVersion: 0, AdditionalErrorMsg: \
-             Precondition failed: UID in precondition: {meant}, UID in object meta: {is}",
+             Precondition failed: UID in precondition: {expected}, UID in object meta: {actual}",
             cache.prefix(),
             entry.key(namespace, name)
         );
         Ok(Status::conflict(&entry.resource, &entry.group, name, why))
     }
 
-    /// The result of an apply, which must be the object that the request was authorized for.
+    /// Merges a server-side apply's `config` into `old`, and returns the result. Fails if the result has another name
+    /// than `name`, for which the request was authorized.
     fn applied(&self, name: &str, old: Option<&Value>, config: &Value, force: bool) -> Result<Value, Status> {
         let new = ownership::applied(&self.owner(), old, config, force)?;
         match meta::text(&new, "name") {
@@ -647,7 +685,8 @@ impl Write<'_> {
         }
     }
 
-    /// An update or patch that creates its object was authorized only to change one.
+    /// Checks that the user may create the object. An update or patch that creates its object has so far been
+    /// authorized only to change one.
     async fn authorize_create(&self, namespace: &str, name: &str) -> Result<(), Status> {
         let Some(policy) = &self.policy else { return Ok(()) };
         let request = RequestInfo {
@@ -663,6 +702,8 @@ impl Write<'_> {
         failure::require(&*policy.authorizer, self.user, &request).await
     }
 
+    /// Handles an update of an object that does not exist. A server-side apply creates the object, and so does a PUT if
+    /// the resource allows that. Any other change fails with `NotFound`.
     async fn create_instead(
         &mut self,
         namespace: &str,
@@ -676,7 +717,7 @@ impl Write<'_> {
                 let mut object = replacement()?;
                 let uid = meta::text(&object, "uid");
                 if !uid.is_empty() {
-                    return Err(self.other_uid(namespace, name, uid, "")?);
+                    return Err(self.uid_conflict(namespace, name, uid, "")?);
                 }
                 meta::clear(&mut object, "resourceVersion");
                 self.authorize_create(namespace, name).await?;
@@ -705,7 +746,8 @@ impl Write<'_> {
         }
     }
 
-    /// The object as it would be stored, from what is stored now. `managed` is as in [`ownership::updated_apart`].
+    /// Makes one attempt at an update without storing it: applies `change` to `old`, runs admission and validation, and
+    /// returns the new object. `managed` may hold the managed fields as JSON, as in [`ownership::updated_apart`].
     async fn change_once(
         &mut self,
         namespace: &str,
@@ -725,6 +767,7 @@ impl Write<'_> {
             }
             Change::Apply { config, force } => self.applied(name, Some(&*old), config, *force)?,
         };
+
         let current = meta::text(old, "resourceVersion").to_owned();
         match meta::text(&new, "resourceVersion") {
             "" | "0" if entry.rules.unconditional_update || matches!(change, Change::Apply { .. }) => {}
@@ -748,11 +791,12 @@ impl Write<'_> {
                 ));
             }
         }
+
         meta::set(&mut new, "resourceVersion", current);
         let (uid, old_uid) = (meta::text(&new, "uid"), meta::text(old, "uid"));
-        // A patch that would change it is refused by validation.
+        // A patch that would change the UID is refused later, by validation.
         if matches!(change, Change::Replace(_)) && !uid.is_empty() && uid != old_uid {
-            return Err(self.other_uid(namespace, name, uid, old_uid)?);
+            return Err(self.uid_conflict(namespace, name, uid, old_uid)?);
         }
         if entry.namespaced && meta::text(&new, "namespace").is_empty() {
             meta::set(&mut new, "namespace", namespace);
@@ -767,6 +811,7 @@ impl Write<'_> {
         if !matches!(change, Change::Apply { .. }) {
             ownership::updated_apart(&self.owner(), old, &mut new, managed)?;
         }
+
         let old = &*old;
         let namespace_seen = entry.namespace_of(namespace, name);
         // The built-in plugins leave status updates unchanged.
@@ -776,6 +821,7 @@ impl Write<'_> {
         if may_mutate {
             entry.strategy.defaults(&mut new);
         }
+
         let now = || self.registry.clock.now_rfc3339();
         if self.subresource.is_empty() {
             self.notes.warnings.extend(entry.strategy.drop_unserved(&mut new, Some(old)));
@@ -794,7 +840,7 @@ impl Write<'_> {
         Ok(new)
     }
 
-    /// As [`Write::amend`], with a change that returns a new object.
+    /// Like [`Write::amend`], but `change` returns a new object, or `None` to leave the object as it is.
     pub async fn edit(
         &self,
         namespace: &str,
@@ -810,9 +856,9 @@ impl Write<'_> {
         self.amend(namespace, name, &amend).await
     }
 
-    /// Changes the stored object, bypassing admission, ownership and the strategy's preparation: for subresources that
-    /// set one field themselves (binding, eviction, deletion marks). `change` must not read the managed fields,
-    /// which stay as they are, nor what the subresource declares unread.
+    /// Changes the stored object in place, bypassing admission, managed fields and the strategy's preparation. This is
+    /// for subresources that set one field themselves (binding, eviction, deletion marks). `change` must not read the
+    /// managed fields, which stay as they are, nor the fields that the subresource declares as unread.
     pub async fn amend(
         &self,
         namespace: &str,
@@ -822,6 +868,7 @@ impl Write<'_> {
         if let Some(written) = self.amend_partially(namespace, name, change).await? {
             return Ok(written);
         }
+
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
         let key = entry.key(namespace, name);
@@ -834,8 +881,9 @@ impl Write<'_> {
             if !change(&mut object)? {
                 return Ok(stored);
             }
+
             let encoded = encode_with(entry, &mut object, managed.as_deref());
-            // An object of any size can be removed.
+            // Evictions and deletions skip the limits, so that an object of any size can be removed.
             if self.subresource != "eviction" && !meta::is_deleting(&object) {
                 check_limits(&encoded, &object, Some(&stored))?;
             }
@@ -852,7 +900,8 @@ impl Write<'_> {
     }
 }
 
-/// Whether nothing blocks the removal of a terminating object any more.
+/// Whether an update from `old` to `new` should delete the object: it is terminating, and neither a finalizer nor
+/// anything else blocks its removal any more.
 pub fn should_remove(entry: &Entry, new: &Value, old: &Value) -> bool {
     if !meta::is_deleting(old) || !meta::finalizers(new).is_empty() {
         return false;
@@ -863,10 +912,11 @@ pub fn should_remove(entry: &Entry, new: &Value, old: &Value) -> bool {
     }
 }
 
-/// Refuses to store what could not be sent back in a request, with its defaults and managed fields. `decoded` is what
-/// `new` was encoded from. It may lack the managed fields, and parts that were copied from `stored`.
+/// Refuses an object that is too large or too deeply nested, with its defaults and managed fields, for a client to send
+/// back in a request. `decoded` is the value that `new` was encoded from. That value may lack the managed fields, and
+/// the parts that were copied from `stored`, the previous version.
 pub(super) fn check_limits(new: &Encoded, decoded: &Value, stored: Option<&Encoded>) -> Result<(), Status> {
-    // Only an object near a limit is worth reading through.
+    // Only an object near a limit is worth measuring exactly.
     if new.body.len() <= BYTES_MAX && !limits::is_deeper(decoded, DEPTH_MAX - MANAGED_FIELDS_LEVELS) {
         return Ok(());
     }
@@ -880,16 +930,17 @@ pub fn encode(entry: &Entry, object: &mut Value) -> Encoded {
     encode_with(entry, object, None)
 }
 
-/// As [`encode`], with managed fields that are JSON already.
+/// Like [`encode`], but `managed` may supply the object's managed fields as JSON text.
 pub(super) fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&str>) -> Encoded {
     let write = |out: &mut Vec<u8>, name: &str, value: &Value| match (name, value.as_object(), managed) {
         ("metadata", Some(metadata), Some(managed)) => write_metadata(out, metadata, managed),
         _ => write_json(out, value),
     };
     thread_local! {
-        /// Grown once, so that bodies are allocated in their exact size.
+        /// A reused buffer to encode into, so that each body is then allocated once, in its exact size.
         static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
     }
+
     meta::clear(object, "resourceVersion");
     let body = SCRATCH.with_borrow_mut(|scratch| {
         scratch.clear();
@@ -907,10 +958,10 @@ pub(super) fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&st
     Encoded::with_value(body, 0, object, entry.strategy.selectable_fields(object))
 }
 
-/// The metadata with managed fields among its members, in their place.
+/// Writes `metadata` as JSON, with the JSON text `managed` inserted as `managedFields` in alphabetical order.
 fn write_metadata(out: &mut Vec<u8>, metadata: &Map<String, Value>, managed: &str) {
     const NAME: &str = "managedFields";
-    let mut due = true;
+    let mut is_pending = true;
     out.push(b'{');
     let mut separator: &[u8] = b"";
     let mut put = |out: &mut Vec<u8>, name: &str, value: &dyn Fn(&mut Vec<u8>)| {
@@ -918,34 +969,38 @@ fn write_metadata(out: &mut Vec<u8>, metadata: &Map<String, Value>, managed: &st
         write_name(out, name);
         value(out);
     };
+
     for (name, value) in metadata {
         if name.as_str() == NAME {
             continue;
         }
-        if due && name.as_str() > NAME {
-            due = false;
+        if is_pending && name.as_str() > NAME {
+            is_pending = false;
             put(out, NAME, &|out| out.extend_from_slice(managed.as_bytes()));
         }
         put(out, name, &|out| write_json(out, value));
     }
-    if due {
+    if is_pending {
         put(out, NAME, &|out| out.extend_from_slice(managed.as_bytes()));
     }
     out.push(b'}');
 }
 
-/// An object that has no resource version, being stored nowhere.
+/// Marks an object that is not stored, such as the result of a dry run, to be served without a resource version.
 pub fn without_revision(object: Encoded) -> Arc<Encoded> {
     Arc::new(Encoded { splice: 0, ..object })
 }
 
-/// Leases that events share, a bucket of a minute each.
+/// The store leases that make Events expire. All Events that are written within the same minute share one lease.
 pub struct Leases {
     ttl_seconds: i64,
+    /// The current lease, with the Unix time in seconds at which it was granted.
     events: Mutex<Option<(i64, LeaseId)>>,
+    /// Held while a lease is granted, so that concurrent writes do not each get their own.
     granting: tokio::sync::Mutex<()>,
 }
 
+/// How long one lease is used for new Events before the next is granted.
 const EVENT_BUCKET_SECONDS: i64 = 60;
 
 impl Leases {
@@ -954,6 +1009,7 @@ impl Leases {
         Leases { ttl_seconds, events: Mutex::default(), granting: tokio::sync::Mutex::default() }
     }
 
+    /// Returns the lease for an Event that is written now, granting a new one if the current one is too old.
     async fn for_events(&self, store: &dyn Store, clock: &Clock) -> Result<LeaseId, Status> {
         let now = clock.now().as_second();
         let usable = |bucket: Option<(i64, LeaseId)>| {
@@ -964,6 +1020,7 @@ impl Leases {
         if let Some(lease) = usable(*self.events.lock()) {
             return Ok(lease);
         }
+
         let _one = self.granting.lock().await;
         if let Some(lease) = usable(*self.events.lock()) {
             return Ok(lease);
