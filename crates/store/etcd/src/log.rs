@@ -1,17 +1,17 @@
 //! The log thread: it owns the files, decides the order of commands, and schedules maintenance.
 //!
-//! It takes everything that has arrived while the last sync ran, appends it as one frame, syncs once, applies in order
-//! under a short write lock, and wakes the writers. Between batches it sweeps away what compaction made unreachable, a
-//! few thousand events at a time. Checkpoints and the cleaning of files run on a thread of their own, one task at a
-//! time; the log thread starts them and collects their results.
+//! The thread takes all commands that arrived during the last sync, appends them as one frame, syncs once, applies them
+//! in order under a short write lock, and wakes the writers. Between batches it sweeps: it drops the versions that
+//! compaction has made unreachable, a few thousand events at a time. Checkpoints and the cleaning of files run on a
+//! background thread, one task at a time; the log thread starts them and collects their results.
 //!
 //! Values stay in the log file that they were first written to. When dead data exceeds both the live data and two
 //! files, the cleaner copies the live values of files that are less than half used to data files. A file without live
 //! values is removed once a checkpoint that reflects this is durable. So disk is bounded by about twice what is in use
 //! and a few files, and most values are written only once.
 //!
-//! A few files are much for a small store. So each compaction also ends the current file early, and is followed by one
-//! pass of the cleaner if dead data exceeds the live data.
+//! For a small store, even a few files are a large overhead. So each compaction also ends the current file early, and
+//! is followed by one pass of the cleaner if dead data exceeds the live data.
 
 mod entries;
 mod replicated;
@@ -46,10 +46,12 @@ use replicated::Replica;
 pub(crate) use replicated::{NOT_LEADER, Received, Reconfigure, TIMED_OUT, change};
 use zeros::Zeros;
 
-/// Events swept between two batches, or twice as many as the batch made.
+/// How many compacted events are swept (dropped from memory) between two batches of writes. After a large batch, the
+/// limit is twice the number of its commands instead.
 const SWEEP_EVENTS: usize = 2048;
 
-/// A busy log is checkpointed a quarter as often as an idle one.
+/// For this long after a checkpoint, the next one needs four times as many appended bytes as usual. A busy log is thus
+/// checkpointed a quarter as often as an idle one.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(10);
 
 /// The retry delay after a background task fails.
@@ -61,97 +63,116 @@ const REMOVED_FILE_GRACE: Duration = Duration::from_secs(60);
 /// The maximum bytes copied in one cleaning pass.
 const CLEAN_BYTES_MAX: u64 = 256 << 20;
 
+/// A command that is submitted to the log thread, to be logged and applied.
 pub(crate) struct Proposal {
     pub command: Command,
-    /// `None` for the log thread's own proposals.
+    /// Where to send the command's result. `None` for the log thread's own proposals.
     pub reply: Option<oneshot::Sender<Applied>>,
-    /// Only the leader of this term may write it.
+    /// If set, only the Raft leader of this term may write the command.
     pub term: Option<u64>,
 }
 
+/// A message to the log thread.
 pub(crate) enum Message {
     Propose(Proposal),
+    /// Asks for all files to be rewritten without their dead data. The reply is sent when that is done.
     Defragment(oneshot::Sender<Result<(), Error>>),
     /// A reader has released versions that can now be swept.
     Unpinned,
+    /// The background checkpoint has ended. The result is the checkpoint's size in bytes.
     Checkpointed(io::Result<u64>),
+    /// The background pass of the cleaner has ended.
     Cleaned(Result<Cleaned, Error>),
-    /// Start replication from the current state.
+    /// Asks the log to start Raft replication from its current state.
     Replicate(Box<Begin>, oneshot::Sender<Result<(), Error>>),
-    /// This and the following variants are only for cluster members. A heartbeat interval has passed.
+    /// A Raft heartbeat interval has passed. This and the following variants are only for cluster members.
     Tick,
     /// Raft messages from other members.
     Raft(Vec<raft::eraftpb::Message>),
-    /// Answered when everything is applied that was committed when this was sent.
+    /// Asks for a linearizable read. The reply is sent once every entry that was committed before the request is
+    /// applied.
     Read(oneshot::Sender<Result<(), Error>>),
     Reconfigure(Reconfigure),
-    /// Transfer leadership.
+    /// Asks to transfer the Raft leadership to the member with this ID.
     Transfer(u64),
+    /// The member with this ID could not be reached.
     Unreachable(u64),
-    /// Whether a snapshot reached a member.
+    /// Sending a snapshot has ended: the ID of the receiving member, and whether the snapshot arrived.
     SnapshotSent(u64, bool),
+    /// A snapshot has arrived from the leader.
     Received(Box<Received>),
 }
 
+/// Why an append to the log failed.
 enum Failure {
     /// Nothing was written; later appends may succeed.
     Refused(Error),
-    /// The file's content is unknown.
+    /// The log file's content is unknown, so the engine must stop.
     Fatal(Error),
 }
 
 /// A task of the background thread.
 enum Task {
-    /// With the files that were empty when it began.
-    Checkpoint {
-        position: Position,
-        empty: Vec<u32>,
-    },
-    Clean {
-        victims: Vec<u32>,
-    },
+    /// Writes a checkpoint at `position`, and then removes the files in `empty`, which had no live values when the task
+    /// began.
+    Checkpoint { position: Position, empty: Vec<u32> },
+    /// Copies the live values out of the files with the numbers in `victims`, so that those can be removed.
+    Clean { victims: Vec<u32> },
 }
 
 /// The log thread's state.
 struct Log {
     shared: Arc<Shared>,
+    /// The log thread's own queue, to which background tasks send their results.
     messages: mpsc::WeakSender<Message>,
+    /// Publishes the latest applied revision.
     applied: watch::Sender<Revision>,
+    /// Publishes the revision up to which compacted versions have been dropped.
     swept: watch::Sender<Revision>,
-    /// All files by number with their lengths; the last log among them is being written.
+    /// The name and length of every log and data file, by file number. The last log file among them is being written.
     files: BTreeMap<u32, (FileName, u64)>,
+    /// The number for the next new file. The cleaner takes numbers from it too.
     next_file: Arc<AtomicU32>,
     file: Box<dyn AppendFile>,
     file_number: u32,
-    /// Without the zeros that may follow the last frame.
+    /// The length of the current log file, without the zeros that may have been written ahead of its last frame.
     file_len: u64,
     zeros: Zeros,
-    /// The last entry appended and applied.
+    /// The index of the last log entry that was appended and applied.
     index: u64,
+    /// The log position of the latest checkpoint; `None` if there is no checkpoint yet.
     checkpoint: Option<Position>,
+    /// The size of the latest checkpoint.
     checkpoint_bytes: u64,
+    /// The bytes appended to the log since the latest checkpoint began.
     since_checkpoint: u64,
     checkpoint_at: Instant,
+    /// The background task that is running, if any.
     task: Option<Task>,
-    /// Files were cleaned, and can be removed after the next checkpoint.
+    /// True if files were cleaned since the last checkpoint. They can be removed after the next one.
     just_cleaned: bool,
-    /// A compaction was swept, and the space that it has freed was not looked at yet.
+    /// True if a compaction has been swept, and the cleaner has not yet considered the space that it freed.
     just_compacted: bool,
-    /// After a failure, when to try tasks again.
+    /// When background tasks may be tried again after one has failed. `None` if none has failed.
     retry_at: Option<Instant>,
-    /// Files that could not be cleaned; they are skipped.
-    bad: Vec<u32>,
-    /// Removed files that may still have readers.
+    /// The numbers of the files that the cleaner failed on. It skips them until the next defragmentation.
+    uncleanable: Vec<u32>,
+    /// The numbers of the files that were removed, but are kept open because they may still have readers.
     removed: Vec<u32>,
+    /// The reply channels of the defragmentation requests in progress.
     defragmenting: Vec<oneshot::Sender<Result<(), Error>>>,
-    /// Defragmentation rewrites the files with lower numbers; `None` until it has chosen them.
+    /// The current defragmentation rewrites the files with numbers below this one. `None` until it has chosen its
+    /// files.
     rewrite_below: Option<u32>,
+    /// The encoded frame that is being appended.
     buffer: Vec<u8>,
+    /// The most events that the next sweep may drop. See [`SWEEP_EVENTS`].
     sweep_max: usize,
-    /// Set once this is a member of a cluster.
+    /// The Raft replica. `None` until this store has started as a member of a cluster.
     replica: Option<Box<Replica>>,
     /// The recovered Raft state, held until the replica starts.
     kept: Option<Kept>,
+    /// The cluster member that the data directory belongs to. `None` for a standalone store.
     owner: Option<Owner>,
 }
 
@@ -170,12 +191,14 @@ pub(crate) fn start(
     let next_file = files.iter().map(|(name, _)| name.file()).max().unwrap_or(0) + 1;
     let last = files.iter().rev().find(|(name, _)| matches!(name, FileName::Log { .. })).copied();
     let (name, len) = last.unwrap_or((FileName::Log { file: next_file, first: next_index }, 0));
+
     let io = |e: io::Error| Error::Unavailable(format!("open {name}: {e}"));
     let file = shared.disk.append_to(&name.to_string(), len).map_err(io)?;
     shared.disk.sync().map_err(io)?;
     if last.is_none() {
         shared.files.open(name).map_err(io)?;
     }
+
     let mut files: BTreeMap<u32, (FileName, u64)> =
         files.into_iter().map(|(name, len)| (name.file(), (name, len))).collect();
     files.insert(name.file(), (name, len));
@@ -200,7 +223,7 @@ pub(crate) fn start(
         just_cleaned: false,
         just_compacted: false,
         retry_at: None,
-        bad: Vec::new(),
+        uncleanable: Vec::new(),
         removed: Vec::new(),
         defragmenting: Vec::new(),
         rewrite_below: None,
@@ -211,6 +234,7 @@ pub(crate) fn start(
         owner,
     };
     log.publish_size();
+
     if log.shared.options.tasks {
         tokio::spawn(log.run_as_task(receiver));
         return Ok(());
@@ -223,6 +247,7 @@ pub(crate) fn start(
 }
 
 impl Log {
+    /// The body of the log thread. A panic marks the engine as crashed.
     fn run(self, mut receiver: mpsc::Receiver<Message>) {
         let shared = self.shared.clone();
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.work(&mut receiver))) {
@@ -234,7 +259,8 @@ impl Log {
         while receiver.blocking_recv().is_some() {}
     }
 
-    /// Returns when all engine handles are dropped, or on a fatal log error.
+    /// Handles messages, and sweeps while none is waiting. Returns when all engine handles are dropped, or on a fatal
+    /// log error.
     fn work(mut self, receiver: &mut mpsc::Receiver<Message>) {
         loop {
             let message = if self.shared.state.read().is_swept() {
@@ -256,7 +282,7 @@ impl Log {
         }
     }
 
-    /// [`Log::run`] as an async task.
+    /// Like [`Log::run`], but as a task of the async runtime instead of a thread, for deterministic tests.
     async fn run_as_task(self, mut receiver: mpsc::Receiver<Message>) {
         self.work_as_task(&mut receiver).await;
         receiver.close();
@@ -277,8 +303,8 @@ impl Log {
         }
     }
 
-    /// Runs slow work in the background, and sends its result to the log thread.
-    fn beside(&self, work: impl FnOnce() -> Message + Send + 'static) -> io::Result<()> {
+    /// Runs slow `work` in the background, and sends the message that it returns to the log thread.
+    fn run_in_background(&self, work: impl FnOnce() -> Message + Send + 'static) -> io::Result<()> {
         let Some(messages) = self.messages.upgrade() else { return Ok(()) };
         if self.shared.options.tasks {
             tokio::spawn(async move {
@@ -297,7 +323,8 @@ impl Log {
         Ok(())
     }
 
-    /// Handles a message and all queued ones; returns false on a fatal log error.
+    /// Handles a message. A proposal is committed in one batch with the proposals that are queued behind it. Returns
+    /// false on a fatal log error.
     fn turn(&mut self, message: Message, receiver: &mut mpsc::Receiver<Message>) -> bool {
         if self.shared.failed.lock().is_some() {
             // Maintenance hit a fatal error. The file's content is unknown, so nothing more may be appended.
@@ -306,6 +333,7 @@ impl Log {
         if self.replica.is_some() {
             return self.turn_replicated(message, receiver);
         }
+
         let mut batch: Vec<Proposal> = Vec::new();
         let mut other = None;
         self.take(message, &mut batch);
@@ -313,6 +341,7 @@ impl Log {
             self.keep_house();
             return true;
         }
+
         let options = &self.shared.options;
         let mut bytes = batch[0].command.cost();
         let mut yielded = false;
@@ -334,6 +363,7 @@ impl Log {
                 Err(_) => break,
             }
         }
+
         if !self.commit(&mut batch) {
             return false;
         }
@@ -344,7 +374,7 @@ impl Log {
         true
     }
 
-    /// Starts a batch with a proposal, and deals with any other message.
+    /// Adds a proposal to `batch`, or handles any other message at once.
     fn take(&mut self, message: Message, batch: &mut Vec<Proposal>) {
         match message {
             Message::Propose(proposal) if self.owner.is_some() => {
@@ -409,6 +439,7 @@ impl Log {
         }
     }
 
+    /// Encodes a batch of proposals as one frame into `self.buffer`.
     fn encode(&mut self, batch: &mut [Proposal]) {
         self.buffer.clear();
         let at = frame::begin(&mut self.buffer, self.index + 1);
@@ -419,8 +450,8 @@ impl Log {
         frame::finish(&mut self.buffer, at);
     }
 
-    /// Makes the frame durable. A failed append is truncated. After a failed sync the disk's content is unknown, so
-    /// that is fatal to the engine.
+    /// Appends the frame in `self.buffer` to the log, and makes it durable. A failed append is truncated. After a
+    /// failed sync the disk's content is unknown, so that is fatal to the engine.
     fn append(&mut self) -> Result<(), Failure> {
         if let Err(error) = self.file.append(&self.buffer) {
             let refused = Error::Unavailable(format!("append to the log: {error}"));
@@ -467,13 +498,14 @@ impl Log {
         Ok(())
     }
 
-    /// Durably cuts off whatever follows the last frame.
+    /// Durably truncates the current log file to the end of its last complete frame.
     fn trim(&mut self) -> io::Result<()> {
         self.file.truncate(self.file_len)?;
         self.zeros.clear();
         Ok(())
     }
 
+    /// Applies a batch that has been logged to the state, and answers its writers.
     fn apply(&mut self, batch: &mut Vec<Proposal>) {
         self.index += batch.len() as u64;
         let commands = batch.drain(..).map(|proposal| (proposal.command, proposal.reply)).collect();
@@ -482,7 +514,8 @@ impl Log {
         }
     }
 
-    /// Applies what is committed, up to the present index.
+    /// Applies committed commands, which end at the entry `self.index`, to the state, and publishes the new revision.
+    /// Returns each command's reply channel with its result.
     fn apply_commands(&mut self, commands: Vec<(Command, Reply)>) -> Vec<(Reply, Applied)> {
         self.sweep_max = SWEEP_EVENTS.max(2 * commands.len());
         let begun = Instant::now();
@@ -495,6 +528,7 @@ impl Log {
             self.shared.note(&state);
             (state.revision(), state.take_fresh())
         };
+
         let took = begun.elapsed();
         self.shared.commits.observe(took);
         if took > SLOW {
@@ -520,7 +554,8 @@ impl Log {
         old
     }
 
-    /// Sweeps, compacts, rolls files, and begins tasks. Failing here costs space, not safety.
+    /// Does the maintenance between batches: sweeps, compacts, starts a new log file, and begins background tasks, each
+    /// if due. A failure here costs disk space, but no data.
     fn keep_house(&mut self) {
         if self.owner.is_some() && self.replica.is_none() {
             // It is unknown which entries are committed until the replica starts.
@@ -543,7 +578,8 @@ impl Log {
         }
     }
 
-    /// The length below which a file is not worth having. It grows with the store, which bounds the number of files.
+    /// The length below which a file counts as small: such a log file is not ended early, and small files are merged.
+    /// The length grows with the store, which bounds the number of files.
     fn small_file_bytes(&self) -> u64 {
         let segment_bytes = self.shared.options.segment_bytes;
         (self.shared.state.read().bytes_in_use() / 16).clamp(segment_bytes / 64, segment_bytes)
@@ -553,23 +589,25 @@ impl Log {
         self.retry_at.is_none_or(|at| Instant::now() >= at)
     }
 
+    /// Drops some of the versions that compaction has made unreachable, and publishes how far that has come.
     fn sweep(&mut self) {
         if !self.shared.state.read().is_swept() {
-            let gone = {
+            let dropped = {
                 let mut state = self.shared.state.write();
-                let gone = state.sweep(self.sweep_max);
+                let dropped = state.sweep(self.sweep_max);
                 self.shared.note(&state);
                 self.just_compacted |= state.is_swept();
-                gone
+                dropped
             };
-            self.shared.files.forget(&gone);
+            self.shared.files.forget(&dropped);
         }
 
         let swept_to = self.shared.state.read().swept_to();
         self.swept.send_if_modified(|upto| std::mem::replace(upto, swept_to) != swept_to);
     }
 
-    /// Compacts when history has outgrown its bound, with some slack so that this does not happen for every write.
+    /// Compacts the history when it has outgrown `history_events_max`. It may exceed that by a quarter, so that not
+    /// every write causes a compaction.
     fn bound_history(&mut self) {
         let max = self.shared.options.history_events_max;
         if max == 0 {
@@ -592,7 +630,7 @@ impl Log {
         }
     }
 
-    /// Begins a new file when the present one is longer than `max`.
+    /// Begins a new log file if the current one has at least `max` bytes and is not empty.
     fn roll(&mut self, max: u64) -> io::Result<()> {
         if self.file_len < max.max(1) {
             return Ok(());
@@ -600,7 +638,7 @@ impl Log {
         self.begin_file(self.next_index())
     }
 
-    /// Begins a new file for the entries from `first` on.
+    /// Begins a new log file, whose first entry will have the index `first`.
     fn begin_file(&mut self, first: u64) -> io::Result<()> {
         self.sync_if_lazy()?;
         // Once the next file exists, anything behind this one's last frame counts as damage.
@@ -626,20 +664,23 @@ impl Log {
         Ok(())
     }
 
-    /// Even if writes are not synced, a checkpoint must not become durable before the values that it references.
+    /// Syncs the log file if appends do not sync it. Even then, a checkpoint must not become durable before the values
+    /// that it references.
     fn sync_if_lazy(&mut self) -> io::Result<()> {
         if self.shared.options.sync { Ok(()) } else { self.file.sync() }
     }
 
+    /// Prepares a defragmentation: ends the current log file, so that it is rewritten too.
     fn begin_defragment(&mut self) -> io::Result<()> {
         self.roll(1)?;
-        self.bad.clear();
+        self.uncleanable.clear();
         self.rewrite_below = None;
         Ok(())
     }
 
-    /// Files that are not written to any more, whose entries are all applied: number, length, bytes in use.
-    fn closed(&mut self) -> Vec<(u32, u64, u64)> {
+    /// Lists the files that are no longer written to, and whose entries are all applied. Each tuple has the file's
+    /// number, its length, and the bytes of its live values.
+    fn closed_files(&mut self) -> Vec<(u32, u64, u64)> {
         let (open, ..) = self.replay_from();
         let state = self.shared.state.read();
         let used = |file: &u32| state.file_use().get(file).copied().unwrap_or(0);
@@ -650,63 +691,70 @@ impl Log {
             .collect()
     }
 
+    /// Starts a checkpoint or a pass of the cleaner, if one is due and no background task is running. Answers the
+    /// defragmentation requests once nothing is left to rewrite.
     fn begin_task(&mut self) -> io::Result<()> {
         if self.task.is_some() {
             return Ok(());
         }
+
         let just_compacted = std::mem::take(&mut self.just_compacted);
         let options = &self.shared.options;
         let recent = self.checkpoint_at.elapsed() < CHECKPOINT_PAUSE;
         let enough = options.checkpoint_bytes * if recent { 4 } else { 1 };
         let grown = self.since_checkpoint >= enough.max(self.checkpoint_bytes);
-        let thorough = !self.defragmenting.is_empty();
-        if !grown && !thorough && (self.files.len() == 1 || !self.may_retry()) {
+        let is_defragmenting = !self.defragmenting.is_empty();
+        if !grown && !is_defragmenting && (self.files.len() == 1 || !self.may_retry()) {
             return Ok(());
         }
-        if thorough && !self.shared.state.read().is_swept() {
+        if is_defragmenting && !self.shared.state.read().is_swept() {
             return Ok(());
         }
         let segment_bytes = options.segment_bytes;
-        if thorough && self.rewrite_below.is_none() {
+        if is_defragmenting && self.rewrite_below.is_none() {
             // An earlier file stays open while it has unapplied entries; with a leader they are applied soon.
             if self.replay_from().0 < self.file_number && self.shared.leadership.borrow().leader != 0 {
                 return Ok(());
             }
             self.rewrite_below = Some(self.next_file.load(Ordering::Relaxed));
         }
-        let closed = self.closed();
+
+        let closed = self.closed_files();
         let empty: Vec<u32> = closed.iter().filter(|(_, _, used)| *used == 0).map(|(n, ..)| *n).collect();
         let empty_bytes: u64 = closed.iter().filter(|(_, _, used)| *used == 0).map(|(_, len, _)| len).sum();
-        let worth = segment_bytes / 2;
-        let frees = empty_bytes >= worth.max(self.checkpoint_bytes)
-            || (empty_bytes > 0 && (thorough || self.just_cleaned));
+        let min_bytes_to_free = segment_bytes / 2;
+        let frees = empty_bytes >= min_bytes_to_free.max(self.checkpoint_bytes)
+            || (empty_bytes > 0 && (is_defragmenting || self.just_cleaned));
         if grown || frees {
             self.just_compacted = just_compacted;
             return self.begin_checkpoint(empty);
         }
+
         // Many values are superseded soon after they are written, so delaying cleaning is worth some space.
         let (len, used) = closed.iter().fold((0, 0), |(l, u), (_, len, used)| (l + len, u + used));
         let small = just_compacted.then(|| self.small_file_bytes());
         let wasteful = len - used.min(len) > used.max(small.unwrap_or(2 * segment_bytes));
         let mut victims: Vec<(u32, u64, u64)> = closed
             .into_iter()
-            .filter(|_| thorough || wasteful)
+            .filter(|_| is_defragmenting || wasteful)
             .filter(|(number, len, used)| {
                 // However little of a file is dead, it may be a secret that must leave the disk.
-                let due = match self.rewrite_below.filter(|_| thorough) {
+                let due = match self.rewrite_below.filter(|_| is_defragmenting) {
                     Some(below) => *number < below,
                     // The small files of earlier passes are merged, or they would pile up.
                     None => len - used.min(len) > len / 2 || small.is_some_and(|small| *len < small),
                 };
-                *used > 0 && due && !self.bad.contains(number)
+                *used > 0 && due && !self.uncleanable.contains(number)
             })
             .collect();
+
         victims.sort_unstable_by_key(|(_, len, used)| (used * 1000 / len.max(&1), *used));
         let mut copied = 0;
         victims.retain(|(_, _, used)| {
             copied += used;
             copied <= CLEAN_BYTES_MAX || copied == *used
         });
+
         if victims.is_empty() && just_compacted && wasteful && empty_bytes > 0 {
             return self.begin_checkpoint(empty);
         }
@@ -719,6 +767,8 @@ impl Log {
         self.begin_cleaning(victims.into_iter().map(|(number, ..)| number).collect())
     }
 
+    /// Starts writing a checkpoint in the background. Once that has succeeded, the previous checkpoint and the `empty`
+    /// files, which have no live values, are removed.
     fn begin_checkpoint(&mut self, empty: Vec<u32>) -> io::Result<()> {
         self.sync_if_lazy()?;
         let header = {
@@ -729,20 +779,22 @@ impl Log {
         };
         let (file, offset, mark) = self.replay_from();
         let position = Position { index: self.index, revision: header.revision, file, offset, mark };
-        let needless: Vec<String> = self
+
+        let obsolete: Vec<String> = self
             .checkpoint
             .filter(|old| old.index != position.index)
             .map(|old| checkpoint::name(old.index))
             .into_iter()
             .chain(empty.iter().filter_map(|number| self.files.get(number)).map(|(name, _)| name.to_string()))
             .collect();
+
         let shared = self.shared.clone();
-        self.beside(move || {
+        self.run_in_background(move || {
             let result = checkpoint::write(&*shared.disk, &shared.state, position, &header);
             shared.state.read().unpin(header.compacted);
             if result.is_ok() {
                 // Removing large files takes a while too.
-                for name in needless {
+                for name in obsolete {
                     if let Err(error) = shared.disk.remove(&name) {
                         tracing::warn!(
                             %error,
@@ -754,6 +806,7 @@ impl Log {
             }
             Message::Checkpointed(result)
         })?;
+
         self.since_checkpoint = 0;
         self.checkpoint_at = Instant::now();
         self.just_cleaned = false;
@@ -761,15 +814,17 @@ impl Log {
         Ok(())
     }
 
+    /// Starts a background pass of the cleaner, which copies the live values out of the files in `victims`.
     fn begin_cleaning(&mut self, victims: Vec<u32>) -> io::Result<()> {
         let names: Vec<FileName> =
             victims.iter().filter_map(|number| self.files.get(number)).map(|(name, _)| *name).collect();
         let (shared, next_file) = (self.shared.clone(), self.next_file.clone());
-        self.beside(move || Message::Cleaned(cleaner::clean(&shared, &names, &next_file)))?;
+        self.run_in_background(move || Message::Cleaned(cleaner::clean(&shared, &names, &next_file)))?;
         self.task = Some(Task::Clean { victims });
         Ok(())
     }
 
+    /// Logs the failure of a background task, delays the next task, and fails the defragmentation requests.
     fn failed_task(&mut self, what: &str, error: &dyn std::fmt::Display) {
         tracing::error!(%error, "failed to {what} in etcd's data directory; will be retried");
         self.retry_at = Some(Instant::now() + RETRY_AFTER);
@@ -782,6 +837,7 @@ impl Log {
         }
     }
 
+    /// Handles the result of the background checkpoint.
     fn checkpointed(&mut self, result: io::Result<u64>) {
         let Some(Task::Checkpoint { position, empty }) = self.task.take() else { return };
         match result {
@@ -797,7 +853,8 @@ impl Log {
         }
     }
 
-    /// Forgets files that are removed.
+    /// Drops the files that a checkpoint has removed from the log's bookkeeping. They stay open for a while for
+    /// readers.
     fn forget(&mut self, empty: Vec<u32>) {
         self.forget_entries(&empty);
         let mut state = self.shared.state.write();
@@ -811,6 +868,7 @@ impl Log {
         self.publish_size();
     }
 
+    /// Handles the result of the cleaner's background pass.
     fn cleaned(&mut self, result: Result<Cleaned, Error>) {
         let Some(Task::Clean { victims }) = self.task.take() else { return };
         match result {
@@ -822,7 +880,7 @@ impl Log {
                 self.publish_size();
             }
             Err(error) => {
-                self.bad.extend(victims);
+                self.uncleanable.extend(victims);
                 self.failed_task("reclaim space", &error);
             }
         }
