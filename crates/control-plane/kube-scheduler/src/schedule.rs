@@ -2,8 +2,8 @@
 //! speed up the next pod of the same shape.
 //!
 //! Designed for 5,000 nodes: per-node results ([`rows`](crate::plugins::rows)) and inter-pod constraints
-//! ([`relations`](crate::plugins::relations)) are computed once per pod shape, and updated for the few nodes that changed since.
-//! An attempt then scans a flat array of about 32 bytes per node.
+//! ([`relations`](crate::plugins::relations)) are computed once per pod shape, and updated for the few nodes that
+//! changed since. An attempt then scans a flat array of about 32 bytes per node.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,8 +19,10 @@ use crate::plugins::volumes::{self, PodVolumes};
 use crate::pod::Pod;
 use crate::profile::{Plugin, Profile};
 
+/// The outcome of one scheduling attempt.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
+    /// The pod should be bound to the node with this name.
     Node(String),
     Unschedulable(Unschedulable),
 }
@@ -28,21 +30,24 @@ pub enum Decision {
 /// Why no node is feasible: upstream's FitError.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Unschedulable {
+    /// The number of nodes in the cluster.
     pub nodes: usize,
-    /// The rejected nodes' slots, each with its reason.
+    /// The rejected nodes, each as its slot (its index in the snapshot) and the reason.
     pub rejections: Vec<(usize, Arc<Rejection>)>,
-    /// Rejections of further nodes, which preemption need not visit, each with its number of nodes.
+    /// Rejections that are only counted, each with the number of nodes that it applies to. These nodes are not in
+    /// `rejections`, and preemption need not visit them.
     pub counted: Vec<(Arc<Rejection>, usize)>,
-    /// A rejection of the pod itself, before any node was filtered.
+    /// The rejection of the pod as a whole, before any node was filtered, such as for a missing claim.
     pub others: Option<Arc<Rejection>>,
-    /// The preemption part of the message.
+    /// The end of the message, which says why preemption does not help. Empty if preemption has nothing to say.
     pub preemption: String,
     /// An error that aborted the attempt; it replaces the whole message.
     pub error: Option<String>,
 }
 
 impl Unschedulable {
-    /// Upstream's FitError text.
+    /// The message that explains why the pod is unschedulable, worded like upstream's FitError: `0/3 nodes are
+    /// available: ...`.
     pub fn message(&self) -> String {
         if let Some(error) = &self.error {
             return error.clone();
@@ -50,17 +55,20 @@ impl Unschedulable {
         if self.nodes == 0 {
             return "no nodes available to schedule pods".into();
         }
+
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for (rejection, n) in self.shared() {
             for reason in &rejection.reasons {
                 *counts.entry(reason).or_default() += n;
             }
         }
+
         let mut number = itoa::Buffer::new();
         let mut reasons: Vec<String> =
             counts.iter().map(|(reason, n)| [number.format(*n), " ", reason].concat()).collect();
         reasons.sort();
         reasons.extend(self.others.iter().flat_map(|r| &r.reasons).map(Cow::to_string));
+
         let mut text = String::with_capacity(256);
         text.extend(["0/", number.format(self.nodes), " nodes are available:"]);
         for (i, reason) in reasons.iter().enumerate() {
@@ -72,10 +80,11 @@ impl Unschedulable {
         text
     }
 
-    /// The distinct rejections, each with its node count: most apply to many nodes.
+    /// The distinct rejections, each with the number of nodes that it applies to. Most rejections are shared by many
+    /// nodes.
     fn shared(&self) -> Vec<(&Arc<Rejection>, usize)> {
         let mut shared: Vec<(&Arc<Rejection>, usize)> = Vec::new();
-        let mut places: HashMap<*const Rejection, usize> = HashMap::new();
+        let mut positions: HashMap<*const Rejection, usize> = HashMap::new();
         for (_, rejection) in &self.rejections {
             if let Some((last, n)) = shared.last_mut()
                 && Arc::ptr_eq(last, rejection)
@@ -83,8 +92,8 @@ impl Unschedulable {
                 *n += 1;
                 continue;
             }
-            let place = *places.entry(Arc::as_ptr(rejection)).or_insert(shared.len());
-            match shared.get_mut(place) {
+            let position = *positions.entry(Arc::as_ptr(rejection)).or_insert(shared.len());
+            match shared.get_mut(position) {
                 Some((_, n)) => *n += 1,
                 None => shared.push((rejection, 1)),
             }
@@ -93,12 +102,13 @@ impl Unschedulable {
         shared
     }
 
-    /// Gives this rejection to all nodes that have none yet.
+    /// Counts `rejection` for all nodes that have not been rejected yet.
     pub(crate) fn reject_remaining(&mut self, rejection: Rejection) {
         let rejected = self.rejections.len() + self.counted.iter().map(|(_, n)| n).sum::<usize>();
         self.counted.push((Arc::new(rejection), self.nodes.saturating_sub(rejected)));
     }
 
+    /// Ends the attempt with a filter plugin's error, so that no node is feasible.
     fn abort(mut self, why: &Rejection) -> Feasible {
         self.error = Some(format!("running {:?} filter plugin: {}", why.plugin, why.reasons.join(", ")));
         Feasible { scores: Vec::new(), refused: self }
@@ -111,15 +121,15 @@ impl Unschedulable {
     }
 }
 
-/// One profile's cached results from earlier attempts.
+/// The results that one scheduler profile caches between attempts, to speed up later pods with the same requirements.
 #[derive(Debug, Default)]
 pub struct Memory {
     rows: RowsCache,
     relations: RelationsCache,
 }
 
-/// One pod's PreFilter state. Simulations add and remove pods in a copy of it
-/// ([`Context::move_pod`]).
+/// The state that the filters need for one pod (upstream's PreFilter state). Simulations, such as preemption, add and
+/// remove other pods in a copy of it with [`Context::move_pod`].
 #[derive(Clone, Debug)]
 pub struct Context {
     relations: Option<Relations>,
@@ -129,7 +139,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Rejects the pod for problems that apply to every node.
+    /// Computes the filter state for `pod`. Fails if the pod has a problem that rules out every node.
     pub fn new(
         profile: &Profile,
         pod: &Arc<Pod>,
@@ -143,7 +153,7 @@ impl Context {
         Ok(Context { relations, limits, volumes, devices })
     }
 
-    /// Leaves the search for devices out of further checks.
+    /// Makes later calls of [`Context::filter`] skip the allocation of the pod's devices.
     pub(crate) fn skip_devices(&mut self) {
         self.devices = None;
     }
@@ -159,7 +169,8 @@ impl Context {
         }
     }
 
-    /// Whether the pod fits on `node`, which may differ from the snapshot. Ignores nominated pods.
+    /// Runs the filters for `pod` on `node`, and returns the rejection if it does not fit. `node` may differ from the
+    /// snapshot's, as in a simulation. Nominated pods are ignored.
     pub fn filter(
         &self,
         profile: &Profile,
@@ -186,7 +197,8 @@ impl Context {
     }
 }
 
-/// Runs the filters that depend on more than the node itself.
+/// Runs the filters whose results are not cached per node: volumes, inter-pod constraints, and the node's declared
+/// features.
 fn filter_others(
     profile: &Profile,
     pod: &Pod,
@@ -202,7 +214,7 @@ fn filter_others(
     if let Some(relations) = relations {
         relations.filter(limits, node.slot).map_err(Arc::clone)?;
     }
-    // Upstream's last filter. The first test keeps most pods from touching the node's memory.
+    // This is upstream's last filter. Testing the pod first keeps most attempts from reading the node's memory.
     let plugin = Plugin::NodeDeclaredFeatures;
     if !pod.required_features.is_empty()
         && profile.filters(plugin)
@@ -217,8 +229,9 @@ fn filter_others(
     Ok(())
 }
 
-/// Whether `pod` fits on `node` both with and without the nominated pods of equal or higher priority: it must not take
-/// the capacity freed for them, and must not rely on their being scheduled there.
+/// Checks that `pod` fits on `node`, both with and without the pods of equal or higher priority that are nominated to
+/// that node. The pod must not take the capacity that was freed for them, and must not rely on their being scheduled
+/// there.
 pub fn fits(
     profile: &Profile,
     context: &Context,
@@ -239,11 +252,12 @@ pub fn fits(
     context.filter(profile, pod, node, snapshot)
 }
 
-/// The nodes that can take a pod, each with its score.
+/// The result of filtering and scoring all nodes for a pod.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Feasible {
-    /// By slot.
+    /// The feasible nodes, each as its slot (its index in the snapshot) and its total score, in the order of the slots.
     pub scores: Vec<(usize, i64)>,
+    /// Why the other nodes were rejected.
     pub refused: Unschedulable,
 }
 
@@ -261,12 +275,12 @@ pub fn decide(
     memory: &mut Memory,
     tie: u64,
 ) -> Decision {
-    // A node on which room was made for this pod comes first.
-    if let Some(node) = nominated(profile, pod, snapshot, memory) {
+    // Prefer the node on which preemption has made room for this pod.
+    if let Some(node) = feasible_nominated_node(profile, pod, snapshot, memory) {
         return Decision::Node(node);
     }
 
-    // The results for earlier pods with the same needs often spare a visit to every node.
+    // The cached results for earlier pods with the same requirements often avoid a visit to every node.
     if let Some(slot) = choose_from_caches(profile, pod, snapshot, memory, tie) {
         return Decision::Node(snapshot.nodes[slot].name.clone());
     }
@@ -285,9 +299,9 @@ pub fn decide(
     }
 }
 
-/// A fast path for [`choose`], for pods whose filters are all cached: it collects no rejections, and where the
-/// ranking has the final scores it visits only nodes that can win.
-/// Returns `None` if there are other filters, or no node is feasible.
+/// Chooses a node from cached results alone, and returns its slot. This fast path for [`choose`] collects no
+/// rejections, and visits only the nodes that can win if the cached ranking has the final scores. Returns `None` if the
+/// pod needs a filter that is not cached, or no node is feasible.
 fn choose_from_caches(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -304,6 +318,7 @@ fn choose_from_caches(
     if !cached {
         return None;
     }
+
     let rows = memory.rows.get(profile, pod, snapshot);
     let relations = memory.relations.get(profile, pod, snapshot);
     tracing::debug!(
@@ -317,6 +332,7 @@ fn choose_from_caches(
             .choose(tie)
             .or_else(|| choose(&cached_totals(profile, &rows.feasible_slots(), rows, None), tie));
     };
+
     let limits = relations.for_pod(pod, snapshot);
     // Usually one of the highest-scoring nodes passes, and then no other can win.
     if let Some(ranking) = rows.final_ranking().filter(|_| relations.only_filter()) {
@@ -326,13 +342,14 @@ fn choose_from_caches(
             return Some(best[at as usize]);
         }
     }
+
     let mut slots = rows.feasible_slots();
     relations.retain_feasible(&limits, &mut slots);
     choose(&cached_totals(profile, &slots, rows, Some(relations)), tie)
 }
 
 /// Explains why a pod is unschedulable without visiting every node, in the common case that per-node filters reject all
-/// nodes and preemption has no candidates. `None` where [`decide`] is needed.
+/// nodes and preemption has no candidates. In any other case this returns `None`, and the caller must use [`decide`].
 pub fn reject_early(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -353,7 +370,8 @@ pub fn reject_early(
     })
 }
 
-/// Selects one of the highest-scoring nodes.
+/// Returns the slot of a node with the highest score, from pairs of slot and score. `tie` selects among equal nodes.
+/// `None` if `scores` is empty.
 pub fn choose(scores: &[(usize, i64)], tie: u64) -> Option<usize> {
     let best = scores.iter().map(|(_, score)| *score).max()?;
     let ties = scores.iter().filter(|(_, score)| *score == best);
@@ -361,32 +379,41 @@ pub fn choose(scores: &[(usize, i64)], tie: u64) -> Option<usize> {
     ties.map(|(slot, _)| *slot).nth(at as usize)
 }
 
-/// The pod's nominated node, if it is feasible now.
-fn nominated(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: &mut Memory) -> Option<String> {
+/// The name of the node that the pod is nominated to, if the pod fits there now.
+fn feasible_nominated_node(
+    profile: &Profile,
+    pod: &Arc<Pod>,
+    snapshot: &Snapshot,
+    memory: &mut Memory,
+) -> Option<String> {
     let node = snapshot.nomination(&pod.uid).and_then(|name| snapshot.node(name)).filter(|n| n.known)?;
     let context = Context::new(profile, pod, snapshot, memory).ok()?;
     fits(profile, &context, pod, node, snapshot).is_ok().then(|| node.name.clone())
 }
 
-/// All nodes that can take a pod, with their scores, or why none can.
+/// Filters and scores all nodes for a pod. Returns the feasible nodes with their scores, and why the others were
+/// rejected.
 pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: &mut Memory) -> Feasible {
     let mut refused = Unschedulable { nodes: snapshot.known_nodes(), ..Unschedulable::default() };
-    let none = |rejection: Rejection, mut refused: Unschedulable| {
+    let reject_pod = |rejection: Rejection, mut refused: Unschedulable| {
         refused.others = Some(Arc::new(rejection));
         Feasible { scores: Vec::new(), refused }
     };
+
     let names = named_nodes(pod).filter(|_| profile.filters(Plugin::NodeAffinity));
     if names.as_ref().is_some_and(BTreeSet::is_empty) {
-        return none(Rejection::new("NodeAffinity", "pod affinity terms conflict", false), refused);
+        return reject_pod(Rejection::new("NodeAffinity", "pod affinity terms conflict", false), refused);
     }
+
     let volumes = match volumes::of_pod(profile, pod, snapshot) {
         Ok(volumes) => volumes,
-        Err(rejection) => return none(rejection, refused),
+        Err(rejection) => return reject_pod(rejection, refused),
     };
     let devices = match devices::of_pod(profile, pod, &snapshot.devices) {
         Ok(devices) => devices,
-        Err(rejection) => return none(rejection, refused),
+        Err(rejection) => return reject_pod(rejection, refused),
     };
+
     let mut device_scores: BTreeMap<usize, i64> = BTreeMap::new();
     let Memory { rows, relations } = memory;
     let relations = relations.get(profile, pod, snapshot);
@@ -395,6 +422,7 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
         || volumes.is_some()
         || !pod.disks.is_empty()
         || !pod.required_features.is_empty();
+
     let nominated_nodes = snapshot.nominated_nodes();
     let mut filter = |slot: usize, row: &Row| {
         let node = &snapshot.nodes[slot];
@@ -422,6 +450,7 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
         }
         Ok(())
     };
+
     let mut candidates = Vec::new();
     // A pod that names its nodes, as daemon pods do, is not filtered against the others.
     if let Some(names) = names {
@@ -435,6 +464,7 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
                 Err(refusal) => refused.rejections.push((*slot, refusal)),
             }
         }
+
         let reason = "node(s) didn't satisfy plugin(s) [NodeAffinity]";
         refused
             .counted
@@ -445,6 +475,7 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
         add_storage_scores(profile, &mut scores, volumes.as_ref(), snapshot);
         return Feasible { scores, refused };
     }
+
     let rows = rows.get(profile, pod, snapshot);
     for (slot, row) in rows.rows.iter().enumerate().filter(|(_, row)| row.known) {
         match filter(slot, row) {
@@ -453,12 +484,14 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
             Err(refusal) => refused.rejections.push((slot, refusal)),
         }
     }
+
     let mut scores = cached_totals(profile, &candidates, rows, relations);
     add_device_scores(profile, &mut scores, &device_scores);
     add_storage_scores(profile, &mut scores, volumes.as_ref(), snapshot);
     Feasible { scores, refused }
 }
 
+/// Adds the weighted VolumeBinding score to each node's total. `totals` has pairs of slot and score.
 fn add_storage_scores(
     profile: &Profile,
     totals: &mut [(usize, i64)],
@@ -472,7 +505,7 @@ fn add_storage_scores(
     }
 }
 
-/// Adds the nodes' device scores, normalized to the highest.
+/// Adds the weighted DynamicResources score to each node's total, normalized so that the best node has 100.
 fn add_device_scores(profile: &Profile, totals: &mut [(usize, i64)], scores: &BTreeMap<usize, i64>) {
     let weight = profile.weight(Plugin::DynamicResources);
     let greatest = totals.iter().filter_map(|(slot, _)| scores.get(slot)).max().copied().unwrap_or(0);
@@ -483,7 +516,8 @@ fn add_device_scores(profile: &Profile, totals: &mut [(usize, i64)], scores: &BT
     }
 }
 
-/// The only nodes that a pod's required affinity lets it run on, where it names them.
+/// The names of the only nodes that the pod's required node affinity allows, if every term selects nodes by
+/// `metadata.name`, as a DaemonSet's pods do. Otherwise `None`.
 fn named_nodes(pod: &Pod) -> Option<BTreeSet<&str>> {
     let affinity = pod.affinity.as_ref()?.node_affinity.as_ref()?;
     let terms = &affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
@@ -504,6 +538,7 @@ fn named_nodes(pod: &Pod) -> Option<BTreeSet<&str>> {
     (!terms.is_empty()).then_some(all)
 }
 
+/// Like [`totals`], with the per-node results from the cached `rows`.
 fn cached_totals(
     profile: &Profile,
     slots: &[usize],
@@ -514,7 +549,7 @@ fn cached_totals(
     totals(profile, slots, |slot| &rows.rows[slot], image_score, relations)
 }
 
-/// The weighted total scores of the feasible nodes.
+/// The weighted total score of each feasible node in `slots`, as pairs of slot and score.
 fn totals<'a>(
     profile: &Profile,
     slots: &[usize],
@@ -523,15 +558,17 @@ fn totals<'a>(
     relations: Option<&Relations>,
 ) -> Vec<(usize, i64)> {
     const MAX: i64 = 100;
-    // Scores that are normalized to the maximum among the candidates.
+    // The taint and node affinity scores are normalized to their maximum among the candidates.
     let (taints, preferred) = slots
         .iter()
         .map(|slot| row(*slot))
         .fold((0, 0), |(taints, preferred), row| (row.soft_taints.max(taints), row.preferred.max(preferred)));
     let (taint_weight, affinity_weight) =
         (profile.weight(Plugin::TaintToleration), profile.weight(Plugin::NodeAffinity));
-    let share =
-        |of: i32, greatest: i32| if greatest == 0 { 0 } else { MAX * i64::from(of) / i64::from(greatest) };
+    let share = |score: i32, greatest: i32| {
+        if greatest == 0 { 0 } else { MAX * i64::from(score) / i64::from(greatest) }
+    };
+
     let mut totals: Vec<(usize, i64)> = slots
         .iter()
         .map(|slot| {
@@ -542,10 +579,12 @@ fn totals<'a>(
             (*slot, score)
         })
         .collect();
+
     let images = profile.weight(Plugin::ImageLocality);
     if let Some(image_score) = image_score.filter(|_| images > 0) {
         totals.iter_mut().for_each(|(slot, total)| *total += images * image_score(*slot));
     }
+
     let Some(relations) = relations.filter(|_| slots.len() > 1) else { return totals };
     let mut add = |weight: i64, scores: Option<Vec<i64>>| {
         for ((_, total), score) in totals.iter_mut().zip(scores.unwrap_or_default()) {

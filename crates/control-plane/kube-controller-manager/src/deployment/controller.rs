@@ -34,12 +34,14 @@ struct Controller {
     sets: Informer<ReplicaSet>,
     pods: Informer<Pod>,
     queue: WorkQueue<String>,
-    /// The last write of each Deployment, and of any of its ReplicaSets; both by its UID.
+    /// This controller's last status write to each Deployment, by the Deployment's UID.
     statuses: OwnWrites,
+    /// This controller's last write to any ReplicaSet of each Deployment, by the Deployment's UID.
     set_writes: OwnWrites,
     recorder: EventRecorder,
 }
 
+/// Runs the Deployment controller until the controller manager stops.
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let controller = Arc::new(Controller {
         deployments: ctx.client.informer(),
@@ -53,6 +55,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     ownership::index_by_controller(&controller.sets);
     ownership::index_by_controller(&controller.pods);
+
     let c = controller.clone();
     ctx.subscribe(&controller.deployments, move |delta| {
         if let Delta::Deleted(deployment) = delta {
@@ -68,6 +71,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.sets.synced().await;
     controller.pods.synced().await;
+
     let queue = controller.queue.clone();
     run_workers(
         queue,
@@ -84,8 +88,9 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 
 /// A Deployment's ReplicaSets, split into new and old.
 struct Sets {
+    /// The ReplicaSet with the Deployment's current pod template, if it exists.
     new: Option<ReplicaSet>,
-    /// Oldest first.
+    /// The Deployment's other ReplicaSets, oldest first.
     old: Vec<ReplicaSet>,
 }
 
@@ -96,6 +101,8 @@ impl Sets {
 }
 
 impl Controller {
+    /// Queues the Deployments that a changed ReplicaSet concerns: its current and former owner, or those that may adopt
+    /// it.
     fn set_changed(&self, delta: &Delta) {
         let set = delta.object();
         let deployment_of = |o: &Encoded| {
@@ -114,7 +121,8 @@ impl Controller {
         }
     }
 
-    /// A Deployment with the Recreate strategy waits for the last pod of its old ReplicaSets.
+    /// Queues a pod's Deployment when the pod has stopped or is gone, if the Deployment has the Recreate strategy. Such
+    /// a Deployment waits for the last pod of its old ReplicaSets.
     fn pod_changed(&self, delta: &Delta) {
         let pod = delta.object();
         let stopped = matches!(pod.attributes.field("status.phase"), Some("Succeeded" | "Failed"));
@@ -124,7 +132,7 @@ impl Controller {
         let Some(owner) = pod.attributes.controller().filter(|o| *o.kind == *"ReplicaSet") else { return };
         let Some(set) = self.sets.get(pod.namespace(), &owner.name) else { return };
         let Some(owner) = set.attributes.controller() else { return };
-        // Without decoding: any other mention of the word only costs a sync.
+        // Search the JSON instead of decoding it. A false match only costs a sync.
         let recreates =
             |deployment: &Arc<Encoded>| memchr::memmem::find(&deployment.body, b"\"Recreate\"").is_some();
         if let Some(deployment) = self.deployments.get(pod.namespace(), &owner.name).filter(recreates) {
@@ -134,7 +142,7 @@ impl Controller {
 
     /// Takes one Deployment a step towards its spec, by creating, scaling and deleting its ReplicaSets.
     ///
-    /// Returns how soon to look again, even if nothing changes.
+    /// Returns the delay after which the Deployment must be synced again even if nothing changes.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(object) = self.deployments.get_key(key) else { return Ok(None) };
 
@@ -183,7 +191,8 @@ impl Controller {
             .all()
             .iter()
             .any(|s| replicas(s) > 0 && desired_annotation(s).is_some_and(|d| d != targets.replicas));
-        // Only a rolling update shares pods among several ReplicaSets. Recreating ends the old ones, whatever their size.
+        // Only a rolling update shares pods among several ReplicaSets. Recreating ends the old ones, whatever
+        // their size.
         let scales = targets.rolling || sets.all().iter().filter(|s| replicas(s) > 0).count() <= 1;
 
         if paused || (scaling && scales) {
@@ -194,7 +203,7 @@ impl Controller {
                 "not advancing the rollout: the Deployment is paused or its replica count has changed"
             );
 
-            self.take_new(&mut deployment, &mut sets, false).await?;
+            self.sync_new_set(&mut deployment, &mut sets, false).await?;
             self.scale(&deployment, &mut sets).await?;
             if paused {
                 self.clean_up(&deployment, &mut sets).await?;
@@ -209,8 +218,10 @@ impl Controller {
         self.write_status(deployment, &sets).await
     }
 
+    /// Takes one step of a rolling update: scales the new ReplicaSet up, or else the old ones down, as far as
+    /// `maxSurge` and `maxUnavailable` allow.
     async fn roll(&self, deployment: &mut Deployment, sets: &mut Sets) -> anyhow::Result<()> {
-        self.take_new(deployment, sets, true).await?;
+        self.sync_new_set(deployment, sets, true).await?;
         let targets = Targets::of(deployment);
         let total: i32 = sets.all().iter().map(|s| replicas(s)).sum();
         let Some(new) = &mut sets.new else { return Ok(()) };
@@ -218,6 +229,7 @@ impl Controller {
         if self.resize(deployment, new, size).await? {
             return Ok(());
         }
+
         let measure = |s: &ReplicaSet| Size {
             wanted: replicas(s),
             available: s.status.as_ref().and_then(|s| s.available_replicas).unwrap_or(0),
@@ -240,19 +252,23 @@ impl Controller {
         Ok(())
     }
 
+    /// Takes one step of the Recreate strategy: scales the old ReplicaSets to zero, and scales up the new one once
+    /// their pods have stopped.
     async fn recreate(&self, deployment: &mut Deployment, sets: &mut Sets) -> anyhow::Result<()> {
-        self.take_new(deployment, sets, false).await?;
+        self.sync_new_set(deployment, sets, false).await?;
         let mut moved = false;
         for set in &mut sets.old {
             if replicas(set) > 0 {
                 moved |= self.resize(deployment, set, 0).await?;
             }
         }
+
         if moved || self.old_pods_run(sets) {
             tracing::debug!("the Recreate strategy is waiting for all old pods to stop");
             return Ok(());
         }
-        self.take_new(deployment, sets, true).await?;
+
+        self.sync_new_set(deployment, sets, true).await?;
         let targets = Targets::of(deployment);
         if let Some(new) = &mut sets.new {
             self.resize(deployment, new, targets.replicas).await?;
@@ -263,6 +279,7 @@ impl Controller {
         Ok(())
     }
 
+    /// Whether any old ReplicaSet still has pods that have not terminated.
     fn old_pods_run(&self, sets: &Sets) -> bool {
         sets.old.iter().any(|set| {
             set.status.as_ref().is_some_and(|s| s.replicas > 0)
@@ -273,8 +290,9 @@ impl Controller {
         })
     }
 
-    /// Finds and annotates `sets.new`, creating it if `create` is set.
-    async fn take_new(
+    /// Brings the annotations and `minReadySeconds` of the new ReplicaSet (`sets.new`) up to date, and records its
+    /// revision in the Deployment. If there is no new ReplicaSet and `create` is true, creates it.
+    async fn sync_new_set(
         &self,
         deployment: &mut Deployment,
         sets: &mut Sets,
@@ -292,6 +310,7 @@ impl Controller {
             if changed {
                 wanted = self.replace_set(deployment, &wanted).await?;
             }
+
             self.record_revision(deployment, revision(&wanted)).await?;
             let status = deployment.status.clone().unwrap_or_default();
             if progress::deadline(deployment).is_some()
@@ -303,9 +322,11 @@ impl Controller {
             sets.new = Some(wanted);
             return Ok(());
         }
+
         if !create {
             return Ok(());
         }
+
         let wanted = new_set(deployment, sets, next);
         tracing::debug!(
             replica_set = name(&wanted),
@@ -346,6 +367,7 @@ impl Controller {
                     sets.new = Some(taken);
                     return Ok(());
                 }
+
                 // Hash collision: bump the collision count so that the retry gets a different name.
                 let mut changed = deployment.clone();
                 let status = changed.status.get_or_insert_default();
@@ -376,6 +398,7 @@ impl Controller {
             [one] => Some(name(one).to_owned()),
             _ => None,
         };
+
         let all = || -> Vec<ReplicaSet> { sets.all().into_iter().cloned().collect() };
         if let Some(only) = only {
             for mut set in all().into_iter().filter(|s| name(s) == only) {
@@ -426,12 +449,13 @@ impl Controller {
         Ok(true)
     }
 
-    /// Deletes old sets beyond the history limit.
+    /// Deletes the oldest ReplicaSets beyond the Deployment's `revisionHistoryLimit`, if they have no pods.
     async fn clean_up(&self, deployment: &Deployment, sets: &mut Sets) -> anyhow::Result<()> {
         let limit = deployment.spec.revision_history_limit.unwrap_or(10);
         if limit == i32::MAX {
             return Ok(());
         }
+
         let mut cleanable: Vec<&ReplicaSet> =
             sets.old.iter().filter(|s| s.metadata.deletion_timestamp.is_none()).collect();
         let surplus = cleanable.len().saturating_sub(limit.max(0) as usize);
@@ -442,7 +466,8 @@ impl Controller {
             if status.replicas != 0 || replicas(set) != 0 || !settled {
                 continue;
             }
-            // A rollback may have scaled it up again.
+            // The deletion is conditional, because a rollback of the Deployment may have scaled the ReplicaSet up
+            // again.
             let delete = deletion::if_unchanged(&set.metadata);
             self.sets_api(deployment).delete(name(set), &delete).await.ignore_not_found()?;
         }
@@ -473,6 +498,7 @@ impl Controller {
         }
     }
 
+    /// Sets the Deployment's `Progressing` condition, and writes the status if that changes it.
     async fn record_progress(
         &self,
         deployment: &mut Deployment,
@@ -490,6 +516,7 @@ impl Controller {
         Ok(())
     }
 
+    /// Sets the Deployment's revision annotation, and writes it if that changes it.
     async fn record_revision(&self, deployment: &mut Deployment, revision: i64) -> anyhow::Result<()> {
         let revision = revision.to_string();
         let annotations = deployment.metadata.annotations.get_or_insert_default();
@@ -497,11 +524,14 @@ impl Controller {
             return Ok(());
         }
         annotations.insert(REVISION.to_owned(), revision);
-        // Through the status: an update would raise the generation, and is subject to the policies for users' changes.
+        // Write through the status subresource: an update of the object would raise the generation, and is subject to
+        // the policies for users' changes.
         *deployment = self.replace_status(deployment).await?;
         Ok(())
     }
 
+    /// Computes and writes the Deployment's status, including the rollout's progress. Returns when to sync again to
+    /// check the progress deadline.
     async fn write_status(&self, deployment: Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
         let now = self.ctx.clock.now();
         let status = progress::rollout_status(&deployment, &sets.all(), sets.new.as_ref(), now);
@@ -511,7 +541,7 @@ impl Controller {
         Ok(again)
     }
 
-    /// Writes the status without evaluating progress.
+    /// Writes the replica counts to the Deployment's status, without evaluating the rollout's progress.
     async fn write_counts(&self, deployment: Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
         let status = progress::counts(&deployment, &sets.all(), sets.new.as_ref(), self.ctx.clock.now());
         self.write(deployment, status).await?;
@@ -535,7 +565,8 @@ impl Controller {
             self.api(deployment).replace_status(&name, &PostParams::default(), deployment).await?;
         self.statuses.record(uid(deployment), &written.metadata);
 
-        // Another write follows. Without managed fields it keeps the stored ones, and the server need not read them.
+        // Another write of this object follows. A write without managed fields keeps the stored ones, and the server
+        // need not parse them.
         written.metadata.managed_fields = None;
         Ok(written)
     }
@@ -556,6 +587,7 @@ impl Controller {
 }
 
 impl Sets {
+    /// Replaces the ReplicaSet that has the same name as `set`.
     fn put(&mut self, set: ReplicaSet) {
         let slot = self.old.iter_mut().chain(&mut self.new).find(|s| name(s) == name(&set));
         if let Some(slot) = slot {
@@ -564,7 +596,7 @@ impl Sets {
     }
 }
 
-/// Absent numbers are zeros.
+/// Whether two statuses are equal, if absent counts are taken as zero and absent conditions as empty.
 fn same_status(old: Option<&DeploymentStatus>, new: &DeploymentStatus) -> bool {
     let filled = |s: &DeploymentStatus| DeploymentStatus {
         replicas: Some(s.replicas.unwrap_or(0)),
@@ -594,23 +626,27 @@ fn same_template(deployment: &Deployment, set: &ReplicaSet) -> bool {
     template::same(&deployment.spec.template, theirs)
 }
 
-/// If several ReplicaSets match the template, the oldest is the new one for as long as it exists.
+/// Splits a Deployment's ReplicaSets into the new one, which has its pod template, and the old ones. If several match
+/// the template, the oldest is the new one for as long as it exists.
 fn split_new_and_old(deployment: &Deployment, mut sets: Vec<ReplicaSet>) -> Sets {
     sets.order_by(|a, b| created(a).cmp(&created(b)).then_with(|| name(a).cmp(name(b))));
     let new = sets.iter().position(|s| same_template(deployment, s)).map(|i| sets.remove(i));
     Sets { new, old: sets }
 }
 
+/// Builds the ReplicaSet for the Deployment's current pod template, with as many replicas as the strategy allows now.
 fn new_set(deployment: &Deployment, sets: &Sets, revision: i64) -> ReplicaSet {
     let spec = deployment.spec.clone();
     let collisions = deployment.status.as_ref().and_then(|s| s.collision_count);
     let hash = template::hash(&spec.template, collisions);
+
     let mut pod_template = spec.template;
     let labels = pod_template.metadata.get_or_insert_default().labels.get_or_insert_default();
     labels.insert(template::HASH_LABEL.to_owned(), hash.clone());
     let labels = labels.clone();
     let mut selector: MetaSelector = spec.selector;
     selector.match_labels.get_or_insert_default().insert(template::HASH_LABEL.to_owned(), hash.clone());
+
     let total: i32 = sets.all().iter().map(|s| replicas(s)).sum();
     let owner = Owner::of(deployment);
     let mut set = ReplicaSet {

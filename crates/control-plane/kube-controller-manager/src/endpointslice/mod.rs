@@ -1,4 +1,4 @@
-//! endpointslice-controller: the slices of every service with a selector.
+//! The EndpointSlice controller: maintains the EndpointSlices of every Service that has a selector.
 
 mod plan;
 mod topology;
@@ -27,11 +27,12 @@ use crate::support::services::{ServiceSelectors, find_service, selector};
 use crate::support::workers::run_workers;
 use topology::Capacities;
 
+/// The value of the [`MANAGED_BY`] label on the slices that this controller manages.
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
 pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// Index by `namespace/service`, of slices this controller manages.
+/// The name of the informer index that finds this controller's slices by the `namespace/name` of their Service.
 const SERVICE_INDEX: &str = "endpointslice-service";
 
 struct Controller {
@@ -44,11 +45,13 @@ struct Controller {
     written: Written,
     queue: WorkQueue<String>,
     capacities: Mutex<Capacities>,
-    /// The services whose hints depend on `capacities`.
+    /// The keys of the Services that use topology aware routing. Their hints depend on `capacities`, so they are synced
+    /// again when that changes.
     balanced: Mutex<HashSet<String>>,
     recorder: EventRecorder,
 }
 
+/// Runs the EndpointSlice controller until the controller manager stops.
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let controller = Arc::new(Controller {
         services: ctx.client.informer(),
@@ -63,6 +66,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         recorder: ctx.client.recorder("endpoint-slice-controller", ""),
         ctx: ctx.clone(),
     });
+
     controller.slices.add_index(SERVICE_INDEX, |slice| {
         let a = &slice.attributes;
         match (a.label(MANAGED_BY), a.label(SERVICE_NAME)) {
@@ -70,6 +74,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             _ => vec![],
         }
     });
+
     let queue = controller.queue.clone();
     let (c, q) = (controller.clone(), queue.clone());
     ctx.subscribe(&controller.services, move |delta| {
@@ -81,10 +86,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         q.add(delta.key());
     });
     controller.services.synced().await;
+
     let (c, q) = (controller.clone(), queue.clone());
     let delay = ctx.config.endpoints.endpointslice_updates_batch_period;
     ctx.subscribe(&controller.pods, move |delta| c.selectors.enqueue(&c.pods, delta, &q, delay));
     controller.pods.synced().await;
+
     let (c, q) = (controller.clone(), queue.clone());
     pods::index_by_node(&controller.pods);
     ctx.subscribe(&controller.nodes, move |delta| {
@@ -99,6 +106,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     controller.nodes.synced().await;
+
     let q = queue.clone();
     ctx.subscribe(&controller.slices, move |delta| {
         for slice in [Some(delta.object()), delta.old()].into_iter().flatten() {
@@ -109,6 +117,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     controller.slices.synced().await;
+
     run_workers(
         queue,
         ctx.workers("concurrent-service-endpoint-syncs"),
@@ -136,7 +145,7 @@ impl Controller {
         }
 
         let mut pods = views(&self.pods, &self.pods.select(namespace, &selector));
-        // The pods of a deleted node stay ready until they are collected.
+        // Leave out the pods of a deleted node, which stay ready until they are garbage collected.
         if service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) != Some(true) {
             pods.retain(|pod| !pod.is_scheduled() || self.nodes.get("", &pod.spec.node_name).is_some());
         }
@@ -199,6 +208,7 @@ impl Controller {
         Ok(None)
     }
 
+    /// Records a warning event for a failed write of the Service's slices, unless it was a conflict. Returns the error.
     fn failed(&self, service: &Service, reason: &str, error: kube::Error) -> anyhow::Error {
         if !error.is_conflict() {
             let (ns, name) = (&service.metadata.namespace, &service.metadata.name);
@@ -210,17 +220,19 @@ impl Controller {
     }
 }
 
-/// Our writes that the informer may not have observed yet: planning from a stale cache would create duplicate
-/// slices.
+/// This controller's writes of slices that the informer may not have observed yet, by Service key. Planning from a
+/// stale cache would create duplicate slices.
 #[derive(Default)]
 struct Written {
     by_service: Mutex<HashMap<String, Writes>>,
 }
 
+/// The unobserved writes to the slices of one Service.
 #[derive(Default)]
 struct Writes {
-    /// Slice to the revision we wrote, and when.
+    /// The resource version and time of the last write to each slice, by slice name.
     revisions: HashMap<String, (u64, Instant)>,
+    /// The names of the slices that were deleted, but may still be in the cache.
     deleted: HashSet<String>,
 }
 
@@ -241,7 +253,8 @@ impl Written {
         self.by_service.lock().remove(service);
     }
 
-    /// Whether `slices` include all our writes. Removes those we deleted.
+    /// Whether the Service's cached `slices` reflect all of this controller's creations and updates. Also removes from
+    /// `slices` the ones that this controller has deleted.
     fn observed(&self, service: &str, slices: &mut Vec<Arc<Encoded>>) -> bool {
         let mut all = self.by_service.lock();
         let Some(writes) = all.get_mut(service) else { return true };
@@ -251,7 +264,7 @@ impl Written {
         slices.retain(|s| !writes.deleted.contains(s.name()));
         writes.revisions.retain(|name, (wrote, at)| {
             let fresh = present.get(name).is_some_and(|observed| observed >= wrote);
-            // Created and deleted again before this sync.
+            // A write expires, because its slice may have been deleted again before the cache showed it.
             !fresh && at.elapsed() < Duration::from_secs(5)
         });
         writes.revisions.is_empty()

@@ -41,13 +41,17 @@ pub(crate) async fn run_replication_controllers(ctx: Context) -> anyhow::Result<
     run::<ReplicationController>(ctx, "concurrent-rc-syncs").await
 }
 
+/// The controller for one kind `K` of set: ReplicaSet or ReplicationController.
 struct Controller<K> {
     ctx: Context,
     sets: Informer<K>,
     pods: Informer<Pod>,
     queue: WorkQueue<String>,
+    /// The pod creations and deletions that the cache does not show yet, for each set.
     expectations: Expectations,
+    /// Delays new pods for the sets whose pods kubelets have rejected.
     rejections: Rejections,
+    /// This controller's last status write to each set.
     statuses: OwnWrites,
     recorder: EventRecorder,
 }
@@ -67,6 +71,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
         statuses: OwnWrites::default(),
         ctx: ctx.clone(),
     });
+
     let c = controller.clone();
     ctx.subscribe(&controller.sets, move |delta| {
         if matches!(delta, Delta::Deleted(_)) {
@@ -78,6 +83,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
     let c = controller.clone();
     ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
+
     let queue = controller.queue.clone();
     run_workers(queue, ctx.workers(workers_flag), ctx.scope_of(&controller.sets), move |key| {
         let controller = controller.clone();
@@ -88,6 +94,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
 }
 
 impl<K: Replicated> Controller<K> {
+    /// Queues the sets that a changed pod concerns: its current and former owner, or the sets that may adopt it.
     fn pod_changed(&self, delta: &Delta) {
         let pod = delta.object();
         let set_of = |pod: &Encoded| {
@@ -95,6 +102,7 @@ impl<K: Replicated> Controller<K> {
             let set = self.sets.get(pod.namespace(), &owner.name)?;
             (set.uid() == &*owner.uid).then(|| set.key())
         };
+
         let set = set_of(pod);
         if let Some(former) = delta.old().and_then(|old| set_of(old)).filter(|f| set.as_ref() != Some(f)) {
             self.queue.add(former);
@@ -103,6 +111,7 @@ impl<K: Replicated> Controller<K> {
             self.expectations.observe(key, delta);
             self.rejections.observe(key, delta);
         }
+
         match set {
             Some(key) => self.queue.add(key),
             // A set may adopt the orphan.
@@ -119,9 +128,10 @@ impl<K: Replicated> Controller<K> {
         }
     }
 
-    /// Creates or deletes pods until one ReplicaSet or ReplicationController has enough, and writes its status.
+    /// Syncs one ReplicaSet or ReplicationController: creates or deletes pods to match its replicas, and writes its
+    /// status.
     ///
-    /// Returns how soon to look again, even if nothing changes.
+    /// Returns the delay after which the set must be synced again even if nothing changes.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(set) = self.sets.get_key(key).and_then(|set| self.sets.decode_without_managed_fields(&set))
         else {
@@ -131,26 +141,27 @@ impl<K: Replicated> Controller<K> {
             return Ok(None);
         };
 
-        // If the cache lacks the last status, the next would be refused as a conflict. The informer's event queues
-        // the set again.
+        // If the cache lacks the last status write, the next write would be refused as a conflict. The informer's event
+        // queues the set again.
         if self.statuses.lags(&self.ctx, key, &set).await? {
             return Ok(Some(RECHECK));
         }
 
-        // Adopt the pods that match. `settled` is false until the cache shows the pods that were last created or deleted.
+        // Adopt the pods that match. `is_cache_current` is false until the cache shows the pods that were last created
+        // or deleted.
         let owner = Owner::of(&set);
-        let settled = self.expectations.satisfied(key, self.pods.revision());
+        let is_cache_current = self.expectations.satisfied(key, self.pods.revision());
         let terms = Terms { active_only: true, ..Terms::default() };
         let owned = ownership::claim::<K, Pod>(&self.ctx, &self.pods, &owner, &set.selector(), terms).await?;
         self.queue.rest(key.to_owned(), pacing::pause(owned.len()));
         let pods = plan::Pods::of(&set, &self.pods, &owned);
         let active = &pods.active;
 
-        // Act only on a settled cache, or the same pods would be created twice.
+        // Act only on a current cache, or the same pods would be created twice.
         let lacks_spares = pods.spares.missing().next().is_some();
         let lacks_pods = active.len() < usize::try_from(set.replicas()).unwrap_or_default() || lacks_spares;
         let pause = self.rejections.remaining(key, set.meta().generation).filter(|_| lacks_pods);
-        let failure = match settled && !owner.deleting && pause.is_none() {
+        let failure = match is_cache_current && !owner.deleting && pause.is_none() {
             true => self.manage(key, &set, &owner, &pods, &owned).await.err(),
             false => None,
         };
@@ -172,7 +183,7 @@ impl<K: Replicated> Controller<K> {
             unscheduled = names(|pod| !pod.is_scheduled()),
             pending_on_node = names(|pod| pod.is_scheduled() && pod.status.phase == "Pending"),
             running_not_ready = names(|pod| pod.status.phase == "Running" && !pod.is_ready()),
-            waiting_for_cache = !settled,
+            waiting_for_cache = !is_cache_current,
             "counted the pods"
         );
 
@@ -189,7 +200,8 @@ impl<K: Replicated> Controller<K> {
         Ok(soon.chain((!self.expectations.satisfied(key, self.pods.revision())).then_some(RECHECK)).min())
     }
 
-    /// Creates or deletes the pods that `plan::replicas` asks for. `pods` is what the plan reads of the objects in `owned`.
+    /// Creates or deletes the pods that `plan::replicas` asks for. `owned` has the set's cached pod objects, and `pods`
+    /// is the plan's view of them.
     async fn manage(
         &self,
         key: &str,
@@ -217,7 +229,8 @@ impl<K: Replicated> Controller<K> {
                 );
 
                 let mut pod = pod_from_template(&set.template(), owner);
-                // A template that was copied from a spare would make all pods count as one replica.
+                // A spare is an extra copy of a pod whose node has stopped answering. A template that was copied from a
+                // spare would make all pods count as one replica.
                 if let Some(annotations) = &mut pod.metadata.annotations {
                     annotations.remove(spares::SPARE_FOR);
                 }
@@ -234,26 +247,26 @@ impl<K: Replicated> Controller<K> {
                     pod.annotations_mut().insert(spares::SPARE_FOR.to_owned(), replica);
                 }
 
-                // An Event reports a refusal. As a failure of the sync, it would build up a back-off that delays the
-                // ordinary replacement in a namespace at its quota.
+                // A refused spare is reported only by an Event. As a failure of the sync, it would build up a back-off
+                // that delays the ordinary replacement in a namespace at its quota.
                 if let Err(error) = self.create(key, set, &Vec::from_iter(&new_pods)).await {
                     tracing::debug!(%error, "failed to create a spare; will retry");
                 }
                 Ok(())
             }
-            plan::Replicas::Delete(doomed) => {
+            plan::Replicas::Delete(to_delete) => {
                 tracing::debug!(
                     desired = set.replicas(),
                     active = active.len(),
-                    pods = some_names(doomed.iter().map(|pod| pod.metadata.name.as_str())),
+                    pods = some_names(to_delete.iter().map(|pod| pod.metadata.name.as_str())),
                     "too many pods; deleting the surplus"
                 );
 
-                self.delete(key, set, &doomed, |_| None).await
+                self.delete(key, set, &to_delete, |_| None).await
             }
-            plan::Replicas::DeleteCopies(doomed) => {
+            plan::Replicas::DeleteCopies(to_delete) => {
                 tracing::debug!(
-                    pods = some_names(doomed.iter().map(|pod| pod.metadata.name.as_str())),
+                    pods = some_names(to_delete.iter().map(|pod| pod.metadata.name.as_str())),
                     "other copies of these pods are ready; deleting them"
                 );
 
@@ -262,12 +275,13 @@ impl<K: Replicated> Controller<K> {
                     let cached = owned.iter().find(|cached| cached.uid() == pod.metadata.uid);
                     cached.map(|cached| cached.resource_version)
                 };
-                self.delete(key, set, &doomed, cached_version).await
+                self.delete(key, set, &to_delete, cached_version).await
             }
         }
     }
 
-    /// A pod for which `required_version` returns a resource version stays if it has changed since.
+    /// Deletes `pods` concurrently. If `required_version` returns a resource version for a pod, the pod is deleted only
+    /// if it still has that version.
     async fn delete(
         &self,
         key: &str,
@@ -299,6 +313,7 @@ impl<K: Replicated> Controller<K> {
         failure.map_or(Ok(()), Err)
     }
 
+    /// Creates `pods` in growing batches (slow start), and stops after a batch with a failure.
     async fn create(&self, key: &str, set: &K, pods: &[&Pod]) -> kube::Result<()> {
         let regarding = &reference(set);
         self.expectations.expect_creations(key, pods.len());
@@ -320,7 +335,8 @@ impl<K: Replicated> Controller<K> {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Active pods of all sets that share this set's own controller.
+    /// The active pods of all sets that have the same controller as `set`, such as all ReplicaSets of one Deployment.
+    /// For a set without a controller, these are its own pods.
     fn related(&self, owner: &Owner, set: &K) -> Vec<Arc<PodView>> {
         let references = set.meta().owner_references.iter().flatten();
         let controller = references.into_iter().find(|r| r.controller == Some(true));

@@ -1,5 +1,5 @@
-//! Binds a pod to the node that it is assumed on, after its volumes and devices (PreBind). What was reserved for the pod
-//! is given up in one place, however the binding ends.
+//! Binds a pod to the node that it is assumed on, after binding its volumes and devices (PreBind). However the binding
+//! ends, the pod's reservations are given up in one place.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub(super) enum BindError {
     Volumes(#[from] VolumeError),
     #[error("running PreBind plugin \"DynamicResources\": {0}")]
     Devices(#[from] ClaimError),
-    /// Of the causes of an interruption, only preemption is reported.
+    /// PreBind was interrupted. The message names preemption, because the other causes are never reported.
     #[error("preempted by DefaultPreemption")]
     Interrupted,
     #[error("node {0:?} not found")]
@@ -41,18 +41,19 @@ pub(super) enum BindError {
     Rejected(kube::Error),
 }
 
-/// An assumed pod, and what it gets on its node.
+/// A pod that is assumed on a node but not bound yet, with the volumes and devices that were chosen for it there.
 pub(super) struct Placement {
     pub pod: Arc<Pod>,
     pub node: String,
     pub volumes: Bindings,
     pub devices: Allocations,
-    /// Cancelled when the pod is preempted, deleted or bound by somebody else, or the scheduler stops. `None` if the pod
-    /// needs no PreBind.
+    /// Interrupts PreBind. It is cancelled when the pod is preempted, deleted or bound by another client, or the
+    /// scheduler stops. `None` if the pod needs no PreBind.
     interrupt: Option<CancellationToken>,
 }
 
 impl Placement {
+    /// Creates a placement. If the pod needs PreBind, also registers the token that can interrupt it.
     pub(super) fn new(
         shared: &Shared,
         pod: Arc<Pod>,
@@ -72,7 +73,7 @@ impl Placement {
         Placement { pod, node, volumes, devices, interrupt }
     }
 
-    /// The pod's node, unless PreBind has to end.
+    /// Returns the pod's node from the snapshot. Fails if PreBind was interrupted, or the node is gone.
     fn check<'s>(&self, snapshot: &'s Snapshot) -> Result<&'s Node, BindError> {
         if self.interrupt.as_ref().is_some_and(CancellationToken::is_cancelled) {
             return Err(BindError::Interrupted);
@@ -83,7 +84,8 @@ impl Placement {
             .ok_or_else(|| BindError::NodeGone(self.node.clone()))
     }
 
-    /// Waits until `is_done`. Only waits are interrupted, never writes, whose outcome would then be unknown.
+    /// Waits during PreBind until `is_done` returns true for the snapshot and the pod's node. Fails if PreBind is
+    /// interrupted. Only waits are interrupted, never writes, whose outcome would then be unknown.
     pub(super) async fn wait(
         &self,
         shared: &Shared,
@@ -118,7 +120,8 @@ impl Reporter {
 
         let mut outcome = Ok(());
         if placement.interrupt.is_some() {
-            // Tells autoscalers that the node is needed, and the next scheduler which one it was.
+            // The nomination tells autoscalers that the node is needed, and tells the next scheduler which node was
+            // chosen.
             Box::pin(self.nominate(pod, &placement.node).send()).await;
             // Other pods are bound while this one waits.
             drop(permit);
@@ -137,12 +140,13 @@ impl Reporter {
                     self.metrics.bound(attempts, since.elapsed(), flushed);
                 }
             }
-            // The next scheduler goes on from what has been written.
+            // This scheduler is stopping. The next one continues from the writes that were made.
             Err(BindError::Interrupted) if self.shared.shutdown.is_cancelled() => {}
             Err(error) => Box::pin(self.unreserve(&placement, error.to_string())).await,
         }
     }
 
+    /// Runs `step`, and records its duration and outcome in the metrics of the extension point.
     async fn measure(
         &self,
         point: ExtensionPoint,
@@ -155,6 +159,7 @@ impl Reporter {
         outcome
     }
 
+    /// Binds the pod's volumes and devices, and waits until they are ready.
     async fn pre_bind(&self, placement: &Placement) -> Result<(), BindError> {
         placement.check(&self.shared.state.lock().snapshot)?;
         volume_binding::bind(self, placement).await?;
@@ -162,12 +167,14 @@ impl Reporter {
         self.end_pre_bind(placement)
     }
 
-    /// Checks the node and the volumes again: PreBind may have taken minutes, and only the pod's room was reserved.
+    /// Ends PreBind by checking the node and the volumes again. PreBind may have taken minutes, and only the pod's
+    /// resources on the node were reserved.
     fn end_pre_bind(&self, placement: &Placement) -> Result<(), BindError> {
         let mut state = self.shared.state.lock();
         let node = placement.check(&state.snapshot)?;
 
-        // Resolvable rejections are about room, in which the pod itself counts by now.
+        // Ignore the rejections that preemption could resolve. They are about capacity, and by now the pod itself is
+        // counted on the node.
         let refused = rows::row(&self.profile, &placement.pod, node).refused;
         if let Some(rejection) = refused.filter(|rejection| !rejection.resolvable) {
             return Err(BindError::Infeasible(Arc::unwrap_or_clone(rejection)));
@@ -180,6 +187,8 @@ impl Reporter {
         Ok(())
     }
 
+    /// Undoes a placement after its binding has failed: releases the pod's reservations, queues the pod for another
+    /// attempt, and reports `message`.
     async fn unreserve(&self, placement: &Placement, message: String) {
         let pod = &placement.pod;
         let is_bound = {
@@ -198,6 +207,8 @@ impl Reporter {
         report.send().await;
     }
 
+    /// Drops the volumes and devices that were assumed for a placement, and requeues the pods that may be waiting for
+    /// them.
     fn forget_claims(&self, Placement { volumes, devices, .. }: &Placement) {
         if volumes.is_empty() && devices.is_empty() {
             return;
@@ -213,9 +224,12 @@ impl Reporter {
         self.shared.wake.notify_one();
     }
 
+    /// Binds the pod to `node` in the API, and records the `Scheduled` event. A request that failed but took effect
+    /// counts as a success.
     async fn bind_pod(&self, pod: &Pod, node: &str) -> Result<(), BindError> {
         if let Err(error) = self.send_binding(pod, node).await {
-            // No read shows that a write will not arrive later, but a second binding to the same node settles it.
+            // The failed request may still arrive, which no read can rule out. A second binding to the same node
+            // settles it.
             let is_repeated = self.binder.is_none()
                 && failed_binding::may_be_in_flight(&error)
                 && self.send_binding(pod, node).await.is_ok();
@@ -230,11 +244,14 @@ impl Reporter {
         Ok(())
     }
 
+    /// Sends one binding request: to the extender that binds this pod, if there is one, and otherwise to the API
+    /// server.
     async fn send_binding(&self, pod: &Pod, node: &str) -> Result<(), kube::Error> {
         if let Some(binder) = &self.binder {
             binder.bind(pod, node).await?;
             return Ok(());
         }
+
         let binding = Binding {
             metadata: ObjectMeta {
                 name: Some(pod.name.clone()),
@@ -248,6 +265,7 @@ impl Reporter {
                 ..ObjectReference::default()
             },
         };
+
         let body = serde_json::to_vec(&binding).map_err(kube::Error::SerdeError)?;
         let pods = kube::core::Request::new(["/api/v1/namespaces/", &pod.namespace, "/pods"].concat());
         let request = pods.create_subresource("binding", &pod.name, &PostParams::default(), body);
