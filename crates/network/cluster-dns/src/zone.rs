@@ -1,4 +1,4 @@
-//! Answers about the cluster's own names: a pure function of the index.
+//! Answers DNS queries for the cluster's own names, as a pure function of the index of Services and endpoints.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,42 +8,49 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use crate::index::{Endpoint, Index, Kind, Port};
 use crate::names::ServiceName;
 
+/// The time to live, in seconds, of the records in the cluster's zone.
 pub const TTL_S: u32 = 5;
 /// The version of the DNS-based service discovery specification.
 const DNS_VERSION: &str = "1.1.0";
+/// The total weight that the SRV records of one answer share equally.
 const WEIGHT: usize = 100;
 
+/// The records that answer a query.
 #[derive(Debug, Default, PartialEq)]
 pub struct Answer {
     pub records: Vec<Record>,
+    /// The records for the additional section, such as the addresses of SRV targets.
     pub additionals: Vec<Record>,
-    /// An external name that the records point to, which must also be resolved for the client.
+    /// The target of an ExternalName Service's CNAME record, which the caller must also resolve for the client. `None`
+    /// if the answer is complete.
     pub chase: Option<Name>,
 }
 
+/// The result of looking up a name in the cluster's zone.
 #[derive(Debug, PartialEq)]
 pub enum Lookup {
     Found(Answer),
     /// The name exists, but has no records of this type.
     NoData,
     NxDomain,
-    /// The name is outside the cluster's zones.
+    /// The cluster has no answer: the name is outside its domain, and is not the reverse name of one of its addresses.
     Foreign,
 }
 
-/// The endpoints that a reverse lookup finds.
+/// Selects the endpoints that a reverse lookup may return.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Endpoints {
-    /// Those with a hostname or of a headless Service.
+    /// Only the endpoints that have a hostname, or belong to a headless Service.
     Named,
-    /// For an address that has no better name, such as a node's.
+    /// All endpoints. This is for an address that has no better name, such as a node's.
     All,
 }
 
-/// The cluster's domain.
+/// The DNS zone of the cluster's domain, such as `cluster.local`.
 #[derive(Clone, Debug)]
 pub struct Zone {
     origin: Name,
+    /// The domain in lower case, without a trailing dot.
     text: String,
 }
 
@@ -63,13 +70,14 @@ impl Zone {
         self.origin.zone_of(name)
     }
 
+    /// The fully qualified name for the labels `below` in this zone. `None` if that is not a valid DNS name.
     fn name(&self, below: &str) -> Option<Name> {
         let mut name = Name::from_ascii(format!("{below}.{}", self.text)).ok()?;
         name.set_fqdn(true);
         Some(name)
     }
 
-    /// The start of authority, which goes with every negative answer.
+    /// The zone's SOA record, which is sent with every negative answer.
     pub fn soa(&self, serial: u32) -> Option<Record> {
         let (ns, mailbox) = (self.name("ns.dns")?, self.name("hostmaster")?);
         let soa = SOA::new(ns, mailbox, serial, 7200, 1800, 86400, TTL_S);
@@ -78,7 +86,8 @@ impl Zone {
 
     /// Answers a query for a name in the cluster's domain, or for the reverse name of an address.
     ///
-    /// `serial` is the number in the SOA record. `turn` rotates the records of an answer, so that clients spread.
+    /// `serial` is the number in the SOA record. `turn` rotates the records of an answer, so that clients spread over
+    /// the addresses.
     pub fn lookup(&self, index: &Index, name: &Name, kind: RecordType, serial: u32, turn: usize) -> Lookup {
         if !self.contains(name) {
             return self.reverse(index, name, kind, Endpoints::Named);
@@ -118,6 +127,7 @@ impl Zone {
         }
     }
 
+    /// Answers a query for the cluster's domain itself, which has only SOA and NS records.
     fn apex(&self, name: &Name, kind: RecordType, serial: u32) -> Lookup {
         let data = match kind {
             RecordType::SOA => self.soa(serial).map(|r| r.data),
@@ -127,6 +137,7 @@ impl Zone {
         data.map_or(Lookup::NoData, |data| one(name, data))
     }
 
+    /// Answers a query for a Service, or for one of its ports or endpoints.
     fn service(
         &self,
         index: &Index,
@@ -142,32 +153,33 @@ impl Zone {
             }
             return external(name, target, kind);
         }
+
         let wanted = |port: &Port| parts.port.is_none_or(|(n, p)| *port.name == *n && *port.protocol == *p);
-        // Where traffic goes: (name below the zone for SRV, address, port).
+        // The targets of the name. Each has its SRV target name below the zone, its address, and its port if any.
         let mut targets: Vec<(String, IpAddr, Option<u16>)> = vec![];
-        let own = format!("{}.{}.svc", parts.service, parts.namespace);
+        let service_name = format!("{}.{}.svc", parts.service, parts.namespace);
         match &service.kind {
             Kind::ClusterIp(ips) if parts.endpoint.is_none() => {
                 for port in service.ports.iter().filter(|p| wanted(p)) {
-                    targets.extend(ips.iter().map(|ip| (own.clone(), *ip, Some(port.port))));
+                    targets.extend(ips.iter().map(|ip| (service_name.clone(), *ip, Some(port.port))));
                 }
                 if service.ports.is_empty() && parts.port.is_none() {
-                    targets.extend(ips.iter().map(|ip| (own.clone(), *ip, None)));
+                    targets.extend(ips.iter().map(|ip| (service_name.clone(), *ip, None)));
                 }
             }
             _ => {
                 let silent_nodes = index.silent_nodes();
                 let mut on_silent_nodes = vec![];
                 for slice in index.slices(parts.namespace, parts.service) {
-                    let mine = |e: &&Endpoint| parts.endpoint.is_none_or(|label| e.label() == label);
-                    for e in slice.endpoints.iter().filter(mine) {
+                    let is_wanted = |e: &&Endpoint| parts.endpoint.is_none_or(|label| e.label() == label);
+                    for e in slice.endpoints.iter().filter(is_wanted) {
                         let is_silent = e
                             .node
                             .as_deref()
                             .is_some_and(|node| liveness::is_avoided(&silent_nodes, node, e.ip));
                         let is_avoided = is_silent && !service.publishes_not_ready;
                         let targets = if is_avoided { &mut on_silent_nodes } else { &mut targets };
-                        let target = format!("{}.{own}", e.label());
+                        let target = format!("{}.{service_name}", e.label());
                         for port in slice.ports.iter().filter(|p| wanted(p)) {
                             targets.push((target.clone(), e.ip, Some(port.port)));
                         }
@@ -177,13 +189,15 @@ impl Zone {
                     }
                 }
 
-                // Silence never takes the last address of an IP family from a name.
+                // Endpoints on silent nodes (which have stopped answering their peers) are left out, unless their IP
+                // family would then have no address.
                 on_silent_nodes.retain(|(_, ip, _)| {
                     !targets.iter().any(|(_, other, _)| other.is_ipv4() == ip.is_ipv4())
                 });
                 targets.append(&mut on_silent_nodes);
             }
         }
+
         if targets.is_empty() {
             return Lookup::NxDomain;
         }
@@ -193,6 +207,8 @@ impl Zone {
         }
     }
 
+    /// Builds an SRV answer from targets (name below the zone, address, port), with their addresses as additional
+    /// records.
     fn srv(&self, name: &Name, targets: Vec<(String, IpAddr, Option<u16>)>) -> Lookup {
         let mut answer = Answer::default();
         let mut pairs: Vec<(&str, u16)> = vec![];
@@ -206,6 +222,7 @@ impl Zone {
                 hosts.push((target, *ip));
             }
         }
+
         let weight = (WEIGHT / pairs.len().max(1)).max(1) as u16;
         for (target, port) in pairs {
             let Some(target) = self.name(target) else { continue };
@@ -219,9 +236,11 @@ impl Zone {
         if answer.records.is_empty() { Lookup::NoData } else { Lookup::Found(answer) }
     }
 
-    /// Names of cluster IPs and of endpoints. Most clients take only the first, so a pod's own hostname comes first.
+    /// Answers a reverse (PTR) query for a cluster IP or an endpoint's address. Most clients take only the first name,
+    /// so a pod's own hostname comes first.
     pub fn reverse(&self, index: &Index, name: &Name, kind: RecordType, endpoints: Endpoints) -> Lookup {
         let Some(ip) = reverse_address(name) else { return Lookup::Foreign };
+
         let mut names = vec![];
         if let Some((namespace, service)) = index.by_cluster_ip(ip) {
             names.push(format!("{service}.{namespace}.svc"));
@@ -243,11 +262,12 @@ impl Zone {
             }
             names.append(&mut by_address);
         }
+
         if names.is_empty() {
             return Lookup::Foreign;
         }
         if kind != RecordType::PTR {
-            // `NoData` would come with the authority of the cluster's domain.
+            // The answer is empty instead of `NoData`, which would be sent with the SOA record of the cluster's domain.
             return Lookup::Found(Answer::default());
         }
         let names = names.iter().filter_map(|n| self.name(n));
@@ -256,7 +276,8 @@ impl Zone {
     }
 }
 
-/// The service for which a name is an alias. An alias never hides a service's own name.
+/// Resolves a name that is an alias of a Service to that Service. `labels` are the name's labels below the zone, last
+/// first. An alias never hides another Service's own name.
 fn alias<'a>(index: &'a Index, labels: &[&'a str]) -> Option<ServiceName<'a>> {
     let ["svc", namespace, ref rest @ ..] = *labels else { return None };
     let alias = rest.iter().rev().copied().collect::<Vec<_>>().join(".");
@@ -264,6 +285,7 @@ fn alias<'a>(index: &'a Index, labels: &[&'a str]) -> Option<ServiceName<'a>> {
     Some(ServiceName { namespace, service, port: None, endpoint: None })
 }
 
+/// An answer with a single record.
 pub fn one(name: &Name, data: RData) -> Lookup {
     let records = vec![Record::from_rdata(name.clone(), TTL_S, data)];
     Lookup::Found(Answer { records, ..Answer::default() })
@@ -276,6 +298,8 @@ fn address(ip: IpAddr) -> RData {
     }
 }
 
+/// An answer with the A or AAAA records of those `ips` that suit the query type, rotated by `turn`. `NoData` if none
+/// does.
 pub fn addresses(name: &Name, ips: impl Iterator<Item = IpAddr>, kind: RecordType, turn: usize) -> Lookup {
     let mut wanted: Vec<IpAddr> = ips
         .filter(|ip| match kind {
@@ -287,6 +311,7 @@ pub fn addresses(name: &Name, ips: impl Iterator<Item = IpAddr>, kind: RecordTyp
         .collect();
     wanted.sort();
     wanted.dedup();
+
     if wanted.is_empty() {
         return Lookup::NoData;
     }
@@ -296,7 +321,7 @@ pub fn addresses(name: &Name, ips: impl Iterator<Item = IpAddr>, kind: RecordTyp
     Lookup::Found(Answer { records, ..Answer::default() })
 }
 
-/// `10-244-0-5` encodes the address, so no lookup is needed.
+/// Answers a query for a pod name such as `10-244-0-5`. The name encodes the address, so the index is not needed.
 fn pod_record(name: &Name, pod: &str, kind: RecordType) -> Lookup {
     let v4 = (pod.bytes().filter(|b| *b == b'-').count() == 3)
         .then(|| pod.replace('-', ".").parse().ok())
@@ -308,6 +333,7 @@ fn pod_record(name: &Name, pod: &str, kind: RecordType) -> Lookup {
     }
 }
 
+/// Answers a query for an ExternalName Service with a CNAME record for `target`.
 fn external(name: &Name, target: &str, kind: RecordType) -> Lookup {
     // An IP address is not a valid CNAME target, so such a Service resolves to nothing.
     if target.parse::<IpAddr>().is_ok() {
@@ -332,6 +358,7 @@ pub fn reverse_address(name: &Name) -> Option<IpAddr> {
         }
         return labels.next().is_none().then(|| IpAddr::V4(Ipv4Addr::from(bytes)));
     }
+
     let nibbles = text.strip_suffix(".ip6.arpa")?;
     let mut value = 0u128;
     let mut count = 0;

@@ -32,16 +32,20 @@ use crate::ruleset::{CLUSTER_IPS, Context, Frontend, service_rules};
 use crate::table::{Base, NodePortAddresses, TABLE, Table};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
-/// How many services are decoded at a time.
+/// How many Services are decoded at a time, which bounds the memory of a sync.
 const DECODE_BATCH: usize = 250;
-/// When a health check port that is in use, or a failed deletion of flows, is tried again.
+/// The delay before retrying a health check port that was in use, or a failed deletion of conntrack flows.
 const RETRY: Duration = Duration::from_secs(5);
+/// The taint with which the cluster autoscaler marks a node for deletion. Such a node is no longer eligible for load
+/// balancer traffic.
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
-/// Services whose rules may have changed. Bounded by the number of services.
+/// The changes that the next sync has to process. Its size is bounded by the number of Services.
 #[derive(Default)]
 struct Dirty {
+    /// The `namespace/name` keys of the Services whose rules may have changed.
     keys: Mutex<HashSet<String>>,
+    /// True if this node's Node object may have changed.
     node: std::sync::atomic::AtomicBool,
     wake: Notify,
 }
@@ -62,8 +66,9 @@ impl Dirty {
     }
 }
 
+/// The `namespace/name` key of an EndpointSlice's Service. `None` if the slice names no Service, or a headless one.
 fn service_of_slice(slice: &Encoded) -> Option<String> {
-    // These are not proxied.
+    // Headless Services are not proxied.
     if slice.attributes.label(HEADLESS_LABEL).is_some() {
         return None;
     }
@@ -71,12 +76,14 @@ fn service_of_slice(slice: &Encoded) -> Option<String> {
     Some(format!("{}/{name}", slice.namespace()))
 }
 
-/// Runs until `shutdown`. The rules stay, so that traffic goes on; see [`crate::cleanup`].
+/// Runs kube-proxy until `shutdown`. Its rules stay in the kernel afterwards, so that traffic goes on; see
+/// [`crate::cleanup`].
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     run_avoiding(config, SilentNodes::default(), client, shutdown).await
 }
 
-/// Like [`run`], and avoids the endpoints of `silent` nodes unless a service has no others.
+/// Like [`run`], but avoids the endpoints on `silent` nodes (nodes that have stopped answering their peers), unless a
+/// Service has no other endpoints.
 pub async fn run_avoiding(
     config: Config,
     silent: SilentNodes,
@@ -112,6 +119,7 @@ pub async fn run_avoiding(
     let slices: Informer<EndpointSlice> = client.informer();
     let own = Selection::all().with_fields(format!("metadata.name={}", config.node_name));
     let nodes: Informer<Node> = client.informer_selected(own);
+
     let (queue, counts) = (dirty.clone(), metrics.clone());
     services.subscribe(move |delta| {
         counts.service_changes.fetch_add(1, Ordering::Relaxed);
@@ -129,6 +137,7 @@ pub async fn run_avoiding(
     });
     let queue = dirty.clone();
     nodes.subscribe(move |_| queue.node());
+
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
         ((), (), ()) = async { tokio::join!(services.synced(), slices.synced(), nodes.synced()) } => {}
@@ -161,6 +170,7 @@ pub async fn run_avoiding(
         metrics,
         service_health,
     };
+
     proxier.dirty.node();
     proxier.run(shutdown).await;
     while servers.join_next().await.is_some() {}
@@ -182,7 +192,7 @@ fn configure_connection_tracking(config: &Config) {
     }
 }
 
-/// A service's key with its current state and endpoints.
+/// A Service's key, with the Service and its EndpointSlices as they are now. `None` if it is deleted or not proxied.
 type Change = (String, Option<(Service, Vec<Slice>)>);
 
 fn log_change((key, state): &Change) {
@@ -208,6 +218,7 @@ fn kernel_has_ipv6_services() -> bool {
     nft_sets::elements(true, TABLE, CLUSTER_IPS).is_ok_and(|cluster_ips| !cluster_ips.is_empty())
 }
 
+/// The state of kube-proxy's sync loop.
 struct Proxier {
     config: Config,
     services: Informer<ApiService>,
@@ -215,13 +226,16 @@ struct Proxier {
     nodes: Informer<Node>,
     dirty: Arc<Dirty>,
     context: Context,
+    /// The live set of nodes that have stopped answering their peers.
     silent: SilentNodes,
-    /// The silent nodes that the tables were computed with.
+    /// The silent nodes at the last sync, whose endpoints the current tables avoid.
     avoided: Names,
+    /// The desired nftables table of each IP family that is in use.
     tables: Vec<(Family, Table)>,
-    /// The UDP frontends that have appeared, changed or gone, until their stale flows are deleted.
+    /// The UDP frontends (Service addresses and node ports) that have appeared, changed or gone, and whose stale
+    /// conntrack flows have yet to be deleted.
     unchecked: BTreeMap<Family, BTreeSet<Frontend>>,
-    /// Whether the last deletion of stale flows failed, so that its retries are not logged.
+    /// True if the last deletion of stale conntrack flows failed. Failures of the retries are then not logged.
     conntrack_fails: bool,
     driver: Driver,
     events: EventRecorder,
@@ -231,6 +245,7 @@ struct Proxier {
 }
 
 impl Proxier {
+    /// Syncs whenever something changes or a retry is due, until `shutdown`.
     async fn run(&mut self, shutdown: CancellationToken) {
         if kernel_has_ipv6_services() {
             self.tables.push((Family::V6, Table::new(self.base(Family::V6))));
@@ -244,7 +259,7 @@ impl Proxier {
                 () = self.sync().instrument(tracing::debug_span!("sync_services")) => {}
             }
 
-            // Not before the rule that guards the loopback addresses is in place.
+            // Change the sysctls only once the rule that guards the loopback addresses is in place.
             if !tracking_configured && self.driver.is_in_sync(Family::V4.name()) {
                 configure_connection_tracking(&self.config);
                 if self.config.localhost_node_ports {
@@ -260,7 +275,7 @@ impl Proxier {
                 () = tokio::time::sleep(pause) => {}
             }
 
-            // A change never waits for the retry of something else.
+            // Wait for work. A change starts the next sync at once, even while a retry is pending.
             let has_failures = self.conntrack_fails || self.service_health.has_failures();
             let retry = has_failures.then(|| Instant::now() + RETRY);
             while self.dirty.is_empty() {
@@ -281,7 +296,7 @@ impl Proxier {
     async fn sync(&mut self) {
         let begin = Instant::now();
 
-        // A change of this node, or of the set of dead nodes, can affect every Service.
+        // A change of this node, or of the set of silent nodes, can affect every Service.
         let node_changed = self.dirty.node.swap(false, Ordering::AcqRel) && self.sync_node();
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
         let avoided_before = std::mem::replace(&mut self.avoided, self.silent.current());
@@ -294,9 +309,9 @@ impl Proxier {
         let bases = FAMILIES.map(|family| self.base(family));
         let keys: Vec<String> = keys.into_iter().collect();
 
-        // The empty first portion updates the rules that belong to no Service.
-        let portions = std::iter::once(&[][..]).chain(keys.chunks(DECODE_BATCH));
-        for keys in portions {
+        // The empty first batch updates the rules that belong to no Service.
+        let batches = std::iter::once(&[][..]).chain(keys.chunks(DECODE_BATCH));
+        for keys in batches {
             let changes = self.decode(keys);
             changes.iter().for_each(log_change);
             for (base, script) in bases.iter().zip(&mut scripts) {
@@ -305,12 +320,12 @@ impl Proxier {
         }
 
         // Apply the changes of each IP family together.
-        let mut fine = true;
+        let mut all_applied = true;
         for (family, script) in FAMILIES.into_iter().zip(scripts) {
-            fine &= self.apply(family, &script, begin).await;
+            all_applied &= self.apply(family, &script, begin).await;
         }
         self.forget_stale_flows().await;
-        if fine {
+        if all_applied {
             self.health.updated();
             self.config.attempts.succeeded();
         }
@@ -318,7 +333,7 @@ impl Proxier {
         self.report().await;
     }
 
-    /// The services of `keys` as they are now.
+    /// Reads the Services with these `keys` and their EndpointSlices from the informers' caches.
     fn decode(&self, keys: &[String]) -> Vec<Change> {
         let decode = |key: &String| {
             let service = self.services.get_key(key).and_then(|o| Service::decode(&o));
@@ -415,7 +430,8 @@ impl Proxier {
         }
     }
 
-    /// Deletes the stale UDP flows of the unchecked frontends, in each family whose rules are in effect.
+    /// Deletes the stale UDP conntrack flows of the frontends in `self.unchecked`, in each IP family whose rules are in
+    /// effect.
     async fn forget_stale_flows(&mut self) {
         let failed_before = std::mem::take(&mut self.conntrack_fails);
         for (family, table) in &self.tables {
@@ -445,6 +461,7 @@ impl Proxier {
         }
     }
 
+    /// Deletes the chains that have been out of use for long enough from the kernel.
     async fn sweep(&mut self) {
         for (_, table) in &mut self.tables {
             if !self.driver.sweep(&table.sweep(Instant::now())).await {
@@ -453,7 +470,8 @@ impl Proxier {
         }
     }
 
-    /// Reads the Node object. Returns whether anything that the rules depend on changed.
+    /// Updates the rules' context and the health check from this node's Node object. Returns whether anything that the
+    /// rules depend on has changed.
     fn sync_node(&mut self) -> bool {
         let node = self.nodes.get_typed("", &self.config.node_name);
         let mut place = Place { node: self.config.node_name.clone(), zone: String::new() };
@@ -471,6 +489,7 @@ impl Proxier {
             eligible =
                 node.metadata.deletion_timestamp.is_none() && !taints.iter().any(|t| t.key == DELETION_TAINT);
         }
+
         self.health.set_eligible(eligible);
         let context = Context { place, node_ips, local_traffic: self.config.local_traffic.clone() };
         let changed = context != self.context;
@@ -478,6 +497,7 @@ impl Proxier {
         changed
     }
 
+    /// The settings for the rules of one IP family that belong to no Service.
     fn base(&self, family: Family) -> Base {
         let of_family = |ips: Vec<IpAddr>| ips.into_iter().filter(|ip| Family::of(*ip) == family).collect();
         Base {
@@ -497,7 +517,8 @@ impl Proxier {
         }
     }
 
-    /// Health checks and counts that follow from the applied rules.
+    /// Updates the Services' health check node ports, and the metrics of Services without local endpoints, from the
+    /// tables.
     async fn report(&mut self) {
         let (mut checks, mut internal, mut external) = (BTreeMap::new(), 0, 0);
         for (_, table) in &self.tables {
@@ -510,6 +531,7 @@ impl Proxier {
                 }
             }
         }
+
         self.metrics.set_without_local_endpoints(internal, external);
         let checks = checks.into_iter().map(|((port, key), local)| (port, key, local)).collect();
         self.service_health.set(checks).await;

@@ -1,4 +1,5 @@
-//! The rules of services as data: elements of the table's sets and maps, chains, affinity sets. Pure.
+//! Computes the nftables rules of a Service as data: elements of the table's sets and maps, chains, and affinity sets.
+//! These are pure functions.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,14 +12,22 @@ use sha2::{Digest, Sha256};
 use crate::categorize::{Choice, Place, categorize};
 use crate::model::{Endpoint, Family, Protocol, Service, ServicePort, Slice, endpoints_of};
 
+/// The name of the set of all cluster IPs.
 pub const CLUSTER_IPS: &str = "cluster-ips";
+/// The name of the map from a Service's address, protocol and port to the chain that handles it.
 pub const SERVICE_IPS: &str = "service-ips";
+/// The name of the map from a cluster IP to the chain that forwards its undeclared ports.
 pub const ALL_PORT_IPS: &str = "all-port-ips";
+/// The name of the map from a protocol and node port to the chain that handles it.
 pub const NODE_PORTS: &str = "service-nodeports";
+/// The name of the map from a Service address without usable endpoints to its verdict, drop or reject.
 pub const NO_ENDPOINT_IPS: &str = "no-endpoint-services";
+/// Like [`NO_ENDPOINT_IPS`], for node ports.
 pub const NO_ENDPOINT_NODE_PORTS: &str = "no-endpoint-nodeports";
+/// The name of the map from a load balancer's address to the chain that enforces `loadBalancerSourceRanges`.
 pub const FIREWALL_IPS: &str = "firewall-ips";
-/// Maps of service addresses to the first, second, … endpoint of each.
+/// The names of the maps that lead from a Service address to its first, second, … endpoint. Simple Services with at
+/// most this many endpoints use these shared maps instead of chains of their own.
 pub const ENDPOINTS: [&str; 16] = [
     "endpoints-0",
     "endpoints-1",
@@ -37,32 +46,41 @@ pub const ENDPOINTS: [&str; 16] = [
     "endpoints-14",
     "endpoints-15",
 ];
+/// The name of the set that recognizes a connection from an endpoint to itself, which must be masqueraded.
 pub const HAIRPINS: &str = "hairpin-connections";
 pub const MARK_CHAIN: &str = "mark-for-masquerade";
 pub const REJECT_CHAIN: &str = "reject-chain";
 /// The longest name of a chain or set that the kernel accepts.
 const NAME_MAX: usize = 255;
 
-/// How traffic of this cluster's pods is recognized.
+/// How the rules recognize traffic that comes from this cluster's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LocalTraffic {
+    /// Pod traffic is not recognized.
     #[default]
     Unknown,
+    /// By a source address in these ranges.
     Cidrs(Vec<IpNet>),
+    /// By arriving on the bridge with this name.
     Bridge(String),
+    /// By arriving on an interface whose name has this prefix.
     InterfacePrefix(String),
 }
 
 impl LocalTraffic {
+    /// The nftables expression that matches pod traffic. `None` if that traffic cannot be recognized in this IP family.
     pub fn matches(&self, family: Family) -> Option<String> {
         self.expression(family, "")
     }
 
+    /// The nftables expression that matches all but pod traffic. `None` if pod traffic cannot be recognized in this IP
+    /// family.
     pub fn does_not_match(&self, family: Family) -> Option<String> {
         self.expression(family, "!= ")
     }
 
-    /// Whether a packet with this source address can be a pod's. Interfaces do not tell which addresses are not.
+    /// Whether a packet with this source address may come from a pod. This is always true if pods are recognized by
+    /// their interface, which says nothing about addresses.
     pub(crate) fn may_include(&self, source: IpAddr) -> bool {
         match self {
             LocalTraffic::Unknown => false,
@@ -96,22 +114,26 @@ pub struct Context {
     pub local_traffic: LocalTraffic,
 }
 
-/// Everything the table holds for one service in one family.
+/// The rules of one Service in one IP family, and the facts that follow from them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceRules {
+    /// The Service's chains, sets and elements in the nftables table.
     pub part: Part,
-    /// UDP endpoints by service address, for stale flows.
+    /// The Service's UDP frontends with their allowed endpoints, which are used to find stale conntrack flows.
     pub udp: BTreeSet<UdpService>,
-    /// Ready endpoints on this node, for the load balancer's health check.
+    /// The number of ready endpoints on this node, for the load balancer's health check.
     pub local_ready: usize,
+    /// The Service's `healthCheckNodePort`; 0 if it has none.
     pub health_check_port: u16,
     pub no_local: NoLocal,
 }
 
-/// Whether a traffic policy Local leaves the service without endpoints here.
+/// Counts the ports of a Service that have endpoints, but none on this node although the traffic policy is Local.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NoLocal {
+    /// The number of such ports under `internalTrafficPolicy: Local`.
     pub internal: u32,
+    /// The number of such ports under `externalTrafficPolicy: Local`.
     pub external: u32,
 }
 
@@ -119,17 +141,18 @@ pub struct NoLocal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Frontend {
     Address(IpAddr, u16),
-    /// The undeclared ports of a cluster IP, which lead to the same ports of an endpoint.
+    /// A cluster IP's ports that the Service does not declare. They are forwarded to the same ports of an endpoint.
     AllPorts(IpAddr),
     NodePort(u16),
 }
 
-/// The endpoints that existing UDP flows to a frontend may keep.
+/// A UDP frontend of a Service, and the endpoints that existing flows to it may stay with.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UdpService {
     pub frontend: Frontend,
     pub endpoints: BTreeSet<(IpAddr, u16)>,
-    /// With the external policy Local, the endpoints for clients other than pods and this node.
+    /// Under `externalTrafficPolicy: Local`, the endpoints that are allowed for clients other than pods and this node.
+    /// `None` if `endpoints` applies to all clients.
     pub for_outsiders: Option<BTreeSet<(IpAddr, u16)>>,
 }
 
@@ -154,7 +177,7 @@ pub fn service_rules(service: &Service, slices: &[Slice], family: Family, contex
     rules
 }
 
-/// One service port being written.
+/// Writes the rules of one port of a Service into `rules`.
 struct Port<'a> {
     service: &'a Service,
     port: &'a ServicePort,
@@ -171,7 +194,8 @@ fn hash(text: &str) -> String {
 }
 
 impl Port<'_> {
-    /// `service-<hash>-ns/name/tcp/port`: readable, and never colliding with other kinds of chains.
+    /// The name of this port's chain of one `kind`, such as `service-<hash>-ns/name/tcp/port`. It is readable, and
+    /// never collides with other kinds of chains.
     fn chain(&self, kind: &str) -> String {
         let Service { namespace, name, .. } = self.service;
         let (protocol, port) = (self.port.protocol.name(), &self.port.name);
@@ -179,6 +203,7 @@ impl Port<'_> {
         format!("{kind}-{}-{}", hash(&text), text.trim_end_matches('/'))
     }
 
+    /// The name of a chain or set of one `kind` for one endpoint of this port.
     fn endpoint_name(&self, kind: &str, e: &Endpoint) -> String {
         let ip = e.ip.to_string().replace(':', ".");
         let suffix = format!("__{ip}/{}", e.port);
@@ -191,6 +216,7 @@ impl Port<'_> {
         name.chars().take(NAME_MAX).collect()
     }
 
+    /// The key of this port at the address `ip` in the table's maps: `address . protocol . port`.
     fn key(&self, ip: IpAddr) -> String {
         format!("{ip} . {} . {}", self.port.protocol.name(), self.port.port)
     }
@@ -199,16 +225,19 @@ impl Port<'_> {
         self.rules.part.chains.insert(name.into(), Arc::new(rules));
     }
 
+    /// Adds an element to a set, or with a `verdict` (or other value) to a map.
     fn put(&mut self, set: &'static str, key: String, verdict: Option<String>) {
         self.rules.part.elements.insert((set.into(), key), verdict);
     }
 
+    /// Writes all rules of this port: for its cluster IP, external addresses, node port and endpoints.
     fn write(mut self) {
         let service = self.service;
         let protocol = self.port.protocol.name();
         let external = service.externally_accessible(self.port);
         let (cluster_chain, local_chain) = (self.chain("service"), self.chain("local"));
         let (external_chain, firewall_chain) = (self.chain("external"), self.chain("firewall"));
+
         let any = self.choice.any;
         let internal_any = any && !(service.internal_local && self.choice.local.is_empty());
         let external_any = any && !(service.external_local && self.choice.local.is_empty());
@@ -225,21 +254,24 @@ impl Port<'_> {
         if service.all_ports.as_ref() == Some(&self.port.name) {
             self.forward_all_ports();
         }
+
         let key = self.key(self.cluster_ip);
-        // Most services have a cluster IP alone and few endpoints. Chains of their own would make the table slow to load.
+        // Most Services have only a cluster IP and few endpoints. Chains of their own would make the table slow to
+        // load.
         let chosen = if service.internal_local { &self.choice.local } else { &self.choice.cluster };
         let few = chosen.len() <= ENDPOINTS.len();
-        let plain = internal_any && !external && service.affinity_s.is_none() && few;
+        let uses_shared_chains = internal_any && !external && service.affinity_s.is_none() && few;
         match internal_any {
-            true if plain => self.share(key),
+            true if uses_shared_chains => self.use_shared_chains(key),
             true => self.put(SERVICE_IPS, key, Some(format!("goto {internal_chain}"))),
             false => self.put(NO_ENDPOINT_IPS, key, Some(refusal.clone())),
         }
-        let mine = |ips: &[IpAddr]| -> Vec<IpAddr> {
+
+        let of_family = |ips: &[IpAddr]| -> Vec<IpAddr> {
             ips.iter().copied().filter(|ip| Family::of(*ip) == self.family).collect()
         };
-        let external_ips = mine(&service.external_ips);
-        let vips = if self.port.balanced { mine(&service.load_balancer_ips) } else { vec![] };
+        let external_ips = of_family(&service.external_ips);
+        let vips = if self.port.balanced { of_family(&service.load_balancer_ips) } else { vec![] };
         for ip in external_ips.iter().chain(&vips) {
             let key = self.key(*ip);
             if any {
@@ -249,6 +281,7 @@ impl Port<'_> {
                 self.put(NO_ENDPOINT_IPS, key, Some(refusal.clone()));
             }
         }
+
         let node_port = self.port.node_port;
         if node_port != 0 {
             let key = format!("{protocol} . {node_port}");
@@ -259,26 +292,30 @@ impl Port<'_> {
                 self.put(NO_ENDPOINT_NODE_PORTS, key, Some(refusal.clone()));
             }
         }
+
         if any && external {
             let rules = self.external_rules(&cluster_chain, external_any.then_some(policy_chain));
             self.put_chain(external_chain, rules);
         }
         self.firewall(&vips, firewall_chain);
+
         let reachable = self.choice.reachable();
-        // An endpoint that is sent to itself must see another source. That also happens to another node's pod at a node
-        // port with the policy Local, which masquerades no pods otherwise.
+        // A connection from an endpoint to itself must be masqueraded. Such a connection can also come from another
+        // node's pod, at a node port with the policy Local, where pods are not masqueraded otherwise.
         let keeps_remote_sources = service.external_local && node_port != 0;
         for e in reachable.iter().filter(|e| e.local || keeps_remote_sources) {
             self.put(HAIRPINS, format!("{0} . {0} . {protocol} . {1}", e.ip, e.port), None);
         }
+
         let (cluster, local) =
             (std::mem::take(&mut self.choice.cluster), std::mem::take(&mut self.choice.local));
-        if !cluster.is_empty() && !plain {
+        if !cluster.is_empty() && !uses_shared_chains {
             self.balance(cluster_chain, &cluster);
         }
-        if !local.is_empty() && !plain {
+        if !local.is_empty() && !uses_shared_chains {
             self.balance(local_chain, &local);
         }
+
         if let Some(timeout) = service.affinity_s {
             for e in &reachable {
                 let set = self.endpoint_name("affinity", e);
@@ -293,13 +330,15 @@ impl Port<'_> {
                 self.put_chain(self.endpoint_name("endpoint", e), rules);
             }
         }
+
         if self.port.protocol == Protocol::Udp {
             self.record_udp(&reachable, &[external_ips, vips].concat());
         }
     }
 
-    /// Records where the port's UDP flows may stay: with an endpoint that the traffic policy allows, and that is
-    /// `chosen` for new flows or still serves. So a terminating pod keeps its flows, as it does its TCP connections.
+    /// Records the endpoints that the port's existing UDP flows may stay with: those that the traffic policy allows,
+    /// and that are `chosen` for new flows or still serve. So a terminating pod keeps its flows, as it does its TCP
+    /// connections.
     fn record_udp(&mut self, chosen: &[&Endpoint], external_ips: &[IpAddr]) {
         let serving = self.endpoints.iter().filter(|e| (e.ready || e.serving) && !e.silent && !e.unconfirmed);
         let usable = serving.chain(chosen.iter().copied());
@@ -320,7 +359,7 @@ impl Port<'_> {
         }
     }
 
-    /// Sends what matches no declared port to the same port of the first endpoint.
+    /// Forwards traffic to the cluster IP that matches no declared port to the same port of the first endpoint.
     fn forward_all_ports(&mut self) {
         let chosen = if self.service.internal_local { &self.choice.local } else { &self.choice.cluster };
         let Some(ip) = chosen.first().map(|endpoint| endpoint.ip) else { return };
@@ -336,8 +375,9 @@ impl Port<'_> {
         });
     }
 
-    /// Enters the endpoints of the service address `key` into the maps from which shared chains choose.
-    fn share(&mut self, key: String) {
+    /// Adds the endpoints of the Service address `key` to the shared [`ENDPOINTS`] maps, and sends the address to the
+    /// shared chain that chooses among that many endpoints.
+    fn use_shared_chains(&mut self, key: String) {
         let local = self.service.internal_local;
         let chosen = if local { &self.choice.local } else { &self.choice.cluster };
         let endpoints: Vec<String> = chosen.iter().map(|e| format!("{} . {}", e.ip, e.port)).collect();
@@ -348,7 +388,8 @@ impl Port<'_> {
         self.put(SERVICE_IPS, key, Some(verdict));
     }
 
-    /// The rules for traffic to an external address.
+    /// The rules of the chain for traffic to an external address or node port. `policy_chain` is the chain for the
+    /// external traffic policy, or `None` if that policy leaves no endpoints.
     fn external_rules(&self, cluster_chain: &str, policy_chain: Option<&String>) -> Vec<String> {
         let mut rules = vec![];
         if !self.service.external_local {
@@ -366,16 +407,19 @@ impl Port<'_> {
         rules
     }
 
+    /// Adds a chain that drops traffic to the load balancer addresses `vips` from outside `loadBalancerSourceRanges`.
     fn firewall(&mut self, vips: &[IpAddr], chain: String) {
         if vips.is_empty() || self.service.source_ranges.is_empty() {
             return;
         }
+
         let ranges = self.service.source_ranges.iter().filter(|r| Family::of(r.addr()) == self.family);
         let mut sources: Vec<IpNet> = ranges.copied().collect();
         // A node allowed to connect may do so with the load balancer's address as its own source.
         if sources.iter().any(|r| self.context.node_ips.iter().any(|ip| r.contains(ip))) {
             sources.extend(vips.iter().map(|ip| IpNet::from(*ip)));
         }
+
         let sources: Vec<String> = IpNet::aggregate(&sources).iter().map(ToString::to_string).collect();
         let rule = match sources.is_empty() {
             true => "drop".to_owned(),
@@ -388,7 +432,8 @@ impl Port<'_> {
         self.put_chain(chain, vec![rule]);
     }
 
-    /// A chain that picks one of `endpoints`, preferring the client's previous one under session affinity.
+    /// Adds a chain that picks one of `endpoints` at random, preferring the client's previous one under session
+    /// affinity.
     fn balance(&mut self, chain: String, endpoints: &[&Endpoint]) {
         let (family, protocol, n) = (self.family.name(), self.port.protocol.name(), endpoints.len());
         let mut rules = vec![];
@@ -414,6 +459,7 @@ impl Port<'_> {
     }
 }
 
+/// Extracts the hash from a chain name that [`Port::chain`] has made.
 fn hash_of(chain: &str) -> String {
     chain.split('-').nth(1).unwrap_or_default().to_owned()
 }

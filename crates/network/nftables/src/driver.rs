@@ -1,5 +1,5 @@
-//! Keeps a component's tables in the kernel: sends differences while the kernel has what was last sent, and the whole
-//! table at first, after a failure, and after another program changed it.
+//! Keeps a component's nftables tables in the kernel. While the kernel has the rules that were last sent, only
+//! differences are sent. The whole table is sent at first, after a failure, and after another program has changed it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,30 +14,36 @@ use crate::learned::learned_addresses;
 use crate::table::Table;
 use crate::watch::Watch;
 
+/// The delays before a failed sync is tried again.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// Two programs that both claim a table must not rewrite it as fast as they can.
+/// The delays before a table that another program has changed is restored. They grow, so that two programs that both
+/// claim a table do not rewrite it as fast as they can.
 const RESTORE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-/// After this long without damage, a table is restored promptly again.
+/// How long a table must stay undamaged for the [`RESTORE`] delay to return to its minimum.
 const QUIET: Duration = Duration::from_secs(60);
 
 /// What a sync sent to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
+    /// Nothing was sent, because the table was up to date.
     Nothing,
+    /// Only the changes were sent.
     Difference,
+    /// The whole table was replaced.
     Whole,
 }
 
-/// Drives the tables of one name, one in each family that is synced.
+/// Keeps the nftables tables of one name up to date in the kernel. There is one such table in each family (such as `ip`
+/// or `ip6`) that is synced.
 pub struct Driver {
     table: &'static str,
-    /// What the rules are for, in the log.
+    /// The purpose of the rules, as a phrase for log messages, such as `for services`.
     subject: &'static str,
-    /// By family, whether the kernel has what was last sent.
+    /// For each family, whether the kernel's table is known to have the rules that were last sent.
     in_sync: BTreeMap<&'static str, bool>,
     watch: Watch,
     nft: Nft,
-    /// When the tables that are out of sync are to be replaced.
+    /// When the tables that are out of sync are to be replaced. `None` if no replacement is scheduled.
     due: Option<Instant>,
     retry: Delays,
     restore: RestoreDelays,
@@ -59,7 +65,8 @@ impl Driver {
         }
     }
 
-    /// If not, the next sync of this family needs no difference.
+    /// Whether the kernel's table of this family has the rules that were last sent. If not, the next sync replaces the
+    /// whole table, so the caller need not compute a difference.
     pub fn is_in_sync(&self, family: &str) -> bool {
         self.in_sync.get(family) == Some(&true)
     }
@@ -69,13 +76,14 @@ impl Driver {
         self.in_sync.insert(family, false);
     }
 
-    /// How many transactions of syncs have failed.
+    /// The number of nftables transactions that have failed in syncs so far.
     pub fn failures(&self) -> u64 {
         self.failures
     }
 
-    /// Brings a family's table up to date, by `difference` if possible. `whole` returns the transactions that replace it;
-    /// they are joined into one if the table is in use. After an error, sync again when [`Driver::due`] returns.
+    /// Brings a family's table in the kernel up to date, with the script `difference` if possible. Otherwise `whole` is
+    /// called for the transactions that replace the table; they are joined into one if the table exists already. After
+    /// an error, sync again when [`Driver::due`] returns.
     pub async fn sync(
         &mut self,
         family: &'static str,
@@ -135,8 +143,8 @@ impl Driver {
         }
     }
 
-    /// Applies the transaction of [`Table::sweep`]. Returns whether it succeeded; if not, the chains
-    /// stay, empty and unreferenced, until the table is replaced.
+    /// Runs the `script` from [`Table::sweep`], which deletes unused chains. Returns whether it succeeded. If not, the
+    /// chains stay, empty and unreferenced, until the table is replaced.
     pub async fn sweep(&mut self, script: &str) -> bool {
         if script.is_empty() {
             return true;
@@ -164,6 +172,7 @@ impl Driver {
         }
     }
 
+    /// Applies the script `difference` to the kernel's table. Returns whether it succeeded.
     async fn update(&mut self, family: &str, difference: &str) -> bool {
         let Err(error) = self.nft.apply(difference).await else { return true };
         self.failures += 1;
@@ -176,6 +185,7 @@ impl Driver {
         false
     }
 
+    /// Processes the kernel's pending change events, and marks the tables that another program has changed.
     fn catch_up(&mut self) {
         let changes = self.watch.pending();
         self.note(&changes);
@@ -186,7 +196,9 @@ impl Driver {
         self.mark_damaged(|family| changes.damaged(family, table));
     }
 
-    /// The events of a transaction arrive before it ends. Those of a firewall reload may be among them.
+    /// Discards the change events of this driver's own transaction, which have all arrived when it ends. The events of
+    /// a firewall reload may be among them, so if other tables were touched, this checks that the driver's tables still
+    /// exist.
     fn skip_own_events(&mut self) {
         let table = self.table;
         if self.watch.pending().touch_others(|name| name == table) {
@@ -194,6 +206,7 @@ impl Driver {
         }
     }
 
+    /// Marks the families for which `is_damaged` returns true as out of sync, and schedules their replacement.
     fn mark_damaged(&mut self, is_damaged: impl Fn(&str) -> bool) {
         let mut any = false;
         for (family, in_sync) in &mut self.in_sync {
@@ -213,6 +226,8 @@ impl Driver {
     }
 }
 
+/// Replaces a table by running the transactions in `steps`. If the table exists, they run as one transaction, so that
+/// traffic never meets a partial table.
 async fn replace(family: &str, table: &str, steps: Vec<String>) -> io::Result<()> {
     if steps.len() > 1 && exists(family, table).await {
         return apply(&steps.concat()).await;
@@ -223,15 +238,16 @@ async fn replace(family: &str, table: &str, steps: Vec<String>) -> io::Result<()
     Ok(())
 }
 
-/// Short after occasional damage, ever longer after repeated damage.
+/// The back-off for restoring a table that another program has changed. The delay is short after occasional damage, and
+/// grows with repeated damage.
 #[derive(Default)]
 struct RestoreDelays {
-    /// When the last restore was due, and how many there were in a row.
+    /// When the last restore was due, and how many restores there have been in a row. `None` before the first.
     last: Option<(Instant, u32)>,
 }
 
 impl RestoreDelays {
-    /// When to restore what was damaged at `now`.
+    /// Returns when to restore a table that was found damaged at `now`, and advances the back-off.
     fn schedule(&mut self, now: Instant) -> Instant {
         let before = self.last.filter(|(at, _)| now < *at + QUIET).map_or(0, |(_, count)| count);
         let count = before.saturating_add(1);

@@ -1,5 +1,5 @@
-//! `bridge`: a veth pair between the pod and a bridge of the host, addresses and routes inside the pod, the gateway
-//! address on the bridge.
+//! The `bridge` CNI plugin: connects a pod to a bridge of the host with a veth pair, sets the addresses and routes
+//! inside the pod, and gives the bridge the gateway address.
 
 use std::fs::File;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -15,25 +15,33 @@ use crate::netns;
 use crate::request::{Command, Request};
 use crate::types::{Address, Doing, Error, Interface, Route as ResultRoute, Success, UNSUPPORTED_FIELD};
 
+/// The plugin's settings, from the network configuration.
 struct Conf {
     bridge: String,
+    /// True if the bridge gets the gateway's address, and the host forwards packets.
     is_gateway: bool,
+    /// True if the pod also gets a default route through the gateway.
     default_gateway: bool,
+    /// True if a conflicting address of the bridge is replaced, instead of causing an error.
     force_address: bool,
     masquerade: bool,
     hairpin: bool,
     promiscuous: bool,
     isolated: bool,
+    /// True if the pod's interface is left down and without addresses.
     disable_interface: bool,
+    /// The MTU of the bridge and the veth pair; 0 if it is not configured.
     mtu: u32,
     mac: Option<Mac>,
     vlans: Option<Vlans>,
 }
 
-fn read(request: &Request) -> Result<Conf, Error> {
+/// Parses and validates the plugin's settings.
+fn read_conf(request: &Request) -> Result<Conf, Error> {
     if request.config.get("macspoofchk").is_some_and(|value| !value.is_null() && *value != false) {
         return Err(Error::new(UNSUPPORTED_FIELD, "bridge: macspoofchk is not supported"));
     }
+
     let mac = [
         request.config["runtimeConfig"]["mac"].as_str(),
         request.config["args"]["cni"]["mac"].as_str(),
@@ -58,6 +66,7 @@ fn read(request: &Request) -> Result<Conf, Error> {
         mac: mac.map(|m| m.parse::<Mac>().map_err(|e| Error::config(e.to_string()))).transpose()?,
         vlans: Vlans::read(&request.config)?,
     };
+
     if conf.hairpin && conf.promiscuous {
         return Err(Error::config("cannot set hairpin mode and promiscuous mode at the same time."));
     }
@@ -67,7 +76,7 @@ fn read(request: &Request) -> Result<Conf, Error> {
     Ok(conf)
 }
 
-/// The first address of the network, by convention the gateway's.
+/// The first address after the network address of `net`, which by convention is the gateway's.
 pub fn first_address(net: IpNet) -> IpAddr {
     match net.network() {
         IpAddr::V4(v4) => IpAddr::V4((u32::from(v4) + 1).into()),
@@ -93,6 +102,7 @@ impl Supernet for IpNet {
 /// Completes the IPAM result with gateways, and with the default route if the bridge is the default gateway.
 fn complete(conf: &Conf, success: &mut Success) {
     for ip in &mut success.ips {
+        // The pod's interface is the third in the result, after the bridge and the host's end of the veth pair.
         ip.interface = Some(2);
         if conf.is_gateway && ip.gateway.is_none() {
             ip.gateway = Some(first_address(ip.address));
@@ -111,6 +121,7 @@ fn complete(conf: &Conf, success: &mut Success) {
     }
 }
 
+/// Returns the configured bridge, after creating it if it is missing and setting it up.
 fn ensure_bridge(netlink: &mut Netlink, conf: &Conf, gateway: Option<IpAddr>) -> Result<Link, Error> {
     let name = &conf.bridge;
     let find = |netlink: &mut Netlink| netlink.link(name).doing(|| format!("failed to find bridge {name:?}"));
@@ -136,6 +147,7 @@ fn ensure_bridge(netlink: &mut Netlink, conf: &Conf, gateway: Option<IpAddr>) ->
             find(netlink)?.ok_or_else(|| Error::generic(format!("bridge {name:?} disappeared")))?
         }
     };
+
     if link.kind != "bridge" {
         return Err(Error::generic(format!("{name:?} already exists but is not a bridge")));
     }
@@ -147,8 +159,9 @@ fn ensure_bridge(netlink: &mut Netlink, conf: &Conf, gateway: Option<IpAddr>) ->
             "bridge {name:?} does not separate VLANs. Name another, or run: ip link set {name} type bridge vlan_filtering 1"
         )));
     }
+
     if gateway.is_some() {
-        // Also in a network of IPv4: a pod could otherwise become the host's IPv6 router.
+        // Ignore router advertisements, even in an IPv4 network. A pod could otherwise become the host's IPv6 router.
         let _ = sysctl(&format!("net/ipv6/conf/{name}/accept_ra"), "0");
     }
     if !link.up {
@@ -162,7 +175,8 @@ fn ensure_bridge(netlink: &mut Netlink, conf: &Conf, gateway: Option<IpAddr>) ->
     Ok(link)
 }
 
-/// The link for the gateway's address: the bridge, or for a VLAN the veth `BRIDGE.ID`, whose peer is a port in it.
+/// Returns the link that gets the gateway's address. That is the bridge itself, or for a VLAN a veth named `BRIDGE.ID`,
+/// which is created if needed and whose peer is a bridge port in that VLAN.
 fn gateway_link(netlink: &mut Netlink, conf: &Conf, bridge: &Link) -> Result<Link, Error> {
     let Some(id) = conf.vlans.as_ref().and_then(|vlans| vlans.native) else { return Ok(bridge.clone()) };
     let name = format!("{}.{id}", bridge.name);
@@ -185,6 +199,8 @@ fn gateway_link(netlink: &mut Netlink, conf: &Conf, bridge: &Link) -> Result<Lin
     Ok(gateway)
 }
 
+/// Gives the link `bridge` the gateway address of `ip`. A conflicting address is replaced with `forceAddress`, and is
+/// an error otherwise.
 fn ensure_gateway(netlink: &mut Netlink, conf: &Conf, bridge: &Link, ip: &Address) -> Result<(), Error> {
     let Some(gateway) = ip.gateway else { return Ok(()) };
     let Ok(wanted) = IpNet::new(gateway, ip.address.prefix_len()) else { return Ok(()) };
@@ -210,7 +226,8 @@ fn ensure_gateway(netlink: &mut Netlink, conf: &Conf, bridge: &Link, ip: &Addres
     netlink.add_address(bridge.index, wanted).doing(|| format!("could not add IP address to {name:?}"))
 }
 
-/// Everything inside the pod: addresses, link up, routes. Returns the link.
+/// Configures the interface inside the pod's network namespace: adds its addresses, sets it up, and adds its routes. If
+/// `up` is false, the interface is left as it is. Returns the interface's link.
 fn configure_pod(request: &Request, ns: &File, success: &Success, up: bool) -> Result<Link, Error> {
     let ifname = &request.ifname;
     netns::within(ns, &request.netns, |netlink| {
@@ -221,6 +238,7 @@ fn configure_pod(request: &Request, ns: &File, success: &Success, up: bool) -> R
         if !up {
             return Ok(link);
         }
+
         if success.ips.iter().any(|ip| ip.address.addr().is_ipv6()) {
             for scope in ["all", "default", "lo", ifname] {
                 let _ = sysctl(&format!("net/ipv6/conf/{scope}/disable_ipv6"), "0");
@@ -234,6 +252,7 @@ fn configure_pod(request: &Request, ns: &File, success: &Success, up: bool) -> R
                 .doing(|| format!("failed to add IP addr {} to {ifname:?}", ip.address))?;
         }
         netlink.set_up(link.index).doing(|| format!("failed to set {ifname:?} UP"))?;
+
         for route in &success.routes {
             let v4 = route.dst.addr().is_ipv4();
             let gateway = route.gw.or_else(|| {
@@ -254,7 +273,7 @@ fn configure_pod(request: &Request, ns: &File, success: &Success, up: bool) -> R
 /// Connects a new pod to the node's bridge, and gives it addresses and routes. A failure leaves neither a link nor an
 /// address behind.
 pub fn add(request: &Request) -> Result<Success, Error> {
-    let conf = read(request)?;
+    let conf = read_conf(request)?;
     let layer3 = request.config["ipam"]["type"].as_str().is_some_and(|t| !t.is_empty());
     if layer3 && conf.disable_interface {
         return Err(Error::config("cannot use IPAM when DisableContainerInterface flag is set"));
@@ -285,10 +304,13 @@ pub fn add(request: &Request) -> Result<Success, Error> {
     attached
 }
 
+/// Creates and configures the pod's links, gateway and masquerading for the addresses in `success`. Returns `success`
+/// with the interfaces added.
 fn attach(request: &Request, conf: &Conf, ns: &File, mut success: Success) -> Result<Success, Error> {
     let mut netlink = Netlink::open().doing(|| "failed to open netlink".into())?;
     let gateway = success.ips.iter().find_map(|ip| ip.gateway).filter(|_| conf.is_gateway);
     let bridge = ensure_bridge(&mut netlink, conf, gateway)?;
+
     let mac = conf.mac.or_else(|| success.ips.first().map(|ip| Mac::from_ip(ip.address.addr())));
     let is_pod_network = conf.bridge == crate::BRIDGE && request.ifname == "eth0";
     let first_ip = success.ips.first().filter(|_| is_pod_network);
@@ -307,6 +329,7 @@ fn attach(request: &Request, conf: &Conf, ns: &File, mut success: Success) -> Re
     if let Some(vlans) = &conf.vlans {
         vlans.apply(&mut netlink, &host)?;
     }
+
     let pod = configure_pod(request, ns, &success, !conf.disable_interface)?;
     if conf.is_gateway {
         let gateway_link = gateway_link(&mut netlink, conf, &bridge)?;
@@ -320,11 +343,13 @@ fn attach(request: &Request, conf: &Conf, ns: &File, mut success: Success) -> Re
             sysctl(key, "1")?;
         }
     }
+
     if conf.masquerade {
         for ip in &success.ips {
             masquerade::add(ip.address, &owner_of(request))?;
         }
     }
+
     let show = |mac: Option<Mac>| mac.map(|m| m.to_string()).unwrap_or_default();
     success.interfaces = vec![
         Interface { name: bridge.name.clone(), mac: show(bridge.mac), ..Default::default() },
@@ -344,6 +369,8 @@ fn attach(request: &Request, conf: &Conf, ns: &File, mut success: Success) -> Re
     Ok(success)
 }
 
+/// Creates the veth pair between the bridge and the pod, and returns the host's end. That end gets `preferred_name` if
+/// the name is free, and otherwise a random name.
 fn create_pair(
     netlink: &mut Netlink,
     request: &Request,
@@ -380,12 +407,14 @@ fn create_pair(
     Err(Error::generic("failed to find a unique veth name"))
 }
 
+/// The label that identifies the masquerading rules of this attachment: `network/container/interface`.
 fn owner_of(request: &Request) -> String {
     let id: String = request.container_id.chars().take(64).collect();
     let network: String = request.network().chars().take(40).collect();
     format!("{network}/{id}/{}", request.ifname)
 }
 
+/// Deletes the pod's interface, and with it the veth pair. Succeeds if the interface or the namespace is gone already.
 fn remove_link(request: &Request) -> Result<(), Error> {
     let Some(ns) = netns::open(&request.netns)? else { return Ok(()) };
     let ifname = &request.ifname;
@@ -402,8 +431,9 @@ fn remove_link(request: &Request) -> Result<(), Error> {
     })
 }
 
+/// The CNI command DEL: releases the pod's addresses, and removes its link and its masquerading rules.
 pub fn del(request: &Request) -> Result<(), Error> {
-    let conf = read(request)?;
+    let conf = read_conf(request)?;
     ipam(Command::Del, request)?;
     // Deleting a namespace deletes the veth pair. A namespace that cannot be entered is treated as deleted.
     match remove_link(request) {
@@ -421,12 +451,14 @@ pub fn del(request: &Request) -> Result<(), Error> {
     Ok(())
 }
 
+/// The CNI command CHECK: verifies that the bridge, links, addresses and routes of the earlier ADD are still in place.
 pub fn check(request: &Request) -> Result<(), Error> {
-    let conf = read(request)?;
+    let conf = read_conf(request)?;
     ipam(Command::Check, request)?;
     let Some(previous) = request.previous()? else {
         return Err(Error::config("Required prevResult missing"));
     };
+
     let mut netlink = Netlink::open().doing(|| "failed to open netlink".into())?;
     let bridge = match netlink.link(&conf.bridge).doing(|| "failed to find the bridge".into())? {
         Some(link) if link.kind == "bridge" => link,
@@ -435,6 +467,7 @@ pub fn check(request: &Request) -> Result<(), Error> {
         }
         None => return Err(Error::generic(format!("Interface {} not found", conf.bridge))),
     };
+
     let in_pod = |i: &&Interface| i.sandbox == request.netns && i.name == request.ifname;
     let Some(want) = previous.interfaces.iter().find(in_pod) else {
         let msg = format!("Sandbox in prevResult doesn't match configured netns: {}", request.netns);
@@ -450,6 +483,7 @@ pub fn check(request: &Request) -> Result<(), Error> {
             None => return Err(Error::generic(format!("Interface {} not found", interface.name))),
         }
     }
+
     let ns = netns::open(&request.netns)?
         .ok_or_else(|| Error::generic(format!("failed to open netns {:?}: no such file", request.netns)))?;
     netns::within(&ns, &request.netns, |netlink| {
@@ -463,6 +497,7 @@ pub fn check(request: &Request) -> Result<(), Error> {
                 format!("Interface {ifname} Mac {:?} doesn't match container Mac: {}", link.mac, want.mac);
             return Err(Error::generic(msg));
         }
+
         let have = netlink.addresses(link.index).doing(|| "failed to list addresses".into())?;
         if let Some(lost) = previous.ips.iter().find(|ip| !have.contains(&ip.address)) {
             return Err(Error::generic(format!(
@@ -470,6 +505,7 @@ pub fn check(request: &Request) -> Result<(), Error> {
                 lost.address
             )));
         }
+
         let have = netlink.routes().doing(|| "failed to list routes".into())?;
         let missing = previous.routes.iter().find(|want| {
             !have.iter().any(|r| r.dst == want.dst && (want.gw.is_none() || r.gateway == want.gw))
@@ -483,6 +519,7 @@ pub fn check(request: &Request) -> Result<(), Error> {
     })
 }
 
+/// The CNI command GC: releases the addresses and masquerading rules of attachments that are no longer valid.
 pub fn gc(request: &Request) -> Result<(), Error> {
     ipam(Command::Gc, request)?;
     if !masquerade::wanted(&request.config) {
@@ -497,7 +534,8 @@ pub fn gc(request: &Request) -> Result<(), Error> {
     masquerade::retain(|o| !o.starts_with(&prefix) || valid.iter().any(|v| v == o))
 }
 
+/// The CNI command STATUS: succeeds if the settings are valid and the IPAM plugin is ready.
 pub fn status(request: &Request) -> Result<(), Error> {
-    read(request)?;
+    read_conf(request)?;
     ipam(Command::Status, request).map(|_| ())
 }
