@@ -50,8 +50,7 @@ pub async fn run(
     // A directory that disappeared may mean a missing disk, so do not prune everything.
     if !record.exists() || directory.exists() {
         // Manifests may hold secrets.
-        kubelet::files::make_private(&directory)
-            .with_context(|| format!("create {}", directory.display()))?;
+        atomic_file::make_private(&directory).with_context(|| format!("create {}", directory.display()))?;
     }
 
     let may_enable_charts = may_enable_charts(&read_record(&record)?);

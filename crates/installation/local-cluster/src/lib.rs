@@ -673,7 +673,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
     plan.namespace_dir().remove()?;
     host::node_cleanup::remove_cgroups(&plan.cgroup_root);
     let nodes = plan.run_dir.join("nodes");
-    kubelet::files::remove_tree(&nodes).with_context(|| format!("delete {}", nodes.display()))?;
+    mounts::remove_tree(&nodes).with_context(|| format!("delete {}", nodes.display()))?;
     let _ = std::fs::remove_file(plan.run_dir.join(FILE));
     if options.purge {
         for directory in plan.data_dirs() {

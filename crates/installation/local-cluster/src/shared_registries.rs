@@ -14,13 +14,13 @@ pub fn link(cluster_data: &Path, node_data: &Path) -> io::Result<Vec<PathBuf>> {
     let (shared, own) = (cluster_data.join(DIRECTORY), node_data.join(DIRECTORY));
     let is_set = |registry: &Path| registry.join("hosts.toml").exists();
     let is_link = |path: &Path| fs::read_link(path).is_ok_and(|to| to.parent() == Some(shared.as_path()));
-    for path in kubelet::files::entries(&own)? {
+    for path in mounts::entries(&own)? {
         if is_link(&path) && !is_set(&path) {
             fs::remove_file(path)?;
         }
     }
     let mut kept = Vec::new();
-    for registry in kubelet::files::entries(&shared)? {
+    for registry in mounts::entries(&shared)? {
         let Some(name) = registry.file_name().filter(|_| is_set(&registry)) else { continue };
         let path = own.join(name);
         fs::create_dir_all(&own)?;

@@ -32,7 +32,7 @@ struct Imported {
 /// Imports newly added archives until `shutdown`.
 pub async fn run(data_dir: PathBuf, socket: PathBuf, shutdown: CancellationToken) -> Result<()> {
     let directory = data_dir.join("images");
-    kubelet::files::make_private(&directory).with_context(|| format!("create {}", directory.display()))?;
+    atomic_file::make_private(&directory).with_context(|| format!("create {}", directory.display()))?;
     let watcher = Watcher::new().context("watch the image archives")?;
     watcher.add(&directory, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO)?;
     // Existing archives are imported as soon as the runtime responds.

@@ -7,9 +7,9 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 use client::{Client, WatchSource};
-use component::Supervisor;
+use component::{Attempts, Supervisor};
 use host::{heap, process, run_dir};
-use liveness::{Attempts, NodeState};
+use liveness::NodeState;
 use privsep::{Directory, Gate, Keeper, Role};
 use serde::Serialize;
 
@@ -197,5 +197,5 @@ pub async fn stop(run_dir: &Path) -> Result<()> {
     let (ingress, dns) = tokio::join!(ingress, dns);
     ingress.and(dns)?;
     let path = directory.path();
-    kubelet::files::remove_tree(path).with_context(|| format!("delete {}", path.display()))
+    mounts::remove_tree(path).with_context(|| format!("delete {}", path.display()))
 }

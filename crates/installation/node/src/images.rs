@@ -10,6 +10,19 @@ use tokio::process::Command;
 
 use crate::Config;
 
+/// The settings with which `image-transfer` serves the loaded images to a kubelet with this configuration.
+pub(crate) fn transfer_config(kubelet: &kubelet::Config) -> image_transfer::Config {
+    image_transfer::Config {
+        runtime_endpoint: kubelet
+            .container_runtime_endpoint
+            .clone()
+            .unwrap_or_else(|| kubelet.containerd.endpoint()),
+        sandbox_image: kubelet.containerd.sandbox_image.clone(),
+        access: kubelet.image_access.clone(),
+        record_file: kubelet.root_dir.join("image_manager/loaded.json"),
+    }
+}
+
 /// The runtime's socket as a path.
 pub fn socket(settings: &Config) -> PathBuf {
     match &settings.container_runtime_endpoint {
@@ -22,7 +35,7 @@ pub fn ctr(socket: &Path) -> Result<Command> {
     if find_program("ctr").is_none() {
         bail!("ctr is missing; it comes with containerd (apt-get install containerd)");
     }
-    let mut command = Command::from(kubelet::runtime::ctr::command(socket));
+    let mut command = Command::from(cri::ctr::command(socket));
     command.kill_on_drop(true);
     Ok(command)
 }
@@ -57,7 +70,7 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
     if !output.status.success() {
         bail!("import {}: {}", archive.display(), String::from_utf8_lossy(&output.stderr).trim());
     }
-    kubelet::runtime::ctr::sync_imports(socket).await.context("write the images to the disk")?;
+    cri::ctr::sync_imports(socket).await.context("write the images to the disk")?;
 
     // The output differs between releases, so also compare the image lists before and after.
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -86,7 +99,7 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
 
 /// Renames `app:1` to `docker.io/library/app:1`, which is what a pod's `app:1` means. Returns the full name.
 async fn complete_name(socket: &Path, name: &str) -> Result<String> {
-    let full = kubelet::full_image_name(name)
+    let full = image_sources::full_image_name(name)
         .with_context(|| format!("no pod can use the image {name:?}, because that is not a valid name"))?;
     if full == name {
         return Ok(full);

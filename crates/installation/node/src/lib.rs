@@ -109,7 +109,7 @@ pub fn kubelet_certificate(pki: &Pki, node_name: &str, node_ips: &[IpAddr]) -> R
 
 /// Points flannel at the CNI directories that an external runtime searches.
 pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> Result<()> {
-    let directories = kubelet::cri::Cri::new(endpoint).cni_directories().await;
+    let directories = cri::Cri::new(endpoint).cni_directories().await;
     let directories = directories.context("find the container runtime's CNI plugin directory")?;
     (config.cni_bin_dir, config.cni_conf_dir) = (directories.programs, directories.configuration);
     Ok(())
@@ -207,8 +207,7 @@ pub fn start(
     if let Some(servers) = clients.tunnels {
         tunnels::start(components, &config, servers);
     }
-    let loaded =
-        image_transfer::Node::new(image_transfer::Config::for_kubelet(&config), clients.kubelet.kube());
+    let loaded = image_transfer::Node::new(images::transfer_config(&config), clients.kubelet.kube());
     config.image_source = Some(Arc::new(loaded));
     // Earlier releases purge the kubelet's directory too.
     let evidence = settings.components.evidence.config(settings.data_dir.join("kubelet/evidence"));
@@ -268,7 +267,7 @@ pub fn start(
     };
     if settings.has(Part::Flannel) {
         // A user who can open the lock of the address leases can keep pods from starting.
-        kubelet::files::make_private(&config.cni_state_dir).context("create the CNI directory")?;
+        atomic_file::make_private(&config.cni_state_dir).context("create the CNI directory")?;
         let state_dir = config.cni_state_dir.clone();
         components.keep_running("pod-links", {
             let state_dir = state_dir.clone();

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use cri::{Cri, api};
 use flannel::cni::leaks::Reservations;
-use kubelet::cri::{Cri, api};
 use kubelet::runtime::drain::drain;
 use netwatch::{Events, Protocol, pod_ports};
 use nix::net::if_::if_nametoindex;
@@ -51,7 +51,7 @@ fn index_of(link: &str) -> Result<Option<u32>> {
 async fn stop_if_cut_off(sandbox: &api::PodSandbox, state_dir: &Path, endpoint: &str) -> Result<()> {
     let [_, addresses] = Reservations::directories(state_dir);
     let mut ports = Vec::new();
-    for file in kubelet::files::entries(&addresses)? {
+    for file in mounts::entries(&addresses)? {
         if std::fs::read_to_string(&file).is_ok_and(|owner| owner.starts_with(&sandbox.id))
             && let Some(address) = file.file_name().and_then(|name| name.to_str()?.parse().ok())
         {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use client::{Client, Informer, Selection, reference};
-use component::Supervisor;
+use component::{Attempt, Attempts, Supervisor};
 use futures::future::select_all;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
-use liveness::{Attempt, Attempts, NodeState, OwnFault};
+use liveness::{NodeState, OwnFault};
 use privsep::Health;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};

@@ -4,7 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use cri::Cri;
+use cri::api::Container;
 use host::{node_cleanup, run_dir};
+use k8s_openapi::api::core::v1::Pod;
+use kubelet::runtime::drain::{Progress, drain_containers};
 
 use crate::cli::server::ServerParts;
 use crate::settings::catalogue::Catalogue;
@@ -93,6 +97,19 @@ struct Host {
     server: ServerParts,
 }
 
+/// The configuration of the kubelet that would run after the adoption.
+struct KubeletSettings(kubelet::Config);
+
+impl adopt::KubeletSettings for KubeletSettings {
+    fn sysctl_refusal(&self, pod: &Pod) -> Option<String> {
+        kubelet::sysctl_refusal(pod, &self.0.allowed_unsafe_sysctls)
+    }
+
+    fn lacks_handler(&self, handler: &str) -> bool {
+        self.0.container_runtime_endpoint.is_none() && !self.0.containerd.has_handler(handler)
+    }
+}
+
 #[async_trait::async_trait(?Send)]
 impl adopt::Host for Host {
     fn read_flags(&self, file: &Path) -> Result<adopt::Flags> {
@@ -117,8 +134,26 @@ impl adopt::Host for Host {
         }
     }
 
-    fn kubelet_config(&self, flags: &adopt::Flags) -> Result<kubelet::Config> {
-        node::requirements::kubelet_config(&server_with(&self.settings, flags)?.node())
+    fn kubelet_settings(&self, flags: &adopt::Flags) -> Result<Box<dyn adopt::KubeletSettings>> {
+        let config = node::requirements::kubelet_config(&server_with(&self.settings, flags)?.node())?;
+        Ok(Box::new(KubeletSettings(config)))
+    }
+
+    fn runtime_endpoint(&self, data_dir: &Path, run_dir: &Path) -> String {
+        kubelet::Config::new("", data_dir, run_dir).containerd.endpoint()
+    }
+
+    async fn drain(&self, cri: Cri, containers: Vec<Container>, chosen: adopt::PodFilter<'_>) -> Result<()> {
+        let report = |progress| match progress {
+            Progress::Stopping { pods, seconds } => tracing::debug!(pods, seconds, "stopping pods"),
+            Progress::Stopped { pod } => terminal::print_line!("  stopped {pod}"),
+            Progress::Failed { pod, why } => terminal::print_line!("  pod {pod}: {why}"),
+        };
+        Ok(drain_containers(cri, containers, chosen, report).await?)
+    }
+
+    async fn end_pods(&self, endpoint: &str, chosen: adopt::PodFilter<'_>) -> Result<()> {
+        Ok(kubelet::runtime::end_pods(endpoint, chosen).await?)
     }
 
     fn read_manifest(&self, file: &Path) -> Result<Vec<serde_json::Value>> {
@@ -143,5 +178,28 @@ impl adopt::Host for Host {
 
     fn unmount_below(&self, directories: &[PathBuf]) -> Result<Vec<PathBuf>> {
         node_cleanup::unmount_below(directories)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use adopt::KubeletSettings as _;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_kubelets_configuration_decides_on_sysctls_and_runtimes() {
+        let mut config = kubelet::Config::new("", "/data", "/run");
+        config.allowed_unsafe_sysctls = vec!["net.ipv4.*".into()];
+        let settings = KubeletSettings(config);
+
+        for (sysctl, is_refused) in [("net.ipv4.ip_forward", false), ("net.core.somaxconn", true)] {
+            let pod = json!({"spec": {"containers": [],
+                "securityContext": {"sysctls": [{"name": sysctl, "value": "1"}]}}});
+            let refusal = settings.sysctl_refusal(&apimachinery::object::typed(&pod).unwrap());
+            assert_eq!(refusal.map(|why| why.contains(sysctl)), is_refused.then_some(true), "{sysctl}");
+        }
+        assert_eq!(["runc", "spin"].map(|handler| settings.lacks_handler(handler)), [false, true]);
     }
 }

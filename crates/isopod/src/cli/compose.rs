@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use compose::{Container, Login, Runtime};
-use kubelet::cri::Cri;
-use kubelet::cri::api::AuthConfig;
+use cri::Cri;
+use cri::api::AuthConfig;
 use node::{compose_init, images};
 use serde_json::Value;
 
@@ -79,7 +79,7 @@ pub struct Containerd {
 }
 
 fn full_name(image: &str) -> Result<String> {
-    kubelet::full_image_name(image).with_context(|| format!("{image:?} is not an image's name"))
+    image_sources::full_image_name(image).with_context(|| format!("{image:?} is not an image's name"))
 }
 
 /// Empty if the image lacks the file. A link out of the image would lead to this machine's.
@@ -154,7 +154,7 @@ impl Runtime for Containerd {
             tokio::time::timeout(PULL_TIMEOUT, self.cri.pull_image(&full_name(image)?, auth, None)).await;
         pulled.context("the pull did not end within three hours")?.map_err(|error| anyhow!("{error}"))?;
 
-        kubelet::runtime::ctr::sync_imports(&self.socket).await.context("write the image to the disk")
+        cri::ctr::sync_imports(&self.socket).await.context("write the image to the disk")
     }
 
     async fn load(&self, image: &str) -> Result<bool> {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use health::impact::Impact;
 use host::purge;
-use kubelet::files::entries;
+use mounts::entries;
 
 use crate::cli::installation::Local;
 

@@ -10,9 +10,9 @@ use anyhow::{Context, Result, bail, ensure};
 use client::JsonApi;
 use data_dir::{Marker, Stage};
 use host::{run_dir, unit};
-use kubelet::files::entries;
 use membership::members::{self, Removal};
 use membership::{join, life};
+use mounts::entries;
 use terminal::{command, print_line};
 
 use super::installation::Local;

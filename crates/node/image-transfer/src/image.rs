@@ -101,5 +101,5 @@ pub struct Binding {
 
 /// Completes `app:1` to `docker.io/library/app:1`, which is what a pod means by it.
 pub fn full_name(name: &str) -> Result<String> {
-    kubelet::full_image_name(name).with_context(|| format!("{name:?} is not a valid name of an image"))
+    image_sources::full_image_name(name).with_context(|| format!("{name:?} is not a valid name of an image"))
 }

@@ -6,8 +6,9 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use client::JsonApi;
 use http_body_util::Full;
+use image_sources::{ImageSource, Provided};
+use kubelet::ImageAccessPolicy;
 use kubelet::runtime::containerd::Containerd;
-use kubelet::{ImageAccessPolicy, ImageSource, Provided};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio_util::io::StreamReader;
@@ -98,6 +99,16 @@ struct Machine {
     _directory: TempDir,
 }
 
+/// The settings of a node that uses this kubelet's own containerd.
+fn config_beside(kubelet: &kubelet::Config) -> Config {
+    Config {
+        runtime_endpoint: kubelet.containerd.endpoint(),
+        sandbox_image: kubelet.containerd.sandbox_image.clone(),
+        access: kubelet.image_access.clone(),
+        record_file: kubelet.root_dir.join("image_manager/loaded.json"),
+    }
+}
+
 impl Machine {
     async fn start(server: &Arc<Server>) -> Option<Machine> {
         if !(prerequisites::root() && ["containerd", "ctr", "runc"].into_iter().all(prerequisites::program)) {
@@ -106,8 +117,7 @@ impl Machine {
 
         let directory = tempfile::tempdir().unwrap();
         let kubelet = kubelet::Config::new("n", directory.path(), directory.path().join("run"));
-        let config =
-            Config { record_file: directory.path().join("loaded.json"), ..Config::for_kubelet(&kubelet) };
+        let config = Config { record_file: directory.path().join("loaded.json"), ..config_beside(&kubelet) };
         let machine = Machine {
             runtime: Runtime::new(&config.runtime_endpoint, ""),
             node: Arc::new(Node::new(config, server.client())),
@@ -132,8 +142,7 @@ impl Machine {
         assert_eq!(self.node.provide(NAME, false).await, Provided::Present);
         assert_eq!(self.runtime.id(NAME).await.unwrap().unwrap(), id(archive));
 
-        let mut ctr =
-            kubelet::runtime::ctr::command(self.containerd.endpoint().trim_start_matches("unix://").as_ref());
+        let mut ctr = cri::ctr::command(self.containerd.endpoint().trim_start_matches("unix://").as_ref());
         let names = ctr.args(["images", "list", "-q"]).output().unwrap().stdout;
         assert!(String::from_utf8_lossy(&names).contains(id(archive)), "containerd knows it by its ID too");
     }
@@ -238,7 +247,7 @@ async fn a_node_that_must_verify_all_images_with_their_registry_takes_none() {
     server.bind(&image).await;
     let kubelet = kubelet::Config::new("n", directory.path(), directory.path().join("run"));
     let node = Node::new(
-        Config { access: ImageAccessPolicy::AlwaysVerify, ..Config::for_kubelet(&kubelet) },
+        Config { access: ImageAccessPolicy::AlwaysVerify, ..config_beside(&kubelet) },
         server.client(),
     );
 

@@ -5,11 +5,15 @@
 //!
 //! The store's engine does not use this crate, because it reaches its disk through a handle.
 
+mod state;
+
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+pub use state::{at, create_directories, make_private, replace};
 
 /// Replaces `path` atomically and durably. The file gets exactly `mode`, whatever the umask.
 pub fn write(path: &Path, contents: impl AsRef<[u8]>, mode: u32) -> io::Result<()> {

@@ -6,6 +6,7 @@
 //! `inotify` lets all file watchers of the process share one inotify instance.
 
 pub mod accepted;
+mod attempts;
 mod boolean;
 pub mod delegated;
 pub mod feature_gates;
@@ -16,6 +17,7 @@ pub mod server;
 mod supervisor;
 pub mod tls;
 
+pub use attempts::{Attempt, Attempts};
 pub use delegated::{Delegated, User};
 pub use flags::ServingFlags;
 pub use server::{Diagnostics, Page, serve, serve_beside};

@@ -24,7 +24,9 @@ pub const COMPONENTS: Table = &[
         "kubelet",
         &[
             "kubelet",
+            "cri",
             "embedded_helper",
+            "image_sources",
             "image_transfer",
             "oci_image",
             "pod_helper",

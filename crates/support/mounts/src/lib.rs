@@ -11,10 +11,12 @@
 #![forbid(unsafe_code)]
 
 pub mod bounded;
+mod paths;
 mod space;
 mod table;
 mod tree;
 
+pub use paths::{entries, is_same_file};
 pub use space::Space;
 pub use table::{Mount, MountTable, as_mounted, is_mount_point, mount_points_below};
 pub use tree::{names, path_of, remove_tree};

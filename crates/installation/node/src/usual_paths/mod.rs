@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use flannel::{conflist, launchers};
 use host::{DATA_DIR, RUN_DIR};
-use kubelet::files::{entries, is_same_file};
 use kubelet::host_view;
+use mounts::{entries, is_same_file};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
@@ -133,7 +133,7 @@ impl UsualPaths {
             self.remove_abandoned_link()?;
             return self.unlink_kubelet_dir();
         }
-        kubelet::files::make_private(root)?;
+        atomic_file::make_private(root)?;
         let view = host_view::path(root);
         if is_same_file(&view, &self.kubelet_dir) {
             return Ok(host_view::create(root)?);
@@ -163,7 +163,7 @@ impl UsualPaths {
         let parent = self.kubelet_dir.parent().unwrap_or(Path::new("/")).canonicalize()?;
         let target = view.strip_prefix(parent).unwrap_or(&view);
         self.record(|created| created.kubelet_link = Some(target.to_owned()))?;
-        kubelet::files::remove_tree(&self.link_mark())?;
+        mounts::remove_tree(&self.link_mark())?;
         symlink(target, self.link_mark())?;
         Ok(symlink(target, &self.kubelet_dir)?)
     }
@@ -235,11 +235,11 @@ impl UsualPaths {
         if conflist::is_own(&self.private) {
             launchers::install(&self.usual)?;
             let text = fs::read(conflist::path(&self.private))?;
-            kubelet::files::replace(&conflist::path(&self.usual), &text)?;
+            atomic_file::replace(&conflist::path(&self.usual), &text)?;
         }
-        kubelet::files::make_private(&self.private.cni_state_dir)?;
+        atomic_file::make_private(&self.private.cni_state_dir)?;
         for (private, usual) in self.cni_dirs() {
-            kubelet::files::remove_tree(private)
+            mounts::remove_tree(private)
                 .and_then(|()| symlink(usual, private))
                 .with_context(|| format!("link {}", private.display()))?;
         }
@@ -299,7 +299,7 @@ impl UsualPaths {
         let mut created = self.created()?;
         change(&mut created);
         let path = self.record_file();
-        kubelet::files::replace(&path, &serde_json::to_vec(&created)?)
+        atomic_file::replace(&path, &serde_json::to_vec(&created)?)
             .with_context(|| format!("write {}", path.display()))
     }
 }

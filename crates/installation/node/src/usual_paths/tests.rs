@@ -38,7 +38,7 @@ impl Machine {
     }
 
     fn write(&self, path: &str, text: &str) {
-        kubelet::files::replace(&self.at(path), text.as_bytes()).unwrap();
+        atomic_file::replace(&self.at(path), text.as_bytes()).unwrap();
     }
 
     fn start_flannel(&self) {

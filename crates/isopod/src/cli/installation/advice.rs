@@ -39,7 +39,7 @@ pub(super) fn program() -> CommandLine {
     let Ok(own) = std::env::current_exe() else { return "isopod".into() };
     let is_installed = host::process::find_program("isopod").is_some_and(|found| {
         ["/usr/local/bin", "/usr/bin", "/bin"].iter().any(|directory| found.starts_with(directory))
-            && kubelet::files::is_same_file(&found, &own)
+            && mounts::is_same_file(&found, &own)
     });
     if is_installed { "isopod".into() } else { command!(own.display()) }
 }

@@ -236,5 +236,5 @@ pub(super) fn may_exist(path: &Path) -> bool {
 }
 
 pub(super) fn is_same_path(one: &Path, other: &Path) -> bool {
-    std::path::absolute(one).is_ok_and(|one| one == other) || kubelet::files::is_same_file(one, other)
+    std::path::absolute(one).is_ok_and(|one| one == other) || mounts::is_same_file(one, other)
 }

@@ -179,7 +179,7 @@ mod tests {
 
         std::fs::write(network.cni_conf_dir.join("00-multus.conf"), r#"{"type": "multus"}"#).unwrap();
         assert!(reason_not_to_try(&network).unwrap_err().to_string().contains("00-multus.conf"));
-        kubelet::files::replace(&network.cni_bin_dir.join("multus"), b"").unwrap();
+        atomic_file::replace(&network.cni_bin_dir.join("multus"), b"").unwrap();
         assert!(reason_not_to_try(&network).unwrap().unwrap().ends_with("multus"));
     }
 }

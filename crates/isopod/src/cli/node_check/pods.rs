@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use cri::api::ContainerState;
+use cri::{Cri, POD_UID_LABEL};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use kubelet::cri::api::ContainerState;
-use kubelet::cri::{Cri, POD_UID_LABEL};
 
 /// The wait ends when no further pod has started for this long.
 const PATIENCE: Duration = Duration::from_secs(10);

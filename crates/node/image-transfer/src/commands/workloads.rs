@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use api::value::Read as _;
 use client::JsonApi;
-use kubelet::full_image_name;
+use image_sources::full_image_name;
 use serde_json::Value;
 use terminal::command;
 

@@ -14,8 +14,9 @@ use client::JsonApi;
 use client::path::query_value;
 use futures::StreamExt;
 use hyper::body::Incoming;
+use image_sources::access::Policy as ImageAccessPolicy;
+use image_sources::{ImageSource, Provided};
 use jiff::Timestamp;
-use kubelet::{ImageAccessPolicy, ImageSource, Provided};
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio_util::io::StreamReader;
@@ -38,20 +39,6 @@ pub struct Config {
     /// A name for which this demands a registry's consent is left to the kubelet.
     pub access: ImageAccessPolicy,
     pub record_file: PathBuf,
-}
-
-impl Config {
-    pub fn for_kubelet(kubelet: &kubelet::Config) -> Config {
-        Config {
-            runtime_endpoint: kubelet
-                .container_runtime_endpoint
-                .clone()
-                .unwrap_or_else(|| kubelet.containerd.endpoint()),
-            sandbox_image: kubelet.containerd.sandbox_image.clone(),
-            access: kubelet.image_access.clone(),
-            record_file: kubelet.root_dir.join("image_manager/loaded.json"),
-        }
-    }
 }
 
 /// The kubelet's source of loaded images.

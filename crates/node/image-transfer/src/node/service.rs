@@ -9,7 +9,7 @@ use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use kubelet::{ImageSource, Provided};
+use image_sources::{ImageSource, Provided};
 use tokio::io::AsyncRead;
 
 use super::Node;

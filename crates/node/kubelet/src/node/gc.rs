@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cri::api::{Container, Image};
 use erased::Sort;
+use image_sources::full_image_name;
 use jiff::SignedDuration;
 use mounts::Space;
 use tokio::task::JoinHandle;
@@ -16,8 +18,6 @@ use crate::host::clock;
 use crate::host::files::blocking;
 use crate::model::observed::Instance;
 use crate::model::pods::PodHandle;
-use crate::runtime::cri::api::{Container, Image};
-use crate::runtime::images::normalize;
 use crate::runtime::{layer_sizes, pod_logs, stats};
 
 /// How often image garbage collection runs.
@@ -240,7 +240,7 @@ pub(super) fn removable(
 fn volume_images(deps: &ReclaimDependencies) -> Vec<String> {
     let active = deps.pods.list().into_iter().filter(|handle| !handle.is_inactive());
     let volumes = active.filter_map(|handle| handle.decode()?.spec?.volumes).flatten();
-    volumes.filter_map(|volume| normalize(&volume.image?.reference?)).collect()
+    volumes.filter_map(|volume| full_image_name(&volume.image?.reference?)).collect()
 }
 
 /// Removes the `unused` images in order, until `target` bytes are freed. Returns the bytes freed.

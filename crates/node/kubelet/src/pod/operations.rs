@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use atomic_file::at;
+use cri::CriError;
+use cri::api::{ContainerConfig, ContainerState, Device, Image, Mount, MountPropagation, PodSandboxConfig};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -16,7 +19,7 @@ use tokio::time::Instant;
 use super::container_edits::ContainerEdits;
 use super::starts::Starts;
 use super::{Dependencies, cdi, container, network, plan, sandbox, user_namespace};
-use crate::host::files::{at, blocking};
+use crate::host::files::blocking;
 use crate::host::{bounded, clock};
 use crate::model::events::{container_reference, pod_reference};
 use crate::model::mounted::Measure;
@@ -24,10 +27,6 @@ use crate::model::observed::{Instance, Observed};
 use crate::model::pods::PodHandle;
 use crate::model::spec::{self, Kind};
 use crate::model::{env, env_file, security_context};
-use crate::runtime::cri::api::{
-    ContainerConfig, ContainerState, Device, Image, Mount, MountPropagation, PodSandboxConfig,
-};
-use crate::runtime::cri::{self, CriError};
 use crate::runtime::images::credentials;
 use crate::runtime::observer::{Observer, message_host_path};
 use crate::runtime::{lifecycle, log_links, pod_logs};

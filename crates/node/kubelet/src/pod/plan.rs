@@ -3,13 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use cri::api::ContainerState;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::model::observed::{Instance, Observed, timestamp};
 use crate::model::options;
 use crate::model::spec::{self, Kind};
-use crate::runtime::cri::api::ContainerState;
 
 /// A container's CrashLoopBackOff delay is reset if more than this time has passed since the exit that last advanced
 /// it.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cri::api::ContainerState as RuntimeState;
 use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -17,7 +18,6 @@ use super::plan::{is_past, last_reset};
 use crate::model::observed::{Instance, Observed, timestamp};
 use crate::model::spec::{self, Kind};
 use crate::model::verdict::Verdict;
-use crate::runtime::cri::api::ContainerState as RuntimeState;
 
 /// The maximum size of all termination messages of a pod together. Each container gets an equal share.
 const MESSAGES_BYTES_MAX: usize = 12 << 10;

@@ -259,7 +259,7 @@ impl Worker {
 
     /// Reads the pod's containers from the runtime if they may have changed. Returns when to read again if the
     /// runtime's status still lacks an exit that an event has announced.
-    async fn observe(&mut self) -> crate::runtime::cri::Result<Option<Timestamp>> {
+    async fn observe(&mut self) -> cri::Result<Option<Timestamp>> {
         let runtime_changed = self.handle().runtime_changed.swap(false, Ordering::AcqRel);
         // An event may have arrived since the update was taken.
         if !runtime_changed && self.expected_exits.is_empty() {

@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use cri::api::{AttachRequest, ExecRequest, PortForwardRequest};
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::combinators::BoxBody;
@@ -52,7 +53,6 @@ use self::route::{Call, Metrics, PodName, Route};
 use self::strangers::{Strangers, Ticket};
 use crate::config::{Authorization, TlsVersion};
 use crate::model::pods::PodHandle;
-use crate::runtime::cri::api::{AttachRequest, ExecRequest, PortForwardRequest};
 use crate::runtime::logs;
 
 /// The body of the kubelet API's responses.

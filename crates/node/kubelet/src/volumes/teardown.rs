@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
+use mounts::{entries, is_same_file, remove_tree};
 use nix::mount::MntFlags;
 
 use super::mounter::Mounter;
 use super::{Dependencies, block, in_memory, iscsi, local, nfs, pod_dir, volume_dir};
-use crate::host::files::{blocking, entries, is_same_file, remove_tree, try_all};
+use crate::host::files::{blocking, try_all};
 use crate::model::mounted::{Measure, Mounted};
 use crate::plugins::host_view::{self, Scope};
 
