@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use cluster_settings::formats::manifest::{self, Manifest};
+use component::inotify::Watcher;
 use erased::Sort;
-use kubelet::inotify::Watcher;
 use nix::sys::inotify::AddWatchFlags;
 use serde_json::Value;
 

@@ -62,6 +62,11 @@ impl Pool {
         self.first
     }
 
+    /// All addresses of the pool.
+    pub fn addresses(&self) -> std::ops::RangeInclusive<IpAddr> {
+        self.first..=self.last
+    }
+
     pub fn contains(&self, address: IpAddr) -> bool {
         address.is_ipv4() == self.first.is_ipv4() && self.first <= address && address <= self.last
     }

@@ -12,6 +12,8 @@
 //! Objects are read through [`typed`], which keeps all their fields. [`recreate`] creates deleted objects again, and
 //! [`values`] gives Secrets and ConfigMaps earlier values. [`pull`] gets images onto nodes.
 //!
+//! [`trash`] and [`volume_list`] carry out `isopod trash` and `isopod volume list`.
+//!
 //! # Invariants
 //!
 //! - An entry is open from before its command's first change until after its last, whether that is to files, holds,
@@ -38,6 +40,7 @@ pub mod journal;
 pub mod local_volumes;
 pub mod lock;
 pub mod mounts;
+mod node_directories;
 pub mod object;
 pub mod pods;
 pub mod projects;
@@ -52,8 +55,10 @@ pub mod server;
 pub mod system_paths;
 #[doc(hidden)]
 pub mod testing;
+pub mod trash;
 pub mod typed;
 pub mod values;
+pub mod volume_list;
 pub mod volumes;
 pub mod wait;
 pub mod workloads;
