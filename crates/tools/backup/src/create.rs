@@ -256,7 +256,7 @@ fn create_once(
         status.record_elsewhere(saved_to, failure);
     }
 
-    status.follow(schedule.as_ref(), now);
+    status.update_deadlines(schedule.as_ref(), now);
     outcome.and(status.save(api)).map(|()| Attempt::Complete)
 }
 

@@ -26,7 +26,7 @@ pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command
         if config.flags.second_repository().is_none() {
             status.second = SecondRepository::default();
         }
-        status.follow(schedule.as_ref(), Timestamp::now());
+        status.update_deadlines(schedule.as_ref(), Timestamp::now());
     };
     update(client, announce).await?;
 
@@ -74,7 +74,7 @@ impl<C: Fn() -> Command + Send> Recurring for ScheduledBackups<'_, C> {
 /// Records when the next backup is overdue, for a server that cannot make it. Perhaps no other server can either.
 pub async fn record_deadline(config: &Config, client: &Client) -> Result<()> {
     let schedule = config.flags.schedule()?;
-    update(client, |status| status.follow(schedule.as_ref(), Timestamp::now())).await.map(drop)
+    update(client, |status| status.update_deadlines(schedule.as_ref(), Timestamp::now())).await.map(drop)
 }
 
 /// Records that backups are off on purpose, so that none is overdue.

@@ -369,7 +369,7 @@ impl Status {
 
     /// Computes from the schedule when the next backup will be overdue, and stores these times for readers that do not
     /// know the schedule.
-    pub(crate) fn follow(&mut self, schedule: Option<&Schedule>, now: Timestamp) {
+    pub(crate) fn update_deadlines(&mut self, schedule: Option<&Schedule>, now: Timestamp) {
         let since = *self.since.get_or_insert(now);
         let deadline = |last: Option<Timestamp>| {
             schedule?.next(last.unwrap_or(since), &TimeZone::system())?.checked_add(OVERDUE_AFTER).ok()
@@ -774,7 +774,7 @@ mod tests {
         let index = Index { failures: vec!["a hook failed".into()], ..Index::default() };
         status.record_backup(&Backup::begin(Lineage::original("a"), day(9)), &index, "/r".into());
         status.record_faults(Faults { parts: index.flaw(), ..Faults::default() });
-        status.follow(Some(&Schedule::parse("0 3 * * *").unwrap()), day(9));
+        status.update_deadlines(Some(&Schedule::parse("0 3 * * *").unwrap()), day(9));
 
         assert!(status.metrics(day(9)).contains("\nisopod_backup_failed 1\n"));
         assert!(status.metrics(day(9)).contains("\nisopod_backup_overdue 1\n"));

@@ -578,7 +578,7 @@ fn record_completion(restore: &Restore<'_>) -> Result<()> {
     status.usual_repository = Some(source.restic.location());
     status.record_backup(source.backup, &source.index, source.restic.location());
     status.record_attempt(source.backup.began, None);
-    status.follow(config.flags.schedule()?.as_ref(), jiff::Timestamp::now());
+    status.update_deadlines(config.flags.schedule()?.as_ref(), jiff::Timestamp::now());
     status.save(api)?;
 
     fs::remove_file(config.restore_marker())?;
