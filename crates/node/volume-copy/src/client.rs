@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::aside::{BringBack, Replaced};
 use crate::exclusions::Exclusions;
 pub use crate::protocol::ArchiveReader;
-use crate::protocol::{Connection, HostPathState, Images, Message, Place, Placed, unexpected};
+use crate::protocol::{Connection, DataLocation, HostPathState, Images, Message, Placed, unexpected};
 
 /// A node that works says so every second.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -96,7 +96,7 @@ fn ask_for_replaced(stream: UnixStream, message: &Message) -> io::Result<Vec<Rep
 }
 
 /// Ends a restore that keeps what it replaces, and returns that. The first has the state before the first attempt.
-pub fn finish_keeping(stream: UnixStream, place: Place) -> io::Result<Vec<Replaced>> {
+pub fn finish_keeping(stream: UnixStream, place: DataLocation) -> io::Result<Vec<Replaced>> {
     ask_for_replaced(stream, &Message::FinishKeeping { place })
 }
 
@@ -116,7 +116,7 @@ pub fn erase_replaced(stream: UnixStream, name: &str) -> io::Result<()> {
 }
 
 /// Records where a place has got its files.
-pub fn set_receipt(stream: UnixStream, place: Place, receipt: &str) -> io::Result<()> {
+pub fn set_receipt(stream: UnixStream, place: DataLocation, receipt: &str) -> io::Result<()> {
     command(stream, &Message::SetReceipt { place, receipt: receipt.into() })
 }
 
@@ -178,7 +178,7 @@ impl Download {
     /// An archive for each place, as of one instant. `known` are the fingerprints of archives that the caller has.
     pub fn places(
         stream: UnixStream,
-        places: Vec<Place>,
+        places: Vec<DataLocation>,
         known: Vec<u64>,
         excluded: Vec<Exclusions>,
     ) -> io::Result<Download> {

@@ -78,7 +78,7 @@ mod writing;
 pub use archive::check_archive;
 pub use local::copy_directory;
 pub use node::Node;
-pub use protocol::{HostPathState, Images, PROTOCOL, Place, Placed, Report, STALLED};
+pub use protocol::{DataLocation, HostPathState, Images, PROTOCOL, Placed, Report, STALLED};
 pub use room::Reserve;
 pub use service::{clean_up, serve};
 pub use stamp::WRITE_DURATION_MAX;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Where a node has files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Place {
+pub enum DataLocation {
     /// By the path in its PersistentVolume.
     Volume(PathBuf),
     /// A directory or file that a pod mounts.

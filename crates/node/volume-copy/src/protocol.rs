@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::exclusions::Exclusions;
 use crate::listing::{Listing, Record};
 use crate::older_releases;
-pub use crate::place::Place;
+pub use crate::place::DataLocation;
 use crate::replaced::{BringBack, Replaced};
 use crate::tree::CHUNK_BYTES;
 use crate::wire::printable;
@@ -66,7 +66,7 @@ pub enum Message {
     FindHostPath {
         path: PathBuf,
     },
-    /// Asks about a [`Place::Mounted`]. The answer is `HostPath`, which exists only while a pod mounts the volume.
+    /// Asks about a [`DataLocation::Mounted`]. The answer is `HostPath`, which exists only while a pod mounts the volume.
     FindMounted {
         volume: String,
     },
@@ -94,7 +94,7 @@ pub enum Message {
     },
     /// Follows a restore with `ApplyKeeping`. The answer is `Replaced`.
     FinishKeeping {
-        place: Place,
+        place: DataLocation,
     },
     /// Asks whether `BringBack` would work. The answer is `Replaced`, with the files that would return.
     CheckBringBack(BringBack),
@@ -107,12 +107,12 @@ pub enum Message {
     Replaced(Vec<Replaced>),
     /// Records where a place has got its files. The answer is `End`.
     SetReceipt {
-        place: Place,
+        place: DataLocation,
         receipt: String,
     },
     /// Asks for volumes and host paths as of one instant. For each, the answer is `Begin`, an archive and `End`.
     ReadPlaces {
-        places: Vec<Place>,
+        places: Vec<DataLocation>,
         known: Vec<u64>,
         #[serde(default)]
         excluded: Vec<Exclusions>,
@@ -121,7 +121,7 @@ pub enum Message {
     /// Begins to read file by file. The answer is `Opened` and the listings. The next six requests may follow, which
     /// [`crate::source::Source`] explains.
     Open {
-        places: Vec<Place>,
+        places: Vec<DataLocation>,
         /// Whether the node is to read at normal priority.
         #[serde(default)]
         is_urgent: bool,
@@ -160,7 +160,7 @@ pub enum Message {
     /// Begins to change files. The answer is `Writable`. The requests up to `Commit` may follow, which
     /// [`crate::target::Target`] explains.
     Update {
-        place: Place,
+        place: DataLocation,
         is_file: bool,
     },
     List {

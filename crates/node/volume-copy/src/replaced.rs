@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::place::Place;
+use crate::place::DataLocation;
 
 /// Holds the replaced files of host paths. No walk enters a directory of this name, so backups leave it out.
 pub const DIRECTORY: &str = ".isopod-replaced";
@@ -14,7 +14,7 @@ pub const DIRECTORY: &str = ".isopod-replaced";
 #[serde(rename_all = "camelCase")]
 pub struct Site {
     /// As pods name it.
-    pub place: Place,
+    pub place: DataLocation,
     pub path: PathBuf,
     pub is_file: bool,
 }
@@ -62,7 +62,7 @@ pub enum Stage {
 pub struct BringBack {
     /// That of a [`Replaced`], or of a deleted volume's directory.
     pub name: String,
-    pub place: Place,
+    pub place: DataLocation,
     /// Whether to copy the files, because their volume is retained.
     pub keeps_source: bool,
     /// Whether to fail if the files are a part of the place, and the rest has been written to since they left it.

@@ -18,7 +18,7 @@ use crate::editing::nearest_directory;
 use crate::exclusions::Exclusions;
 use crate::node::Node;
 use crate::process::Process;
-use crate::protocol::{Connection, Message, Place, Placed, Proceed, Report, unexpected};
+use crate::protocol::{Connection, DataLocation, Message, Placed, Proceed, Report, unexpected};
 use crate::room::{Reserve, Room, WorkDir};
 use crate::users::{Control, answer_calls};
 use crate::worker::Job;
@@ -86,7 +86,7 @@ impl Session<'_> {
                 }));
             }
             Message::Read { paths, known, excluded } => {
-                let places: Vec<Place> = paths.into_iter().map(Place::Volume).collect();
+                let places: Vec<DataLocation> = paths.into_iter().map(DataLocation::Volume).collect();
                 return Ok(Some(Job::ReadArchives {
                     roots: self.prepare_reading(&places, excluded)?,
                     known,
@@ -115,14 +115,17 @@ impl Session<'_> {
                 state.is_held = awaited::check_holds(&self.node.awaited_path_records(), &path).is_err();
                 state.projects = host_paths::projects_of(&state.real_path, &self.node.host_path_records())?;
                 state.receipt = records.receipt(&state.real_path)?;
-                state.is_admitted = self.locate(&Place::Host(path)).is_ok();
+                state.is_admitted = self.locate(&DataLocation::Host(path)).is_ok();
                 self.connection.send(&Message::HostPath(state))?;
             }
             Message::FindMounted { volume } => {
                 let found = self.node.mount_of(&volume)?.map(|path| mounted::examine(&path)).transpose()?;
                 let mut state = found.unwrap_or_default();
-                let site =
-                    Site { place: Place::Mounted(volume), path: state.real_path.clone(), is_file: false };
+                let site = Site {
+                    place: DataLocation::Mounted(volume),
+                    path: state.real_path.clone(),
+                    is_file: false,
+                };
                 state.is_held = records.check_settled(&site).is_err();
                 self.connection.send(&Message::HostPath(state))?;
             }
@@ -143,7 +146,7 @@ impl Session<'_> {
                 self.connection.send(&Message::End(Report::default()))?;
             }
             Message::MoveAside { path, identity, bytes } => {
-                let site = self.site(&Place::Host(path))?;
+                let site = self.site(&DataLocation::Host(path))?;
                 let _lock = records.lock(&site)?;
                 records.check_settled(&site)?;
                 self.check_move_aside(&site.path, bytes)?;
@@ -177,7 +180,7 @@ impl Session<'_> {
             Message::SetReceipt { place, receipt } => {
                 // A path that keeps its files need not have been admitted.
                 let key = match &place {
-                    Place::Host(path) => host_paths::resolve(path)?,
+                    DataLocation::Host(path) => host_paths::resolve(path)?,
                     _ => self.site(&place)?.key().to_owned(),
                 };
                 records.set_receipt(&key, Some(&receipt))?;
@@ -194,20 +197,20 @@ impl Session<'_> {
         Ok(None)
     }
 
-    fn locate(&self, place: &Place) -> io::Result<PathBuf> {
+    fn locate(&self, place: &DataLocation) -> io::Result<PathBuf> {
         match place {
-            Place::Volume(path) => self.node.locate(path),
-            Place::Mounted(volume) => self
+            DataLocation::Volume(path) => self.node.locate(path),
+            DataLocation::Mounted(volume) => self
                 .node
                 .mount_of(volume)?
                 .ok_or_else(|| io::Error::other("no pod on the node mounts it any longer")),
-            Place::Host(path) => {
+            DataLocation::Host(path) => {
                 host_paths::admit(path, &self.node.mounted_paths(), &self.node.host_path_records())
             }
         }
     }
 
-    fn site(&self, place: &Place) -> io::Result<Site> {
+    fn site(&self, place: &DataLocation) -> io::Result<Site> {
         let path = self.locate(place)?;
         Ok(Site { place: place.clone(), is_file: path.is_file(), path })
     }
@@ -232,7 +235,11 @@ impl Session<'_> {
         Ok(WorkDir { path, reserve })
     }
 
-    fn prepare_reading(&mut self, places: &[Place], excluded: Vec<Exclusions>) -> io::Result<Vec<Root>> {
+    fn prepare_reading(
+        &mut self,
+        places: &[DataLocation],
+        excluded: Vec<Exclusions>,
+    ) -> io::Result<Vec<Root>> {
         let paths: Vec<PathBuf> = places.iter().map(|place| self.locate(place)).collect::<io::Result<_>>()?;
         for (place, path) in places.iter().zip(&paths) {
             self.read_sites.push(Site { place: place.clone(), path: path.clone(), is_file: false });
@@ -241,8 +248,9 @@ impl Session<'_> {
         self._reading = Some(READING.lock());
 
         let mut excluded = excluded.into_iter();
-        let prepare = |(path, place): (PathBuf, &Place)| {
-            let volume = Some(&*path).filter(|path| matches!(place, Place::Volume(_)) && path.exists());
+        let prepare = |(path, place): (PathBuf, &DataLocation)| {
+            let volume =
+                Some(&*path).filter(|path| matches!(place, DataLocation::Volume(_)) && path.exists());
             Root {
                 work_dir: self.make_work_dir(volume).map_err(|error| error.to_string()),
                 path,
@@ -258,10 +266,10 @@ impl Session<'_> {
         self.read_sites.iter().try_for_each(|site| records.check_settled(site))
     }
 
-    fn prepare_update(&mut self, place: &Place, is_file: bool) -> io::Result<Job> {
+    fn prepare_update(&mut self, place: &DataLocation, is_file: bool) -> io::Result<Job> {
         let path = self.locate(place)?;
         let exists = path.try_exists()?;
-        if matches!(place, Place::Volume(_)) && !exists {
+        if matches!(place, DataLocation::Volume(_)) && !exists {
             return Err(io::Error::other(format!("{} is missing", path.display())));
         }
 

@@ -13,7 +13,9 @@ use crate::client::Conversation;
 use crate::content::{self, Checksum, Contents, Outcome, Piece, Sink};
 use crate::exclusions::Exclusions;
 use crate::listing::{Change, Listing, Record, shown};
-use crate::protocol::{ArchiveReader, BATCH_FILES_MAX, Connection, Message, Place, Report, unexpected};
+use crate::protocol::{
+    ArchiveReader, BATCH_FILES_MAX, Connection, DataLocation, Message, Report, unexpected,
+};
 use crate::wire::read_number;
 
 /// The most memory that a node can make a server spend on listings.
@@ -30,14 +32,14 @@ impl Source {
     /// Also returns a listing for each place.
     ///
     /// The node works at a low priority if the caller does.
-    pub fn open(stream: UnixStream, places: Vec<Place>) -> io::Result<(Source, Vec<Listing>)> {
+    pub fn open(stream: UnixStream, places: Vec<DataLocation>) -> io::Result<(Source, Vec<Listing>)> {
         Source::open_without(stream, places, Vec::new())
     }
 
     /// Like [`Source::open`], with the exclusions of each place.
     pub fn open_without(
         stream: UnixStream,
-        places: Vec<Place>,
+        places: Vec<DataLocation>,
         excluded: Vec<Exclusions>,
     ) -> io::Result<(Source, Vec<Listing>)> {
         let mut listings = vec![Listing::default(); places.len()];

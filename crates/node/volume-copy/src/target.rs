@@ -14,7 +14,7 @@ use crate::client::{Conversation, Upload, send_and_await};
 use crate::content::{self, Contents, Outcome};
 use crate::listing::{Listing, ROOT, check_path, join};
 use crate::plan::{Keeping, Plan, Step};
-use crate::protocol::{Connection, Message, Place, Placed, unexpected};
+use crate::protocol::{Connection, DataLocation, Message, Placed, unexpected};
 use crate::room::Reserve;
 use crate::source::receive_changes;
 use crate::wire::write_bytes;
@@ -66,7 +66,7 @@ impl Target {
         }
     }
 
-    pub fn on_node(stream: UnixStream, place: Place, is_file: bool) -> io::Result<Target> {
+    pub fn on_node(stream: UnixStream, place: DataLocation, is_file: bool) -> io::Result<Target> {
         let conversation = Conversation::begin(stream, &Message::Update { place, is_file })?;
         let single_file = match first_answer(&conversation)? {
             Message::Writable { file, .. } if file.is_some() == is_file => file.map(|name| join(ROOT, &name)),
@@ -81,7 +81,8 @@ impl Target {
         let scratch = tempfile::tempdir()?;
         let records = Records::at(scratch.path());
         // Like a mounted volume, the directory keeps its replaced files itself. The user has named no other.
-        let place = if is_file { Place::Host(path.clone()) } else { Place::Mounted("local".into()) };
+        let place =
+            if is_file { DataLocation::Host(path.clone()) } else { DataLocation::Mounted("local".into()) };
         let keeping = Some(writing::Keeping {
             records: records.clone(),
             site: Site { place, path: path.clone(), is_file },
@@ -103,7 +104,7 @@ impl Target {
             })
         });
 
-        let mut target = Target::on_node(ours, Place::Host(path), is_file)?;
+        let mut target = Target::on_node(ours, DataLocation::Host(path), is_file)?;
         target.local = Some(local);
         target.records = Some((records, scratch));
         Ok(target)

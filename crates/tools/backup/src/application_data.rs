@@ -13,7 +13,7 @@ use recovery::volumes::normalized;
 use recovery::wait::Wait;
 use serde::{Deserialize, Serialize};
 
-use crate::inventory::{Inventory, Objects, Place, State};
+use crate::inventory::{Inventory, InventoryItem, Objects, State};
 use crate::status::Status;
 
 /// The claims and host paths that a backup or a restore of an application concerns.
@@ -133,11 +133,11 @@ impl ApplicationData {
         Ok(left_out)
     }
 
-    pub(crate) fn includes(&self, place: &Place) -> bool {
+    pub(crate) fn includes(&self, place: &InventoryItem) -> bool {
         self.claim_of(place).or(self.host_path_of(place)).is_some()
     }
 
-    fn claim_of(&self, place: &Place) -> Option<&String> {
+    fn claim_of(&self, place: &InventoryItem) -> Option<&String> {
         self.claims.iter().find(|claim| {
             let is_static =
                 place.volumes.iter().any(|volume| volume.claim() == (&*self.namespace, claim.as_str()));
@@ -145,7 +145,7 @@ impl ApplicationData {
         })
     }
 
-    fn host_path_of(&self, place: &Place) -> Option<&String> {
+    fn host_path_of(&self, place: &InventoryItem) -> Option<&String> {
         match &place.root {
             Some(Root::Host(host)) if place.namespaces.contains(&self.namespace) => {
                 self.host_paths.get(&host.path)

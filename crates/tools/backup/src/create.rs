@@ -211,7 +211,7 @@ fn create_once(
         anyhow::bail!(Overtaken);
     }
 
-    let check_locks = |lock: &Lock| transfers.check().and_then(|()| lock.check());
+    let check_locks = |lock: &Lock| transfers.verify().and_then(|()| lock.verify());
     let saved_to = saved.is_ok().then(|| restic.location());
     let outcome = match saved
         .map(|catalog| check_locks(&lock).and_then(|()| run.expire(&lock, &catalog, options.if_due)))

@@ -27,7 +27,7 @@ use volume_copy::listing::Listing;
 use volume_copy::mirror::Mirror;
 use volume_copy::source::Source;
 use volume_copy::target::{NewVolume, Target};
-use volume_copy::{Place, Report};
+use volume_copy::{DataLocation, Report};
 
 use crate::application_data::{read_applications, scopes_of};
 use crate::config::Config;
@@ -336,7 +336,7 @@ impl Move<'_> {
     /// Copies the volumes of one node while their pods run.
     fn begin(&self, node: &str) -> Result<Transfer<'_>> {
         let volumes: Vec<&Volume> = self.volumes.iter().filter(|volume| volume.node() == node).collect();
-        let places = volumes.iter().map(|volume| Place::Volume(volume.path().into())).collect();
+        let places = volumes.iter().map(|volume| DataLocation::Volume(volume.path().into())).collect();
         let (source, listings) = Source::open(self.api.connect(node)?, places)
             .with_context(|| format!("cannot read {}", volumes[0]))?;
 
@@ -420,7 +420,11 @@ impl Move<'_> {
             return Ok(());
         };
 
-        Ok(client::set_receipt(self.api.connect(new.node())?, Place::Volume(new.path().into()), receipt)?)
+        Ok(client::set_receipt(
+            self.api.connect(new.node())?,
+            DataLocation::Volume(new.path().into()),
+            receipt,
+        )?)
     }
 
     /// A second PersistentVolume for the directory, as if its claim had been deleted.

@@ -4,7 +4,7 @@ use recovery::roots::Root;
 use recovery::volumes::Volume;
 use serde::Serialize;
 
-use crate::inventory::{Inventory, Objects, Place, Rule};
+use crate::inventory::{Inventory, InventoryItem, Objects, Rule};
 use crate::status::{Status, VolumeBackup};
 
 /// A volume or host path that is out of reach while its node is down.
@@ -26,7 +26,7 @@ pub fn node_volumes(objects: &Objects, status: &Status) -> Vec<NodeVolume> {
         !matches!(place.rule, Rule::ProjectFile { .. }) && !status.without_files.contains(&place.key)
     });
 
-    let describe = |place: &Place| {
+    let describe = |place: &InventoryItem| {
         let host = place.root.as_ref().filter(|root| matches!(root, Root::Host(_)));
         Some(NodeVolume {
             node: only_node(place, objects)?.to_owned(),
@@ -38,7 +38,7 @@ pub fn node_volumes(objects: &Objects, status: &Status) -> Vec<NodeVolume> {
     places.iter().filter_map(describe).collect()
 }
 
-fn only_node<'a>(place: &'a Place, objects: &'a Objects) -> Option<&'a str> {
+fn only_node<'a>(place: &'a InventoryItem, objects: &'a Objects) -> Option<&'a str> {
     if let Some(root) = place.root.as_ref().filter(|root| root.mounted().is_none()) {
         return Some(root.node());
     }

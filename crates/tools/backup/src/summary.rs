@@ -10,7 +10,7 @@ use recovery::typed::Node;
 use recovery::volumes::{Volume, is_directory_of};
 use serde_json::Value;
 
-use crate::inventory::{Inventory, Objects, Place, Rule, State};
+use crate::inventory::{Inventory, InventoryItem, Objects, Rule, State};
 use crate::lineage::Lineage;
 use crate::output::count_places;
 use crate::restore::RESTORED_FROM;
@@ -54,7 +54,7 @@ fn describe_places(status: &Status, inventory: &Inventory) -> Vec<String> {
         }
     }
 
-    let line = |(places, what): (Vec<&Place>, &str)| {
+    let line = |(places, what): (Vec<&InventoryItem>, &str)| {
         let files = places.iter().filter(|place| matches!(place.rule, Rule::ProjectFile { .. }));
         let count = count_places(places.len(), files.count());
         let more = if places.len() > NAMES_SHOWN { ", …" } else { "" };

@@ -93,7 +93,7 @@ impl Abandonment {
 
     /// Ends the entry in the journal. Its half-written volumes and host paths stay held, and the others are released.
     pub fn run(self, api: &Connection, lock: &Lock) -> Result<()> {
-        lock.check()?;
+        lock.verify()?;
         let mut journal = Journal::load(api)?;
         journal.abandon(|job, _| self.jobs.iter().any(|own| own.id == job.id));
         self.jobs.iter().for_each(|job| journal.close_superseded(&job.id));

@@ -125,7 +125,7 @@ impl Lock {
     }
 
     /// Renews the locks that this value holds, and fails if the command has lost one of them. It takes no new lock.
-    pub fn check(&self) -> Result<()> {
+    pub fn verify(&self) -> Result<()> {
         unpoisoned(&self.state.shares).iter().try_for_each(Share::verify)?;
         unpoisoned(&self.state.rebinding).iter().try_for_each(Share::verify)
     }
@@ -171,7 +171,7 @@ impl Lock {
     /// returned [`Loan`] can tell later whether another command, of any Isopod version, has taken a lock meanwhile.
     pub fn lend(self, api: &Connection) -> Result<Loan> {
         let (held, _) = lease::read(api, CHANGES).wait()?;
-        self.check()?;
+        self.verify()?;
         drop(self);
 
         // If this command has failed to unlock the Lease, the next command joins its holders without leaving a trace.
@@ -259,7 +259,7 @@ impl Loan {
     pub fn check_unused(&self, api: &Connection) -> Result<()> {
         let held = match self {
             Loan::Offered(held) => held.as_ref(),
-            Loan::Refused(lock) => return lock.check(),
+            Loan::Refused(lock) => return lock.verify(),
         };
 
         let (now, _) = lease::read(api, CHANGES).wait()?;
@@ -325,7 +325,7 @@ impl TransferLock {
     }
 
     /// Renews the transfer lock, and fails if this command has lost it.
-    pub fn check(&self) -> Result<()> {
+    pub fn verify(&self) -> Result<()> {
         self.0.verify()
     }
 }

@@ -79,7 +79,7 @@ impl Rebinding {
             complete_locked(api, lock)?;
         }
 
-        lock.check()?;
+        lock.verify()?;
         stored::save(api, &lock.journal_key, serde_json::to_string(self)?, self.part_of.as_deref())
     }
 
@@ -154,7 +154,7 @@ fn complete_locked(api: &Connection, lock: &Lock) -> Result<()> {
             volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
         });
 
-        lock.check()?;
+        lock.verify()?;
         apply(api, rebinding).with_context(|| stored.error_context())?;
         stored.remove(api)?;
     }

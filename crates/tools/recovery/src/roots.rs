@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use application::jobs;
 use serde::{Deserialize, Serialize};
-use volume_copy::{Place, host_paths};
+use volume_copy::{DataLocation, host_paths};
 
 use crate::server::LocalServer;
 use crate::volumes::{Volume, short_hash};
@@ -87,11 +87,11 @@ impl Root {
     }
 
     /// The root in the form in which requests to its node name it.
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> DataLocation {
         match self {
-            Root::Volume(volume) if volume.needs_mount() => Place::Mounted(volume.name().into()),
-            Root::Volume(_) => Place::Volume(self.path().into()),
-            Root::Host(_) => Place::Host(self.path().into()),
+            Root::Volume(volume) if volume.needs_mount() => DataLocation::Mounted(volume.name().into()),
+            Root::Volume(_) => DataLocation::Volume(self.path().into()),
+            Root::Host(_) => DataLocation::Host(self.path().into()),
         }
     }
 

@@ -29,7 +29,7 @@ const JOB_LABEL: &str = "batch.kubernetes.io/job-name";
 
 /// Where a pod is to run.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct TargetNode {
     pub node: String,
     pub architecture: String,
 }
@@ -48,7 +48,7 @@ pub fn script_call(verb: &str, token: &str, arguments: &[String]) -> Vec<String>
 
 impl Task {
     /// The helper ends when the command has not called it for `idle_limit`. Its name is the token for the script.
-    pub fn helper(run: &str, number: usize, place: &Place, idle_limit: Duration) -> Task {
+    pub fn helper(run: &str, number: usize, place: &TargetNode, idle_limit: Duration) -> Task {
         let name = format!("isopod-upgrade-{run}-{number}");
         let mut pod = pod_spec(place, script_call("idle", &name, &[idle_limit.as_secs().to_string()]));
         pod["nodeName"] = json!(place.node);
@@ -63,7 +63,7 @@ impl Task {
     }
 
     /// An ordinary pod, which needs the Job controller, the scheduler and the pod network.
-    pub fn probe(run: &str, number: usize, place: &Place, lifetime: Duration) -> Task {
+    pub fn probe(run: &str, number: usize, place: &TargetNode, lifetime: Duration) -> Task {
         let mut pod = pod_spec(place, ["/usr/bin/tail", "-f", "/dev/null"].map(str::to_owned).into());
         let term =
             json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [place.node]}]});
@@ -127,7 +127,7 @@ impl Task {
     }
 }
 
-fn pod_spec(place: &Place, command: Vec<String>) -> Value {
+fn pod_spec(place: &TargetNode, command: Vec<String>) -> Value {
     let directories = image::host_directories(&place.architecture).iter();
     let mounts = directories
         .clone()

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::pods::{self, NAMESPACE, Place, Task};
+use crate::pods::{self, NAMESPACE, TargetNode, Task};
 use crate::scale::KEEP_INTERVAL_MIN;
 use crate::waiting::Setback;
 
@@ -60,7 +60,7 @@ pub struct Input<'a> {
 
 /// The way to one machine.
 pub struct Remote {
-    pub place: Place,
+    pub place: TargetNode,
     pub helper: Task,
     api: JsonApi,
     /// Its connections survive a receiver that pauses.
@@ -79,7 +79,7 @@ pub struct Remote {
 
 impl Remote {
     pub fn new(
-        place: Place,
+        place: TargetNode,
         helper: Task,
         api: JsonApi,
         streams: kube::Client,

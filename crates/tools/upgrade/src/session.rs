@@ -23,7 +23,7 @@ use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::image;
 use crate::lock::Lock;
-use crate::pods::{self, Place, Task};
+use crate::pods::{self, TargetNode, Task};
 use crate::remote::{Answer, Remote};
 use crate::waiting::{Setback, for_each, until};
 
@@ -76,7 +76,12 @@ impl Session {
     }
 
     /// Makes a way to a machine. Its helper starts with the first call.
-    pub fn add_remote(&self, place: Place, idle_limit: Duration, keep_interval: Duration) -> Arc<Remote> {
+    pub fn add_remote(
+        &self,
+        place: TargetNode,
+        idle_limit: Duration,
+        keep_interval: Duration,
+    ) -> Arc<Remote> {
         let helper = Task::helper(&self.run, self.jobs.fetch_add(1, Ordering::Relaxed), &place, idle_limit);
         let (api, streams, lost_lock) = (self.api.clone(), self.streams.clone(), self.lock.lost.clone());
         let remote = Arc::new(Remote::new(place, helper, api, streams, lost_lock, keep_interval));

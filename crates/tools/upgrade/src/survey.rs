@@ -20,7 +20,7 @@ use crate::fleet::Fleet;
 use crate::machine::{Change, Machine, Release, Role};
 use crate::package::{Contents, Format, Layout, Package};
 use crate::plan::{Disk, Plan};
-use crate::pods::{NAMESPACE, Place};
+use crate::pods::{NAMESPACE, TargetNode};
 use crate::remote::{Answer, Input, Remote};
 use crate::scale::Scale;
 use crate::session::Session;
@@ -40,7 +40,7 @@ const IDLE_MARGIN: Duration = Duration::from_secs(30);
 struct Candidate {
     machine: Machine,
     /// Where its helper runs, and its kubelet's port. `None` if it is skipped or out of reach.
-    node: Option<(Place, i32)>,
+    node: Option<(TargetNode, i32)>,
 }
 
 /// What a machine has, and the file that it gets.
@@ -166,7 +166,7 @@ fn list(nodes: &[Node], members: &[Server]) -> Vec<Candidate> {
         }
 
         let port = status.daemon_endpoints.and_then(|all| all.kubelet_endpoint).map_or(10250, |it| it.port);
-        let place = Place { node: name.to_owned(), architecture: info.architecture };
+        let place = TargetNode { node: name.to_owned(), architecture: info.architecture };
         candidates.push(Candidate { node: machine.obstacles.is_empty().then_some((place, port)), machine });
     }
 

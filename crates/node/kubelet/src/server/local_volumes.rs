@@ -8,7 +8,7 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 use mounts::Space;
 use serde_json::{Value, json};
-use volume_copy::Place;
+use volume_copy::DataLocation;
 use volume_copy::aside::{Records, Replaced};
 
 use super::{Answer, Body, Dependencies, as_json, refuse};
@@ -84,8 +84,8 @@ fn listing(roots: &Roots, records: &Records) -> io::Result<Value> {
 
 /// Like a deleted volume, but these files do not expire.
 fn describe_replaced(files: &Replaced) -> Value {
-    let host_path = if let Place::Host(path) = &files.site.place { Some(path) } else { None };
-    let volume = if let Place::Mounted(volume) = &files.site.place { Some(volume) } else { None };
+    let host_path = if let DataLocation::Host(path) = &files.site.place { Some(path) } else { None };
+    let volume = if let DataLocation::Mounted(volume) = &files.site.place { Some(volume) } else { None };
     json!({
         "name": files.name,
         "persistentVolume": volume,

@@ -26,7 +26,7 @@ use rustix::io::Errno;
 use crate::host_paths::{mounts_below, resolve};
 use crate::listing::ROOT;
 use crate::node::Node;
-use crate::protocol::{Place, Proceed};
+use crate::protocol::{DataLocation, Proceed};
 pub use crate::replaced::{BringBack, DIRECTORY, Replaced, Site, Stage};
 use crate::tree::{Tree, path_of};
 
@@ -36,12 +36,12 @@ const NAME_BYTES_MAX: usize = 255;
 
 impl Site {
     pub fn is_volume(&self) -> bool {
-        matches!(self.place, Place::Volume(_))
+        matches!(self.place, DataLocation::Volume(_))
     }
 
     /// A volume is known by its directory's name, because a node's volumes can move to another disk.
     pub(crate) fn key(&self) -> &Path {
-        if let Place::Mounted(volume) = &self.place {
+        if let DataLocation::Mounted(volume) = &self.place {
             return Path::new(volume);
         }
         self.path.file_name().filter(|_| self.is_volume()).map_or(&self.path, Path::new)
@@ -53,7 +53,7 @@ impl Site {
 
     /// The directory that takes its replaced files. A rename cannot leave a mount point, so that keeps them itself.
     fn holder(&self) -> io::Result<&Path> {
-        if matches!(self.place, Place::Mounted(_)) {
+        if matches!(self.place, DataLocation::Mounted(_)) {
             return Ok(&self.path);
         }
 
@@ -103,7 +103,7 @@ impl Replaced {
 
     /// A mounted volume keeps its replaced files itself, and has another path with each pod.
     fn follow_mount(&mut self, path: &Path) {
-        if matches!(self.site.place, Place::Mounted(_)) {
+        if matches!(self.site.place, DataLocation::Mounted(_)) {
             self.site.path = path.to_owned();
             self.holder = path.to_owned();
         }
@@ -271,7 +271,7 @@ fn keep(records: &Records, mut replaced: Replaced, proceed: Proceed<'_>) -> io::
 pub(crate) fn erase(node: &dyn Node, name: &str) -> io::Result<()> {
     let records = Records::of(node);
     let Some(mut replaced) = records.load(name)? else { return Ok(()) };
-    if let Place::Mounted(volume) = &replaced.site.place {
+    if let DataLocation::Mounted(volume) = &replaced.site.place {
         // The caller has mounted the volume, unless that is gone.
         let Some(path) = node.mount_of(volume)? else { return records.remove(name) };
         replaced.follow_mount(&path);

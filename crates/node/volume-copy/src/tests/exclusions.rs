@@ -1,5 +1,5 @@
 use super::*;
-use crate::Place;
+use crate::DataLocation;
 use crate::exclusions::Exclusions;
 use crate::listing::{Listing, shown};
 use crate::plan::spare_excluded;
@@ -13,7 +13,8 @@ fn patterns(texts: &[&str]) -> Exclusions {
 fn list(script: &str, later: &str, excluded: &[&str]) -> Listing {
     let node = TestNode::with(script);
     node.ask(|stream| {
-        let opened = Source::open_without(stream, vec![Place::Volume("v".into())], vec![patterns(excluded)]);
+        let opened =
+            Source::open_without(stream, vec![DataLocation::Volume("v".into())], vec![patterns(excluded)]);
         let (source, mut listings) = opened.unwrap();
         node.shell(later);
         source.capture(&mut listings, false).unwrap();

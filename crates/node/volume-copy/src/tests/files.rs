@@ -11,12 +11,13 @@ use crate::staging::Staging;
 use crate::target::Target;
 use crate::tracked::{Pass, Tracked};
 use crate::watch::Allowance;
-use crate::{Place, WRITE_DURATION_MAX, priority};
+use crate::{DataLocation, WRITE_DURATION_MAX, priority};
 
 impl TestNode {
     pub(super) fn open<T>(&self, client: impl FnOnce(&Source, &mut [Listing]) -> T) -> T {
         self.ask(|stream| {
-            let (source, mut listings) = Source::open(stream, vec![Place::Volume("v".into())]).unwrap();
+            let (source, mut listings) =
+                Source::open(stream, vec![DataLocation::Volume("v".into())]).unwrap();
             client(&source, &mut listings)
         })
     }
@@ -200,7 +201,8 @@ fn a_node_reads_at_low_priority_only_for_a_server_that_has_one() {
     for prepare in [|| (), priority::lower] {
         let capture = |stream| {
             prepare();
-            let (source, mut listings) = Source::open(stream, vec![Place::Volume("v".into())]).unwrap();
+            let (source, mut listings) =
+                Source::open(stream, vec![DataLocation::Volume("v".into())]).unwrap();
             source.capture(&mut listings, true).unwrap();
         };
         priority::raised(|| node.ask(capture));
@@ -212,7 +214,7 @@ fn a_node_reads_at_low_priority_only_for_a_server_that_has_one() {
 fn a_host_path_is_served_only_if_a_pod_mounts_it_or_once_did() {
     let mut node = TestNode::with("echo a >file; echo b >beside; mkdir ../other; ln -s ../other link");
     let open = |node: &TestNode, path: &str| {
-        let place = Place::Host(node.root().join(path));
+        let place = DataLocation::Host(node.root().join(path));
         let is_writable = node.ask(|stream| Target::on_node(stream, place.clone(), path == "v/file").is_ok());
         let listed = node.ask(|stream| Some(Source::open(stream, vec![place]).ok()?.1[0].files().count()));
         assert_eq!(is_writable, listed.is_some(), "{path}");
@@ -239,7 +241,7 @@ fn a_listing_describes_a_tree_whatever_its_node_sends() {
         }
         let opened = message(r#"{"opened":{"in_use":false,"has_hooks":false}}"#);
         answered(&[opened, frame(b'd', &data), message(RELEASED_END)], |stream| {
-            Some(Source::open(stream, vec![Place::Volume("v".into())]).ok()?.1[0].records.len())
+            Some(Source::open(stream, vec![DataLocation::Volume("v".into())]).ok()?.1[0].records.len())
         })
     };
 

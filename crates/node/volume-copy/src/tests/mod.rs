@@ -188,7 +188,7 @@ impl Drop for Workload {
 const WAIT: fixtures::Wait = fixtures::Wait::seconds(30).pausing_millis(5, 5);
 
 fn download_volumes(stream: UnixStream, names: &[&str], known: Vec<u64>) -> io::Result<Download> {
-    let places = names.iter().map(|name| crate::Place::Volume(name.into())).collect();
+    let places = names.iter().map(|name| crate::DataLocation::Volume(name.into())).collect();
     Download::places(stream, places, known, Vec::new())
 }
 

@@ -11,7 +11,7 @@ use crate::listing::{Listing, ROOT};
 use crate::occupant::{self, Occupant, SavedPath, Verdict};
 use crate::plan::{Comparison, Selection};
 use crate::target::Target;
-use crate::{Place, client};
+use crate::{DataLocation, client};
 
 /// The contents of files, by their paths.
 type Files = BTreeMap<String, String>;
@@ -63,7 +63,7 @@ impl TestNode {
     /// above 1 GiB.
     fn roll_back(
         &self,
-        place: &Place,
+        place: &DataLocation,
         backup: &str,
         paths: &[&str],
         is_huge: bool,
@@ -105,12 +105,12 @@ impl TestNode {
         self.ask(|stream| client::finish_keeping(stream, place.clone()))
     }
 
-    fn bring_back(&self, place: &Place, name: &str) -> Vec<Replaced> {
+    fn bring_back(&self, place: &DataLocation, name: &str) -> Vec<Replaced> {
         self.ask(|stream| client::bring_back(stream, &request(place, name))).unwrap()
     }
 }
 
-fn request(place: &Place, name: &str) -> BringBack {
+fn request(place: &DataLocation, name: &str) -> BringBack {
     BringBack {
         name: name.into(),
         place: place.clone(),
@@ -157,8 +157,8 @@ impl World {
         self.node.root().join(self.directory())
     }
 
-    fn place(&self) -> Place {
-        if self.is_volume { Place::Volume(self.path()) } else { Place::Host(self.path()) }
+    fn place(&self) -> DataLocation {
+        if self.is_volume { DataLocation::Volume(self.path()) } else { DataLocation::Host(self.path()) }
     }
 
     fn state(&self) -> (Files, BTreeSet<usize>) {
@@ -332,7 +332,7 @@ impl World {
 #[test]
 fn replaced_files_stay_in_a_mounted_volume_and_return_through_another_pods_mount() {
     let node = TestNode::for_restores("mkdir one backup; ln -s one pv; echo new >one/a; echo old >backup/a");
-    let place = Place::Mounted("pv".into());
+    let place = DataLocation::Mounted("pv".into());
     let replaced = node.roll_back(&place, "backup", &[], false, usize::MAX).unwrap();
     assert_eq!(node.shell("mv one two; ln -sfn two pv; cat pv/a"), "old");
 
@@ -381,7 +381,7 @@ fn a_rollback_without_room_for_both_changes_nothing_and_names_the_way_on() {
     let mut node = TestNode::for_restores("mkdir v saved; echo new >v/a; echo old >saved/a");
     node.reserve.bytes = u64::MAX;
 
-    let error = node.roll_back(&Place::Volume("v".into()), "saved", &[], false, 9).unwrap_err();
+    let error = node.roll_back(&DataLocation::Volume("v".into()), "saved", &[], false, 9).unwrap_err();
     assert!(error.to_string().ends_with("--overwrite"), "{error}");
     assert_eq!(node.shell("cat v/a"), "new");
 }
@@ -389,7 +389,7 @@ fn a_rollback_without_room_for_both_changes_nothing_and_names_the_way_on() {
 #[test]
 fn a_file_that_is_edited_between_two_attempts_is_kept_too() {
     let node = TestNode::for_restores("mkdir v saved; echo first >v/a; echo old | tee saved/a saved/b");
-    let place = Place::Volume("v".into());
+    let place = DataLocation::Volume("v".into());
     node.roll_back(&place, "saved", &[], false, 1).unwrap_err();
     node.shell("echo second >v/a");
 
@@ -405,7 +405,7 @@ fn only_a_real_log_makes_way_for_a_database() {
         let node = TestNode::for_restores(&format!(
             "mkdir v saved; printf %512s a >saved/work; echo b >v/work; printf '{log}' >v/work-journal"
         ));
-        node.roll_back(&Place::Volume("v".into()), "saved", &["work"], false, 9).unwrap();
+        node.roll_back(&DataLocation::Volume("v".into()), "saved", &["work"], false, 9).unwrap();
         assert_eq!(node.shell("ls v"), left);
     }
 }
@@ -421,7 +421,7 @@ fn only_the_agreed_file_is_moved_aside_and_no_backup_sees_it_there() {
     assert!(files_in(&node.root().join("project")).keys().eq(["other"]));
 
     node.shell("echo second >project/.env");
-    let displaced = node.bring_back(&Place::Host(file.clone()), aside::name_at(&moved.path).unwrap());
+    let displaced = node.bring_back(&DataLocation::Host(file.clone()), aside::name_at(&moved.path).unwrap());
     assert_eq!(node.shell("cat project/.env project/.isopod-replaced/*/files/.env"), "first\nsecond");
 
     node.ask(|stream| client::erase_replaced(stream, &displaced[0].name)).unwrap();
@@ -431,7 +431,7 @@ fn only_the_agreed_file_is_moved_aside_and_no_backup_sees_it_there() {
 #[test]
 fn a_retained_volume_is_copied_with_its_links_and_stays() {
     let node = TestNode::for_restores("mkdir -p v old/d; echo a >old/d/a; ln old/d/a old/b; ln -s b old/c");
-    let request = BringBack { keeps_source: true, ..request(&Place::Volume("v".into()), "old") };
+    let request = BringBack { keeps_source: true, ..request(&DataLocation::Volume("v".into()), "old") };
 
     node.ask(|stream| client::bring_back(stream, &request)).unwrap();
     assert_eq!(node.shell("diff -r old v; stat -c %h v/b"), "2");
@@ -440,7 +440,7 @@ fn a_retained_volume_is_copied_with_its_links_and_stays() {
 #[test]
 fn erasing_an_abandoned_copy_spares_the_retained_volume() {
     let node = TestNode::for_restores("mkdir v old; echo a >old/a; echo b >v/b");
-    let request = BringBack { keeps_source: true, ..request(&Place::Volume("v".into()), "old") };
+    let request = BringBack { keeps_source: true, ..request(&DataLocation::Volume("v".into()), "old") };
     let records = Records::of(&node);
     let proceed = || match records.list().unwrap().is_empty() {
         true => Ok(()),
@@ -457,14 +457,15 @@ fn erasing_an_abandoned_copy_spares_the_retained_volume() {
 fn the_directories_above_a_restored_path_belong_to_the_owner_of_the_home() {
     let node = TestNode::for_restores("mkdir home saved; chown 1234 home || true");
 
-    node.roll_back(&Place::Host(node.root().join("home/apps/shop/data")), "saved", &[], false, 9).unwrap();
+    node.roll_back(&DataLocation::Host(node.root().join("home/apps/shop/data")), "saved", &[], false, 9)
+        .unwrap();
     assert_eq!(node.shell("stat -c %u home/apps/shop"), node.shell("stat -c %u home"));
 }
 
 #[test]
 fn an_interrupted_rollback_that_only_adds_files_can_be_taken_back() {
     let node = TestNode::for_restores("mkdir v saved; echo old | tee saved/a saved/b");
-    let place = Place::Volume("v".into());
+    let place = DataLocation::Volume("v".into());
     node.roll_back(&place, "saved", &[], false, 1).unwrap_err();
     assert_eq!(node.shell("ls v"), "a");
 
@@ -477,7 +478,7 @@ fn an_interrupted_rollback_that_only_adds_files_can_be_taken_back() {
 fn a_part_of_a_database_returns_only_while_the_rest_is_as_the_restore_left_it() {
     let node =
         TestNode::for_restores("mkdir v; echo old | tee v/index v/table; cp -a v saved; echo newer >v/index");
-    let place = Place::Volume("v".into());
+    let place = DataLocation::Volume("v".into());
     let kept = node.roll_back(&place, "saved", &[], true, 9).unwrap().remove(0);
     node.shell("echo later >v/table; touch -d '1 minute' v/table");
 
@@ -496,7 +497,7 @@ fn a_return_can_be_given_up_after_any_step() {
             TestNode::for_restores("mkdir -p v old/d; echo new | tee v/a v/b; echo old | tee old/a old/d/c");
         let state = || ["v", "old"].map(|name| files_in(&node.root().join(name)));
         let before = state();
-        let place = Place::Volume("v".into());
+        let place = DataLocation::Volume("v".into());
         let steps = AtomicUsize::new(0);
         let proceed = || match steps.fetch_add(1, Ordering::Relaxed) < limit {
             true => Ok(()),

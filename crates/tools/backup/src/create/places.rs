@@ -22,7 +22,9 @@ use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
 use crate::inventory::admission::{self, Admission};
-use crate::inventory::{self, Inventory, Objects, Place, Rule, State, exclusions, inclusions, inner_disks};
+use crate::inventory::{
+    self, Inventory, InventoryItem, Objects, Rule, State, exclusions, inclusions, inner_disks,
+};
 use crate::restic::{WriteFailed, is_repository_full};
 use crate::status::Status;
 
@@ -95,7 +97,7 @@ impl<'a> Run<'a> {
         let saved_before: BTreeSet<&str> = past.flat_map(|backup| backup.volumes().into_keys()).collect();
 
         let mut wanted = Vec::new();
-        let mut places: Vec<Place> = Vec::new();
+        let mut places: Vec<InventoryItem> = Vec::new();
         while let Some(place) = pending.pop_front() {
             if places.iter().any(|known| known.key == place.key) {
                 continue;
@@ -172,7 +174,12 @@ impl<'a> Run<'a> {
         self.api.connect(node)
     }
 
-    fn disks_within(&self, place: &Place, objects: &Objects, status: &Status) -> Result<Vec<Place>> {
+    fn disks_within(
+        &self,
+        place: &InventoryItem,
+        objects: &Objects,
+        status: &Status,
+    ) -> Result<Vec<InventoryItem>> {
         let examine = |host: &HostPath| {
             anyhow::Ok(client::find_host_path(self.connect(&host.node)?, Path::new(&host.path))?)
         };
@@ -185,7 +192,7 @@ impl<'a> Run<'a> {
     }
 
     /// Has the nodes guard the host paths that were saved with files, and give up those that backups no longer cover.
-    fn guard_paths(&self, places: &[Place], status: &Status) {
+    fn guard_paths(&self, places: &[InventoryItem], status: &Status) {
         let guard = |host: &HostPath, is_guarded| {
             let ask =
                 || anyhow::Ok(client::guard(self.connect(&host.node)?, Path::new(&host.path), is_guarded)?);
@@ -210,7 +217,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn admit(&self, place: &Place, was_saved: bool) -> Admission {
+    fn admit(&self, place: &InventoryItem, was_saved: bool) -> Admission {
         let (root, skipped) = match (&place.root, place.state_if_skipped()) {
             (Some(root @ Root::Host(_)), skipped @ (None | Some(State::Problem(_)))) => (root, skipped),
             (_, skipped) => return skipped.map_or(Admission::Save, Admission::Skip),
@@ -232,7 +239,7 @@ impl<'a> Run<'a> {
     }
 
     /// Adds a place to the inventory. One that is to be saved counts as a problem until it is.
-    fn enter(&mut self, place: &Place, admission: Admission) -> Result<()> {
+    fn enter(&mut self, place: &InventoryItem, admission: Admission) -> Result<()> {
         let why = match admission {
             Admission::Forget => {
                 self.index.without_files.insert(place.key.clone());

@@ -18,7 +18,7 @@ use super::{Guard, Run};
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
 use crate::files::Earlier;
-use crate::inventory::{Place, Rule, State};
+use crate::inventory::{InventoryItem, Rule, State};
 use crate::lineage::Lineage;
 use crate::restic::Restic;
 
@@ -104,7 +104,7 @@ impl<'a> ReplacedFiles<'a> {
             }
         };
 
-        let place = Place {
+        let place = InventoryItem {
             key: root.key(),
             label: root.to_string(),
             root: Some(root.clone()),

@@ -18,7 +18,7 @@ use super::places::{Saving, StalledNodes};
 use super::{Guard, Run};
 use crate::catalog::Catalog;
 use crate::files::stored_listing;
-use crate::inventory::{EXCLUDE, Objects, Place, State};
+use crate::inventory::{EXCLUDE, InventoryItem, Objects, State};
 use crate::repository_use::RepositoryUse;
 use crate::status::Status;
 
@@ -80,7 +80,7 @@ impl Unsaved {
 
 /// What decides the fate of a place that does not fit.
 pub(super) struct Facts<'a> {
-    pub places: &'a [Place],
+    pub places: &'a [InventoryItem],
     pub objects: &'a Objects,
     pub status: &'a Status,
     /// The keys of the places of which an earlier backup has a copy.
@@ -189,7 +189,7 @@ impl Run<'_> {
 }
 
 /// The command that makes backups leave out a place. All who use the place must agree.
-fn exclusion(place: &Place, objects: &Objects) -> String {
+fn exclusion(place: &InventoryItem, objects: &Objects) -> String {
     let Some(root) = &place.root else { return String::new() };
     let mut commands = Vec::new();
     let mut namespaces = place.namespaces.clone();
@@ -254,7 +254,7 @@ mod tests {
             (host("/my films"), "namespace media 'isopod.io/backup-exclude=/cache,/my films'"),
             (Root::Volume(Volume(typed(volume))), "pvc -n media films isopod.io/backup=false"),
         ] {
-            let place = Place {
+            let place = InventoryItem {
                 key: root.key(),
                 label: root.to_string(),
                 root: Some(root),

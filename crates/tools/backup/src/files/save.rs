@@ -19,7 +19,7 @@ use volume_copy::content::{Checksum, Outcome};
 use volume_copy::exclusions::Exclusions;
 use volume_copy::listing::{Listing, shown};
 use volume_copy::source::{Source, explain_torn};
-use volume_copy::{Place, Report};
+use volume_copy::{DataLocation, Report};
 
 use super::parent::Parent;
 use super::snapshot::{NewSnapshot, UnusableParent};
@@ -95,7 +95,7 @@ impl Group<'_> {
         Ok(contents)
     }
 
-    fn places(&self) -> Vec<Place> {
+    fn places(&self) -> Vec<DataLocation> {
         self.roots.iter().map(Root::place).collect()
     }
 

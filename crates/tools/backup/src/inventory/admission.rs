@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use recovery::system_paths::{controls_accounts, is_system};
 use volume_copy::HostPathState;
 
-use super::{EXCLUDE, Place, Rule, State};
+use super::{EXCLUDE, InventoryItem, Rule, State};
 
 #[derive(Debug, PartialEq)]
 pub enum Admission {
@@ -25,7 +25,7 @@ impl Admission {
 }
 
 /// `was_saved` is whether an earlier backup has the path. `own` are Isopod's directories on that node.
-pub fn admit(place: &Place, found: &HostPathState, was_saved: bool, own: &[PathBuf]) -> Admission {
+pub fn admit(place: &InventoryItem, found: &HostPathState, was_saved: bool, own: &[PathBuf]) -> Admission {
     let is_project_file = matches!(place.rule, Rule::ProjectFile { .. });
     let is_dormant = matches!(place.rule, Rule::Dormant { .. });
     let is_requested = matches!(
@@ -79,8 +79,8 @@ mod tests {
     const DORMANT: Rule = Rule::Dormant { is_requested: false };
     const PROJECT_FILE: Rule = Rule::ProjectFile { is_requested: false };
 
-    fn place(rule: Rule) -> Place {
-        Place {
+    fn place(rule: Rule) -> InventoryItem {
+        InventoryItem {
             key: "k".into(),
             label: "l".into(),
             root: Some(Root::Host(HostPath { node: "n".into(), path: "/srv/a".into() })),

@@ -11,7 +11,7 @@ use recovery::volumes::{has_opted_out, host_mounts, writable_on_network};
 use volume_copy::exclusions::{Exclusions, Pattern};
 
 use super::path_lists::listed;
-use super::{EXCLUDE, Objects, Place};
+use super::{EXCLUDE, InventoryItem, Objects};
 
 /// For one annotation. Patterns are compared with each other and with every file, while the cluster's backup waits.
 const ENTRIES_MAX: usize = 100;
@@ -49,7 +49,7 @@ fn mounts(template: &Pod, path: &str) -> bool {
 }
 
 /// What each user of a place in one namespace wants left out of it. Those who want nothing of it saved have no say.
-fn wishes_in(scope: &str, place: &Place, objects: &Objects) -> Vec<BTreeSet<Pattern>> {
+fn wishes_in(scope: &str, place: &InventoryItem, objects: &Objects) -> Vec<BTreeSet<Pattern>> {
     let Some(root) = &place.root else { return Vec::new() };
     let mut wishes: Vec<BTreeSet<Pattern>> = Vec::new();
     let mut patterns = BTreeSet::new();
@@ -85,7 +85,7 @@ fn wishes_in(scope: &str, place: &Place, objects: &Objects) -> Vec<BTreeSet<Patt
 }
 
 /// The patterns on which all users of a place agree, and the others.
-fn negotiate(place: &Place, objects: &Objects) -> (BTreeSet<Pattern>, BTreeSet<Pattern>) {
+fn negotiate(place: &InventoryItem, objects: &Objects) -> (BTreeSet<Pattern>, BTreeSet<Pattern>) {
     let wishes: Vec<_> = place.namespaces.iter().flat_map(|scope| wishes_in(scope, place, objects)).collect();
     let is_agreed =
         |pattern: &Pattern| wishes.iter().all(|wish| wish.iter().any(|own| own.includes(pattern)));
@@ -93,12 +93,12 @@ fn negotiate(place: &Place, objects: &Objects) -> (BTreeSet<Pattern>, BTreeSet<P
 }
 
 /// The parts of a place that a backup leaves out.
-pub fn within(place: &Place, objects: &Objects) -> Exclusions {
+pub fn within(place: &InventoryItem, objects: &Objects) -> Exclusions {
     Exclusions(negotiate(place, objects).0)
 }
 
 /// A sentence for each exclusion that cannot have an effect. Only a node can tell whether the others match a file.
-pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
+pub fn warnings(places: &[InventoryItem], objects: &Objects) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let mut warn = |entry: &str, owner: &str, why: &str| {
         warnings.insert(format!(

@@ -11,7 +11,7 @@ use recovery::volumes::host_mounts;
 
 use super::inner_disks::is_below;
 use super::path_lists::{INCLUDE, listed};
-use super::{Objects, Place, Rule};
+use super::{InventoryItem, Objects, Rule};
 
 /// The paths that `owners` include. They are a pod or its template, and its namespace.
 pub fn included<'a>(owners: &'a [&ObjectMeta]) -> impl Iterator<Item = &'a Path> {
@@ -23,7 +23,7 @@ pub fn is_included(owners: &[&ObjectMeta], path: &str) -> bool {
 }
 
 /// A sentence for each included path that selects nothing, in the namespace `only` or else in all.
-pub fn warnings(places: &[Place], objects: &Objects, only: Option<&str>) -> BTreeSet<String> {
+pub fn warnings(places: &[InventoryItem], objects: &Objects, only: Option<&str>) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     for scope in objects.namespaces.iter().filter(|scope| only.is_none_or(|only| only == scope.name())) {
         let name = scope.name();
@@ -51,7 +51,7 @@ pub fn warnings(places: &[Place], objects: &Objects, only: Option<&str>) -> BTre
 }
 
 /// The host paths of a namespace that backups save. Some are mounted by no pod, such as a project's files.
-fn saved_paths(places: &[Place], namespace: &str) -> Vec<String> {
+fn saved_paths(places: &[InventoryItem], namespace: &str) -> Vec<String> {
     let mut paths = Vec::new();
     for place in places.iter().filter(|place| place.namespaces.contains(namespace)) {
         if let Some(Root::Host(host)) = &place.root

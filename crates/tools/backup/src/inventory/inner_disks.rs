@@ -11,7 +11,7 @@ use volume_copy::HostPathState;
 
 use super::inclusions::included;
 use super::places::EXCLUDED;
-use super::{Entry, Objects, Place, Rule, State, is_excluded};
+use super::{Entry, InventoryItem, Objects, Rule, State, is_excluded};
 
 /// Whether `path` is within `directory`, and not the same.
 pub fn is_below(path: &str, directory: &str) -> bool {
@@ -20,11 +20,11 @@ pub fn is_below(path: &str, directory: &str) -> bool {
 
 /// The places within `outer`. `earlier` are the entries of the last backup, and `examine` asks the node about a path.
 pub fn find(
-    outer: &Place,
+    outer: &InventoryItem,
     objects: &Objects,
     earlier: &[Entry],
     examine: impl Fn(&HostPath) -> Result<HostPathState>,
-) -> Result<Vec<Place>> {
+) -> Result<Vec<InventoryItem>> {
     let Some(Root::Host(host)) = &outer.root else { return Ok(Vec::new()) };
     let found = examine(host)?;
 
@@ -50,7 +50,7 @@ pub fn find(
     let place = |path: String| {
         let rule = rule_of(&path, outer, objects);
         let inner = HostPath { node: host.node.clone(), path };
-        Place {
+        InventoryItem {
             key: inner.key(),
             label: inner.to_string(),
             root: Some(Root::Host(inner)),
@@ -62,7 +62,7 @@ pub fn find(
     Ok(paths.into_iter().filter(|path| !is_system(path)).map(place).collect())
 }
 
-fn rule_of(path: &str, outer: &Place, objects: &Objects) -> Rule {
+fn rule_of(path: &str, outer: &InventoryItem, objects: &Objects) -> Rule {
     let scopes = objects.namespaces.iter().filter(|scope| outer.namespaces.contains(scope.name()));
     let rules = scopes.map(|scope| {
         let templates = objects.templates_in(scope.name()).map(|template| &template.metadata);

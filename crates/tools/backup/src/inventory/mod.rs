@@ -125,7 +125,7 @@ pub enum Rule {
 }
 
 #[derive(Clone)]
-pub struct Place {
+pub struct InventoryItem {
     /// The name of its PersistentVolume, or the key of its host path.
     pub key: String,
     pub label: String,
@@ -137,7 +137,7 @@ pub struct Place {
     pub rule: Rule,
 }
 
-impl Place {
+impl InventoryItem {
     /// `None` if the place is to be saved.
     pub fn state_if_skipped(&self) -> Option<State> {
         match &self.rule {
@@ -187,7 +187,7 @@ impl Place {
     }
 }
 
-pub struct Inventory(pub Vec<Place>);
+pub struct Inventory(pub Vec<InventoryItem>);
 
 impl Inventory {
     /// `earlier` are the entries of the last backup. They tell where a workload that has no pod now keeps its files.
@@ -233,8 +233,8 @@ pub fn current_exclusions(api: &Connection, root: &Root) -> Result<Exclusions> {
 
 /// Divides places into the groups that are copied as of one instant: those of one pod, of pods that share a place, and
 /// of a workload's replicas on one node. A standby that is saved after its primary would be ahead of it.
-pub fn groups(places: Vec<&Place>, pods: &[Pod]) -> Vec<Vec<Root>> {
-    let mut groups: Vec<Vec<&Place>> = places.into_iter().map(|place| vec![place]).collect();
+pub fn groups(places: Vec<&InventoryItem>, pods: &[Pod]) -> Vec<Vec<Root>> {
+    let mut groups: Vec<Vec<&InventoryItem>> = places.into_iter().map(|place| vec![place]).collect();
     let mut replicas: BTreeMap<_, Vec<&Pod>> = BTreeMap::new();
     for (number, pod) in pods.iter().enumerate() {
         let owner = pod.controller().map(|owner| owner.uid.as_str()).ok_or(number);
@@ -242,14 +242,15 @@ pub fn groups(places: Vec<&Place>, pods: &[Pod]) -> Vec<Vec<Root>> {
     }
 
     for pods in replicas.values() {
-        let is_mounted =
-            |group: &mut Vec<&Place>| group.iter().any(|place| pods.iter().any(|pod| place.is_used_by(pod)));
-        let joined: Vec<&Place> = groups.extract_if(.., is_mounted).flatten().collect();
+        let is_mounted = |group: &mut Vec<&InventoryItem>| {
+            group.iter().any(|place| pods.iter().any(|pod| place.is_used_by(pod)))
+        };
+        let joined: Vec<&InventoryItem> = groups.extract_if(.., is_mounted).flatten().collect();
         groups.extend((!joined.is_empty()).then_some(joined));
     }
 
     // Storage that hangs must not keep the node's own disks from being saved.
-    let needs_mount = |place: &&Place| place.root.as_ref().and_then(Root::mounted).is_some();
+    let needs_mount = |place: &&InventoryItem| place.root.as_ref().and_then(Root::mounted).is_some();
     groups.order_by_key(|group| (group.iter().any(needs_mount), group[0].label.clone()));
     groups.iter().map(|group| group.iter().filter_map(|place| place.root.clone()).collect()).collect()
 }

@@ -16,14 +16,14 @@ use recovery::volumes::{
 use recovery::workloads::Workload;
 
 use super::inclusions::is_included;
-use super::{EXCLUDE, Entry, Objects, Place, PodRefusal, Rule, State, is_excluded};
+use super::{EXCLUDE, Entry, InventoryItem, Objects, PodRefusal, Rule, State, is_excluded};
 
 pub(super) const EXCLUDED: &str = "its owner excludes it";
 const SYSTEM: &str = "it is in a system directory";
 /// Begins the problem of a path that only a refused template names. Isopod 0.4.0 has stored it with a host.
 const REFUSED: &str = "the cluster refuses the pods";
 
-pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
+pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<InventoryItem> {
     let mut finder = Finder { objects, earlier, places: BTreeMap::new() };
     objects
         .volumes
@@ -41,7 +41,7 @@ pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
     objects.namespaces.iter().for_each(|scope| finder.add_dormant_mounts(scope));
     refused.into_iter().for_each(|workload| finder.add_mounts(&workload.pod, Some(workload)));
 
-    let mut places: Vec<Place> = finder.places.into_values().collect();
+    let mut places: Vec<InventoryItem> = finder.places.into_values().collect();
     places.order_by(|a, b| a.label.cmp(&b.label));
     places
 }
@@ -49,7 +49,7 @@ pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
 struct Finder<'a> {
     objects: &'a Objects,
     earlier: &'a [Entry],
-    places: BTreeMap<String, Place>,
+    places: BTreeMap<String, InventoryItem>,
 }
 
 impl Finder<'_> {
@@ -60,8 +60,8 @@ impl Finder<'_> {
         root: Option<Root>,
         namespace: &str,
         rule: Rule,
-    ) -> &mut Place {
-        let new = Place {
+    ) -> &mut InventoryItem {
+        let new = InventoryItem {
             key: key.clone(),
             label,
             root,
@@ -76,7 +76,7 @@ impl Finder<'_> {
         place
     }
 
-    fn add_host_path(&mut self, node: &str, path: &str, namespace: &str, rule: Rule) -> &mut Place {
+    fn add_host_path(&mut self, node: &str, path: &str, namespace: &str, rule: Rule) -> &mut InventoryItem {
         let host = HostPath { node: node.to_owned(), path: normalized(path) };
         self.add(host.key(), host.to_string(), Some(Root::Host(host)), namespace, rule)
     }

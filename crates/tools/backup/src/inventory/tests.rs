@@ -32,7 +32,7 @@ fn shop(annotations: Value) -> Vec<Namespace> {
 }
 
 fn verdicts(objects: &Objects, earlier: &[Entry]) -> Vec<String> {
-    let describe = |place: &Place| match place.state_if_skipped() {
+    let describe = |place: &InventoryItem| match place.state_if_skipped() {
         Some(State::Problem(_)) => format!("problem {}", place.label),
         Some(_) => format!("exclude {}", place.label),
         None => format!("save {}", place.label),

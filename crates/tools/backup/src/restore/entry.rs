@@ -112,7 +112,7 @@ impl Restore<'_> {
     /// Verifies the lock, and records in the journal entry that the restore has begun to change things. The entry
     /// cannot be cancelled afterwards. Call this before any change that the executor does not record itself.
     pub fn begin_changes(&self) -> Result<()> {
-        self.lock.check()?;
+        self.lock.verify()?;
         match self.entry.borrow_mut().as_mut() {
             Some(entry) if !entry.job().has_changed => entry.record(|job| job.has_changed = true),
             _ => Ok(()),

@@ -112,7 +112,7 @@ pub fn verify(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
 /// mounts the path.
 pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
     let Restore { api, source, request, .. } = *restore;
-    restore.lock.check()?;
+    restore.lock.verify()?;
 
     let copies =
         plan.new_volumes.iter().chain(&plan.lost_volumes).filter_map(|transfer| copy_for(restore, transfer));

@@ -71,7 +71,7 @@ impl Target<'_> {
         place: &mut Place,
     ) -> Result<()> {
         let Restore { lock, source, request, .. } = *restore;
-        lock.check()?;
+        lock.verify()?;
         self.check_links(restore)?;
 
         self.move_aside(restore, place)?;

@@ -450,7 +450,7 @@ impl<'a> Prepared<'a> {
 
         let is_handover = matches!(purpose, Purpose::Handover(_));
         in_own_entry(restore, &targets, purpose, true, || {
-            restore.lock.check()?;
+            restore.lock.verify()?;
             let mut work = work(restore, chosen, &targets, selection, stop, purpose);
             work.job.values = values.in_journal();
 

@@ -9,7 +9,7 @@ use recovery::object::{Id, kind};
 use recovery::wait::Wait;
 use recovery::workloads::{Workload, pod_template};
 
-use super::places::Place;
+use super::places::SavedStorage;
 use crate::catalog::Backup;
 use crate::restore::source::{Restore, Source, read_objects};
 use crate::restore::versions::{Versions, key};
@@ -114,7 +114,7 @@ impl LaterImages {
 
     /// Decides whether another image has run since the backup, by the newest evidence about the `saved` workload or
     /// about its `places` (the volumes and host paths that it writes to). It does no I/O.
-    pub fn use_of(&self, saved: &Workload, places: &[&Place]) -> Use {
+    pub fn use_of(&self, saved: &Workload, places: &[&SavedStorage]) -> Use {
         let id = Id::of(&saved.object);
         for evidence in &self.evidence {
             match evidence {

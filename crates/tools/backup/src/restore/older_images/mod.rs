@@ -25,7 +25,7 @@ use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use self::later::{LaterImages, Use};
-use self::places::{Place, State};
+use self::places::{SavedStorage, State};
 use super::plan::{Contents, Facts, Plan, Stopped};
 use super::source::{Restore, Source};
 
@@ -148,7 +148,7 @@ pub fn look_ahead(source: &Source<'_>, own_node: &str) -> Result<Outlook> {
             id.namespace
         );
 
-        let here: Vec<&Place> = places.iter().filter(|place| has_files(&place.path)).collect();
+        let here: Vec<&SavedStorage> = places.iter().filter(|place| has_files(&place.path)).collect();
         outlook.held_paths.extend(here.iter().map(|place| place.path.clone()));
 
         // A node that keeps running starts the saved pods as soon as it reaches the server.
@@ -164,7 +164,8 @@ pub fn look_ahead(source: &Source<'_>, own_node: &str) -> Result<Outlook> {
             );
         }
 
-        let may_keep_files = !here.is_empty() || !others.is_empty() || places.iter().any(Place::is_mounted);
+        let may_keep_files =
+            !here.is_empty() || !others.is_empty() || places.iter().any(SavedStorage::is_mounted);
         outlook.steps.extend(may_keep_files.then_some(step));
     }
     Ok(outlook)
@@ -172,7 +173,7 @@ pub fn look_ahead(source: &Source<'_>, own_node: &str) -> Result<Outlook> {
 
 /// Finds the saved workloads for which another image is known to have run since the backup. They stay stopped if their
 /// files have changed. Returns each workload with the volumes and host paths that it writes to.
-fn suspects(source: &Source<'_>, later: &LaterImages) -> Result<Vec<(Id, Vec<Place>)>> {
+fn suspects(source: &Source<'_>, later: &LaterImages) -> Result<Vec<(Id, Vec<SavedStorage>)>> {
     if later.is_empty() {
         return Ok(Vec::new());
     }
@@ -180,7 +181,7 @@ fn suspects(source: &Source<'_>, later: &LaterImages) -> Result<Vec<(Id, Vec<Pla
     let all = places::all_saved(source);
     let mut found = Vec::new();
     for workload in source.workloads()?.iter().filter(|workload| defines_pods(workload)) {
-        let own: Vec<&Place> = all.iter().filter(|place| place.is_written_by(workload)).collect();
+        let own: Vec<&SavedStorage> = all.iter().filter(|place| place.is_written_by(workload)).collect();
         if !own.is_empty() && matches!(later.use_of(workload, &own), Use::OtherImage(_)) {
             found.push((Id::of(&workload.object), own.into_iter().cloned().collect()));
         }
@@ -208,12 +209,12 @@ fn restore_command(restore: &Restore<'_>) -> impl Fn(&str) -> CommandLine {
 /// `on_saved_files` and `stopped` of the `plan`, and adds warnings. It does no I/O.
 fn decide(
     workloads: &[Workload],
-    places: &[(Place, State)],
+    places: &[(SavedStorage, State)],
     later: &LaterImages,
     restore_command: &dyn Fn(&str) -> CommandLine,
     plan: &mut Plan,
 ) {
-    let in_state = |workload: &Workload, wanted: State| -> Vec<&Place> {
+    let in_state = |workload: &Workload, wanted: State| -> Vec<&SavedStorage> {
         let own = places.iter().filter(|(place, state)| *state == wanted && place.is_written_by(workload));
         own.map(|(place, _)| place).collect()
     };

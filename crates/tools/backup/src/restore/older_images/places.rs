@@ -19,7 +19,7 @@ use crate::restore::source::{RESTORED_FROM, Restore, Source};
 
 /// A volume or host path of which the backup has a copy.
 #[derive(Clone, Debug, Default)]
-pub struct Place {
+pub struct SavedStorage {
     /// The namespace and name of the claim that leads to this volume or host path. `None` for a host path without a
     /// claim.
     pub claim: Option<(String, String)>,
@@ -40,11 +40,11 @@ pub enum State {
     Changed,
 }
 
-impl Place {
-    fn of_volume(volume: &Volume) -> Place {
+impl SavedStorage {
+    fn of_volume(volume: &Volume) -> SavedStorage {
         let (namespace, name) = volume.claim();
         let path = if volume.needs_mount() { "" } else { volume.path() };
-        Place {
+        SavedStorage {
             claim: Some((namespace.to_owned(), name.to_owned())),
             is_host_path: false,
             node: volume.node().to_owned(),
@@ -53,13 +53,19 @@ impl Place {
         }
     }
 
-    fn of_path(source: &Source<'_>, host: &HostPath) -> Place {
+    fn of_path(source: &Source<'_>, host: &HostPath) -> SavedStorage {
         let entry = source.index.inventory.iter().find(|entry| entry.host.as_ref() == Some(host));
         let mut statics = source.index.static_volumes.iter();
         let volume = statics.find(|volume| entry.is_some_and(|entry| entry.has_volume(volume.name())));
 
-        let claim = volume.and_then(|volume| Place::of_volume(volume).claim);
-        Place { claim, is_host_path: true, node: host.node.clone(), path: host.path.clone(), key: host.key() }
+        let claim = volume.and_then(|volume| SavedStorage::of_volume(volume).claim);
+        SavedStorage {
+            claim,
+            is_host_path: true,
+            node: host.node.clone(),
+            path: host.path.clone(),
+            key: host.key(),
+        }
     }
 
     /// Whether this is a CSI or NFS volume, whose files can be seen only through a mount.
@@ -96,16 +102,16 @@ fn is_made_from_template(claim: &str, workload: &Workload) -> bool {
 }
 
 /// The `--claim` and `--bind-mount` flags that select these places for a restore of their files.
-pub fn flags(places: &[&Place]) -> CommandLine {
+pub fn flags(places: &[&SavedStorage]) -> CommandLine {
     let claims = places.iter().filter_map(|place| Some(place.claim.as_ref()?.1.as_str()));
     let paths = places.iter().filter(|place| place.claim.is_none()).map(|place| place.path.as_str());
     terminal::command!(..CommandLine::flags("--claim", claims), ..CommandLine::flags("--bind-mount", paths))
 }
 
 /// All volumes and host paths in the backup, with the nodes and paths that they were saved from.
-pub fn all_saved(source: &Source<'_>) -> Vec<Place> {
-    let volumes = source.copies.iter().map(|copy| Place::of_volume(&copy.saved.volume));
-    volumes.chain(source.paths.iter().map(|copy| Place::of_path(source, &copy.saved.host))).collect()
+pub fn all_saved(source: &Source<'_>) -> Vec<SavedStorage> {
+    let volumes = source.copies.iter().map(|copy| SavedStorage::of_volume(&copy.saved.volume));
+    volumes.chain(source.paths.iter().map(|copy| SavedStorage::of_path(source, &copy.saved.host))).collect()
 }
 
 /// The namespaces in which a whole cluster's `plan` writes the backup's files to a volume or host path.
@@ -131,13 +137,13 @@ pub fn survey(
     facts: &Facts,
     plan: &Plan,
     workloads: &[Workload],
-) -> Vec<(Place, State)> {
+) -> Vec<(SavedStorage, State)> {
     let survey = Survey { restore, contents, facts, plan };
-    let is_used = |place: &Place| workloads.iter().any(|workload| place.is_written_by(workload));
+    let is_used = |place: &SavedStorage| workloads.iter().any(|workload| place.is_written_by(workload));
     let mut states = Vec::new();
 
     for saved in &contents.paths {
-        let place = Place::of_path(restore.source, &saved.place);
+        let place = SavedStorage::of_path(restore.source, &saved.place);
         if is_used(&place) {
             states.extend(survey.state_of_path(saved).map(|state| (place, state)));
         }
@@ -152,10 +158,10 @@ pub fn survey(
 
     for ((namespace, name), volume) in bound {
         let claim = Some((namespace.to_owned(), name.to_owned()));
-        if is_used(&Place { claim: claim.clone(), ..Place::default() })
+        if is_used(&SavedStorage { claim: claim.clone(), ..SavedStorage::default() })
             && let Some((saved, state)) = survey.state_of_claim((namespace, name), volume)
         {
-            states.push((Place { claim, ..Place::of_volume(&saved.place) }, state));
+            states.push((SavedStorage { claim, ..SavedStorage::of_volume(&saved.place) }, state));
         }
     }
     states

@@ -17,8 +17,12 @@ fn workload(title: &str, image: &str, claim: &str) -> Workload {
         .unwrap()
 }
 
-fn claim(name: &str) -> Place {
-    Place { claim: Some(("shop".into(), name.into())), key: format!("pvc-{name}"), ..Place::default() }
+fn claim(name: &str) -> SavedStorage {
+    SavedStorage {
+        claim: Some(("shop".into(), name.into())),
+        key: format!("pvc-{name}"),
+        ..SavedStorage::default()
+    }
 }
 
 fn deleted_with(image: &str) -> Evidence {
@@ -36,7 +40,7 @@ fn update_of(namespace: &str, key: &str) -> Evidence {
     }
 }
 
-fn plan_for(workloads: &[Workload], places: &[(Place, State)], evidence: Vec<Evidence>) -> Plan {
+fn plan_for(workloads: &[Workload], places: &[(SavedStorage, State)], evidence: Vec<Evidence>) -> Plan {
     let later =
         LaterImages { evidence, saved: Some(Versions::from_pods(&[pod("shop", "site:1", "site@sha256:a")])) };
     let created = workloads.iter().map(|workload| Id::of(&workload.object)).collect();
@@ -128,7 +132,7 @@ fn a_workload_writes_to_the_claims_of_its_templates_and_to_writable_host_paths()
         "volumes": [{"name": "a", "hostPath": {"path": "/srv/a"}}, {"name": "b", "hostPath": {"path": "/srv/b"}}]});
     let fields = json!({"spec": {"template": {"spec": spec}, "volumeClaimTemplates": [{"metadata": {"name": "data"}}]}});
     let set = Workload::of(&object("apps/v1 StatefulSet db", fields)).unwrap().unwrap();
-    let path = |path: &str| Place { is_host_path: true, path: path.into(), ..Place::default() };
+    let path = |path: &str| SavedStorage { is_host_path: true, path: path.into(), ..SavedStorage::default() };
 
     for (place, expected) in [
         (claim("data-db-1"), true),
