@@ -252,7 +252,7 @@ pub fn unused_name(data_dir: &Path, prefix: &str) -> String {
 
 /// Whether a directory entry must stay in place when state is moved. `LOCK` and `lost+found` belong to their directory
 /// or disk, and not to the state in it.
-pub fn stays(name: &OsStr) -> bool {
+pub fn must_stay_in_place(name: &OsStr) -> bool {
     name == "LOCK" || name == "lost+found"
 }
 
@@ -263,7 +263,7 @@ pub fn move_contents(from: &Path, to: &Path) -> Result<()> {
     if from.is_dir() {
         for entry in std::fs::read_dir(from).with_context(failed)? {
             let name = entry.with_context(failed)?.file_name();
-            if !stays(&name) {
+            if !must_stay_in_place(&name) {
                 move_contents(&from.join(&name), &to.join(&name))?;
             }
         }

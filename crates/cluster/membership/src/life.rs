@@ -247,7 +247,7 @@ pub fn restore(data_dir: &Path, restored: Marker) -> Result<Option<PathBuf>> {
 /// Whether the directory holds a store or keys.
 pub fn has_cluster(data_dir: &Path) -> bool {
     let is_used = |name: &&str| match std::fs::read_dir(data_dir.join(name)) {
-        Ok(entries) => entries.flatten().any(|entry| !data_dir::stays(&entry.file_name())),
+        Ok(entries) => entries.flatten().any(|entry| !data_dir::must_stay_in_place(&entry.file_name())),
         Err(_) => data_dir.join(name).exists(),
     };
     CLUSTER_STATE.iter().any(is_used)

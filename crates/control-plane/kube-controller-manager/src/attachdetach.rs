@@ -323,7 +323,7 @@ impl Controller {
         let (wanted, users) = self.wanted(&volumes);
         let (wanted_disks, wanted): (BTreeSet<_>, BTreeSet<_>) =
             wanted.into_iter().partition(|(_, volume)| volume.driver == iscsi::PLUGIN);
-        self.queue.rest((), pacing::pause(volumes.len()));
+        self.queue.throttle((), pacing::pause(volumes.len()));
         let state =
             |node: Arc<Encoded>| Some((node.name().to_owned(), NodeState::clone(&*self.nodes.view(&node)?)));
         let nodes: HashMap<_, _> = self.nodes.list(None).into_iter().filter_map(state).collect();

@@ -118,7 +118,7 @@ impl Controller {
         };
         let Some(selector) = service.spec.as_ref().and_then(selector) else { return Ok(None) };
         let pods = views(&self.pods, &self.pods.select(namespace, &selector));
-        self.queue.rest(key.to_owned(), pacing::pause(pods.len()));
+        self.queue.throttle(key.to_owned(), pacing::pause(pods.len()));
         let Some(wanted) = plan(&service, &pods, present.as_ref()) else { return Ok(None) };
         match decoding::save(&self.ctx.client.kube(), &wanted).await {
             Err(error) if error.is_namespace_terminating() => Ok(None),

@@ -111,7 +111,7 @@ impl Controller {
                 add(&mut used, &self.extended_usage(&quota, &objects, &informer).await);
             }
         }
-        self.queue.rest(key.to_owned(), pacing::pause(visited));
+        self.queue.throttle(key.to_owned(), pacing::pause(visited));
         // The limits on such a resource keep their usage, and do not hold up the others.
         let is_unknown = |name: &str| {
             unlisted.iter().any(|r: &Resource| {

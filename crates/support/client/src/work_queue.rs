@@ -52,7 +52,7 @@ struct State<K> {
     due: HashMap<K, (Instant, u64)>,
     sequence: u64,
     /// Keys that are not handed out before this time.
-    resting: HashMap<K, Instant>,
+    throttled: HashMap<K, Instant>,
     /// When the overall retry bucket will be full again.
     bucket_full_at: Option<Instant>,
     closed: bool,
@@ -81,7 +81,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
                     delayed: BTreeMap::new(),
                     due: HashMap::new(),
                     sequence: 0,
-                    resting: HashMap::new(),
+                    throttled: HashMap::new(),
                     bucket_full_at: None,
                     closed: false,
                 }),
@@ -139,11 +139,11 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
     }
 
     /// Keeps `key` from being handed out again for `pause`, so that the changes of that time are handled together.
-    pub fn rest(&self, key: K, pause: Duration) {
+    pub fn throttle(&self, key: K, pause: Duration) {
         if !pause.is_zero() {
             let (mut state, now) = (self.inner.state.lock(), Instant::now());
-            state.resting.retain(|_, until| *until > now);
-            state.resting.insert(key, now + pause);
+            state.throttled.retain(|_, until| *until > now);
+            state.throttled.insert(key, now + pause);
         }
     }
 
@@ -185,11 +185,11 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
                 state.move_due(now, instruments);
                 if let Some((key, since)) = state.ready.pop_front() {
                     state.dirty.remove(&key);
-                    if let Some(until) = state.resting.get(&key).copied().filter(|until| *until > now) {
+                    if let Some(until) = state.throttled.get(&key).copied().filter(|until| *until > now) {
                         state.delay(key, until);
                         continue;
                     }
-                    state.resting.remove(&key);
+                    state.throttled.remove(&key);
                     state.processing.insert(key.clone(), now);
                     if let Some(instruments) = instruments {
                         instruments.taken(now - since, state.ready.len());
@@ -372,8 +372,8 @@ mod tests {
     async fn a_resting_key_comes_once_after_its_pause_and_holds_up_no_other() {
         let queue = WorkQueue::new();
         let (start, pause) = (Instant::now(), Duration::from_millis(30));
-        queue.rest("long", Duration::from_secs(3600));
-        queue.rest("short", pause);
+        queue.throttle("long", Duration::from_secs(3600));
+        queue.throttle("short", pause);
         for key in ["long", "other", "short", "short"] {
             queue.add(key);
         }

@@ -1,7 +1,7 @@
 //! Typed views of objects that lose none of the objects' fields.
 //!
 //! A Rust type drops the fields that it does not know, such as the fields of a later Kubernetes. An object that is
-//! stored and created again must keep them. So a [`Whole`] also has the object's JSON, and sends and stores only the
+//! stored and created again must keep them. So a [`Lossless`] also has the object's JSON, and sends and stores only the
 //! JSON.
 
 use std::ops::Deref;
@@ -15,12 +15,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
-pub type Claim = Whole<v1::PersistentVolumeClaim>;
-pub type Job = Whole<k8s_openapi::api::batch::v1::Job>;
-pub type Namespace = Whole<v1::Namespace>;
-pub type Node = Whole<v1::Node>;
-pub type PersistentVolume = Whole<v1::PersistentVolume>;
-pub type Pod = Whole<v1::Pod>;
+pub type Claim = Lossless<v1::PersistentVolumeClaim>;
+pub type Job = Lossless<k8s_openapi::api::batch::v1::Job>;
+pub type Namespace = Lossless<v1::Namespace>;
+pub type Node = Lossless<v1::Node>;
+pub type PersistentVolume = Lossless<v1::PersistentVolume>;
+pub type Pod = Lossless<v1::Pod>;
 
 /// The provisioner of volumes that are directories of a node.
 pub const LOCAL_PATH: &str = "rancher.io/local-path";
@@ -35,7 +35,7 @@ pub const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.
 /// An object of the type `K` together with its complete JSON, so that fields which `K` does not know are not lost. It
 /// dereferences to `K`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Whole<K> {
+pub struct Lossless<K> {
     typed: Box<K>,
     json: Value,
 }
@@ -48,19 +48,21 @@ pub fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
-    pub fn new(json: Value) -> Result<Whole<K>, ApiError> {
-        Ok(Whole { typed: Box::new(client::view(&json)?), json })
+impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Lossless<K> {
+    pub fn new(json: Value) -> Result<Lossless<K>, ApiError> {
+        Ok(Lossless { typed: Box::new(client::view(&json)?), json })
     }
 
     /// Decodes `object` as a `K`. `None` if the object is of another kind.
-    pub fn of(object: &Value) -> Result<Option<Whole<K>>, ApiError> {
-        (crate::object::kind(object) == (K::GROUP, K::KIND)).then(|| Whole::new(object.clone())).transpose()
+    pub fn of(object: &Value) -> Result<Option<Lossless<K>>, ApiError> {
+        (crate::object::kind(object) == (K::GROUP, K::KIND))
+            .then(|| Lossless::new(object.clone()))
+            .transpose()
     }
 
     /// Decodes the `objects` that are of the kind `K`, and skips the others.
-    pub fn among(objects: &[Value]) -> Result<Vec<Whole<K>>, ApiError> {
-        objects.iter().filter_map(|object| Whole::of(object).transpose()).collect()
+    pub fn among(objects: &[Value]) -> Result<Vec<Lossless<K>>, ApiError> {
+        objects.iter().filter_map(|object| Lossless::of(object).transpose()).collect()
     }
 
     pub fn json(&self) -> &Value {
@@ -139,7 +141,7 @@ fn apply_differences(before: &Value, after: &Value, whole: &mut Value) {
     }
 }
 
-impl<K> Deref for Whole<K> {
+impl<K> Deref for Lossless<K> {
     type Target = K;
 
     fn deref(&self) -> &K {
@@ -147,35 +149,35 @@ impl<K> Deref for Whole<K> {
     }
 }
 
-impl<K: Serialize> From<K> for Whole<K> {
-    fn from(typed: K) -> Whole<K> {
-        Whole { json: json!(typed), typed: Box::new(typed) }
+impl<K: Serialize> From<K> for Lossless<K> {
+    fn from(typed: K) -> Lossless<K> {
+        Lossless { json: json!(typed), typed: Box::new(typed) }
     }
 }
 
-impl<K> From<Whole<K>> for Value {
-    fn from(whole: Whole<K>) -> Value {
+impl<K> From<Lossless<K>> for Value {
+    fn from(whole: Lossless<K>) -> Value {
         whole.json
     }
 }
 
-impl<K> Serialize for Whole<K> {
+impl<K> Serialize for Lossless<K> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.json.serialize(serializer)
     }
 }
 
-impl<'de, K: DeserializeOwned> Deserialize<'de> for Whole<K> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Whole<K>, D::Error> {
+impl<'de, K: DeserializeOwned> Deserialize<'de> for Lossless<K> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Lossless<K>, D::Error> {
         let json = Value::deserialize(deserializer)?;
-        Ok(Whole {
+        Ok(Lossless {
             typed: Box::new(apimachinery::object::typed(&json).map_err(serde::de::Error::custom)?),
             json,
         })
     }
 }
 
-impl<K: Kind> Kind for Whole<K> {
+impl<K: Kind> Kind for Lossless<K> {
     fn resource() -> client::Resource {
         K::resource()
     }

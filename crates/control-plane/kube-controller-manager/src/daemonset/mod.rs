@@ -188,7 +188,7 @@ impl Controller {
         let placements: Vec<Arc<Placement>> =
             self.nodes.list(None).iter().filter_map(|node| self.nodes.view(node)).collect();
         let nodes: Vec<&Node> = placements.iter().map(|placement| &placement.0).collect();
-        self.queue.rest(key.to_owned(), pacing::pause(nodes.len()));
+        self.queue.throttle(key.to_owned(), pacing::pause(nodes.len()));
         let by_node = self.pods_by_node(&owner, &selector).await?;
         let now = self.ctx.clock.now();
         let observed = Observed { set: &set, nodes: &nodes, pods: &by_node, hash: &hash, now };

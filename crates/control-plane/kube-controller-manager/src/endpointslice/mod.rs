@@ -149,7 +149,7 @@ impl Controller {
         if service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) != Some(true) {
             pods.retain(|pod| !pod.is_scheduled() || self.nodes.get("", &pod.spec.node_name).is_some());
         }
-        self.queue.rest(key.to_owned(), pacing::pause(pods.len()));
+        self.queue.throttle(key.to_owned(), pacing::pause(pods.len()));
 
         let zone = |node: &str| {
             let node = self.nodes.get("", node)?;

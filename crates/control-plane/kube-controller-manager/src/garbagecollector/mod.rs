@@ -361,7 +361,7 @@ impl Collector {
             return Ok(Some(RECHECK_LISTS));
         }
         let dependents = self.resources.dependents(&item.uid);
-        self.queue.rest(item.clone(), pacing::pause(dependents.len()));
+        self.queue.throttle(item.clone(), pacing::pause(dependents.len()));
         if policy == ORPHAN {
             let kube = self.ctx.client.kube();
             let released = futures::stream::iter(dependents)

@@ -253,7 +253,7 @@ impl Controller {
             // An adopted pod counts once the informer shows it with the finalizer, which queues the job again.
             return Ok(None);
         }
-        self.queue.rest(key.to_owned(), pacing::pause(owned.len()));
+        self.queue.throttle(key.to_owned(), pacing::pause(owned.len()));
         let all: Vec<Pod> = owned.iter().filter_map(|p| self.pods.decode(p)).collect();
         let counted = {
             let mut counted = self.counted.lock();

@@ -153,7 +153,7 @@ impl<K: Replicated> Controller<K> {
         let is_cache_current = self.expectations.satisfied(key, self.pods.revision());
         let terms = Terms { active_only: true, ..Terms::default() };
         let owned = ownership::claim::<K, Pod>(&self.ctx, &self.pods, &owner, &set.selector(), terms).await?;
-        self.queue.rest(key.to_owned(), pacing::pause(owned.len()));
+        self.queue.throttle(key.to_owned(), pacing::pause(owned.len()));
         let pods = plan::Pods::of(&set, &self.pods, &owned);
         let active = &pods.active;
 

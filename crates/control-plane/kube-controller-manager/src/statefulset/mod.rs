@@ -151,7 +151,7 @@ impl Controller {
         let terms = Terms { named: Some(|set, pod| plan::ordinal(set, pod).is_some()), ..Terms::default() };
         let owned =
             ownership::claim::<StatefulSet, Pod>(&self.ctx, &self.pods, &owner, &selector, terms).await?;
-        self.queue.rest(key.to_owned(), pacing::pause(owned.len()));
+        self.queue.throttle(key.to_owned(), pacing::pause(owned.len()));
         let all: Vec<Pod> = owned.iter().filter_map(|p| self.pods.decode(p)).collect();
         let current = old_status.current_revision.as_deref().unwrap_or_default();
         let current = history.all.iter().find(|r| revisions::name(r) == current).unwrap_or(&history.update);

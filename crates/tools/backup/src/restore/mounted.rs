@@ -18,7 +18,7 @@ use recovery::mounts::{self, Holder, MOUNT_TIMEOUT, Mount, best_user, sharing};
 use recovery::rebind::{self, NewClaim, Rebinding};
 use recovery::roots::Root;
 use recovery::say;
-use recovery::typed::{Claim, PersistentVolume, Pod, Whole};
+use recovery::typed::{Claim, Lossless, PersistentVolume, Pod};
 use recovery::volumes::{Volume, claims_of};
 use recovery::wait::{Wait, wait_until};
 use terminal::{Steps, WithoutTerminal, command};
@@ -70,7 +70,7 @@ fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
     let live = live_claim(api, claim)?;
     let class = live.class();
     ensure!(
-        api.list_all::<Whole<StorageClass>>().wait()?.iter().any(|known| known.name() == class),
+        api.list_all::<Lossless<StorageClass>>().wait()?.iter().any(|known| known.name() == class),
         "{label} needs the StorageClass {class:?} for a new volume. Create it, and repeat the command"
     );
 

@@ -33,7 +33,7 @@ use occupant::{Occupant, Verdict};
 use recovery::local_volumes::LocalVolumes;
 use recovery::object::Id;
 use recovery::roots::HostPath;
-use recovery::typed::{Claim, Node, PersistentVolume, Pod, Whole};
+use recovery::typed::{Claim, Lossless, Node, PersistentVolume, Pod};
 use recovery::volumes::Volume;
 
 /// A backup's copy of the files of one volume or host path.
@@ -130,7 +130,7 @@ pub struct Facts {
     pub mends_own_cluster: bool,
     /// The cluster's present objects, without the nodes that this restore removes.
     pub live: Objects,
-    pub classes: Vec<Whole<StorageClass>>,
+    pub classes: Vec<Lossless<StorageClass>>,
     pub removed_nodes: Vec<String>,
     /// The names of the nodes that keep the files that they have. It is no failure if these nodes do not answer.
     pub kept_nodes: Vec<String>,

@@ -7,7 +7,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use recovery::identity::{base, have_common_witness};
 use recovery::mounts::sharing::shares_files;
 use recovery::mounts::{Mount, best_user, is_restoring};
-use recovery::typed::{Claim, PersistentVolume, Pod, Whole};
+use recovery::typed::{Claim, Lossless, PersistentVolume, Pod};
 use recovery::volumes::Volume;
 use terminal::command;
 use volume_copy::HostPathState;
@@ -149,7 +149,7 @@ pub fn ask_for_new_volume(claim: &mut Claim) {
 }
 
 impl Planner<'_> {
-    fn class_of(&self, claim: &Claim) -> Option<&Whole<StorageClass>> {
+    fn class_of(&self, claim: &Claim) -> Option<&Lossless<StorageClass>> {
         self.facts.classes.iter().find(|class| class.name() == claim.class())
     }
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::rbac::v1::RoleBinding;
 use recovery::holds;
 use recovery::object::Id;
 use recovery::rebind;
-use recovery::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
+use recovery::typed::{Claim, Lossless, Namespace, PersistentVolume, Pod};
 use recovery::volumes::{LEFT_BEHIND, Volume, has_opted_out, short_hash};
 use recovery::workloads::Workload;
 use serde_json::Value;
@@ -104,7 +104,7 @@ impl Planner<'_> {
                 if !has_node || super::host_paths::used_by([&pod]).is_empty() {
                     object = rebind::unassigned(pod).into();
                 }
-            } else if let Some(binding) = Whole::<RoleBinding>::of(&object)? {
+            } else if let Some(binding) = Lossless::<RoleBinding>::of(&object)? {
                 self.warn_of_access(&binding);
             }
             self.warn_of_changes(&object);
@@ -128,7 +128,7 @@ impl Planner<'_> {
 
     /// Warns if the restore creates a RoleBinding again. Deleting a RoleBinding is how access is revoked, and a backup
     /// cannot tell whether the deletion was meant.
-    fn warn_of_access(&mut self, binding: &Whole<RoleBinding>) {
+    fn warn_of_access(&mut self, binding: &Lossless<RoleBinding>) {
         let id = Id::of(binding.json());
         if self.facts.existing.contains(&id) {
             return;
