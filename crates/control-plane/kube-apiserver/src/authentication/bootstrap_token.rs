@@ -7,6 +7,7 @@ use apimachinery::user::UserInfo;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+use subtle::ConstantTimeEq as _;
 
 use crate::interfaces::Objects;
 
@@ -49,7 +50,7 @@ fn user(stored: &Value, id: &str, secret: &str, clock: &Clock) -> Option<UserInf
         Some(String::from_utf8_lossy(&STANDARD.decode(encoded).ok()?).into_owned())
     };
     let valid = stored["type"] == "bootstrap.kubernetes.io/token"
-        && same(data("token-secret")?.as_bytes(), secret.as_bytes())
+        && bool::from(data("token-secret")?.as_bytes().ct_eq(secret.as_bytes()))
         && data("token-id")? == id
         && data("usage-bootstrap-authentication").as_deref() == Some("true");
     if !valid {
@@ -79,11 +80,6 @@ fn is_bootstrap_group(group: &str) -> bool {
     group.strip_prefix("system:bootstrappers:").is_some_and(|rest| {
         rest.len() <= 256 && rest.ends_with(plain) && rest.chars().all(|c| plain(c) || c == ':' || c == '-')
     })
-}
-
-/// Compares in constant time.
-pub(super) fn same(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }
 
 #[cfg(test)]

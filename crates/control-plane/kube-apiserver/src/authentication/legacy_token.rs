@@ -8,8 +8,8 @@ use apimachinery::user::UserInfo;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use subtle::ConstantTimeEq as _;
 
-use super::bootstrap_token;
 use super::token_cache::Outcome;
 use super::token_error::TokenError;
 use crate::interfaces::{Notes, Objects, Writer};
@@ -112,7 +112,7 @@ impl LegacyTokens {
         }
         let value = secret.to_value().map_err(|e| TokenError::Unavailable(e.to_string()))?;
         let kept = value["data"]["token"].as_str().and_then(|t| STANDARD.decode(t).ok()).unwrap_or_default();
-        if !bootstrap_token::same(&kept, token.as_bytes()) {
+        if !bool::from(kept.ct_eq(token.as_bytes())) {
             return Err(TokenError::Invalid("Token does not match server's copy".to_owned()));
         }
         let Some(found) = self.objects.get("", "serviceaccounts", namespace, account) else {
