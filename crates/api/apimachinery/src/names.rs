@@ -1,6 +1,6 @@
 //! Server-generated names.
 
-use rand::Rng;
+use rand::RngExt;
 
 /// Longest name `generate` returns.
 pub const MAX_GENERATED: usize = 63;

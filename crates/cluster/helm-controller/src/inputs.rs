@@ -121,7 +121,7 @@ fn digest(namespace: &str, spec: &Spec, values: &[ValuesFile]) -> String {
     for file in values.iter().filter(|file| file.is_followed) {
         hash.update(Sha256::digest(&file.content));
     }
-    format!("{:x}", hash.finalize())
+    hex::encode(hash.finalize())
 }
 
 async fn values_files(

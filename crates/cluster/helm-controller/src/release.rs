@@ -77,7 +77,7 @@ impl Release {
     }
 
     pub fn digest(&self) -> String {
-        format!("{:x}", Sha256::digest(self.encoded()))
+        hex::encode(Sha256::digest(self.encoded()))
     }
 
     fn encoded(&self) -> &str {

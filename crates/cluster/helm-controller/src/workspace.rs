@@ -29,7 +29,7 @@ pub struct Workspace {
 
 /// Distinguishes the workspaces of this server from those of others on the machine.
 fn prefix(config: &Config) -> String {
-    let server = format!("{:x}", Sha256::digest(config.static_dir.as_os_str().as_encoded_bytes()));
+    let server = hex::encode(Sha256::digest(config.static_dir.as_os_str().as_encoded_bytes()));
     format!("isopod-helm-{server:.12}-")
 }
 

@@ -84,7 +84,7 @@ impl<'a> ServiceReference<'a> {
         if found.is_empty() {
             return Err(ResolveError::NoEndpoints { service: name.to_owned() });
         }
-        let start = rand::Rng::random_range(&mut rand::rng(), 0..found.len());
+        let start = rand::RngExt::random_range(&mut rand::rng(), 0..found.len());
         found.rotate_left(start);
         Ok(Addresses::Known(found))
     }

@@ -86,7 +86,7 @@ impl Volume {
     /// The name that kubelets and drivers look for.
     fn attachment(&self, node: &str) -> String {
         let hash = Sha256::digest(format!("{}{}{node}", self.handle, self.driver));
-        format!("csi-{hash:x}")
+        format!("csi-{}", hex::encode(hash))
     }
 
     /// Several persistent volumes may name one volume of a driver.

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// So many consecutive seeds, from a multiple of this number on, share all kinds of steps among them.
 const SEEDS_PER_ROUND: u64 = 4;

@@ -190,7 +190,7 @@ struct Port<'a> {
 }
 
 fn hash(text: &str) -> String {
-    format!("{:.8x}", Sha256::digest(text))
+    format!("{:.8}", hex::encode(Sha256::digest(text)))
 }
 
 impl Port<'_> {

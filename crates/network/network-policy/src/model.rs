@@ -424,7 +424,7 @@ fn selector_text(selector: Option<&ApiSelector>) -> String {
 }
 
 pub fn short_hash(text: &str) -> String {
-    format!("{:.12x}", Sha256::digest(text.as_bytes()))
+    format!("{:.12}", hex::encode(Sha256::digest(text.as_bytes())))
 }
 
 /// Pods of `namespace` or, with a selector, of the namespaces that it selects.

@@ -34,7 +34,7 @@ pub struct Store(pub PathBuf);
 
 /// Names are hashed, because they are users' text, and may be too long for a file.
 fn hash(text: &str) -> String {
-    format!("{:.24x}", Sha256::digest(text))
+    format!("{:.24}", hex::encode(Sha256::digest(text)))
 }
 
 fn file_name(namespace: &str, Name { kind, name }: &Name, ending: &str) -> String {

@@ -206,7 +206,7 @@ pub struct ImageAccess {
 }
 
 fn hash(text: &str) -> String {
-    format!("{:x}", Sha256::digest(text))
+    hex::encode(Sha256::digest(text))
 }
 
 fn read_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> {

@@ -29,7 +29,7 @@ impl TryFrom<String> for Digest {
 
 impl From<Sha256> for Digest {
     fn from(hash: Sha256) -> Digest {
-        Digest(format!("sha256:{:x}", hash.finalize()))
+        Digest(format!("sha256:{}", hex::encode(hash.finalize())))
     }
 }
 

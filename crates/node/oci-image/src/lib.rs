@@ -134,7 +134,7 @@ impl Image {
     /// `isopod.local/nginx:1`.
     pub fn write(&self, name: &str, out: impl Write) -> Result<()> {
         let layer = self.layer()?;
-        let diff_id = format!("{:x}", Sha256::digest(&layer));
+        let diff_id = hex::encode(Sha256::digest(&layer));
 
         let run = &self.config;
         let ports: BTreeMap<&str, serde_json::Value> =
@@ -151,7 +151,7 @@ impl Image {
             "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "isopod"}],
         }))?;
 
-        let config_name = format!("{:x}.json", Sha256::digest(&config));
+        let config_name = format!("{}.json", hex::encode(Sha256::digest(&config)));
         let layer_name = format!("{diff_id}/layer.tar");
         let manifest = serde_json::to_vec(
             &json!([{"Config": config_name, "RepoTags": [name], "Layers": [layer_name]}]),

@@ -17,7 +17,7 @@ pub const DEFAULT_DIRECTORY: &str = "/run/containerd/s";
 /// containerd's shim uses the same name, so a pod keeps its server when the node changes shims.
 pub fn name(containerd: &str, namespace: &str, group: &str) -> String {
     let key: PathBuf = Path::new(&format!("{containerd}/{namespace}/{group}")).components().collect();
-    format!("{:x}", Sha256::digest(key.as_os_str().as_encoded_bytes()))
+    hex::encode(Sha256::digest(key.as_os_str().as_encoded_bytes()))
 }
 
 pub fn path_of(address: &str) -> &Path {

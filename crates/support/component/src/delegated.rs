@@ -37,7 +37,7 @@ pub fn presented(connection: &rustls::ServerConnection) -> Chain {
 /// The user that a certificate names, if it has a common name.
 fn named_by(certificate: &[u8]) -> Result<Option<User>, x509::Error> {
     let subject = x509::Subject::of_certificate(certificate)?;
-    let fingerprint = format!("{:x}", Sha256::digest(certificate));
+    let fingerprint = hex::encode(Sha256::digest(certificate));
     let user = User {
         name: subject.common_name().to_owned(),
         uid: subject.uid()?.to_owned(),

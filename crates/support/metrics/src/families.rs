@@ -280,7 +280,7 @@ pub fn hash(text: &[u8]) -> String {
     if text.is_empty() {
         return String::new();
     }
-    format!("sha256:{:x}", sha2::Sha256::digest(text))
+    format!("sha256:{}", hex::encode(sha2::Sha256::digest(text)))
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{self as algorithms, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaKeyPair};
 use rsa::pkcs8::{DecodePublicKey as _, EncodePrivateKey as _};
 use rsa::rand_core::OsRng;
+use rsa::sha2::{Digest as _, Sha256};
 use rsa::traits::PublicKeyParts as _;
-use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::x509::SubjectPublicKeyInfo;
 

@@ -27,7 +27,7 @@ pub const SOURCE_FILE: &str = "compose.isopod.io/file";
 const NAME_BYTES_MAX: usize = 52;
 
 pub fn digest(text: &str) -> String {
-    format!("{:.10x}", Sha256::digest(text))
+    format!("{:.10}", hex::encode(Sha256::digest(text)))
 }
 
 /// The Secret with a service's copy of one of the `secrets` or `configs`.

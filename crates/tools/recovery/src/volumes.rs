@@ -247,7 +247,7 @@ pub fn has_opted_out(owner: &ObjectMeta) -> bool {
 
 /// The first 32 hexadecimal digits of the SHA-256 hash of `parts`.
 pub fn short_hash(parts: &[&str]) -> String {
-    format!("{:.32x}", Sha256::digest(parts.join("\n")))
+    format!("{:.32}", hex::encode(Sha256::digest(parts.join("\n"))))
 }
 
 /// The path without repeated or final slashes.

@@ -184,7 +184,7 @@ impl Record {
     /// Returns a hash of the application's namespace and name, which distinguishes the update's helper pods from those
     /// of other applications. The name itself need not be valid in an object's name.
     pub fn id(&self) -> String {
-        format!("{:.16}", format!("{:x}", Sha256::digest(format!("{}/{}", self.namespace, self.application))))
+        format!("{:.16}", hex::encode(Sha256::digest(format!("{}/{}", self.namespace, self.application))))
     }
 }
 

@@ -18,7 +18,7 @@ impl Layout {
 
     /// Returns the blob's descriptor.
     fn add_blob(&mut self, kind: &str, content: &[u8]) -> Result<Value> {
-        let hash = format!("{:x}", Sha256::digest(content));
+        let hash = hex::encode(Sha256::digest(content));
         self.add_file(&format!("blobs/sha256/{hash}"), content)?;
         Ok(
             json!({"mediaType": format!("application/vnd.oci.image.{kind}"), "digest": format!("sha256:{hash}"),

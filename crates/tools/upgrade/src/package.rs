@@ -120,8 +120,17 @@ fn open(path: &Path, given: Option<&Checksums>) -> Result<Package> {
 
 fn digest(content: &mut impl Read) -> io::Result<String> {
     let mut hash = Sha256::new();
-    io::copy(content, &mut hash)?;
-    Ok(format!("{:x}", hash.finalize()))
+    let mut content = io::BufReader::with_capacity(1 << 16, content);
+    loop {
+        let chunk = content.fill_buf()?;
+        if chunk.is_empty() {
+            return Ok(hex::encode(hash.finalize()));
+        }
+
+        hash.update(chunk);
+        let length = chunk.len();
+        content.consume(length);
+    }
 }
 
 /// Checksums by the names of their files.
@@ -252,7 +261,7 @@ mod tests {
         let files = [("a", &deb()[..]), ("b", &tarball("isopod-1.0.0-linux-arm64"))];
         let packages = open_files(&files, &["a", "b", "a", "isopod.symbols.gz"]).unwrap();
 
-        let program_sha256 = Some(format!("{:x}", Sha256::digest("true")));
+        let program_sha256 = Some(hex::encode(Sha256::digest("true")));
         let contents = Contents {
             version: "1.0.0".into(),
             architecture: "arm64".into(),
@@ -298,7 +307,7 @@ mod tests {
 
     #[test]
     fn checksums_count_if_they_are_given_or_lie_beside_the_file() {
-        let right = format!("{:x}", Sha256::digest(deb()));
+        let right = hex::encode(Sha256::digest(deb()));
         for (list, is_given, verified) in [
             (format!("{right}  a.deb\r\n"), false, Some(true)),
             (format!("{right} *before-renaming.deb"), true, Some(true)),

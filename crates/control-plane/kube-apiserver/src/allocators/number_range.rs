@@ -1,7 +1,7 @@
 //! Allocates numbers from a range. Dynamic allocation uses the upper part first, which leaves
 //! the lower part to static allocation as long as possible.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// The number of random attempts before a linear scan.
 const GUESSES: u32 = 16;

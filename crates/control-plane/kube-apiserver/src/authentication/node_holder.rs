@@ -123,7 +123,7 @@ pub fn record_name(node: &str) -> String {
 }
 
 fn fingerprint(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))
+    hex::encode(Sha256::digest(bytes))
 }
 
 /// The answer to `user`, if its verified `chain` is that of a replaced machine or its node has a malformed record.

@@ -47,7 +47,7 @@ impl TokenCache {
         families: &Families,
     ) -> TokenCache {
         let mut secret = [0; 32];
-        rand::RngCore::fill_bytes(&mut rand::rng(), &mut secret);
+        rand::Rng::fill_bytes(&mut rand::rng(), &mut secret);
         TokenCache {
             success_ttl,
             failure_ttl,

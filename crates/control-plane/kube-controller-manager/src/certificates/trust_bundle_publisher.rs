@@ -35,7 +35,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 }
 
 fn bundle_name(root_ca: &str) -> String {
-    let digest = format!("{:x}", Sha256::digest(root_ca));
+    let digest = hex::encode(Sha256::digest(root_ca));
     format!("{}:{}", SIGNER.replace('/', ":"), &digest[..24])
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Fault, Operator};
 use crate::cluster::WORKER;

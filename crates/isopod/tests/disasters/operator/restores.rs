@@ -1,6 +1,6 @@
 //! Backups and their restores. After each, pods must read exactly the expected files, in a claim and in a bind mount.
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::Operator;

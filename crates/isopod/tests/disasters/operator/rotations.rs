@@ -1,6 +1,6 @@
 //! The commands of docs/guides/credentials.md.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Fault, Operator};
 use crate::waiting::until;

@@ -1,6 +1,6 @@
 //! The runbooks of docs/guides/recovery.md, and changes of the membership.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Fault, Operator, Saved};
 use crate::cluster::WORKER;

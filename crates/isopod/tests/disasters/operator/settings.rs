@@ -1,6 +1,6 @@
 //! Changes of the cluster-wide flags, and the check that servers can boot again.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::Operator;
 use crate::waiting::until;

@@ -72,7 +72,7 @@ impl Certificate {
 
 /// SHA-256, in hexadecimal.
 pub fn hash(certificate: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(certificate))
+    hex::encode(Sha256::digest(certificate))
 }
 
 /// Whether a certificate with these names is for a host or wildcard.

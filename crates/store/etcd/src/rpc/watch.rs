@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
-use rand::Rng;
+use rand::RngExt;
 use storage::{Error, Event, KeyRange, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};

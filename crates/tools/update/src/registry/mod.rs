@@ -251,7 +251,7 @@ async fn compare(
     running: &BTreeSet<Running>,
 ) -> Result<(Answer, Vec<ComparedImage>)> {
     let digest = match header(head, "docker-content-digest") {
-        "" => format!("sha256:{:x}", Sha256::digest(download_manifest(session, &tag.tag).await?)),
+        "" => format!("sha256:{}", hex::encode(Sha256::digest(download_manifest(session, &tag.tag).await?))),
         digest => digest.to_owned(),
     };
     ensure!(is_digest(&digest), "its answer has no SHA-256 digest");

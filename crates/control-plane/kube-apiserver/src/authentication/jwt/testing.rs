@@ -38,7 +38,7 @@ impl Signer {
             "ES384" => elliptic(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
             "ES512" => {
                 let mut bytes = [0u8; 66];
-                rand::RngCore::fill_bytes(&mut rand::rng(), &mut bytes[2..]);
+                rand::Rng::fill_bytes(&mut rand::rng(), &mut bytes[2..]);
                 Secret::P521(Box::new(p521::ecdsa::SigningKey::from_slice(&bytes).unwrap()))
             }
             _ => {

@@ -30,7 +30,7 @@ fn fitting(name: &str) -> String {
     if name.len() <= NAME_MAX && !name.contains('.') && name.starts_with(|c: char| c.is_ascii_lowercase()) {
         return name.to_owned();
     }
-    let hash = format!("{:.10x}", Sha256::digest(name));
+    let hash = format!("{:.10}", hex::encode(Sha256::digest(name)));
     let start: String = name.replace('.', "-").chars().take(NAME_MAX - 2 - 1 - hash.len()).collect();
     format!("g-{start}-{hash}")
 }

@@ -59,7 +59,7 @@ impl Config {
     pub(super) fn key(&self) -> String {
         let hash =
             Sha256::digest(format!("{} {}", self.directory, self.email.as_deref().unwrap_or_default()));
-        format!("{hash:.16x}")
+        format!("{:.16}", hex::encode(hash))
     }
 }
 

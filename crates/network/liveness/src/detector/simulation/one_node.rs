@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::detector::peer::CLOSED_PORT;

@@ -109,7 +109,7 @@ fn settle(pod: &mut Pod, written: &Pod, name: &str, origin: Origin<'_>) -> Resul
     let Origin { node, source, name: from } = origin;
     let text = serde_json::to_string(written).map_err(|e| e.to_string())?;
     let digest = Sha256::digest(format!("{node}\0{from}\0{text}"));
-    let uid = format!("{digest:.32x}");
+    let uid = format!("{:.32}", hex::encode(digest));
     let meta = &mut pod.metadata;
     meta.name = Some(format!("{name}-{}", node.to_lowercase()));
     meta.namespace.get_or_insert_with(|| "default".into());

@@ -177,7 +177,7 @@ impl Containerd {
             "{:?}",
             (config, self.additions.prefers_crun(), &self.shim, self.candidates(), versions, boot)
         );
-        format!("{:x}", Sha256::digest(facts))
+        hex::encode(Sha256::digest(facts))
     }
 }
 

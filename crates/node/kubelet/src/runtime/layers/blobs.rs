@@ -88,5 +88,5 @@ fn chain_id(config: &Value, index: usize) -> Option<String> {
     let layers = config["rootfs"]["diff_ids"].as_array()?.iter().take(index + 1).filter_map(Value::as_str);
     layers
         .map(str::to_owned)
-        .reduce(|below, layer| format!("sha256:{:x}", Sha256::digest(format!("{below} {layer}"))))
+        .reduce(|below, layer| format!("sha256:{}", hex::encode(Sha256::digest(format!("{below} {layer}")))))
 }

@@ -51,7 +51,7 @@ impl Volume {
 
     /// Where the driver stages it.
     pub fn directory(&self, root: &Path) -> PathBuf {
-        let hash = format!("{:x}", Sha256::digest(&self.handle));
+        let hash = hex::encode(Sha256::digest(&self.handle));
         root.join(STAGED).join(&self.driver).join(hash).join("globalmount")
     }
 

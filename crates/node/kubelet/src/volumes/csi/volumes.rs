@@ -45,7 +45,7 @@ type Strings = BTreeMap<String, String>;
 fn hash(parts: &[&str]) -> String {
     let mut sha = Sha256::new();
     parts.iter().for_each(|part| sha.update(part.as_bytes()));
-    format!("{:x}", sha.finalize())
+    hex::encode(sha.finalize())
 }
 
 /// The name of the VolumeAttachment of a volume and a node.
