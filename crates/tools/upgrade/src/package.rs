@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -120,7 +120,7 @@ fn open(path: &Path, given: Option<&Checksums>) -> Result<Package> {
 
 fn digest(content: &mut impl Read) -> io::Result<String> {
     let mut hash = Sha256::new();
-    let mut content = io::BufReader::with_capacity(1 << 16, content);
+    let mut content = BufReader::with_capacity(1 << 16, content);
     loop {
         let chunk = content.fill_buf()?;
         if chunk.is_empty() {
