@@ -16,7 +16,7 @@ use crate::settings::{Settings, catalogue, configuration, k3s};
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
-    /// Go back to the old cluster, with the volumes' present files and without later changes of objects
+    /// Undo the adoption: return to the old cluster, with the volumes' present files and without later changes of objects
     #[arg(long, conflicts_with_all = ["server", "set", "ignore"])]
     revert: bool,
     #[command(flatten)]

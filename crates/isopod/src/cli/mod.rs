@@ -91,14 +91,14 @@ pub enum Command {
         #[command(flatten)]
         options: down::Options,
     },
-    /// Take over this machine's k3s or kubeadm cluster, or give it back
+    /// Take over this machine's k3s or kubeadm cluster, or undo the adoption
     ///
     /// Checks everything, prints a plan and asks. Containers restart once. After an interruption, run it again.
     Adopt(Box<adopt::Flags>),
-    /// Upgrade Isopod on all machines, or go back to an earlier release
+    /// Upgrade Isopod on all machines, or downgrade to an earlier release
     ///
     /// Checks everything, prints a plan and asks. One machine at a time tries the release, which is installed once all have
-    /// passed. Otherwise they go back. Pods keep running. After an interruption, run it again.
+    /// passed. Otherwise the upgrade is undone. Pods keep running. After an interruption, run it again.
     Upgrade(Box<::upgrade::Arguments>),
     /// Show whether the cluster is healthy, with its applications, backups and disk
     Status(status::Flags),
@@ -199,9 +199,9 @@ pub enum Command {
     History(Box<history::Flags>),
     /// List, erase or restore the deleted volumes that the nodes still keep
     Trash(trash::Flags),
-    /// Take back the last change or the deletion of an application or object
+    /// Undo the last change or the deletion of an application or object
     Undo(Box<undo::Flags>),
-    /// List newer images, or update an application so that it can be taken back
+    /// List newer images, or update an application so that the update can be undone
     ///
     /// With a name, pulls the images, backs up the application's data, starts the images and watches that it answers. If
     /// it does not, the old images return, and with your consent the data. After an interruption, run it again.

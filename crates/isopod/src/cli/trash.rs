@@ -37,7 +37,7 @@ enum Command {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Move files back into their claim or host path, or else only out of the trash
+    /// Restore files into their claim or host path, or else only move them out of the trash
     Restore(RestoreOptions),
 }
 
@@ -49,7 +49,7 @@ struct RestoreOptions {
     /// Leave the claim alone: only move the directory out of the trash, and print its path
     #[arg(long)]
     directory_only: bool,
-    /// Bring back a part of a volume although the rest has changed since, which can corrupt a database
+    /// Restore a part of a volume although the rest has changed since, which can corrupt a database
     #[arg(long, conflicts_with = "directory_only")]
     allow_mixed: bool,
     /// How long to wait for the applications to answer; 0 skips that check [default: 5m]

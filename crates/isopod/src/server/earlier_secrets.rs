@@ -62,7 +62,7 @@ impl Keeper {
         self.stop.cancel();
         if tokio::time::timeout(CLOSE_TIMEOUT, self.task).await.is_err() {
             tracing::warn!(
-                "timed out saving the previous values of Secrets at shutdown; `isopod undo` may be unable to revert the \
+                "timed out saving the previous values of Secrets at shutdown; `isopod undo` may be unable to undo the \
                  latest changes to Secrets"
             );
         }

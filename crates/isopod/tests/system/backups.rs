@@ -294,8 +294,7 @@ fn bring_back_earlier_files(m: &Nodes<'_>) {
     m.assert_album("a");
 
     let bring_back = |said: &str| {
-        let (_, command) =
-            said.lines().find_map(|line| line.split_once("To bring them back, run: ")).unwrap();
+        let (_, command) = said.lines().find_map(|line| line.split_once("To restore them, run: ")).unwrap();
         m.run("a", &format!("{command} --yes"))
     };
     let regretted = bring_back(&restored);

@@ -89,7 +89,7 @@ pub fn a_project_answers_over_https_and_keeps_its_files(cluster: &Cluster) {
             .contains("isopod undo -n compose compose --change ")
     );
     let undone = isopod("undo compose --yes").unwrap();
-    assert!(undone.contains("deployment/tool") && undone.contains("Take back your edits"), "{undone}");
+    assert!(undone.contains("deployment/tool") && undone.contains("Undo your edits"), "{undone}");
     assert!(isopod("compose exec web env").unwrap().contains("TEXT=$(HOME) $$\nend"));
     assert!(isopod("undo namespace/compose --yes").unwrap().contains("Nothing to do"));
     await_runs(1);

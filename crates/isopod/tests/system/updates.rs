@@ -120,7 +120,7 @@ pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
 
     lab.release("1", "1.2", CRASHES);
     lab.update("--all --wait-timeout 30s").unwrap_err();
-    expect_notice(&["was taken back", "from 1.1 to 1.2"]);
+    expect_notice(&["was undone", "from 1.1 to 1.2"]);
 
     cluster.kubectl("scale deployment wiki --replicas 0");
     cluster.kubectl("wait --for delete pods -l app=wiki --timeout 90s");

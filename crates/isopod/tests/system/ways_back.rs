@@ -68,7 +68,7 @@ fn undo_of_the_site_brings_back_the_database(lab: &Lab<'_>) {
     let printed =
         crate::undo::undo(&lab.cluster.machine, &lab.cluster.kubeconfig(), "-n shop web --yes").unwrap();
 
-    assert!(printed.contains("Bring back web with db") && printed.ends_with("Done.\n"), "{printed}");
+    assert!(printed.contains("Restore web with db") && printed.ends_with("Done.\n"), "{printed}");
     assert_eq!(lab.page(PORT), FIRST_PAGE, "{printed}");
 }
 

@@ -15,14 +15,17 @@ type Checklist = crate::journal::Checklist<Facts, Step>;
 
 const LOCK: &str = "/run/isopod-adopt.lock";
 const WRITES_SHOWN_MAX: usize = 200;
-const HOW_TO_GO_ON: &str = "Go on with isopod adopt, or go back with isopod adopt --revert";
+const HOW_TO_GO_ON: &str = "Go on with isopod adopt, or undo the adoption with isopod adopt --revert";
 
 /// Takes the cluster over, or resumes doing so.
 pub async fn adopt(config: &Config, host: &dyn Host) -> Result<()> {
     let _lock = lock(config)?;
     let mut journal = match Checklist::open(&config.work_dir())? {
         Some(journal) => {
-            ensure!(!journal.is_reverting, "a revert has begun. Finish it with isopod adopt --revert");
+            ensure!(
+                !journal.is_reverting,
+                "an undo of the adoption has begun. Finish it with isopod adopt --revert"
+            );
             if !journal.remaining().is_empty() && !config.consent.is_json() {
                 print_line!("An adoption has begun, and goes on with the settings of its plan.");
             }
@@ -57,7 +60,7 @@ pub async fn adopt(config: &Config, host: &dyn Host) -> Result<()> {
 pub async fn revert(config: &Config, host: &dyn Host) -> Result<()> {
     let _lock = lock(config)?;
     let journal = Checklist::open(&config.work_dir())?.with_context(|| {
-        format!("there is nothing to revert: {} has no adopted cluster", config.data_dir.display())
+        format!("there is nothing to undo: {} has no adopted cluster", config.data_dir.display())
     })?;
     let context = Context { config, host, facts: journal.facts.clone() };
 
@@ -118,7 +121,7 @@ fn print_result(context: &Context<'_>) -> Result<()> {
     if facts.old.server.is_some() {
         print_line!("Your kubeconfigs still work, and Isopod's own is {}.", config.kubeconfig.display());
     }
-    print_line!("Until {kind} is removed, isopod adopt --revert goes back.");
+    print_line!("Until {kind} is removed, isopod adopt --revert undoes the adoption.");
     print_command_for_workers(context)
 }
 
@@ -153,7 +156,7 @@ async fn offer_revert(context: &Context<'_>, mut journal: Checklist, error: anyh
         bail!("the adoption has not finished. {HOW_TO_GO_ON}");
     }
     go_back(context, journal).await?;
-    bail!("the adoption was reverted")
+    bail!("the adoption was undone")
 }
 
 /// What going back to the old cluster means.
@@ -169,7 +172,7 @@ impl terminal::Plan for Revert {
     }
 
     fn question(&self) -> String {
-        format!("Go back to {}?", self.to)
+        format!("Undo the adoption, and return to {}?", self.to)
     }
 
     fn without_terminal(&self) -> WithoutTerminal {
@@ -179,11 +182,11 @@ impl terminal::Plan for Revert {
 
 async fn plan_revert(context: &Context<'_>, journal: &Checklist) -> Result<Revert> {
     let losses = if journal.is_reverting {
-        vec!["A revert has begun, and goes on.".into()]
+        vec!["An undo of the adoption has begun, and goes on.".into()]
     } else if journal.begun().contains(&Step::Start) {
         losses(context, journal).await?
     } else {
-        vec!["Isopod has not run yet, so going back loses nothing.".into()]
+        vec!["Isopod has not run yet, so undoing the adoption loses nothing.".into()]
     };
     Ok(Revert { to: context.facts.old.kind.to_string(), losses })
 }
@@ -192,19 +195,19 @@ async fn losses(context: &Context<'_>, journal: &Checklist) -> Result<Vec<String
     let facts = &context.facts;
     let mut lines = Vec::new();
     if facts.join.is_some() {
-        lines.push("This node works again once the first server has gone back too, which lists the writes that are lost.".into());
+        lines.push("This node works again once the adoption is undone on the first server too. That server lists the writes that are lost.".into());
     } else {
         match store::later_writes(context).await {
             Ok(writes) if writes.is_empty() => {
                 lines.push("No object has been changed since the adoption.".into())
             }
             Ok(writes) => {
-                lines.push(format!("Going back loses these writes to the API ({}):", writes.len()));
+                lines.push(format!("Undoing the adoption loses these writes to the API ({}):", writes.len()));
                 writes.iter().take(WRITES_SHOWN_MAX).for_each(|write| lines.push(format!("  {write}")));
             }
-            Err(error) => {
-                lines.push(format!("Going back loses all later writes, which cannot be listed: {error:#}"))
-            }
+            Err(error) => lines.push(format!(
+                "Undoing the adoption loses all later writes, which cannot be listed: {error:#}"
+            )),
         }
     }
 
@@ -215,7 +218,7 @@ async fn losses(context: &Context<'_>, journal: &Checklist) -> Result<Vec<String
         new_volumes.retain(|volume| volume != to);
         if to.starts_with(&facts.volumes_dir) && !files::exists(to)? {
             lines.push(format!(
-                "  {} is gone. To take it back, first restore it: see isopod trash list",
+                "  {} is gone. To have it in the old cluster, first restore it: see isopod trash list",
                 to.display()
             ));
         }
@@ -232,7 +235,7 @@ async fn losses(context: &Context<'_>, journal: &Checklist) -> Result<Vec<String
 
 async fn go_back(context: &Context<'_>, mut journal: Checklist) -> Result<()> {
     let Context { config, facts, .. } = context;
-    journal.revert(context).await.context("the revert has not finished; run isopod adopt --revert again")?;
+    journal.revert(context).await.context("the undo has not finished; run isopod adopt --revert again")?;
 
     let kept = config.data_dir.join(data_dir::unused_name(&config.data_dir, "reverted"));
     moving::rename(&config.work_dir(), &kept).with_context(|| format!("create {}", kept.display()))?;

@@ -65,7 +65,10 @@ impl<Facts: Serialize + DeserializeOwned, Step: Serialize + DeserializeOwned> Ch
     }
 
     pub async fn advance(&mut self, executor: &impl Executor<Step>) -> Result<()> {
-        ensure!(!self.is_reverting, "a revert has begun. Finish it with isopod adopt --revert");
+        ensure!(
+            !self.is_reverting,
+            "an undo of the adoption has begun. Finish it with isopod adopt --revert"
+        );
         while let Some(step) = self.steps.get(self.position) {
             let further = executor.run(step).await?;
             self.position += 1;

@@ -165,7 +165,7 @@ impl Restart {
             {
                 return Err(format!(
                     "{} has a newer image, and {} has the pull policy Always. A restart would install it without a \
-                     backup or a way back. Instead, run: {}",
+                     backup, and could not be undone. Instead, run: {}",
                     container.image,
                     workload.object,
                     advice::isopod(command!("update -n", namespace, name))
@@ -242,7 +242,7 @@ impl Restart {
         for pod in pods.iter().filter(|pod| is_ready(pod) && pod.metadata.deletion_timestamp.is_none()) {
             ensure!(
                 pod.metadata.uid.as_ref().is_none_or(|uid| !old.contains(uid)),
-                "pod/{} was not replaced. Somebody may have taken the restart back. See: {}",
+                "pod/{} was not replaced. Somebody may have undone the restart. See: {}",
                 name_of(&pod.metadata),
                 advice::isopod(command!("history -n", self.application.namespace, self.application.name))
             );

@@ -216,7 +216,7 @@ fn name_damaged_files(restic: &Restic, catalog: &Catalog) {
 
 fn next_steps(restic: &Restic) -> String {
     format!(
-        "A restore with --partial brings back the intact files. New backups may share the damage in this repository, so \
+        "With --partial, you can restore the intact files. New backups may share the damage in this repository, so \
          {}. Then run {}",
         restic.repair_advice(),
         advice::isopod("backup create")

@@ -111,7 +111,7 @@ async function aRestartOfAComposeProjectOutlastsThePhone(page) {
   assert.match(isopod("history -n blog blog"), /isopod-admin \(isopod-console:phone\)/);
 }
 
-/** `changes` are from before the restart, which is no change to take back. */
+/** `changes` are from before the restart, which is no change to undo. */
 async function theChangesAreThoseOfTheCommand(page, changes) {
   assert.deepEqual(changesOfBlog(), changes);
   await page.getByRole("tab", { name: "History" }).tap();

@@ -12,7 +12,7 @@ import { fill, h, note, refill } from "./dom.js";
  * @property {string} summary
  * @property {string} [author]
  * @property {"done" | "unfinished" | "cancelled" | "failed" | "takenBack"} state
- * @property {string} [wayBack] The command that takes it back.
+ * @property {string} [wayBack] The command that undoes it.
  */
 
 const ASK_EVERY = 30_000;
@@ -23,10 +23,10 @@ const STATES = {
   unfinished: "unfinished",
   cancelled: "cancelled",
   failed: "failed",
-  takenBack: "taken back",
+  takenBack: "undone",
 };
 
-/** @param {Change} change @param {string | null} hint The way back that `isopod history` advises instead. */
+/** @param {Change} change @param {string | null} hint The undo command that `isopod history` advises instead. */
 function row({ id, time, summary, author, state, wayBack }, hint) {
   const facts = [id, new Date(time).toLocaleString(), author, STATES[state]].filter(Boolean);
   const undo = hint ? advice(hint.charAt(0).toUpperCase() + hint.slice(1)) : wayBack && command("To undo it", wayBack);

@@ -73,7 +73,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {string} [fix]
  * @property {{pod: string, container?: string, previous: boolean}} [log] The log to read. `fix` is then the command that prints it.
  * @property {string} [abandon] The command that gives up an unfinished restore.
- * @property {string} [wayBack] The command that takes back a change, or unfinished work.
+ * @property {string} [wayBack] The command that undoes a change, or unfinished work.
  * @property {string} [takesBack] That change in a few words.
  * @property {{name: string, advice?: string}} [deployer] Where to make the change.
  */

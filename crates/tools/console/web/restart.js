@@ -23,7 +23,7 @@ function confirm({ name, namespace, deployer, pulledImages }) {
       : "Its pods are replaced by new ones.";
   const warning =
     pulledImages.length > 0
-      ? ` It pulls ${pulledImages.join(", ")} again, which may install a newer image without a backup or a way back.`
+      ? ` It pulls ${pulledImages.join(", ")} again, which may install a newer image without a backup, and cannot be undone.`
       : "";
   byId("restart-title", HTMLElement).textContent = `Restart ${name} in ${namespace}?`;
   byId("restart-effect", HTMLElement).textContent = `${how} Visitors may get errors meanwhile.${warning}`;

@@ -54,7 +54,7 @@ function nextSteps({ verdict, object, fix, log }, { cluster, links, visit }) {
 /** @param {Step} one @param {View} view @param {Node[]} more */
 function step(one, view, ...more) {
   const { verdict, text, evidence = [], changed, deployer, wayBack, takesBack, abandon } = one;
-  const occasion = takesBack ? `If this broke it (${takesBack})` : "To take it back instead";
+  const occasion = takesBack ? `If this broke it (${takesBack})` : "To undo it instead";
   const log = evidence.filter((line) => line.startsWith(QUOTED)).map((line) => line.slice(QUOTED.length));
   const details = evidence.filter((line) => !line.startsWith(QUOTED));
   return h(

@@ -75,7 +75,7 @@ impl ChangeState {
             ChangeState::Unfinished => "unfinished",
             ChangeState::Cancelled => "cancelled",
             ChangeState::Failed => "failed",
-            ChangeState::TakenBack => "taken back",
+            ChangeState::TakenBack => "undone",
         }
     }
 }

@@ -72,7 +72,7 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
 
     if is_namespace(last) {
         let to = CommandLine::flags("--to", start.map(just_before));
-        return Some(format!("to bring back the deleted namespace: {}", whole.append(&to)));
+        return Some(format!("to restore the deleted namespace: {}", whole.append(&to)));
     }
     let mut newest = *writes.first().filter(|entry| entry.action != Action::Created && !is_own(entry))?;
     if let Some(start) = start {

@@ -37,8 +37,7 @@ impl Abandonment {
 
         for (job, place) in plan.half_written() {
             if is_in_use(api, place)? {
-                let way_back =
-                    job.way_back(&[]).map(|command| format!(". Or take the restore back: {command}"));
+                let way_back = job.way_back(&[]).map(|command| format!(". Or undo the restore: {command}"));
                 bail!(
                     "nothing was changed, because {} is half restored and in use. Repeat the restore with any backup, \
                      or delete what uses these files{}",

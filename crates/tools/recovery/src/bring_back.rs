@@ -144,7 +144,7 @@ fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Repla
     }
 
     let files = client::check_bring_back(api.connect(root.node())?, request)
-        .with_context(|| format!("cannot bring back the files of {root}"))?;
+        .with_context(|| format!("cannot restore the files of {root}"))?;
 
     // An unfinished restore can be undone only with the files that it has displaced.
     let journal = Journal::load(api)?;
@@ -322,7 +322,7 @@ fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()>
         }
         let request = BringBack { held: held.map(PathBuf::from).collect(), ..request.clone() };
         let displaced = client::bring_back(api.connect(root.node())?, &request)
-            .with_context(|| format!("cannot bring back the files of {root}"))?;
+            .with_context(|| format!("cannot restore the files of {root}"))?;
 
         holds::release_claim(api, &job.places[position])?;
         note_displaced(&mut job.places[position], &displaced);

@@ -314,9 +314,9 @@ impl<'a> Executor<'a> {
         let is_recorded = running.share.is_some();
         let way_back = if is_recorded { job.way_back(&journal.jobs) } else { job.way_back_from_trash() };
         let Some(command) = way_back else { return };
-        say!("the replaced files are in the trash. To bring them back, run: {command}");
+        say!("the replaced files are in the trash. To restore them, run: {command}");
         job.caveat.iter().for_each(|caveat| say!("note: {caveat}"));
-        self.check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
+        self.check.offer_way_back(format!("To restore the files that were replaced, run: {command}"));
     }
 
     /// Handles a job's failure. A job that has changed nothing is cancelled, and any other job stays unfinished.
@@ -399,7 +399,7 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
         refuse_stop_of_update(journal, earlier, job.part_of.as_deref(), &place.label)?;
         ensure!(
             !place.was_empty || begun.was_empty,
-            "{} is being rolled back. Finish that first, with --claim or --bind-mount",
+            "{} is being restored in place. Finish that first, with --claim or --bind-mount",
             place.label
         );
 
@@ -452,7 +452,7 @@ fn refuse_stop_of_update(
 
     let entry = journal.find(id).map(std::slice::from_ref).unwrap_or_default();
     let Some(update @ Unfinished::Update { .. }) = Unfinished::among(entry).pop() else { return Ok(()) };
-    let way_back = update.way_back().map(|command| format!(". Or take it back: {command}"));
+    let way_back = update.way_back().map(|command| format!(". Or undo it: {command}"));
     bail!("{label} keeps its files, because {update}. {}{}", update.advice(), way_back.unwrap_or_default())
 }
 

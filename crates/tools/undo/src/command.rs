@@ -45,18 +45,18 @@ pub struct Arguments {
     /// Namespace of the object [default: that of the kubeconfig, or any for an application]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Take back this change of the application, as isopod history APPLICATION names it; a restore needs no application
+    /// Undo this change of the application, as isopod history APPLICATION names it; a restore needs no application
     /// [default: the last change]
     #[arg(long, value_name = "ID", conflicts_with_all = ["to", "values_from", "name"])]
     change: Option<String>,
-    /// Return to the state at this time, such as 2h (ago) or "2026-05-01 22:00"; for a namespace, bring back what it held
+    /// Return to the state at this time, such as 2h (ago) or "2026-05-01 22:00"; for a namespace, restore what it held
     /// then [default: before the last change]
     #[arg(long, value_name = "TIME", value_parser = history::command::time)]
     to: Option<Timestamp>,
     /// Give a Secret or ConfigMap the values of this copy, which a restore or an undo has made
     #[arg(long, value_name = "NAME", conflicts_with_all = ["to", "partial"])]
     values_from: Option<String>,
-    /// Go on although something cannot come back; claims whose files are gone get new, empty volumes
+    /// Go on although something cannot be restored; claims whose files are gone get new, empty volumes
     #[arg(long)]
     partial: bool,
     /// How long to wait for the applications to answer; 0 skips that check [default: 5m]
@@ -99,8 +99,8 @@ impl terminal::Plan for Proposal<'_> {
         let backups = backups.unwrap_or_default();
 
         let advice = match self.restore.is_some() {
-            true => ". --partial brings back the rest, with new, empty volumes in place of lost ones",
-            false => ". --partial brings back the rest",
+            true => ". --partial restores the rest, with new, empty volumes in place of lost ones",
+            false => ". --partial restores the rest",
         };
         (!self.losses.is_empty() && !self.accepts_losses)
             .then(|| format!("nothing was changed{}{backups}", if self.is_empty { "" } else { advice }))
@@ -165,7 +165,7 @@ impl Arguments {
                     advice::isopod(command!("undo", ..CommandLine::flags("-n", &self.namespace), object));
                 let orphans = orphans::advice(&api, Some(target.scope()), object).await;
                 bail!(
-                    "nothing was changed, because {object} has been deleted. To bring it back, run: {undo}{orphans}"
+                    "nothing was changed, because {object} has been deleted. To restore it, run: {undo}{orphans}"
                 );
             }
 
@@ -188,7 +188,7 @@ impl Arguments {
             Choice::Objects(_) if target.deletion.is_some() => {
                 ensure!(
                     self.change.as_ref().is_some_and(|id| changes.is_last(id)),
-                    "nothing was changed, because {name} has been deleted since. To bring it back, run: {}{}",
+                    "nothing was changed, because {name} has been deleted since. To restore it, run: {}{}",
                     advice::isopod(command!("undo -n", namespace, name)),
                     orphans::advice(&api, Some(namespace), name).await
                 );
@@ -304,7 +304,7 @@ impl Arguments {
             update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
         plan.warnings.extend(restore.iter().map(|command| {
             format!(
-                "the data does not go back by itself. If an update has migrated it, the images that return may not \
+                "the data is not restored automatically. If an update has migrated it, the images that return may not \
                  start. To get the data that they had, run: {command}"
             )
         }));
@@ -410,7 +410,7 @@ impl Arguments {
 
         if let Some(deployer) = plan.deployer.as_ref().filter(|_| !plan.reverts.is_empty()) {
             print(&format!(
-                "Reverted for now: {deployer} will overwrite it {}.",
+                "Undone for now: {deployer} will overwrite it {}.",
                 deployer.when_it_overwrites()
             ));
             return Ok(());
@@ -455,7 +455,7 @@ fn choose_backup(plan: &mut Plan, target: &Target, changes: Option<&Changes>) ->
 
     if backup.is_none() && target.application.as_ref().is_some_and(|own| !own.data.is_empty()) {
         plan.warnings.push(format!(
-            "the data does not go back, because no backup from before the update {id} is known. If an update has \
+            "the data is not restored, because no backup from before the update {id} is known. If an update has \
              migrated the data, the images that return may damage it. To look for an earlier backup, run: {}",
             advice::isopod("backup list")
         ));
@@ -477,9 +477,11 @@ fn closing_line(
     }
 
     Ok(match (is_complete, all_answer) {
-        (false, _) => "Partly undone. What could not come back is listed above.",
-        _ if runs_nothing => "The objects are back, but nothing runs: the application had no workload then.",
-        (true, false) => "The objects are back, but not everything answers.",
+        (false, _) => "Partly undone. What could not be restored is listed above.",
+        _ if runs_nothing => {
+            "The objects are restored, but nothing runs: the application had no workload then."
+        }
+        (true, false) => "The objects are restored, but not everything answers.",
         (true, true) => "Done.",
     })
 }
@@ -541,7 +543,7 @@ fn offer_way_back(check: &Check, target: &Target, plan: &Plan, entry: Option<&Jo
         None => command!("--to", local(Timestamp::now())),
     };
     check.offer_way_back(format!(
-        "The files may not suit the earlier version. To take this undo back, run: {}",
+        "The files may not suit the earlier version. To undo this undo, run: {}",
         advice::isopod(command!("undo -n", target.scope(), subject, ..state))
     ));
 }
@@ -564,7 +566,7 @@ async fn carry_out(
     let unbound =
         outcome::await_binding(api, &plan.claims).await.map_err(cannot("check the claims".into()))?;
     for id in &unbound {
-        print(&format!("The files of {id} are not back: it is not bound to its volume"));
+        print(&format!("The files of {id} are not restored: it is not bound to its volume"));
     }
     ensure!(unbound.is_empty(), Error::Incomplete);
 
@@ -616,7 +618,7 @@ fn print_report(report: &Report) -> Result<(), Error> {
         print(&format!("Warning: {id} was created meanwhile, and is left as it is"));
     }
     for (id, error) in &report.failed {
-        print(&format!("Failed to bring back {id}: {error}"));
+        print(&format!("Failed to restore {id}: {error}"));
     }
     for id in &report.held_back {
         print(&format!("Held back {id}, which may need what failed"));

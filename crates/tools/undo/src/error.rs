@@ -21,7 +21,7 @@ pub enum Error {
     #[error("the undo is incomplete. Remove the cause and run the same command again")]
     Incomplete,
     #[error(
-        "the objects are back, but nothing runs, because the history no longer has the application's workloads. Deploy it again"
+        "the objects are restored, but nothing runs, because the history no longer has the application's workloads. Deploy it again"
     )]
     NoWorkload,
     #[error("{deployer} has changed {id} back already. {}", deployer.advice())]

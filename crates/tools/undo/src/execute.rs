@@ -39,7 +39,8 @@ pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Re
     rollout::remove(api, &in_the_way).await.map_err(cannot("remove what the change has added".into()))?;
 
     // Secrets, ConfigMaps and settings come first, because no pod may start with the values that are being undone.
-    let failed = |planned: &Revert| cannot::<Failure>(format!("revert {}", Id::of(&planned.live)));
+    let failed =
+        |planned: &Revert| cannot::<Failure>(format!("undo the change of {}", Id::of(&planned.live)));
     let (settings, others): (Vec<&Revert>, Vec<&Revert>) = plan
         .reverts
         .iter()

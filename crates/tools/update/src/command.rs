@@ -46,13 +46,13 @@ pub struct Arguments {
     /// The namespace [default: all]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Back up and bring back the data of this application of the namespace too, such as a shared database; may be repeated
+    /// Back up and restore the data of this application of the namespace too, such as a shared database; may be repeated
     #[arg(long, value_name = "APPLICATION", requires = "application")]
     with: Vec<String>,
     /// Make no backup, so that only the images can return
     #[arg(long, requires = "target", conflicts_with = "with")]
     no_backup: bool,
-    /// If the update fails, bring back only the images
+    /// If the update fails, restore only the images
     #[arg(long, requires = "target")]
     keep_data: bool,
     #[command(flatten)]

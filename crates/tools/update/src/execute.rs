@@ -172,11 +172,11 @@ impl Update<'_> {
         }
 
         if record.phase == Phase::ReturningImages {
-            print_line!("bringing back the old images");
+            print_line!("restoring the old images");
             self.set_old_images(record, Ending::New).await?;
             self.entry.release_pods()?;
         } else {
-            print_line!("bringing back the old images and the data");
+            print_line!("restoring the old images and the data");
             self.restore(check, record)?;
         }
         self.check_old_images(record, is_data_unused).await
@@ -236,7 +236,7 @@ impl Update<'_> {
     async fn conclude(&self, check: &Check, record: &Record) -> Result<Ended> {
         let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
         if let Err(error) = pull::provide(self.api, &survey, record, Wanted::Tags).await {
-            note!("warning: a manifest with the bare tag would bring back the old image: {error:#}");
+            note!("warning: a manifest with the bare tag would install the old image again: {error:#}");
         }
 
         let changed = survey.workloads().filter(|workload| record.changes_workload(workload));
@@ -264,11 +264,11 @@ impl Update<'_> {
             "--change",
             self.entry.id()
         ));
-        print_line!("To take the update back, run: {undo}");
+        print_line!("To undo the update, run: {undo}");
         if let Some(command) = restore_command(record) {
             print_line!("The data from before the update returns with: {command}");
         }
-        check.offer_way_back(format!("To bring back the old images, run: {undo}"));
+        check.offer_way_back(format!("To restore the old images, run: {undo}"));
         Ok(Ended::Updated)
     }
 
@@ -307,7 +307,7 @@ impl Update<'_> {
         block_in_place(|| {
             backup::restore::roll_back(config, &self.connection()?, cluster, name, &record.data, &handover)
         })
-        .context("cannot bring back the data (unless that has begun, --keep-data does without)")?;
+        .context("cannot restore the data (unless that has begun, --keep-data does without)")?;
         *record = restoring;
         Ok(())
     }
@@ -319,7 +319,9 @@ impl Update<'_> {
                 format!(" with the data from before the update in {}", record.data.places())
             }
             Some(command) => {
-                format!(". Its data is as the new version has left it. To bring that back, run: {command}")
+                format!(
+                    ". Its data is as the new version has left it. To restore the earlier data, run: {command}"
+                )
             }
             None => ". Its data is as the new version has left it".to_owned(),
         };
@@ -327,18 +329,18 @@ impl Update<'_> {
         let name = &record.application;
         Ok(match watch::watch(self.api, record, Version::Old, self.patience).await? {
             Outcome::Holds(faults) if !faults.is_empty() => Ended::TakenBack(format!(
-                "the update was taken back. As before it, {}. {name} has the old images{data}",
+                "the update was undone. As before it, {}. {name} has the old images{data}",
                 faults.join(", and ")
             )),
             Outcome::Holds(_) => {
-                Ended::TakenBack(format!("the update was taken back. {name} answers on the old images{data}"))
+                Ended::TakenBack(format!("the update was undone. {name} answers on the old images{data}"))
             }
             Outcome::Superseded(workload) => superseded(record, &workload),
             Outcome::Fails(problems) => {
                 report("The application does not answer on the old images either:", &problems);
                 let why = advice::isopod(command!("why -n", record.namespace, name));
                 Ended::Failed(format!(
-                    "the update was taken back, but {name} DOES NOT ANSWER on the old images{data}\nTo find the cause, run: {why}"
+                    "the update was undone, but {name} DOES NOT ANSWER on the old images{data}\nTo find the cause, run: {why}"
                 ))
             }
         })
@@ -369,15 +371,15 @@ fn asks_for_data(
         Some(age) => {
             ensure!(
                 !consent.yes && terminal.is_interactive(),
-                "the data was not brought back, because backup {backup} is {age} and all that was written since would \
-                 leave the application. To be asked, leave out --yes. To bring back only the images, add --keep-data"
+                "the data was not restored, because backup {backup} is {age} and all that was written since would \
+                 leave the application. To be asked, leave out --yes. To restore only the images, add --keep-data"
             );
             format!("That backup is {age}, and ALL that was written since goes to the trash.")
         }
     };
 
     let question = format!(
-        "The new version may have changed the data. Bring that back too, from backup {backup}? {loss}"
+        "The new version may have changed the data. Restore the data too, from backup {backup}? {loss}"
     );
     terminal.confirm(&question).context("read the answer")
 }

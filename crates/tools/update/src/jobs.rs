@@ -152,7 +152,7 @@ pub async fn replace(api: &JsonApi, record: &Record, version: Version) -> Result
                 run(api, &successor(stored, &changes)).await.with_context(|| format!("run {object}"))?
             }
             Version::Old => {
-                recreate_old(api, stored, &changes).await.with_context(|| format!("bring back {object}"))?;
+                recreate_old(api, stored, &changes).await.with_context(|| format!("restore {object}"))?;
             }
         }
     }

@@ -111,7 +111,7 @@ fn describe(name: &str, state: &State, has_failed: bool, labels: &Labels) -> Opt
             let (old, new) = (format!("{name}@{from}"), format!("{name}@{to}"));
             let (from, to) = (labels.version_or_digits(&old, &new), labels.version_or_digits(&new, &old));
             if has_failed {
-                format!("newer, but was taken back: {to}")
+                format!("newer, but its update was undone: {to}")
             } else {
                 format!("newer: {from} -> {to}")
             }

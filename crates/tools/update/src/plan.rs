@@ -35,7 +35,7 @@ pub struct Choice {
     /// Update only these of its Compose services or workloads [default: all that no label holds back]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Install an image again that a failed update or an undo has taken back
+    /// Install an image again whose update has failed or was undone
     #[arg(long, requires = "target")]
     retry: bool,
 }
@@ -103,7 +103,7 @@ impl Plan {
                 State::Newer { to, .. } if !choice.retry && image.has_failed_with(&to) => {
                     has_failed = true;
                     format!(
-                        "{name} stays as it is, because its newest image, {}, was taken back before",
+                        "{name} stays as it is, because an update to its newest image, {}, was undone before",
                         short(&to)
                     )
                 }
@@ -276,16 +276,14 @@ impl Plan {
                 }
             }
             Some(Phase::Updating) if self.is_given_up => {
-                return vec![format!("Bring back the old images{data}.")];
+                return vec![format!("Restore the old images{data}.")];
             }
             None | Some(Phase::Preparing | Phase::Updating) => {}
             Some(Phase::ReturningImages) => {
-                return vec!["The update has failed. Bring back the old images.".into()];
+                return vec!["The update has failed. Restore the old images.".into()];
             }
             Some(Phase::ReturningData | Phase::Restoring) => {
-                return vec![format!(
-                    "The update has failed. Bring back the old images, and {places}{backup}."
-                )];
+                return vec![format!("The update has failed. Restore the old images, and {places}{backup}.")];
             }
         }
 
@@ -296,7 +294,7 @@ impl Plan {
             steps.push(format!("Run {} again, in the order of depends_on.", Vec::from_iter(jobs).join(", ")));
         }
         steps.push("Start the new images, and watch that the application answers.".into());
-        steps.push(format!("If it does not, bring back the old images{data}."));
+        steps.push(format!("If it does not, restore the old images{data}."));
         steps
     }
 }
@@ -305,7 +303,7 @@ impl terminal::Plan for Plan {
     fn lines(&self) -> Vec<String> {
         let Plan { namespace, application, .. } = self;
         let verb = match self.interrupted {
-            Some(_) if self.is_given_up => "Take back the interrupted update",
+            Some(_) if self.is_given_up => "Undo the interrupted update",
             Some(_) => "Continue the interrupted update",
             None => "Update",
         };

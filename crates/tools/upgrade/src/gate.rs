@@ -40,7 +40,7 @@ pub fn process(status: &Answer, stage: Stage) -> Result<(), Setback> {
 
     // An answer needs a kubelet, and the guard ends only after it has stopped the release on trial.
     if stage == Stage::Back {
-        return if order.is_none() { Ok(()) } else { pending("it has not gone back") };
+        return if order.is_none() { Ok(()) } else { pending("it has not undone the upgrade") };
     }
     if let Some(reason) = failure(status) {
         return Err(Failed(reason));

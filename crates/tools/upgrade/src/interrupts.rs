@@ -29,12 +29,14 @@ pub fn listen() -> Result<(CancellationToken, AbortOnDropHandle<()>)> {
                 }
             }
             if is_repeated {
-                note!("Machines on trial go back by themselves. Repeat the command to finish the upgrade.");
+                note!(
+                    "Machines on trial undo the upgrade by themselves. Repeat the command to finish the upgrade."
+                );
                 std::process::exit(130);
             }
 
             note!(
-                "interrupted: trials are taken back, but installations are finished. Interrupt again to leave now"
+                "interrupted: trials are undone, but installations are finished. Interrupt again to leave now"
             );
             interrupted.cancel();
             is_repeated = true;

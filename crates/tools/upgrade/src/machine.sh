@@ -238,7 +238,7 @@ do_prepare() {
   if ! check_configuration $new || { [ -e $check ] && ! sh $check $new >$run/output 2>&1; }; then
     obstacle "the new release rejects the configuration: $(get output)"
   elif ! check_configuration "$program"; then
-    obstacle "there would be no way back, as the installed release rejects the configuration: $(get output)"
+    obstacle "the upgrade could not be undone, as the installed release rejects the configuration: $(get output)"
   fi
 }
 

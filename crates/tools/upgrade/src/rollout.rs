@@ -352,7 +352,7 @@ impl<'a, F: Fleet> Rollout<'a, F> {
             let names = list(unconfirmed.iter().map(|(name, _)| name));
             text.push_str(&format!("\n{names} could not be checked: {}", summary::reasons(unconfirmed)));
             text.push_str(
-                "\nA machine on trial goes back by itself, at the latest when it boots. See isopod status.",
+                "\nA machine on trial undoes the upgrade by itself, at the latest when it boots. See isopod status.",
             );
         }
 

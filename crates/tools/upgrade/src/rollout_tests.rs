@@ -193,7 +193,10 @@ async fn an_interrupt_in_a_batch_ends_the_trials_but_not_the_installations() {
 async fn a_lost_connection_ends_the_command_briefly_and_its_repetition_ends_the_trials_in_batches() {
     let lab = Lab::new(100, &[]);
     let error = lab.run_with("a090", "try", || lab.fleet.is_api_lost.set(true)).await.unwrap_err();
-    assert!(error.contains("goes back by itself") && error.ends_with("Nothing was installed."), "{error}");
+    assert!(
+        error.contains("undoes the upgrade by itself") && error.ends_with("Nothing was installed."),
+        "{error}"
+    );
     assert!(error.lines().count() < 10 && error.lines().all(|line| line.len() < 200), "{error}");
     assert!(lab.fleet.time_of("a090", "try").unwrap().elapsed() < TIMEOUT * 4);
 

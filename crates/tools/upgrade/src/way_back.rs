@@ -102,7 +102,7 @@ impl<'a> Returns<'a> {
     fn begin(&mut self, fleet: &'a impl Fleet, batch: &[Trial<'a>]) {
         let named: Vec<&str> = batch.iter().filter(|trial| trial.from.is_some()).map(Trial::name).collect();
         if !named.is_empty() {
-            print_line!("{}: going back", list(named));
+            print_line!("{}: undoing the upgrade", list(named));
         }
         for &trial in batch {
             self.running.push(Box::pin(async move { (trial, take_back(fleet, trial).await) }));

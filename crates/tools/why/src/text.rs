@@ -45,7 +45,7 @@ impl Display for Step {
         if let Some(command) = &self.way_back {
             match &self.takes_back {
                 Some(change) => writeln!(f, "      If this broke it ({change}): {command}")?,
-                None => writeln!(f, "      To take it back instead: {command}")?,
+                None => writeln!(f, "      To undo it instead: {command}")?,
             }
         }
         if let Some(command) = &self.abandon {

@@ -82,7 +82,7 @@ fn check_servers(servers: &[Server]) -> Result<()> {
         );
         ensure!(
             about.installed.is_none(),
-            "the server {name} is trying a new release, and may yet go back. Publish the console after the upgrade"
+            "the server {name} is trying a new release, and may yet undo the upgrade. Publish the console after the upgrade"
         );
     }
     Ok(())

@@ -76,7 +76,7 @@ fn advice(step: &why::Step) -> Vec<String> {
         return Vec::new();
     }
 
-    let way_back = step.way_back.iter().map(|command| format!("To take it back instead: {command}"));
+    let way_back = step.way_back.iter().map(|command| format!("To undo it instead: {command}"));
     let abandon = step.abandon.iter().map(|command| format!("To give it up instead: {command}"));
     step.fix.iter().cloned().chain(way_back).chain(abandon).collect()
 }

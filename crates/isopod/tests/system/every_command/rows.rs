@@ -294,7 +294,7 @@ fn life_cycle(kind: Kind) -> Vec<Row> {
         if kind == Kind::Named {
             adoption.fails("--name")
         } else {
-            Row { needs: RootOnServer, ..adoption }.fails("nothing to revert")
+            Row { needs: RootOnServer, ..adoption }.fails("nothing to undo")
         },
         row(RootOnServer, Plans, "down", "--force", "the cluster is down").pods(Pods::FollowTheCluster),
         row(

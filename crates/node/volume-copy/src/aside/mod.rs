@@ -195,7 +195,7 @@ impl Replaced {
         let removed =
             if is_empty { self.remove_directory() } else { Err(io::ErrorKind::DirectoryNotEmpty.into()) };
         if let Err(error) = removed {
-            tracing::warn!(directory = %self.directory().display(), %error, "failed to remove a directory whose files were brought back");
+            tracing::warn!(directory = %self.directory().display(), %error, "failed to remove a directory whose files were restored");
         }
     }
 

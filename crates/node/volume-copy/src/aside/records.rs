@@ -103,7 +103,7 @@ impl Records {
         let displaced = self.unfinished(site).unwrap_or_default().pop();
         displaced.map_or(String::new(), |displaced| {
             format!(
-                ". To go back to the files from before, run: {}",
+                ". To restore the files from before, run: {}",
                 command!("isopod trash restore", displaced.short_name())
             )
         })

@@ -273,7 +273,7 @@ impl Entry {
     fn next_step(&self, has_printed_causes: bool) -> String {
         match &self.verdict.unfinished {
             Some(work) => match work.way_back() {
-                Some(command) => format!("{}\nTo take it back instead, run: {command}", work.advice()),
+                Some(command) => format!("{}\nTo undo it instead, run: {command}", work.advice()),
                 None => work.advice(),
             },
             None => advise_why(&self.application.namespace, &self.application.name, has_printed_causes),

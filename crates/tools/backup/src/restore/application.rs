@@ -179,7 +179,8 @@ fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: 
     for Application { name, namespace, .. } in found.dependencies().filter(|other| !is_among(restored, other))
     {
         let command = advice::isopod(command!("backup restore", backup.name, "-n", namespace, name));
-        let remedy = backup.is_of_whole_cluster().then(|| format!(". To roll that back too, run: {command}"));
+        let remedy =
+            backup.is_of_whole_cluster().then(|| format!(". To restore that data too, run: {command}"));
         terminal::note!(
             "warning: {} seems to use {name}, whose data stays as it is{}",
             restored[0].name,
@@ -321,7 +322,7 @@ fn refuse_deleted_claims(api: &Connection, source: &Source<'_>, data: &Applicati
 
     ensure!(
         deleted.is_empty(),
-        "nothing was changed, because these claims of {} no longer exist: {}. To bring them back with their files, \
+        "nothing was changed, because these claims of {} no longer exist: {}. To restore them with their files, \
          run: {}",
         data.application,
         deleted.join(", "),

@@ -161,7 +161,7 @@ pub fn approve(
     if request.replaces_cluster() && !resumes {
         steps.push(format!(
             "lose every namespace and object of that cluster that the backup lacks; their volumes' files stay on the \
-             nodes. For a way back, first start that cluster and run: {}",
+             nodes. To be able to restore them, first start that cluster and run: {}",
             advice::isopod("backup create")
         ));
     }
@@ -468,7 +468,7 @@ fn advise_on_kept_volumes<'a>(
         let flags = CommandLine::flags("--claim", claims);
         let command = advice::isopod(command!("backup restore", backup, "-n", scope, ..flags));
         format!(
-            "volumes in {scope} were not rolled back, as their nodes still have them. For the backup's files, run: {command}"
+            "volumes in {scope} were not restored in place, as their nodes still have them. For the backup's files, run: {command}"
         )
     };
     claims.into_iter().map(advise).collect()

@@ -14,7 +14,7 @@ use super::request::{ChosenFiles, Request, Subject};
 pub struct Flags {
     /// A name from isopod backup list, or latest
     backup: String,
-    /// Roll back this application's data, and create the objects and files that it lacks
+    /// Restore this application's data in place, and create the objects and files that it lacks
     #[arg(conflicts_with_all = ["into", "to", "keep_node", "keep_path", "force", "values_of", "new_volume"])]
     application: Option<String>,
     /// Restore only what this namespace lacks, into the running cluster

@@ -41,7 +41,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
 
     if execute::check_files(restore, &plan)? && plan.steps().is_empty() && !source.has_written_mounts.get() {
         say!(
-            "no volume is lost, and nothing was changed. To bring back objects or earlier files, see --namespace and --claim"
+            "no volume is lost, and nothing was changed. To restore objects or earlier files, see --namespace and --claim"
         );
     }
     Ok(())

@@ -216,7 +216,7 @@ fn nothing_restored_message(scope: &str, earlier: Option<&str>) -> String {
         ),
     };
     format!(
-        "nothing was brought back to the namespace {scope}, whose objects exist. For earlier files, add --claim NAME \
+        "nothing was changed in the namespace {scope}, whose objects exist. For earlier files, add --claim NAME \
          or --bind-mount PATH, and for single ones also --path. {other_backup}"
     )
 }
@@ -226,7 +226,7 @@ fn nothing_restored_message(scope: &str, earlier: Option<&str>) -> String {
 fn final_message(scope: &str, has_storage: bool, created: usize, replaced: usize, is_whole: bool) -> String {
     let changed = if replaced == 0 { "none".to_owned() } else { replaced.to_string() };
     let extent = if is_whole { "" } else { " in part" };
-    let files = if has_storage { "brought back files, " } else { "" };
+    let files = if has_storage { "wrote files, " } else { "" };
     format!(
         "restored the namespace {scope}{extent}: {files}created {created} objects, and changed {changed} that existed"
     )
@@ -364,8 +364,7 @@ mod tests {
         assert!(!said.contains("restored") && said.contains("--claim"), "{said}");
         assert!(nothing_restored_message("blog", Some("0102-ab")).contains("after backup 0102-ab"));
         assert!(
-            final_message("blog", true, 0, 0, true)
-                .starts_with("restored the namespace blog: brought back files")
+            final_message("blog", true, 0, 0, true).starts_with("restored the namespace blog: wrote files")
         );
     }
 }

@@ -34,7 +34,7 @@ pub fn explain_absence(namespace: &str, saved: &str, claim: &str, live: &[Claim]
     let others: Vec<&str> =
         live.iter().filter(|other| other.namespace() == namespace).map(Claim::name).collect();
     let remedy = match saved == claim {
-        true => "Bring it back with isopod undo, or leave out --claim, or add --to-dir",
+        true => "Restore it with isopod undo, or leave out --claim, or add --to-dir",
         false => "Deploy its application first",
     };
     let advice = advise(&[saved], &others).map(|advice| format!("\n{advice}"));

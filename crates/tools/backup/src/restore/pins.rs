@@ -122,7 +122,7 @@ impl Pins {
         if !pins.is_empty() {
             say!(
                 "note: deploying a pinned workload again installs the newer image without a backup. For updates that \
-                 can be taken back, run: {}",
+                 can be undone, run: {}",
                 advice::isopod("update")
             );
         }

@@ -117,7 +117,7 @@ impl WayBack<'_> {
         ensure!(
             !returns.is_empty() || job.places.is_empty() || !job.is_finished(),
             "nothing was changed: the restore has kept no earlier files, or they have left the \
-             trash. To take back an earlier change, pass --change with an ID from isopod history APPLICATION --list"
+             trash. To undo an earlier change, pass --change with an ID from isopod history APPLICATION --list"
         );
 
         let values = values_before(api, job)?;
@@ -126,7 +126,7 @@ impl WayBack<'_> {
         steps.extend(values.steps().iter().map(|(verb, rest)| format!("Also {verb} {rest}.")));
         values.warnings.iter().for_each(|warning| terminal::note!("warning: {warning}"));
 
-        let plan = Steps::new("Take the restore back?", steps).with_rule(WithoutTerminal::Refuse);
+        let plan = Steps::new("Undo the restore?", steps).with_rule(WithoutTerminal::Refuse);
         if !self.consent.approve(self.cluster, &plan)? {
             return Ok(());
         }

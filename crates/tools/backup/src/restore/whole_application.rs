@@ -466,7 +466,7 @@ struct Plan<'a> {
 impl terminal::Plan for Plan<'_> {
     fn lines(&self) -> Vec<String> {
         let mut lines = self.files.map(|files| files.lines()).unwrap_or_default();
-        lines.extend(self.creates.then(|| "Bring back what the application lacks:".to_owned()));
+        lines.extend(self.creates.then(|| "Restore what the application lacks:".to_owned()));
         lines.extend(self.creation.iter().flat_map(|creation| creation.lines()));
         lines.extend(self.omissions.iter().map(|omission| format!("note: {omission}")));
         lines

@@ -92,7 +92,7 @@ pub fn lost_volume(live: &Workload, planned: &Workload, known: &[KnownVolume]) -
     claims_of(planned).any(|name| !exists(planned.namespace(), name)).then(|| {
         format!(
             "service {service}: volumes: {claim} of the project {owner} is gone from this node. \
-             To bring it back, run isopod compose stop in each project that mounts it, \
+             To restore it, run isopod compose stop in each project that mounts it, \
              and then {}, or {}. To start with an empty volume, first run {}",
             command!("isopod undo", format!("namespace/{owner}")),
             command!("isopod undo -n", owner, format!("pvc/{claim}")),

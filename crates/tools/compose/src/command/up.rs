@@ -213,7 +213,7 @@ impl<R> Prepared<R> {
             let revision = *first_write?.get()?;
             let changes = undo::changes::of(kube, project).await.ok()?;
             let own = changes.into_iter().find(|change| change.revisions.contains(&revision))?;
-            Some(format!("To take back this up, which {}, run: {}", printable(&own.summary), own.way_back?))
+            Some(format!("To undo this up, which {}, run: {}", printable(&own.summary), own.way_back?))
         })
     }
 

@@ -166,7 +166,7 @@ fn report(job: &Job, journal: &Journal) -> Vec<String> {
         false => format!("To continue it, run: {}", advice::isopod(CommandLine::arguments(command))),
     });
 
-    let way_back = work.way_back().map(|command| format!("To take it back, run: {command}"));
+    let way_back = work.way_back().map(|command| format!("To undo it, run: {command}"));
     lines.extend(way_back.or_else(|| Some(format!("To give it up, run: {}", job.way_to_abandon()?))));
     lines
 }

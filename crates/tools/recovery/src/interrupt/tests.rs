@@ -46,7 +46,7 @@ fn a_signal_cancels_work_that_has_changed_nothing_and_else_names_both_ways_on() 
 
     let cancelled = ["cancelled: nothing was changed"].as_slice();
     let unfinished =
-        ["To continue it, run: isopod backup restore 7\n", "To take it back, run: isopod "].as_slice();
+        ["To continue it, run: isopod backup restore 7\n", "To undo it, run: isopod "].as_slice();
     for (case, status, expected) in [
         ("INT unchanged", 130, cancelled),
         ("TERM unchanged", 143, cancelled),

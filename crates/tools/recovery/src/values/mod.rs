@@ -71,7 +71,7 @@ impl Live {
                 differ(copy, self.find(&id)?) && workloads.iter().any(|workload| reads(workload, &id));
             let time = copy.text("metadata.creationTimestamp");
             let command = undo_command(&id, name(copy));
-            matters.then(|| format!("these files may need the values that {id} had until {time}. To bring those back, run: {command}"))
+            matters.then(|| format!("these files may need the values that {id} had until {time}. To restore those values, run: {command}"))
         };
         self.objects.iter().filter_map(describe).collect()
     }
@@ -220,8 +220,8 @@ fn helm_warning(replaced: &Value) -> Option<String> {
         .filter(|name| apimachinery::validation::is_dns1123_subdomain(name))?;
     let id = Id::of(replaced);
     Some(format!(
-        "the revisions of the Helm release {release} keep their own values of {id}. If a helm rollback brings those \
-         back, run: {}",
+        "the revisions of the Helm release {release} keep their own values of {id}. If a helm rollback restores those \
+         values, run: {}",
         advice::isopod(command!("undo -n", id.namespace, id))
     ))
 }
@@ -412,7 +412,7 @@ impl Values {
     pub fn offer_ways_back(&self, check: &Check) {
         for (id, copy) in &self.copies {
             check.offer_way_back(format!(
-                "To bring back the replaced values of {id}, run: {}",
+                "To restore the replaced values of {id}, run: {}",
                 undo_command(id, copy)
             ));
         }
@@ -423,7 +423,7 @@ impl Values {
     pub fn ways_back(&self) -> Vec<String> {
         let describe = |(id, copy): &(Id, String)| {
             let command = undo_command(id, copy);
-            format!("{id} must match the files. To bring back its replaced values, run: {command}")
+            format!("{id} must match the files. To restore its replaced values, run: {command}")
         };
         let reminder = self.replaces_those_of_a_project().then(|| {
             "the next isopod compose up takes these values from the project's files again. Put the earlier ones there \

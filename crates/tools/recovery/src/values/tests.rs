@@ -47,7 +47,7 @@ fn only_a_recreated_secret_returns_with_the_files_and_other_differences_are_name
     for (saved, present, claim, replaced, expected) in [
         (old(), new(), "data", 1, "undo -n shop secret/db --values-from db-replaced-7"),
         (old(), new(), "data", 1, "restart pod/db-0"),
-        (old(), of_helm, "data", 1, "If a helm rollback brings those back"),
+        (old(), of_helm, "data", 1, "If a helm rollback restores those values"),
         (old(), new(), "other", 0, "other files may need them"),
         (old(), secret("new", "lion"), "data", 0, ""),
         (old(), secret("old", "tiger"), "data", 0, "changed since. For the saved values, run: remedy"),

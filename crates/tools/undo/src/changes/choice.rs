@@ -89,7 +89,7 @@ impl Changes {
         let mut undos = self.items.iter().map(|item| &item.change);
         let undo =
             undos.find(|undo| undo.takes_back.as_deref() == Some(name) && undo.state == ChangeState::Done)?;
-        Some(Choice::Nothing(format!("The change {name} is taken back already, by {}.", undo.id)))
+        Some(Choice::Nothing(format!("The change {name} has already been undone, by {}.", undo.id)))
     }
 
     /// Decides what an undo without `--change` has to do. Repeating such an undo never goes on to an earlier change.
@@ -108,7 +108,7 @@ impl Changes {
         if item.change.state == ChangeState::Done && item.change.time < self.begins && !item.jobs.is_empty() {
             return Choice::Refuse(format!(
                 "nothing was changed: the history of objects does not reach back to {}, so there may have been later \
-                 changes. To take that back all the same, run: {}",
+                 changes. To undo that change all the same, run: {}",
                 describe(item),
                 self.undo_command(item)
             ));
@@ -196,7 +196,7 @@ impl Changes {
 
         match (item.change.kind, item.change.state) {
             (_, ChangeState::Cancelled) => Choice::Nothing(format!(
-                "There is nothing to take back: {what} was cancelled before it changed anything. {}",
+                "There is nothing to undo: {what} was cancelled before it changed anything. {}",
                 self.advise_list()
             )),
             (ChangeKind::Update, ChangeState::Unfinished) => Choice::UnfinishedUpdate,
@@ -220,7 +220,7 @@ impl Changes {
                     self.advise_list()
                 ))
             }
-            _ => Choice::Nothing(format!("There is nothing to take back: nothing is left of {what}.")),
+            _ => Choice::Nothing(format!("There is nothing to undo: nothing is left of {what}.")),
         }
     }
 
@@ -243,7 +243,7 @@ impl Changes {
             jobs.retain(can_return);
         }
 
-        let mut notes = vec![format!("This takes back {}.", describe(item))];
+        let mut notes = vec![format!("This undoes {}.", describe(item))];
         for later in self.later_in_effect(index).filter(|later| later.change.kind != ChangeKind::Move) {
             let effect = match later.is_of_objects() {
                 true => "stays, and may not suit the earlier files",
@@ -322,7 +322,7 @@ impl Changes {
         let by =
             item.taken_back_by.as_ref().filter(|by| **by != item.change.id).map(|by| format!(", by {by}"));
         Choice::Nothing(format!(
-            "There is nothing to take back: {} is taken back already{}. {}",
+            "There is nothing to undo: {} has already been undone{}. {}",
             describe(item),
             by.unwrap_or_default(),
             self.advise_list()
@@ -335,8 +335,8 @@ impl Changes {
 
         Choice::Refuse(format!(
             "nothing was changed: the undo of {} would overwrite {}, which has changed {} too.\n\
-             To take the later change back first, run: {}\n\
-             To revert the objects of both, and of all other changes since, run: {}",
+             To undo the later change first, run: {}\n\
+             To undo what both, and all other changes since, did to objects, run: {}",
             describe(item),
             describe(obstacle),
             terminal::names(&shared),
@@ -353,7 +353,7 @@ impl Changes {
             .collect();
 
         Choice::Refuse(format!(
-            "nothing was changed: undo does not take back {}. {}{}",
+            "nothing was changed: this command cannot undo {}. {}{}",
             describe(item),
             self.advise_list(),
             commands.into_iter().collect::<String>()

@@ -57,11 +57,11 @@ impl Plan {
 
         for revert in &self.reverts {
             if self.application.is_some() && kind(&revert.live) == NAMESPACE {
-                step("revert", "the project's settings".into());
+                step("undo", "the project's settings".into());
                 continue;
             }
 
-            step("revert", Id::of(&revert.live).to_string());
+            step("undo", Id::of(&revert.live).to_string());
             let is_shown =
                 |change: &FieldChange| self.application.is_none() || !project::is_bookkeeping(&change.path);
             for change in revert.changes().into_iter().filter(is_shown) {
@@ -91,7 +91,7 @@ impl Plan {
         }
 
         lines.extend(self.warnings.iter().map(|warning| format!("Warning: {warning}")));
-        lines.extend(self.losses.iter().map(|loss| format!("Cannot bring back {loss}")));
+        lines.extend(self.losses.iter().map(|loss| format!("Cannot restore {loss}")));
         lines
     }
 }

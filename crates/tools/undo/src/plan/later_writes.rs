@@ -46,7 +46,7 @@ impl Facts {
 
             if !deleted.contains(&id) {
                 self.warnings
-                    .push(format!("{id} keeps its later changes; to revert them, run isopod undo for that object with the same --to"));
+                    .push(format!("{id} keeps its later changes; to undo them, run isopod undo for that object with the same --to"));
             } else if returning.contains(&id) && !is_release {
                 self.warnings.push(format!("{id} returns without its changes after that time"));
             }

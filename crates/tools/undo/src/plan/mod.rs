@@ -284,7 +284,10 @@ impl Plan {
 
     fn add_revert(&mut self, revert: Revert) -> Result<(), Error> {
         if is_withheld(&revert.earlier) {
-            return Err(Error::Refused(format!("cannot revert {}: {NO_VALUES}", Id::of(&revert.live))));
+            return Err(Error::Refused(format!(
+                "cannot undo the change of {}: {NO_VALUES}",
+                Id::of(&revert.live)
+            )));
         }
 
         self.warnings.extend(revert.safeguard().map(|(_, why)| why.to_owned()));

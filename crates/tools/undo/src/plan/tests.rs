@@ -57,10 +57,7 @@ fn a_claim_returns_with_its_data_or_the_plan_names_the_loss() {
     ] {
         let volumes = [("v".to_owned(), volume)].into();
         let text = described(Facts { deleted: vec![(claim("v"), present)], volumes, ..Facts::default() });
-        assert!(
-            text.contains(expected) && text.contains("Cannot bring back") == is_lost,
-            "{expected}: {text}"
-        );
+        assert!(text.contains(expected) && text.contains("Cannot restore") == is_lost, "{expected}: {text}");
     }
 }
 
@@ -166,7 +163,7 @@ fn a_secret_is_neither_printed_nor_written_without_its_values() {
         described(Facts { reverts: vec![revert], ..Facts::default() })
     };
     assert!(reverting(json!({"k": "tiger"})).ends_with(" data.k"));
-    assert!(reverting(json!("withheld")).starts_with("cannot revert"));
+    assert!(reverting(json!("withheld")).starts_with("cannot undo the change of"));
 
     let deleted = vec![(secret(json!("withheld")), Present::Absent)];
     let plan = Plan::new(Facts { deleted, ..Facts::default() }).unwrap();

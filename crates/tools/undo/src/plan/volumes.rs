@@ -130,7 +130,7 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
         let finish = advice::isopod(command!("trash restore", volume_name));
         return Ok(Recovery::Postponed(format!(
             "their move into a later claim of that name was interrupted, so its volume may have a part of them. \
-             Bring that claim back ({undo}), and finish the move ({finish})"
+             Restore that claim ({undo}), and finish the move ({finish})"
         )));
     }
 

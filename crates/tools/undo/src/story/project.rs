@@ -164,10 +164,10 @@ pub fn file_warning(story: &Story, position: usize, steps: &Steps) -> Option<Str
     match (references.is_empty(), has_edits) {
         (true, false) => None,
         (true, true) => Some(format!(
-            "undo does not edit {file} or its variables. Take back your edits there too, or the next up applies them again"
+            "undo does not edit {file} or its variables. Undo your edits there too, or the next up applies them again"
         )),
         (false, _) => Some(format!(
-            "the last up found {} in {file}. Take back your edits there too, or the next up applies them again",
+            "the last up found {} in {file}. Undo your edits there too, or the next up applies them again",
             references.join(", ")
         )),
     }

@@ -76,7 +76,7 @@ fn refuse_release(application: &Application, deletions: &[Entry], records: &[Val
     let remedy = match release.kind {
         DeployerKind::Helm | DeployerKind::HelmChart if application.workloads.is_empty() => {
             format!(
-                "To find the command that brings it back, run: {}",
+                "To find the command that restores it, run: {}",
                 advice::isopod(command!("history -n", namespace))
             )
         }
@@ -85,18 +85,18 @@ fn refuse_release(application: &Application, deletions: &[Entry], records: &[Val
             let claims = deletions.iter().map(|claim| {
                 let undo = advice::isopod(command!("undo -n", namespace, format!("pvc/{}", claim.name)));
                 format!(
-                    "Its claim was deleted at {}. To bring back those files, run: {undo}\n",
+                    "Its claim was deleted at {}. To restore those files, run: {undo}\n",
                     local(claim.time)
                 )
             });
             let revision = recovery::helm::revision_before_last(records).map(|number| number.to_string());
             let rollback = command!("helm rollback -n", home, name, ..CommandLine::arguments(revision));
-            format!("{}To take back its last upgrade, run: {rollback}", String::from_iter(claims))
+            format!("{}To undo its last upgrade, run: {rollback}", String::from_iter(claims))
         }
         DeployerKind::HelmChart => {
             let home = release.namespace.as_ref().unwrap_or(namespace);
             let undo = advice::isopod(command!("undo -n", home, format!("helmchart/{name}")));
-            format!("{}, or take back the last change of that resource: {undo}", release.advice())
+            format!("{}, or undo the last change of that resource: {undo}", release.advice())
         }
         _ => return Ok(()),
     };
@@ -190,8 +190,8 @@ impl Survey<'_> {
             let undo = advice::isopod(command!("undo -n", namespace, id));
             return Err(Error::Refused(format!(
                 "nothing was changed: the last change of {what} added these fields, which its undo keeps:{}\n\
-                 To take them back, run: {undo}\n\
-                 To take back an earlier change, pass --change with an ID from: {history}",
+                 To undo those additions, run: {undo}\n\
+                 To undo an earlier change, pass --change with an ID from: {history}",
                 additions::describe(&steps.kept)
             )));
         }
@@ -284,7 +284,7 @@ impl Survey<'_> {
         for Application { name, .. } in &deletion.others {
             let undo = advice::isopod(command!("undo -n", namespace, name));
             self.facts.warnings.push(format!(
-                "{name} was deleted at the same time, but is no part of this application. To bring it back, run: {undo}"
+                "{name} was deleted at the same time, but is no part of this application. To restore it, run: {undo}"
             ));
         }
 
@@ -301,7 +301,7 @@ impl Survey<'_> {
 
         let names = Vec::from_iter(returning.iter().map(|own| own.name.as_str())).join(" with ");
         self.facts.title =
-            format!("Bring back {names} in the namespace {namespace}, as it was at {}:", local(self.moment));
+            format!("Restore {names} in the namespace {namespace}, as it was at {}:", local(self.moment));
         Ok(deleted)
     }
 
@@ -372,7 +372,7 @@ impl Survey<'_> {
                 let command = history::undo_command(&id.group, &id.kind, &id.namespace, &id.name)
                     .append(&advice::selector());
                 self.facts.warnings.push(format!(
-                    "{id} was changed at the same time, but is no part of this application. To revert it, run: {command}"
+                    "{id} was changed at the same time, but is no part of this application. To undo that change, run: {command}"
                 ));
             }
         }

@@ -185,7 +185,7 @@ impl Survey<'_> {
         }
 
         if let Some(time) = target.to.filter(|_| target.is_namespace()) {
-            self.facts.title = format!("Bring back what was deleted in {what} since {}:", local(time));
+            self.facts.title = format!("Restore what was deleted in {what} since {}:", local(time));
             deleted.extend(self.deleted_in_namespace_since(&target.name, time, |_| false).await?);
         }
         Ok(deleted)
@@ -401,7 +401,7 @@ impl Survey<'_> {
         reasons.extend(match self.records.secrets_begin {
             Some(begins) if begins <= time => None,
             Some(begins) => Some(format!("their earlier values reach back only to {}", local(begins))),
-            None => Some("only cluster administrators can bring them back".to_owned()),
+            None => Some("only cluster administrators can restore them".to_owned()),
         });
 
         for reason in reasons {

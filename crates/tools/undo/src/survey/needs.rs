@@ -196,7 +196,7 @@ impl Survey<'_> {
             let time = timeline::local(change.time - SignedDuration::from_millis(1));
             let undo = history::undo_command(group, kind, namespace, name);
             let remedy = format!(
-                ". To revert it, first run: {}",
+                ". To undo that change, first run: {}",
                 command!(..undo, "--to", time, ..advice::selector())
             );
             // To its user, a Compose service and its variables are one thing.
@@ -253,7 +253,7 @@ fn lasting_change<'a>(entries: &'a [Entry], live: &Value) -> Option<&'a Entry> {
 
 fn remedy(id: &Id) -> String {
     let undo = history::undo_command(&id.group, &id.kind, &id.namespace, &id.name);
-    format!(". To bring it back, run: {}", undo.append(&advice::selector()))
+    format!(". To restore it, run: {}", undo.append(&advice::selector()))
 }
 
 #[cfg(test)]

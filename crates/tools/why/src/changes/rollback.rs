@@ -81,7 +81,7 @@ pub fn remark(step: &Step, update: &Entry, now: Timestamp) -> String {
     let mut log = step.evidence.iter().filter(|line| line.starts_with("| "));
     if !log.any(|line| says(line, &SIGNS_OF_MIGRATION)) {
         return format!(
-            "Its image was taken back, but not its files. Its log does not say whether the update of {age} ago \
+            "Its old image was restored, but not its files. Its log does not say whether the update of {age} ago \
              has migrated them. If it has, look for a backup from before it: {}",
             application::advice::isopod("backup list")
         );
@@ -96,7 +96,7 @@ pub fn remark(step: &Step, update: &Entry, now: Timestamp) -> String {
         None => command!("backup list"),
     };
     format!(
-        "Its image was taken back, but not its files. If the update of {age} ago has migrated them, restore a \
+        "Its old image was restored, but not its files. If the update of {age} ago has migrated them, restore a \
          backup from before it, which discards what was written since: {}",
         application::advice::isopod(command)
     )

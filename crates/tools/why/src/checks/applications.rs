@@ -65,7 +65,7 @@ pub fn check_presence(chain: &mut Chain<'_>, namespace: &str) -> Flow {
         let id = Object::new("Namespace", None, namespace);
         let step = stopped("not-deployed", id, format!("No application runs in {namespace}."));
         let history = application::advice::isopod(command!("history -n", namespace));
-        chain.steps.push(step.fix(format!("If one was deleted, this shows how to bring it back: {history}")));
+        chain.steps.push(step.fix(format!("If one was deleted, this shows how to restore it: {history}")));
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ pub enum Error {
     )]
     Missing(PathBuf),
     #[error(
-        "the volume's directory is in the trash. Bring it back with: {}",
+        "the volume's directory is in the trash. Restore it with: {}",
         command!("isopod trash restore", .0)
     )]
     InTrash(String),

@@ -126,7 +126,7 @@ impl MountedClaim {
             (Verdict::Same, None) if self.saved.bytes > 0 && !is_proven => Action::Compare,
             (Verdict::Foreign, _) => Action::Displace,
             (_, Some(begun)) => {
-                ensure!(begun.was_empty, "it is being rolled back. Finish that first, with --claim");
+                ensure!(begun.was_empty, "it is being restored in place. Finish that first, with --claim");
                 // Somebody may have let pods start on the half-written volume.
                 if mount.state.is_empty { Action::Fill } else { Action::Displace }
             }
