@@ -204,7 +204,7 @@ pub fn runbooks_work_as_printed(cluster: &Cluster) {
     let before_restore = m.revision("a");
     assert!(before_restore > before_reset + 1_000_000);
 
-    m.follow("Going back to a snapshot");
+    m.follow("Restoring a snapshot");
     m.assert_cluster(["a", "b", "c"], "first");
     assert!(m.revision("a") > before_restore);
     for name in ["a", "b", "c"] {

@@ -231,7 +231,7 @@ impl Operator<'_> {
             Saved { writes, claims, ca: self.known.ca, directory: self.known.database.directory.clone() };
     }
 
-    /// "Going back to a snapshot".
+    /// "Restoring a snapshot".
     pub(super) fn restore(&mut self) {
         let first = self.any(&self.cluster.members.clone());
         self.cluster.run(first, &format!("snapshot verify {SNAPSHOT}"));

@@ -93,7 +93,7 @@ impl Operator<'_> {
         self.await_node(at, WORKER);
 
         let Database { directory, files, .. } = &self.known.database;
-        // "Going back to a snapshot", if that is older than a move or a restore.
+        // "Restoring a snapshot", if that is older than a move or a restore.
         if !self.machine(WORKER).data("volumes").join(directory).exists() {
             assert_eq!(*directory, self.known.snapshot.directory, "the volume is gone");
             self.cluster.run(at, &format!("trash restore {directory} --kubeconfig kubeconfig"));
