@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use application::jobs::Job;
-use backup::restore::WayBack;
+use backup::restore::UndoRestore;
 use futures::future::BoxFuture;
 use recovery::connection::Connection;
 use recovery::trash::{self, Request};
@@ -97,7 +97,7 @@ impl trash::Cluster for Installation {
         let config = local_backups(self);
         let cluster = &self.name_for_plan();
 
-        let way_back = WayBack { config: config.as_ref(), api, cluster, consent, wait_timeout };
-        tokio::task::block_in_place(|| way_back.run(job))
+        let undo = UndoRestore { config: config.as_ref(), api, cluster, consent, wait_timeout };
+        tokio::task::block_in_place(|| undo.run(job))
     }
 }

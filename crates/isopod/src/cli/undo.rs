@@ -19,7 +19,7 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
         backups: local_backups(installation),
     };
     let roll_back_update = async |request: &undo::OfApplication<'_>| {
-        Box::pin(update::take_back::run(&super::update::config(installation).await?, request)).await
+        Box::pin(update::undo_unfinished::run(&super::update::config(installation).await?, request)).await
     };
     Box::pin(flags.arguments.run(kube, &config, roll_back_update)).await
 }

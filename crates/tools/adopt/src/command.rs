@@ -75,10 +75,10 @@ pub async fn revert(config: &Config, host: &dyn Host) -> Result<()> {
 
     // A revert that has begun was approved then.
     let consent = Consent { yes: config.consent.yes || journal.is_reverting, ..config.consent };
-    if !consent.approve(&cluster_name(&context.facts), &plan_revert(&context, &journal).await?)? {
+    if !consent.approve(&cluster_name(&context.facts), &plan_undo(&context, &journal).await?)? {
         return Ok(());
     }
-    go_back(&context, journal).await
+    undo_adoption(&context, journal).await
 }
 
 /// Fails while the store or the volumes are on their way. A server would start an empty cluster, or pods without data.
@@ -148,14 +148,14 @@ async fn offer_revert(context: &Context<'_>, mut journal: Checklist, error: anyh
     print_command_for_workers(context)?;
 
     // --yes approved the adoption, not its revert.
-    let revert = plan_revert(context, &journal).await?;
+    let revert = plan_undo(context, &journal).await?;
     if config.consent.yes {
         revert.lines().iter().for_each(|line| print_line!("{line}"));
     }
     if config.consent.yes || !matches!(config.consent.approve(&cluster_name(facts), &revert), Ok(true)) {
         bail!("the adoption has not finished. {HOW_TO_GO_ON}");
     }
-    go_back(context, journal).await?;
+    undo_adoption(context, journal).await?;
     bail!("the adoption was undone")
 }
 
@@ -180,7 +180,7 @@ impl terminal::Plan for Revert {
     }
 }
 
-async fn plan_revert(context: &Context<'_>, journal: &Checklist) -> Result<Revert> {
+async fn plan_undo(context: &Context<'_>, journal: &Checklist) -> Result<Revert> {
     let losses = if journal.is_reverting {
         vec!["An undo of the adoption has begun, and goes on.".into()]
     } else if journal.begun().contains(&Step::Start) {
@@ -233,7 +233,7 @@ async fn losses(context: &Context<'_>, journal: &Checklist) -> Result<Vec<String
     Ok(lines)
 }
 
-async fn go_back(context: &Context<'_>, mut journal: Checklist) -> Result<()> {
+async fn undo_adoption(context: &Context<'_>, mut journal: Checklist) -> Result<()> {
     let Context { config, facts, .. } = context;
     journal.revert(context).await.context("the undo has not finished; run isopod adopt --revert again")?;
 

@@ -293,7 +293,7 @@ impl Job {
 
     /// Whether one of the `jobs` has undone this job, and has finished successfully. The undo of its entry counts too,
     /// unless this job is a [`Kind::Step`]: the user may undo only the images of an update, and leave its files.
-    pub fn is_taken_back_in(&self, jobs: &[Job]) -> bool {
+    pub fn is_undone_in(&self, jobs: &[Job]) -> bool {
         let is_own = |id: &str| id == self.id || self.kind != Kind::Step && id == self.entry_id();
         let finished = jobs.iter().filter(|job| job.is_finished() && !job.is_cancelled && !job.has_failed);
         finished.filter_map(|job| job.takes_back.as_deref()).any(is_own)
@@ -350,7 +350,7 @@ impl Job {
 
     /// Whether `isopod trash restore` can undo the job when given the job's ID. Isopod 0.5.0 and earlier recorded too
     /// little for that.
-    pub fn is_taken_back_by_id(&self) -> bool {
+    pub fn is_undone_by_id(&self) -> bool {
         self.backup.is_some() || self.keeps_on_nodes && !self.is_finished() && !self.command.is_empty()
     }
 
@@ -369,7 +369,7 @@ impl Job {
     /// Returns the command that undoes the job by restoring the files that it has replaced, or `None` if there is no
     /// such command. `jobs` is searched for the job's entry, which the command names.
     pub fn way_back(&self, jobs: &[Job]) -> Option<String> {
-        let from_trash = self.way_back_from_trash()?;
+        let from_trash = self.restore_command_from_trash()?;
         // The files that an update's step has replaced suit only the new images, so the undo of its entry does not
         // restore them.
         if self.kind == Kind::Step {
@@ -387,8 +387,8 @@ impl Job {
     /// Returns the `isopod trash restore` command that restores the files that this job has replaced, or `None` if
     /// there is no such command. Unlike [`Job::way_back`], it covers only this job, and also works if the job is not in
     /// the journal.
-    pub fn way_back_from_trash(&self) -> Option<String> {
-        let names = match self.is_taken_back_by_id() {
+    pub fn restore_command_from_trash(&self) -> Option<String> {
+        let names = match self.is_undone_by_id() {
             true => vec![self.id.as_str()],
             false if self.is_finished() => self.names_in_trash(),
             false => Vec::new(),
@@ -460,7 +460,7 @@ mod tests {
         let [job] = &stored_in(&config_map("replaced-1f", text))[..] else { panic!("not one job") };
 
         assert!(job.is_finished() && job.kind == Kind::Restore);
-        assert_eq!(job.way_back_from_trash().as_deref(), Some("isopod trash restore replaced-1f"));
+        assert_eq!(job.restore_command_from_trash().as_deref(), Some("isopod trash restore replaced-1f"));
         assert_eq!(serde_json::json!(job), serde_json::from_str::<serde_json::Value>(text).unwrap());
     }
 
@@ -513,14 +513,14 @@ mod tests {
     #[test]
     fn an_interrupted_restore_has_a_way_back_before_its_nodes_have_named_the_replaced_files() {
         let mut job = Job { id: "replaced-1f".into(), ..Job::of_unknown_command(Place::default()) };
-        assert_eq!(job.way_back_from_trash(), None);
+        assert_eq!(job.restore_command_from_trash(), None);
 
         job.command = vec!["backup".into()];
-        assert_eq!(job.way_back_from_trash().as_deref(), Some("isopod trash restore replaced-1f"));
+        assert_eq!(job.restore_command_from_trash().as_deref(), Some("isopod trash restore replaced-1f"));
 
         job.places[0] =
             Place { is_finished: true, kept: Some("pvc-replaced-2_a_b".into()), ..Place::default() };
-        assert_eq!(job.way_back_from_trash().as_deref(), Some("isopod trash restore pvc-replaced-2"));
+        assert_eq!(job.restore_command_from_trash().as_deref(), Some("isopod trash restore pvc-replaced-2"));
     }
 
     #[test]

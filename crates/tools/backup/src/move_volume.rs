@@ -138,7 +138,7 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
         say!("moved {volume} from {} to {}", volume.node(), options.to);
     }
     let back = command!("volume move", ..CommandLine::arguments(&volumes), "--to", volumes[0].node());
-    check.offer_way_back(format!("To undo the move, run: {}", advice::isopod(back)));
+    check.offer_undo_command(format!("To undo the move, run: {}", advice::isopod(back)));
     Ok(())
 }
 

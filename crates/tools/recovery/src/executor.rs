@@ -312,11 +312,12 @@ impl<'a> Executor<'a> {
     /// Prints the command that restores the files that the job has replaced, if there is such a command.
     fn offer_undo(&self, running: &RunningJob, journal: &Journal, job: &Job) {
         let is_recorded = running.share.is_some();
-        let way_back = if is_recorded { job.way_back(&journal.jobs) } else { job.way_back_from_trash() };
+        let way_back =
+            if is_recorded { job.way_back(&journal.jobs) } else { job.restore_command_from_trash() };
         let Some(command) = way_back else { return };
         say!("the replaced files are in the trash. To restore them, run: {command}");
         job.caveat.iter().for_each(|caveat| say!("note: {caveat}"));
-        self.check.offer_way_back(format!("To restore the files that were replaced, run: {command}"));
+        self.check.offer_undo_command(format!("To restore the files that were replaced, run: {command}"));
     }
 
     /// Handles a job's failure. A job that has changed nothing is cancelled, and any other job stays unfinished.
@@ -558,7 +559,7 @@ mod tests {
         assert!(!other.can_be_cancelled() && other.backup.is_none());
         assert_eq!(other.places[0].held, ["/one".to_owned(), "/other".to_owned()].into());
         assert!(journal.unfinished("a").is_none() && journal.unfinished("b").is_some());
-        assert!(journal.jobs[0].way_back_from_trash().is_some());
+        assert!(journal.jobs[0].restore_command_from_trash().is_some());
     }
 
     #[test]

@@ -2,8 +2,9 @@
 //!
 //! A command plans, opens an [`entry`] in the [`journal`], makes its changes, and closes the entry. The [`executor`]
 //! changes the files in places (volumes and host paths) that exist, as a step of that entry, and keeps pods away
-//! through [`holds`]. The crate `backup` gives the executor files from a repository, and [`bring_back`] gives it files
-//! from a node's trash. An entry that stays open is continued by its command, undone, or ended through [`abandon`].
+//! through [`holds`]. The crate `backup` gives the executor files from a repository, and [`restore_from_trash`] gives
+//! it files from a node's trash. An entry that stays open is continued by its command, undone, or ended through
+//! [`abandon`].
 //!
 //! Files are in [`roots`]: volumes and host paths. A command reaches them through a [`connection`], and the files of
 //! CSI and NFS volumes through [`mounts`]. That code blocks, and its errors are sentences for the user. [`rebind`]
@@ -25,7 +26,6 @@
 #![forbid(unsafe_code)]
 
 pub mod abandon;
-pub mod bring_back;
 mod cancel;
 pub mod claims;
 pub mod connection;
@@ -49,6 +49,7 @@ pub mod rebind;
 pub mod records;
 pub mod recreate;
 pub mod references;
+pub mod restore_from_trash;
 pub mod rollout;
 pub mod roots;
 pub mod server;

@@ -15,7 +15,7 @@ use crate::error::Failure;
 use crate::object::{Id, STATEFUL_SET, uid};
 use crate::recreate::outcome::spared_pods;
 use crate::typed::Pod;
-use crate::writes::REVERT_MANAGER;
+use crate::writes::UNDO_MANAGER;
 
 /// How long to wait for a controller to notice a change to its workload.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -171,7 +171,7 @@ async fn have_controllers_followed(api: &JsonApi, workloads: &[ObjectRef]) -> Re
 pub async fn remove(api: &JsonApi, objects: &[&Value]) -> Result<(), Failure> {
     for object in objects {
         let policy = if object.has("spec.template") { "Foreground" } else { "Background" };
-        let path = format!("{}?fieldManager={REVERT_MANAGER}", api.path_of(object).await?);
+        let path = format!("{}?fieldManager={UNDO_MANAGER}", api.path_of(object).await?);
         api.delete_exactly(&path, uid(object), json!({"propagationPolicy": policy})).await?;
     }
 

@@ -8,7 +8,7 @@ use crate::object::uid;
 
 /// The field manager under which an undo writes, until it hands the fields back to their earlier managers. The history
 /// shows this name as the client.
-pub const REVERT_MANAGER: &str = "isopod-undo";
+pub const UNDO_MANAGER: &str = "isopod-undo";
 
 /// The most attempts at an update that keeps conflicting with other writers.
 const UPDATE_ATTEMPTS: usize = 20;

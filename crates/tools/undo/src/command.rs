@@ -197,7 +197,7 @@ impl Arguments {
             Choice::Objects(reversal) => {
                 self.revert(&kube, config, &Target { reversal, ..target }, &jobs, Some(&changes)).await
             }
-            Choice::Files { jobs, notes } => self.bring_back(config, &jobs, &notes),
+            Choice::Files { jobs, notes } => self.restore_replaced(config, &jobs, &notes),
             Choice::UnfinishedUpdate => {
                 let request = OfApplication { namespace: Some(namespace), name, consent, wait_timeout };
                 ensure!(
@@ -224,7 +224,7 @@ impl Arguments {
         ensure!(self.namespace.is_none(), "--namespace needs an application");
 
         match Changes::of_journal(jobs).choose_named(id) {
-            Some(Choice::Files { jobs, notes }) => self.bring_back(config, &jobs, &notes[..1]),
+            Some(Choice::Files { jobs, notes }) => self.restore_replaced(config, &jobs, &notes[..1]),
             Some(Choice::Nothing(reason)) => self.do_nothing(config, &reason),
             Some(Choice::Refuse(reason)) => bail!(reason),
             _ => bail!(
@@ -236,10 +236,10 @@ impl Arguments {
         }
     }
 
-    fn bring_back(&self, config: &Config, jobs: &[Job], notes: &[String]) -> anyhow::Result<()> {
+    fn restore_replaced(&self, config: &Config, jobs: &[Job], notes: &[String]) -> anyhow::Result<()> {
         ensure!(!self.partial, "nothing was changed: --partial does not apply to the undo of a restore");
         notes.iter().for_each(|line| note!("{line}"));
-        data::bring_back(config, jobs, self.consent, self.wait_timeout)
+        data::restore_replaced(config, jobs, self.consent, self.wait_timeout)
     }
 
     /// Closes the journal entry of an interrupted undo of the change that `--change` names, if there is one. An undo
@@ -354,7 +354,7 @@ impl Arguments {
             }
 
             let job = entry.as_ref().map(|entry| entry.job());
-            offer_way_back(check, target, &plan, job);
+            offer_undo_command(check, target, &plan, job);
 
             let outcome = match &rollback {
                 Some((application, backup)) => {
@@ -529,7 +529,7 @@ async fn prepare_check(
 
 /// Gives `check` the command that undoes this undo, to be printed if the applications fail. The command names the
 /// undo's journal entry, or else the present time.
-fn offer_way_back(check: &Check, target: &Target, plan: &Plan, entry: Option<&Job>) {
+fn offer_undo_command(check: &Check, target: &Target, plan: &Plan, entry: Option<&Job>) {
     if plan.reverts.is_empty() && plan.removals.is_empty() {
         return;
     }
@@ -542,7 +542,7 @@ fn offer_way_back(check: &Check, target: &Target, plan: &Plan, entry: Option<&Jo
         Some(entry) => command!("--change", entry.id),
         None => command!("--to", local(Timestamp::now())),
     };
-    check.offer_way_back(format!(
+    check.offer_undo_command(format!(
         "The files may not suit the earlier version. To undo this undo, run: {}",
         advice::isopod(command!("undo -n", target.scope(), subject, ..state))
     ));

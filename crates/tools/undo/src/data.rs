@@ -6,12 +6,12 @@ use anyhow::{Context, Result};
 use application::check::Check;
 use application::jobs::Job;
 use application::{Application, ObjectRef};
-use backup::restore::{Handover, WayBack};
+use backup::restore::{Handover, UndoRestore};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
-use recovery::bring_back::{self, LargerCommand, Return};
 use recovery::connection::Connection;
 use recovery::object::{annotation, kind, name, namespace};
+use recovery::restore_from_trash::{self, LargerCommand, Return};
 use recovery::rollout;
 use recovery::wait::Wait;
 use terminal::{Consent, Terminal};
@@ -24,7 +24,7 @@ use crate::plan::volumes::Refill;
 use crate::plan::{Plan, Revert};
 
 /// Restores the files and values that the journal's `jobs` have replaced, one job after another.
-pub fn bring_back(
+pub fn restore_replaced(
     config: &Config,
     jobs: &[Job],
     consent: Consent,
@@ -34,9 +34,14 @@ pub fn bring_back(
     for (position, job) in jobs.iter().enumerate() {
         // The application cannot be expected to answer before all of its files are back.
         let wait_timeout = if position + 1 < jobs.len() { Some(Duration::ZERO) } else { wait_timeout };
-        let way_back =
-            WayBack { config: config.backups.as_ref(), api, cluster: &config.cluster, consent, wait_timeout };
-        block_in_place(|| way_back.run(job))?;
+        let undo = UndoRestore {
+            config: config.backups.as_ref(),
+            api,
+            cluster: &config.cluster,
+            consent,
+            wait_timeout,
+        };
+        block_in_place(|| undo.run(job))?;
     }
     Ok(())
 }
@@ -54,7 +59,7 @@ pub fn refill(config: &Config, check: &Check, plan: &Plan, entry: Option<&Job>) 
 
         let entry = entry.map(|entry| entry.id.as_str());
         let undo = LargerCommand { entry, has_changed: !plan.begins_with_files() };
-        bring_back::run(api, check, &returns, Some(undo)).map(drop)
+        restore_from_trash::run(api, check, &returns, Some(undo)).map(drop)
     })
 }
 
@@ -118,7 +123,14 @@ pub fn roll_back_update(
 
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
-        backup::restore::roll_back_application(backups, api, &config.cluster, backup, application, &handover)
+        backup::restore::restore_application_in_place(
+            backups,
+            api,
+            &config.cluster,
+            backup,
+            application,
+            &handover,
+        )
     })
 }
 

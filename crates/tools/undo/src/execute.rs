@@ -11,7 +11,7 @@ use recovery::recreate::managers::hand_back;
 use recovery::recreate::{self, Report};
 use recovery::typed::PersistentVolume;
 use recovery::values::has_values;
-use recovery::writes::REVERT_MANAGER;
+use recovery::writes::UNDO_MANAGER;
 use recovery::{rollout, writes};
 use serde_json::Value;
 
@@ -101,7 +101,7 @@ async fn reserve(api: &JsonApi, volume: &PersistentVolume, claim: &Id) -> Result
         *object = live.into();
         Ok(())
     };
-    let live = writes::update(api, volume.json().clone(), "", REVERT_MANAGER, edit).await?;
+    let live = writes::update(api, volume.json().clone(), "", UNDO_MANAGER, edit).await?;
     release_fields(api, volume.json(), live).await
 }
 
@@ -114,13 +114,13 @@ async fn revert(api: &JsonApi, planned: &Revert) -> Result<Value, Failure> {
         *live = actual.desired();
         Ok(())
     };
-    writes::update(api, planned.live.clone(), "", REVERT_MANAGER, edit).await
+    writes::update(api, planned.live.clone(), "", UNDO_MANAGER, edit).await
 }
 
 async fn release_fields(api: &JsonApi, earlier: &Value, live: Value) -> Result<(), Failure> {
     let edit = |live: &mut Value| {
-        hand_back(earlier, live, REVERT_MANAGER);
+        hand_back(earlier, live, UNDO_MANAGER);
         Ok(())
     };
-    writes::update(api, live, "", REVERT_MANAGER, edit).await.map(drop)
+    writes::update(api, live, "", UNDO_MANAGER, edit).await.map(drop)
 }

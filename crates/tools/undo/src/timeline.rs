@@ -10,7 +10,7 @@ use recovery::object::{
     CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, VOLUME, has_manager, is_terminating, kind, owners, uid,
 };
 use recovery::recreate;
-use recovery::writes::REVERT_MANAGER;
+use recovery::writes::UNDO_MANAGER;
 use serde_json::Value;
 
 use crate::error::Error;
@@ -158,7 +158,7 @@ pub fn goal<'a>(
         .and_then(|live| entries.iter().rfind(|entry| entry.uid == uid(live) && is_users_change(entry)));
 
     match change.or(deleted) {
-        Some(entry) if entry.client == REVERT_MANAGER => Ok(Goal::AlreadyUndone),
+        Some(entry) if entry.client == UNDO_MANAGER => Ok(Goal::AlreadyUndone),
         Some(entry) => Ok(Goal::Before(entry)),
         None => Err(Error::Refused(format!(
             "the history has no deletion of {what}, and no change of it by a user. `isopod history` shows what it has, \
@@ -334,7 +334,7 @@ pub(crate) mod tests {
                 client: "horizontal-pod-autoscaler".into(),
                 ..entry(4, Action::Changed, &live)
             },
-            Entry { client: REVERT_MANAGER.into(), ..entry(5, Action::Changed, &live) },
+            Entry { client: UNDO_MANAGER.into(), ..entry(5, Action::Changed, &live) },
         ];
         let of = |count: usize, to: Option<i64>| goal("web", &entries[..count], Some(&live), to.map(at)).ok();
 

@@ -14,7 +14,7 @@ use terminal::{CommandLine, Consent, StandardStreams, Terminal, command, note, p
 use tokio::task::block_in_place;
 
 use crate::entry::UpdateEntry;
-use crate::notices::{FAILED, NOT_UPDATED, TAKEN_BACK, UNFINISHED, UPDATED};
+use crate::notices::{FAILED, NOT_UPDATED, UNDONE, UNFINISHED, UPDATED};
 use crate::pull::{self, Wanted};
 use crate::record::{Change, Phase, Record};
 use crate::survey::Survey;
@@ -49,7 +49,7 @@ enum Ended {
     /// The user has given the update up before its first change.
     Cancelled,
     /// The update was undone, and the application is no worse than before it.
-    TakenBack(String),
+    Undone(String),
     /// The update was undone, but the application does not answer on the old images either.
     Failed(String),
     /// The update was abandoned, because somebody else has changed one of its images.
@@ -116,11 +116,11 @@ impl Update<'_> {
         let (result, notice) = match ended {
             Ended::Updated => (Ok(()), UPDATED),
             Ended::Cancelled => (Ok(()), NOT_UPDATED),
-            Ended::TakenBack(message) if self.is_given_up => {
+            Ended::Undone(message) if self.is_given_up => {
                 print_line!("{message}");
-                (Ok(()), TAKEN_BACK)
+                (Ok(()), UNDONE)
             }
-            Ended::TakenBack(message) | Ended::Failed(message) => (Err(anyhow!(message)), TAKEN_BACK),
+            Ended::Undone(message) | Ended::Failed(message) => (Err(anyhow!(message)), UNDONE),
             Ended::Superseded(message) => (Err(anyhow!(message)), FAILED),
         };
         Finished { result, notice }
@@ -268,7 +268,7 @@ impl Update<'_> {
         if let Some(command) = restore_command(record) {
             print_line!("The data from before the update returns with: {command}");
         }
-        check.offer_way_back(format!("To restore the old images, run: {undo}"));
+        check.offer_undo_command(format!("To restore the old images, run: {undo}"));
         Ok(Ended::Updated)
     }
 
@@ -305,7 +305,14 @@ impl Update<'_> {
         };
         let cluster = &self.config.cluster;
         block_in_place(|| {
-            backup::restore::roll_back(config, &self.connection()?, cluster, name, &record.data, &handover)
+            backup::restore::restore_in_place(
+                config,
+                &self.connection()?,
+                cluster,
+                name,
+                &record.data,
+                &handover,
+            )
         })
         .context("cannot restore the data (unless that has begun, --keep-data does without)")?;
         *record = restoring;
@@ -328,12 +335,12 @@ impl Update<'_> {
 
         let name = &record.application;
         Ok(match watch::watch(self.api, record, Version::Old, self.patience).await? {
-            Outcome::Holds(faults) if !faults.is_empty() => Ended::TakenBack(format!(
+            Outcome::Holds(faults) if !faults.is_empty() => Ended::Undone(format!(
                 "the update was undone. As before it, {}. {name} has the old images{data}",
                 faults.join(", and ")
             )),
             Outcome::Holds(_) => {
-                Ended::TakenBack(format!("the update was undone. {name} answers on the old images{data}"))
+                Ended::Undone(format!("the update was undone. {name} answers on the old images{data}"))
             }
             Outcome::Superseded(workload) => superseded(record, &workload),
             Outcome::Fails(problems) => {

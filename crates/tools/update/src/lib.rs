@@ -44,9 +44,9 @@ mod services;
 mod survey;
 mod switch;
 mod tag_advice;
-pub mod take_back;
 #[cfg(test)]
 mod testing;
+pub mod undo_unfinished;
 mod watch;
 mod workloads;
 

@@ -15,7 +15,7 @@ use crate::record::Change;
 pub const UPDATED: &str = "is updated";
 pub const NOT_UPDATED: &str = "could not be updated";
 pub const FAILED: &str = "has failed its update";
-pub const TAKEN_BACK: &str = "has failed its update, which was undone";
+pub const UNDONE: &str = "has failed its update, which was undone";
 pub const UNFINISHED: &str = "has failed its update, which is unfinished";
 
 /// Sends a notification that says how an application's update has ended, and lists its image changes. `outcome`

@@ -3,7 +3,7 @@
 //! The `survey` reaches each machine through a privileged pod, unpacks the machine's `package` there, and checks it.
 //! After the `plan` is approved, the `rollout` starts a *trial* on each machine: the machine runs the new program,
 //! while the old program stays installed. Servers start one by one, and agents in growing `batches`. Each machine must
-//! pass the checks of the `gate`. Only then is the release installed, again in batches. After a failure, `way_back`
+//! pass the checks of the `gate`. Only then is the release installed, again in batches. After a failure, `undo_trials`
 //! undoes the trials.
 //!
 //! A machine's part is the script `machine.sh`, which the host's shell runs. The script ends a trial by itself when the
@@ -38,8 +38,8 @@ mod script_tests;
 mod session;
 mod summary;
 mod survey;
+mod undo_trials;
 mod waiting;
-mod way_back;
 
 use std::ops::ControlFlow;
 use std::time::Duration;

@@ -16,8 +16,8 @@ use crate::fleet::Fleet;
 use crate::gate::{self, KnownProblems, Stage};
 use crate::plan::{Plan, Step};
 use crate::summary;
+use crate::undo_trials::{self, Trial};
 use crate::waiting::{Setback, for_each, until};
-use crate::way_back::{self, Trial};
 
 /// How long a process must have run before the next machines restart.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
@@ -333,7 +333,7 @@ impl<'a, F: Fleet> Rollout<'a, F> {
             trial.from.take_if(|_| self.installing.contains(trial.machine.name.as_str()));
         }
         self.trials.reverse();
-        let outcomes = way_back::run(self.fleet, self.trials).await;
+        let outcomes = undo_trials::run(self.fleet, self.trials).await;
 
         let mut text = format!("{error:#}");
         let first_suspect = outcomes.iter().find(|(trial, _)| suspects.first() == Some(&trial.name()));

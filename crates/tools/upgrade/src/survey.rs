@@ -25,8 +25,8 @@ use crate::remote::{Answer, Input, Remote};
 use crate::scale::Scale;
 use crate::session::Session;
 use crate::summary;
+use crate::undo_trials::{self, Trial};
 use crate::waiting::{for_each, until};
-use crate::way_back::{self, Trial};
 
 /// The transfers share the command's line, so more would not be faster.
 const TRANSFERS_AT_ONCE: usize = 4;
@@ -260,7 +260,7 @@ pub async fn end_earlier_trials(
     let batches = batches::split(&machines, scale, sets).into_iter().map(|batch| {
         batch.into_iter().map(|machine| Trial { machine, from: None, patience: fleet.timeout() }).collect()
     });
-    let outcomes = way_back::run(fleet, batches.collect()).await.into_iter();
+    let outcomes = undo_trials::run(fleet, batches.collect()).await.into_iter();
     outcomes
         .filter_map(|(trial, status)| Some((trial.name().to_owned(), format!("{:#}", status.err()?))))
         .collect()

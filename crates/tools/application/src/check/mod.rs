@@ -70,7 +70,7 @@ pub struct Check {
     left_to_others: RefCell<BTreeSet<ObjectRef>>,
     /// Sentences with commands that complete the change. See [`Check::advise`].
     remedies: RefCell<Vec<String>>,
-    /// Futures that find a sentence with a command to undo the change. See [`Check::offer_way_back`].
+    /// Futures that find a sentence with a command to undo the change. See [`Check::offer_undo_command`].
     ways_back: RefCell<Vec<BoxFuture<'static, Option<String>>>>,
 }
 
@@ -196,13 +196,13 @@ impl Check {
 
     /// Adds a sentence with a command that undoes the change. It is printed if the check fails, unless the failing
     /// applications also failed before the command.
-    pub fn offer_way_back(&self, way_back: String) {
-        self.offer_way_back_from(Box::pin(std::future::ready(Some(way_back))));
+    pub fn offer_undo_command(&self, way_back: String) {
+        self.offer_undo_command_from(Box::pin(std::future::ready(Some(way_back))));
     }
 
-    /// Adds advice on undoing the change, as [`Check::offer_way_back`] does, when the sentence takes API requests to
-    /// find. The future `search` runs only if the check fails.
-    pub fn offer_way_back_from(&self, search: BoxFuture<'static, Option<String>>) {
+    /// Adds advice on undoing the change, as [`Check::offer_undo_command`] does, when the sentence takes API requests
+    /// to find. The future `search` runs only if the check fails.
+    pub fn offer_undo_command_from(&self, search: BoxFuture<'static, Option<String>>) {
         self.ways_back.borrow_mut().push(search);
     }
 

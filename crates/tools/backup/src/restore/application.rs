@@ -64,7 +64,7 @@ pub(super) fn run(
     };
 
     let (data, _) = ApplicationData::own(&listing, &found.all);
-    let rollback = Rollback { config, api, cluster, data: &data, handover };
+    let rollback = InPlaceRestore { config, api, cluster, data: &data, handover };
     rollback.run(request, &with_stored_names(written, application), select)
 }
 
@@ -106,7 +106,7 @@ pub(super) fn secrets_of(members: &[&Application]) -> Vec<String> {
 }
 
 /// Restores all of an application's data from `backup` without asking the user. The undo of an update calls this.
-pub fn roll_back_application(
+pub fn restore_application_in_place(
     config: &Config,
     api: &Connection,
     cluster: &str,
@@ -197,7 +197,7 @@ fn namespace_restore_command(backup: &str, saved: &ApplicationData) -> String {
 
 /// Restores the data that [`crate::save_before_update`] has saved, without asking the user. The files that are replaced
 /// go to the trash.
-pub fn roll_back(
+pub fn restore_in_place(
     config: &Config,
     api: &Connection,
     cluster: &str,
@@ -207,14 +207,14 @@ pub fn roll_back(
 ) -> Result<()> {
     let request =
         Request { backup: backup.to_owned(), consent: terminal::Consent::YES, ..Request::default() };
-    let rollback = Rollback { config, api, cluster, data, handover: Some(handover) };
+    let rollback = InPlaceRestore { config, api, cluster, data, handover: Some(handover) };
     rollback.run(&request, &ChosenFiles::default(), |source| {
         require_places(select_saved(source, data), source, data)
     })
 }
 
 /// An in-place restore of one application's data, before its backup has been chosen.
-struct Rollback<'a> {
+struct InPlaceRestore<'a> {
     config: &'a Config,
     api: &'a Connection,
     cluster: &'a str,
@@ -224,7 +224,7 @@ struct Rollback<'a> {
     handover: Option<&'a Handover<'a>>,
 }
 
-impl Rollback<'_> {
+impl InPlaceRestore<'_> {
     /// Opens the backup, and restores the claims and host paths in `named`. If `named` has none, `select` chooses them
     /// from the open backup.
     fn run(
@@ -233,7 +233,7 @@ impl Rollback<'_> {
         named: &ChosenFiles,
         select: impl FnOnce(&Source<'_>) -> Result<ChosenFiles>,
     ) -> Result<()> {
-        let Rollback { config, api, cluster, data, handover } = *self;
+        let InPlaceRestore { config, api, cluster, data, handover } = *self;
         let request =
             &Request { namespace: Some(data.namespace.clone()), ..request.clone() }.with_data_dirs(config)?;
         let has_all = |source: &Source<'_>| match named.has_places() {

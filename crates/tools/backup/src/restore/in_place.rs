@@ -6,12 +6,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use application::jobs::{Job, Kind, Place};
-use recovery::bring_back::note_displaced;
 use recovery::connection::Connection;
 use recovery::executor::{Executor, Stop, Work};
 use recovery::journal::Journal;
 use recovery::mounts::{self, Mount};
 use recovery::projects::Project;
+use recovery::restore_from_trash::note_displaced;
 use recovery::roots::{HostPath, Root};
 use recovery::typed::Namespace;
 use recovery::wait::Wait;

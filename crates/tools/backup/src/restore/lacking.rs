@@ -171,7 +171,7 @@ fn has_lost_volume(api: &Connection, claim: &Claim) -> Result<bool> {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Treatment {
     /// The path gets the saved files in place while its pods are stopped, together with the application's other data.
-    RollBack,
+    RestoreInPlace,
     /// The path is written before its workloads are created, as in the restore of a namespace.
     Create,
     /// The path stays as it is.
@@ -196,8 +196,10 @@ impl PathFacts {
     fn treatment(self) -> Treatment {
         let PathFacts { is_own_data, is_in_use, is_vacant, is_writable } = self;
         match (is_in_use, is_own_data, is_vacant) {
-            (true, true, _) => Treatment::RollBack,
-            (true, false, Some(true)) | (false, true, Some(false)) if is_writable => Treatment::RollBack,
+            (true, true, _) => Treatment::RestoreInPlace,
+            (true, false, Some(true)) | (false, true, Some(false)) if is_writable => {
+                Treatment::RestoreInPlace
+            }
             (true, false, _) | (false, false, Some(false)) => Treatment::Keep,
             (false, _, _) => Treatment::Create,
         }
@@ -216,7 +218,7 @@ fn is_vacant(source: &Source<'_>, journal: &Journal, host: &HostPath, found: &Ho
     !found.exists || found.is_empty && had_files || is_begun
 }
 
-/// The saved host paths of an application that are restored in place ([`Treatment::RollBack`]).
+/// The saved host paths of an application that are restored in place ([`Treatment::RestoreInPlace`]).
 #[derive(Default)]
 pub struct SavedPaths {
     /// The host paths that get the saved files in place, while their pods are stopped.
@@ -302,7 +304,7 @@ impl SavedPaths {
         let list = if treatment == Treatment::Create { &mut share.paths } else { &mut share.settled_paths };
         list.insert(host.path.clone());
 
-        if treatment == Treatment::RollBack && !self.rolled_back.contains(host) {
+        if treatment == Treatment::RestoreInPlace && !self.rolled_back.contains(host) {
             self.rolled_back.push(host.clone());
             self.missing.extend((!is_own_data).then(|| host.path.clone()));
         }
@@ -320,10 +322,10 @@ mod tests {
         let deleted_data = PathFacts { is_own_data: true, ..writable };
 
         for (name, facts, [if_present, if_missing]) in [
-            ("data", PathFacts { is_own_data: true, ..live }, [Treatment::RollBack; 2]),
-            ("a mounted file", live, [Treatment::Keep, Treatment::RollBack]),
+            ("data", PathFacts { is_own_data: true, ..live }, [Treatment::RestoreInPlace; 2]),
+            ("a mounted file", live, [Treatment::Keep, Treatment::RestoreInPlace]),
             ("a mounted system file", PathFacts { is_writable: false, ..live }, [Treatment::Keep; 2]),
-            ("a deleted application's data", deleted_data, [Treatment::RollBack, Treatment::Create]),
+            ("a deleted application's data", deleted_data, [Treatment::RestoreInPlace, Treatment::Create]),
             (
                 "its data in a system directory",
                 PathFacts { is_writable: false, ..deleted_data },

@@ -7,8 +7,8 @@
 //!
 //! A node creates a volume only if it has no volume of that name, and only when all of the volume's files have arrived.
 //! `volume_copy::occupant` decides whether the present files in a volume or host path stay. `in_place` replaces them,
-//! once `keeping` has saved them for an undo ([`WayBack`]). Each restore does only the work that is still to be done,
-//! so that it can be repeated.
+//! once `keeping` has saved them for an undo ([`UndoRestore`]). Each restore does only the work that is still to be
+//! done, so that it can be repeated.
 
 mod application;
 mod cluster;
@@ -42,8 +42,8 @@ mod saved_application;
 mod sequence;
 mod source;
 mod survey;
+mod undo;
 mod versions;
-mod way_back;
 mod whole_application;
 
 use ::application::advice;
@@ -54,9 +54,9 @@ use request::{ChosenFiles, Request, Subject};
 pub use rollback::Handover;
 use rollback::Purpose;
 pub(crate) use source::RESTORED_FROM;
-pub use way_back::WayBack;
+pub use undo::UndoRestore;
 
-pub use self::application::{roll_back, roll_back_application};
+pub use self::application::{restore_application_in_place, restore_in_place};
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
 use crate::lineage::Lineage;

@@ -163,7 +163,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
         in_place::run(restore, work, &[], &Selection::default(), &|| Ok(()))?;
 
         execute::begin(restore, plan)?;
-        plan.values.offer_ways_back(restore.check);
+        plan.values.offer_undo_commands(restore.check);
         Ok(plan.values.restart(restore.api, restore.check).wait()?)
     })?;
 

@@ -28,7 +28,7 @@ use terminal::{WithoutTerminal, command, shell_word};
 use super::in_place::{self, Target};
 use super::request::{ChosenFiles, Request};
 use super::source::{Restore, Source};
-use super::{other_claims, other_images, own_storage, provisioning, survey, way_back};
+use super::{other_claims, other_images, own_storage, provisioning, survey, undo};
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::status::Status;
@@ -333,7 +333,7 @@ pub enum Purpose<'a> {
     /// The restore is a part of an update or undo.
     Handover(&'a Handover<'a>),
     /// The restore undoes this job of the journal, from the backup of the files that the job has replaced.
-    WayBack(&'a Job),
+    Undo(&'a Job),
 }
 
 /// Plans the in-place restore of the `chosen` files, asks the user, and carries the plan out. `cluster` is the
@@ -402,7 +402,7 @@ impl<'a> Prepared<'a> {
         }
 
         let values = match purpose {
-            Purpose::WayBack(job) => way_back::values_before(api, job)?,
+            Purpose::Undo(job) => undo::values_before(api, job)?,
             _ if selection.paths.is_empty() => changed_values(restore, chosen, &targets, besides)?,
             _ => Values::default(),
         };
@@ -515,7 +515,7 @@ fn work<'a>(
             work.job.part_of.clone_from(&handover.part_of);
             work.job.caveat = Some(UPDATED_FILES.to_owned());
         }
-        Purpose::WayBack(job) => {
+        Purpose::Undo(job) => {
             work.job.kind = Kind::WayBack;
             work.job.command = ["trash", "restore", &job.id].map(str::to_owned).into();
             work.takes_back = Some(&job.id);
@@ -533,7 +533,7 @@ fn work<'a>(
 /// A restore deletes extra files only without `--path`. The undo of a job selects the job's paths, and also deletes the
 /// files that the job has added within the selected directories.
 fn selection(chosen: &ChosenFiles, purpose: Purpose<'_>, targets: &[Target<'_>]) -> Result<Selection> {
-    let Purpose::WayBack(job) = purpose else {
+    let Purpose::Undo(job) = purpose else {
         return Ok(Selection { paths: chosen.paths.clone(), remove_extra: chosen.paths.is_empty() });
     };
 
@@ -610,7 +610,7 @@ fn is_unfinished(
     let begun = journal.unfinished(&root.key());
     let is_unfinished = begun.is_some() || holds::is_held(api, &root.in_journal())?;
     let takes_it_back =
-        matches!(purpose, Purpose::WayBack(job) if journal.unfinished_job(&root.key()) == Some(job));
+        matches!(purpose, Purpose::Undo(job) if journal.unfinished_job(&root.key()) == Some(job));
 
     ensure!(
         !is_unfinished
@@ -694,7 +694,7 @@ fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>
         targets.push(Target { files, root, occupant: None });
     }
 
-    if let Purpose::WayBack(_) = purpose {
+    if let Purpose::Undo(_) = purpose {
         targets.extend(source.paths.iter().map(|copy| Target {
             files: copy.files(source.restic),
             root: Root::Host(copy.saved.host.clone()),

@@ -124,11 +124,11 @@ impl UpFlags {
         }
 
         let work = async |check: &Check| {
-            check.offer_way_back_from(prepared.way_back(&up));
+            check.offer_undo_command_from(prepared.way_back(&up));
             if self.services.is_empty() {
                 check.require(&prepared.namespace.name, &prepared.namespace.name);
             }
-            prepared.with_way_back(&up, up.run(check).await).await
+            prepared.with_undo_command(&up, up.run(check).await).await
         };
         let promise = if self.no_start { Promise::Warns } else { Promise::Answers };
         prepared.namespace.change(promise, Some(self.patience.wait_timeout), work).await?;
@@ -139,7 +139,7 @@ impl UpFlags {
         {
             terminal::note!("note: failed to remove replaced images: {error:#}");
         }
-        prepared.with_way_back(&up, up.finish().await).await
+        prepared.with_undo_command(&up, up.finish().await).await
     }
 }
 
@@ -217,7 +217,7 @@ impl<R> Prepared<R> {
         })
     }
 
-    async fn with_way_back(&self, up: &Up<'_>, outcome: Result<()>) -> Result<()> {
+    async fn with_undo_command(&self, up: &Up<'_>, outcome: Result<()>) -> Result<()> {
         let Err(error) = outcome else { return Ok(()) };
         match self.way_back(up).await {
             Some(sentence) => Err(anyhow!("{error:#}\n{sentence}")),

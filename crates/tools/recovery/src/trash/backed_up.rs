@@ -17,7 +17,7 @@ pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
         Err(error) if error.code() == Some(403) => Vec::new(),
         read => read.context("read the journal of restores")?,
     };
-    Ok(all.iter().filter(|job| job.is_taken_back_by_id() && !job.is_taken_back_in(&all)).cloned().collect())
+    Ok(all.iter().filter(|job| job.is_undone_by_id() && !job.is_undone_in(&all)).cloned().collect())
 }
 
 /// Describes a job's replaced files as a node would.

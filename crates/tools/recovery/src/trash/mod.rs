@@ -20,9 +20,9 @@ use serde::Serialize;
 use serde_json::Value;
 use terminal::{Consent, Output, Plan, Steps, WithoutTerminal, count, note, print_line};
 
-use crate::bring_back::{self, Return};
 use crate::connection::Connection;
 use crate::node_directories::{self, DeletedDirectory, FindDownNodes, LIST_TIMEOUT};
+use crate::restore_from_trash::{self, Return};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Erasing millions of files takes long.
@@ -185,7 +185,7 @@ impl DeletedVolume {
         let api = Connection::new(cluster.kube_config().await?)?;
         let DeletedVolume { node, directory, .. } = self.clone();
         erased::spawn_blocking(move || {
-            bring_back::erase(&api, &node, &directory.name, directory.persistent_volume.as_deref())
+            restore_from_trash::erase(&api, &node, &directory.name, directory.persistent_volume.as_deref())
         })
         .await?
     }
@@ -241,7 +241,7 @@ pub async fn run(
             output.print_list(&volumes, || if is_empty { EMPTY.into() } else { table(&volumes) })?
         }
         Request::Restore(mut options) => {
-            take_back_restores(cluster, &api, &mut options).await?;
+            undo_restores(cluster, &api, &mut options).await?;
             if options.volumes.is_empty() {
                 return Ok(());
             }
@@ -273,11 +273,7 @@ pub async fn run(
 }
 
 /// Takes back the restores that are named by their IDs, and removes their names from the options.
-async fn take_back_restores(
-    cluster: &impl Cluster,
-    api: &JsonApi,
-    options: &mut RestoreOptions,
-) -> Result<()> {
+async fn undo_restores(cluster: &impl Cluster, api: &JsonApi, options: &mut RestoreOptions) -> Result<()> {
     let jobs = backed_up::read(api).await?;
     for name in options.volumes.clone() {
         let Some(job) = jobs.iter().find(|job| job.id == name) else { continue };
@@ -532,7 +528,7 @@ impl Restoration {
         }
 
         if !plan.returns.is_empty() {
-            plan.steps.extend(bring_back::steps(api, &plan.returns)?);
+            plan.steps.extend(restore_from_trash::steps(api, &plan.returns)?);
         }
         Ok(plan)
     }
@@ -544,7 +540,8 @@ async fn conclude_interrupted(cluster: &impl Cluster, options: &RestoreOptions) 
     let api = Connection::new(cluster.kube_config().await?)?;
 
     let work = async |check: &Check| {
-        let has_ended = tokio::task::block_in_place(|| bring_back::conclude_interrupted(&api, check, name))?;
+        let has_ended =
+            tokio::task::block_in_place(|| restore_from_trash::conclude_interrupted(&api, check, name))?;
         if has_ended {
             print_line!("{name} has left the trash, and no pod waits for it any longer");
         }
@@ -592,7 +589,8 @@ async fn restore(
     }
 
     let work = async |check: &Check| {
-        let stopped = tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns, None))?;
+        let stopped =
+            tokio::task::block_in_place(|| restore_from_trash::run(&blocking, check, &returns, None))?;
 
         let namespaces = stopped.iter().map(crate::object::namespace).collect();
         for line in crate::values::Live::read(api, namespaces).await?.other_values(&stopped) {

@@ -20,7 +20,7 @@ use crate::recreate::managers::hand_back;
 use crate::recreate::outcome::keeps_pods;
 use crate::typed::Pod;
 use crate::writes;
-use crate::writes::REVERT_MANAGER;
+use crate::writes::UNDO_MANAGER;
 
 /// How long a pod may take to disappear after its grace period has ended.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
@@ -131,7 +131,7 @@ impl Replacement {
         copy(live, &mut kept, "", &FIELDS);
 
         match api.live(&kept).await? {
-            None => Ok(writes::create(api, &kept, REVERT_MANAGER).await.map(drop)?),
+            None => Ok(writes::create(api, &kept, UNDO_MANAGER).await.map(drop)?),
             Some(other) if differ(&other, live) => Err(Failure::Occupied("the copy's name is in use")),
             Some(_) => Ok(()),
         }
@@ -155,16 +155,16 @@ impl Replacement {
                 &["uid", "resourceVersion", "creationTimestamp", "managedFields"],
             );
             api.delete_any(&self.live, Value::Null).await?;
-            writes::create(api, &successor, REVERT_MANAGER).await?
+            writes::create(api, &successor, UNDO_MANAGER).await?
         } else {
-            writes::update(api, self.live.clone(), "", REVERT_MANAGER, edit).await?
+            writes::update(api, self.live.clone(), "", UNDO_MANAGER, edit).await?
         };
 
         let release = |live: &mut Value| {
-            hand_back(&self.live, live, REVERT_MANAGER);
+            hand_back(&self.live, live, UNDO_MANAGER);
             Ok(())
         };
-        writes::update(api, written, "", REVERT_MANAGER, release).await.map(drop)
+        writes::update(api, written, "", UNDO_MANAGER, release).await.map(drop)
     }
 }
 

@@ -409,9 +409,9 @@ impl Values {
 
     /// Gives `check` the commands that restore the replaced values, to show if the check fails. This is for a command
     /// that changes nothing but values, so that restoring them undoes the whole command.
-    pub fn offer_ways_back(&self, check: &Check) {
+    pub fn offer_undo_commands(&self, check: &Check) {
         for (id, copy) in &self.copies {
-            check.offer_way_back(format!(
+            check.offer_undo_command(format!(
                 "To restore the replaced values of {id}, run: {}",
                 undo_command(id, copy)
             ));

@@ -64,19 +64,21 @@ pub struct FirstUpdate {
 impl Changes {
     /// Returns the changes as users see them, each with the command that undoes it if that is possible.
     pub(super) fn shown(&self) -> Vec<Change> {
-        let with_way_back = |(index, item): (usize, &Item)| {
-            let has_way_back = match self.choice_at(index) {
-                Choice::Files { jobs, .. } => jobs.iter().any(|job| job.way_back_from_trash().is_some()),
+        let with_undo_command = |(index, item): (usize, &Item)| {
+            let has_undo_command = match self.choice_at(index) {
+                Choice::Files { jobs, .. } => {
+                    jobs.iter().any(|job| job.restore_command_from_trash().is_some())
+                }
                 Choice::Objects(_) => !item.is_creation,
                 Choice::UnfinishedUpdate => true,
                 Choice::Nothing(_) | Choice::Refuse(_) => false,
             };
             Change {
-                way_back: (item.is_in_effect() && has_way_back).then(|| self.undo_command(item)),
+                way_back: (item.is_in_effect() && has_undo_command).then(|| self.undo_command(item)),
                 ..item.change.clone()
             }
         };
-        self.items.iter().enumerate().map(with_way_back).collect()
+        self.items.iter().enumerate().map(with_undo_command).collect()
     }
 
     /// Decides what `undo --change NAME` has to do. `None` if the list has no such change.
@@ -204,7 +206,7 @@ impl Changes {
             (ChangeKind::Move, _) => self.refuse_move(item),
             (ChangeKind::Restore, ChangeState::Unfinished) if item.is_of_objects() => refuse_unfinished(item),
             _ if item.is_of_objects() && item.returns_to.is_some() => self.choose_objects(index),
-            (_, ChangeState::TakenBack) => self.taken_back_already(item),
+            (_, ChangeState::TakenBack) => self.undone_already(item),
             _ if item.reversible_jobs().next().is_some() => self.choose_files(index),
             (_, ChangeState::Unfinished) => refuse_unfinished(item),
             (ChangeKind::Restore, _) => Choice::Refuse(format!(
@@ -237,7 +239,7 @@ impl Changes {
 
         // A job that cannot be undone would only explain why, so it must not keep the other jobs from being undone.
         let can_return = |job: &Job| {
-            job.way_back_from_trash().is_some() || job.can_be_cancelled() || job.places.is_empty()
+            job.restore_command_from_trash().is_some() || job.can_be_cancelled() || job.places.is_empty()
         };
         if jobs.iter().any(can_return) {
             jobs.retain(can_return);
@@ -266,7 +268,7 @@ impl Changes {
 
         if let Some(obstacle) = later.iter().rfind(|later| overlaps(later)) {
             return match item.change.state {
-                ChangeState::TakenBack => self.taken_back_already(item),
+                ChangeState::TakenBack => self.undone_already(item),
                 _ => self.refuse_overwriting(item, obstacle),
             };
         }
@@ -318,9 +320,8 @@ impl Changes {
         self.items[index + 1..].iter().filter(|later| later.is_in_effect() && !later.is_passed_over())
     }
 
-    fn taken_back_already(&self, item: &Item) -> Choice {
-        let by =
-            item.taken_back_by.as_ref().filter(|by| **by != item.change.id).map(|by| format!(", by {by}"));
+    fn undone_already(&self, item: &Item) -> Choice {
+        let by = item.undone_by.as_ref().filter(|by| **by != item.change.id).map(|by| format!(", by {by}"));
         Choice::Nothing(format!(
             "There is nothing to undo: {} has already been undone{}. {}",
             describe(item),

@@ -57,7 +57,7 @@ pub(super) struct Item {
     pub undone_jobs: BTreeSet<String>,
     /// The ID of the undo that has undone this change, or the change's own ID for an update that has undone itself.
     /// `None` if the change is not undone.
-    pub taken_back_by: Option<String>,
+    pub undone_by: Option<String>,
 }
 
 impl Changes {
@@ -81,7 +81,7 @@ impl Changes {
 
         items.iter_mut().for_each(Item::note_failed_update);
         infer_targets(&mut items, story);
-        mark_taken_back(&mut items);
+        mark_undone(&mut items);
         name_targets(&mut items);
         for item in &mut items {
             let writes: Vec<&Entry> = item.writes.iter().map(|position| &story.entries[*position]).collect();
@@ -145,7 +145,7 @@ impl Item {
     fn note_failed_update(&mut self) {
         if self.update().and_then(|update| update.outcome).is_some_and(UpdateOutcome::is_taken_back) {
             (self.returns_to, self.objects) = (None, BTreeSet::new());
-            self.taken_back_by = Some(self.change.id.clone());
+            self.undone_by = Some(self.change.id.clone());
         }
     }
 
@@ -388,7 +388,7 @@ fn infer_targets(items: &mut [Item], story: &Story) {
             let Some(first) = item.returns_to.and_then(|revision| story.position_of(revision)) else {
                 continue;
             };
-            let is_candidate = item.taken_back_by.is_none()
+            let is_candidate = item.undone_by.is_none()
                 && item.change.kind != ChangeKind::Restore
                 && !item.objects.is_disjoint(&undo.objects);
 
@@ -396,7 +396,7 @@ fn infer_targets(items: &mut [Item], story: &Story) {
                 undo.change.takes_back = Some(item.change.id.clone());
                 unexplained.retain(|id| !item.objects.contains(id));
                 for reverted in overwritten.drain(..).chain([item]) {
-                    reverted.taken_back_by = Some(undo.change.id.clone());
+                    reverted.undone_by = Some(undo.change.id.clone());
                 }
             } else if unexplained.is_empty() {
                 break;
@@ -408,16 +408,16 @@ fn infer_targets(items: &mut [Item], story: &Story) {
 }
 
 /// Marks the changes that have been undone. An undo counts only if it has succeeded, and has not been undone itself.
-fn mark_taken_back(items: &mut [Item]) {
+fn mark_undone(items: &mut [Item]) {
     for index in (0..items.len()).rev() {
         let undo = &items[index];
         let by = undo.change.id.clone();
         if undo.change.kind != ChangeKind::Undo {
             continue;
         }
-        if undo.change.state != ChangeState::Done || undo.taken_back_by.is_some() {
-            let inferred = items.iter_mut().filter(|item| item.taken_back_by.as_ref() == Some(&by));
-            inferred.for_each(|item| item.taken_back_by = None);
+        if undo.change.state != ChangeState::Done || undo.undone_by.is_some() {
+            let inferred = items.iter_mut().filter(|item| item.undone_by.as_ref() == Some(&by));
+            inferred.for_each(|item| item.undone_by = None);
             continue;
         }
 
@@ -427,12 +427,12 @@ fn mark_taken_back(items: &mut [Item]) {
             let is_one_job = item.reversible_jobs().any(|job| job.id == name);
             item.undone_jobs.insert(name);
             if !is_one_job || item.reversible_jobs().all(|job| item.undone_jobs.contains(&job.id)) {
-                item.taken_back_by = Some(by.clone());
+                item.undone_by = Some(by.clone());
             }
         }
     }
 
-    for item in items.iter_mut().filter(|item| item.taken_back_by.is_some()) {
+    for item in items.iter_mut().filter(|item| item.undone_by.is_some()) {
         if matches!(item.change.state, ChangeState::Done | ChangeState::Failed) {
             item.change.state = ChangeState::TakenBack;
         }

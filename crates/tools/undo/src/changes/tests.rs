@@ -1,7 +1,7 @@
 use application::jobs::{Kind, Place, ReplacedBackup, Scope};
 use history::{ChangeKind, ChangeState};
 use jiff::Timestamp;
-use recovery::writes::REVERT_MANAGER;
+use recovery::writes::UNDO_MANAGER;
 
 use super::*;
 use crate::images::UPDATE_BACKUP;
@@ -60,7 +60,7 @@ impl Project {
     /// An undo to a time, which brings back these objects.
     fn undo_to(&mut self, id: &str, objects: &[serde_json::Value]) {
         self.entry(id, Job { kind: Kind::WayBack, ..Job::default() }, |stage| {
-            objects.iter().for_each(|object| stage.write(REVERT_MANAGER, object));
+            objects.iter().for_each(|object| stage.write(UNDO_MANAGER, object));
         });
     }
 
@@ -120,11 +120,11 @@ fn the_list_has_each_command_once_and_an_entry_owns_the_writes_of_its_time() {
     let update = Job { update: Some(true.into()), source: Some("b1".into()), ..Job::default() };
     project.entry("update", update, |stage| stage.update("app@2", UPDATE_BACKUP));
     project
-        .entry("restore", files(Kind::Restore, "data"), |stage| stage.write(REVERT_MANAGER, &variables("b")));
+        .entry("restore", files(Kind::Restore, "data"), |stage| stage.write(UNDO_MANAGER, &variables("b")));
     project.entry(
         "back",
         Job { takes_back: Some("restore".into()), ..files(Kind::WayBack, "data") },
-        |stage| stage.write(REVERT_MANAGER, &variables("a")),
+        |stage| stage.write(UNDO_MANAGER, &variables("a")),
     );
 
     let shown = project.changes().shown();
@@ -181,7 +181,7 @@ fn a_way_back_after_later_changes_reverts_only_its_own_objects_or_refuses() {
     let Some(Choice::Refuse(reason)) = project.changes().choose_named(&image) else { panic!() };
     assert!(reason.contains(&format!("first, run: isopod undo -n shop shop --change {next}\n")), "{reason}");
 
-    project.undo("back", &next, |stage| stage.write(REVERT_MANAGER, &web("app@2")));
+    project.undo("back", &next, |stage| stage.write(UNDO_MANAGER, &web("app@2")));
     assert_eq!(project.named(&image), format!("revert {image} only statefulset/web"));
 }
 
@@ -190,7 +190,7 @@ fn a_way_back_that_is_pasted_again_leaves_a_later_change_to_the_same_state_alone
     for has_entry in [true, false] {
         let mut project = Project::new();
         let first = project.up(&[variables("a"), web("app@2")]);
-        project.undo("back", &first, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+        project.undo("back", &first, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
         project.jobs.retain(|_| has_entry);
         assert_eq!(project.last(), format!("complete {first}"));
 
@@ -203,10 +203,10 @@ fn a_way_back_that_is_pasted_again_leaves_a_later_change_to_the_same_state_alone
 fn an_undo_can_be_taken_back_by_its_name() {
     let mut project = Project::new();
     let change = project.up(&[variables("a"), web("app@2")]);
-    project.undo("back", &change, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+    project.undo("back", &change, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
     assert_eq!(project.named("back"), "revert back");
 
-    project.undo("forth", "back", |stage| stage.write(REVERT_MANAGER, &web("app@2")));
+    project.undo("forth", "back", |stage| stage.write(UNDO_MANAGER, &web("app@2")));
     assert_eq!(
         [project.last(), project.named(&change)],
         ["complete back".to_owned(), format!("revert {change}")]
@@ -219,7 +219,7 @@ fn a_way_back_leaves_the_undo_of_another_change_in_effect() {
         let mut project = Project::new();
         let password = project.up(&[variables("b"), web("app@1")]);
         let image = project.up(&[variables("b"), web("app@2")]);
-        project.undo("back", &password, |stage| stage.write(REVERT_MANAGER, &variables("a")));
+        project.undo("back", &password, |stage| stage.write(UNDO_MANAGER, &variables("a")));
         project.jobs.retain(|_| has_entry);
 
         assert_eq!(project.named(&image), format!("revert {image} only statefulset/web"));
@@ -232,7 +232,7 @@ fn a_failed_undo_leaves_its_change_in_effect_and_can_be_repeated() {
         let mut project = Project::new();
         let change = project.up(&[variables("b"), web("app@2")]);
         project.undo("back", &change, |stage| {
-            stage.write(REVERT_MANAGER, &variables(if is_half_done { "a" } else { "b" }));
+            stage.write(UNDO_MANAGER, &variables(if is_half_done { "a" } else { "b" }));
         });
         project.jobs[0].has_failed = true;
 
@@ -249,7 +249,7 @@ fn only_an_update_without_an_entry_leaves_its_backup_to_the_annotation() {
     project.stage.second += 3600;
     project.stage.update("app@2", UPDATE_BACKUP);
     let update = project.changes().shown().pop().unwrap().id;
-    project.undo("back", &update, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+    project.undo("back", &update, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
 
     for (id, expected) in [(update.as_str(), true), ("back", false)] {
         let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named(id) else {
@@ -375,7 +375,7 @@ fn a_restore_and_its_undo_are_changes_of_the_named_application_even_with_only_th
 fn taking_back_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
     let mut project = Project::new();
     project.entry("update", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
-    project.undo("back", "update", |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+    project.undo("back", "update", |stage| stage.write(UNDO_MANAGER, &web("app@1")));
     let mut step = Job { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
     step.backup.as_mut().unwrap().name = "replaced".into();
     project.jobs.push(step.clone());
@@ -383,8 +383,8 @@ fn taking_back_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
     let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("back") else { panic!() };
     assert_eq!(reversal.backup.as_deref(), Some("replaced"));
 
-    project.undo("forth", "back", |stage| stage.write(REVERT_MANAGER, &web("app@2")));
-    assert!(!step.is_taken_back_in(&project.jobs), "the files stay in the trash");
+    project.undo("forth", "back", |stage| stage.write(UNDO_MANAGER, &web("app@2")));
+    assert!(!step.is_undone_in(&project.jobs), "the files stay in the trash");
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn an_undo_to_a_time_takes_back_all_changes_since_and_has_the_data_from_before_t
     assert_eq!(project.backup_at(before).as_deref(), Some("before-first"));
 
     let undo = Job { kind: Kind::WayBack, ..Job::default() };
-    project.entry("back", undo, |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+    project.entry("back", undo, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
 
     let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
     assert_eq!(
@@ -448,7 +448,7 @@ fn an_undo_to_a_time_passes_over_an_undone_update_unless_its_image_has_returned(
         let mut project = Project::new();
         let before = at(project.stage.second);
         project.update("first", "app@1", "app@2");
-        project.undo("back", "first", |stage| stage.write(REVERT_MANAGER, &web("app@1")));
+        project.undo("back", "first", |stage| stage.write(UNDO_MANAGER, &web("app@1")));
         project.edit(&web(image));
         project.update("second", image, "app@3");
 
@@ -508,7 +508,7 @@ fn taking_back_an_undo_that_has_installed_an_update_again_offers_the_backup_of_t
         (4, "app@2", Some("before-update")),
     ] {
         let (id, target) = (format!("undo-{number}"), project.jobs.last().unwrap().id.clone());
-        project.undo(&id, &target, |stage| stage.write(REVERT_MANAGER, &web(image)));
+        project.undo(&id, &target, |stage| stage.write(UNDO_MANAGER, &web(image)));
         assert_eq!(project.backup_for_undo_of(&id).as_deref(), expected, "{id}");
     }
 }

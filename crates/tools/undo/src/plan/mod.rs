@@ -27,7 +27,7 @@ use recovery::recreate::{self, Reason, is_unfinished};
 use recovery::typed::{Claim, PersistentVolume};
 use recovery::values::is_withheld;
 use recovery::values::{Live, Returning, Values};
-use recovery::writes::REVERT_MANAGER;
+use recovery::writes::UNDO_MANAGER;
 pub use revert::Revert;
 use volumes::{Directory, Recovery, Refill, VolumeFacts};
 
@@ -253,7 +253,7 @@ impl Plan {
     fn add_values(&mut self, mut saved: Vec<Value>, live: &Live, saved_at: &BTreeMap<Id, Timestamp>) {
         for revert in &self.reverts {
             // After an interrupted undo of this object, it is unknown which values the pods have.
-            let before = Some(&revert.live).filter(|live| !has_manager(live, REVERT_MANAGER));
+            let before = Some(&revert.live).filter(|live| !has_manager(live, UNDO_MANAGER));
             self.values.refresh(&revert.earlier, before, live);
             saved.retain(|object| Id::of(object) != Id::of(&revert.live));
         }
@@ -291,7 +291,7 @@ impl Plan {
         }
 
         self.warnings.extend(revert.safeguard().map(|(_, why)| why.to_owned()));
-        if !revert.changes().is_empty() || has_manager(&revert.live, REVERT_MANAGER) {
+        if !revert.changes().is_empty() || has_manager(&revert.live, UNDO_MANAGER) {
             self.reverts.push(revert);
         }
         Ok(())

@@ -18,7 +18,7 @@ use recovery::recreate::clean::release_allocations;
 use recovery::recreate::outcome::is_workload;
 use recovery::recreate::{self, is_unfinished};
 use recovery::values::is_withheld;
-use recovery::writes::REVERT_MANAGER;
+use recovery::writes::UNDO_MANAGER;
 use serde_json::Value;
 
 use self::additions::Additions;
@@ -75,7 +75,7 @@ pub struct Steps {
 }
 
 pub fn is_by_undo(entry: &Entry) -> bool {
-    [REVERT_MANAGER, recreate::MANAGER].contains(&entry.client.as_str())
+    [UNDO_MANAGER, recreate::MANAGER].contains(&entry.client.as_str())
 }
 
 pub fn is_by_user(entry: &Entry) -> bool {
@@ -362,7 +362,7 @@ impl Story {
 
         // If only the project's settings differ, they are the trace of an `up` that changed nothing.
         let is_idle = steps.removals.is_empty() && steps.creations.is_empty() && steps.reverts.is_empty();
-        steps.reverts.extend(settings.filter(|revert| !is_idle || has_manager(&revert.live, REVERT_MANAGER)));
+        steps.reverts.extend(settings.filter(|revert| !is_idle || has_manager(&revert.live, UNDO_MANAGER)));
         steps
     }
 
@@ -385,7 +385,7 @@ impl Story {
             None => steps.creations.push(earlier.clone()),
             Some(live) if is_unfinished(stored, live) => steps.creations.push(earlier.clone()),
             Some(live) if !differ(stored, live) && !project::must_start(&earlier, live) => {
-                if has_manager(live, REVERT_MANAGER) {
+                if has_manager(live, UNDO_MANAGER) {
                     steps.reverts.push(Revert { earlier, live: live.clone() });
                 }
                 steps.outcome.push(live.clone());

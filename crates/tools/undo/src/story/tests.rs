@@ -163,14 +163,14 @@ fn an_interrupted_undo_continues_and_a_repeated_one_does_nothing() {
     stage.up(&[variables("a"), web("app@1")]);
     stage.up(&[variables("b"), web("app@2"), service("apps/v1 Deployment search", "search@1")]);
 
-    stage.delete(REVERT_MANAGER, &service("apps/v1 Deployment search", ""));
-    stage.write(REVERT_MANAGER, &variables("a"));
+    stage.delete(UNDO_MANAGER, &service("apps/v1 Deployment search", ""));
+    stage.write(UNDO_MANAGER, &variables("a"));
     assert_eq!(stage.plan(), ["revert statefulset/web"]);
     assert!(!stage.story.is_reversal(&stage.steps()));
 
     let reverted = stage.steps().reverts[0].desired();
     assert_eq!(annotation(&reverted, TAGGED_IMAGE), Some("app@2"));
-    stage.write(REVERT_MANAGER, &reverted);
+    stage.write(UNDO_MANAGER, &reverted);
     assert!(stage.plan().is_empty());
 
     // The next plain `up` keeps the image.
@@ -182,7 +182,7 @@ fn an_interrupted_undo_continues_and_a_repeated_one_does_nothing() {
 fn a_plain_undo_does_not_take_back_one_that_went_further() {
     let mut stage = Stage::new(true);
     ["app@1", "app@2", "app@3"].into_iter().for_each(|image| stage.up(&[web(image)]));
-    stage.write(REVERT_MANAGER, &web("app@1"));
+    stage.write(UNDO_MANAGER, &web("app@1"));
 
     assert!(stage.story.is_reversal(&stage.steps()));
 }
@@ -369,7 +369,7 @@ fn a_replaced_job_returns_and_knows_the_tag_of_the_undone_up() {
     stage.up(&[service("batch/v1 Job migrate", "app@2")]);
     assert_eq!(stage.plan(), ["remove job/migrate", "create job/migrate"]);
 
-    stage.delete(REVERT_MANAGER, &service("batch/v1 Job migrate", ""));
+    stage.delete(UNDO_MANAGER, &service("batch/v1 Job migrate", ""));
     assert_eq!(annotation(&stage.steps().creations[0], TAGGED_IMAGE), Some("app@2"));
 }
 

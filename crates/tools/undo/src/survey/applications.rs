@@ -11,7 +11,7 @@ use history::{Action, Category, Entry};
 use jiff::SignedDuration;
 use recovery::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
 use recovery::recreate::outcome::is_workload;
-use recovery::writes::REVERT_MANAGER;
+use recovery::writes::UNDO_MANAGER;
 use serde_json::{Value, json};
 use terminal::{CommandLine, command};
 
@@ -134,7 +134,7 @@ impl Survey<'_> {
         {
             return false;
         }
-        let is_foreign = |entry: &Entry| !project::is_by_compose(entry) && entry.client != REVERT_MANAGER;
+        let is_foreign = |entry: &Entry| !project::is_by_compose(entry) && entry.client != UNDO_MANAGER;
         target.to.is_some() || !writes.rfind(|entry| timeline::is_users_change(entry)).is_some_and(is_foreign)
     }
 

@@ -21,7 +21,7 @@ use recovery::object::{
 use recovery::recreate;
 use recovery::typed::PersistentVolume;
 use recovery::values::is_withheld;
-use recovery::writes::REVERT_MANAGER;
+use recovery::writes::UNDO_MANAGER;
 use serde_json::Value;
 use terminal::command;
 
@@ -173,7 +173,7 @@ impl Survey<'_> {
             Goal::AlreadyUndone => {
                 self.facts.title =
                     format!("The last change of {what} is an undo; --to TIME chooses another state.");
-                if let Some(live) = live.filter(|live| has_manager(live, REVERT_MANAGER)) {
+                if let Some(live) = live.filter(|live| has_manager(live, UNDO_MANAGER)) {
                     let states = entries.iter().rev().filter_map(|entry| entry.before.clone());
                     let mut reverts = states.map(|earlier| Revert {
                         earlier: with_replaced_images(&earlier, &live),

@@ -2,8 +2,8 @@
 
 mod files;
 mod healthy;
-mod rollback;
-mod way_back;
+mod undo_advice;
+mod undone_update;
 
 use application::check::answered;
 use application::image_version::short_name;
@@ -206,11 +206,11 @@ fn advise(facts: &Facts, step: &mut Step) -> Flow {
     };
 
     // This comes first, because it may have to wait for facts, and the whole function then runs again.
-    if rollback::backup_of(&update).is_none() {
+    if undone_update::backup_of(&update).is_none() {
         offer_undo(facts, step).optional()?;
     }
 
-    let remark = line(&rollback::remark(step, &update, facts.now));
+    let remark = line(&undone_update::remark(step, &update, facts.now));
     step.evidence.push(remark);
     if let Some(deployer) = step.deployer.as_deref_mut() {
         deployer.advice = None;
@@ -229,7 +229,7 @@ fn reverted_update(facts: &Facts, step: &Step) -> Flow<Option<Entry>> {
     let suspects = suspects(facts, step, &step.object, cause)?;
     let entries = facts.history(&step.object, &[Category::Changes])?;
     let found = suspects.first().zip(failing_pod(&pods_of(facts, &step.object)?));
-    Ok(found.and_then(|(suspect, pod)| rollback::reverted_update(&entries, suspect, pod)).cloned())
+    Ok(found.and_then(|(suspect, pod)| undone_update::reverted_update(&entries, suspect, pod)).cloned())
 }
 
 /// The pods whose spec comes from `workload`, sorted by name. `workload` may itself be a pod.
@@ -290,7 +290,7 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
 
     let suspects: Vec<u64> =
         suspects(facts, step, &step.object, cause)?.iter().map(|entry| entry.revision).collect();
-    let Some(change) = way_back::culprit(&changes, &suspects, last_good_start(facts, application, step)?)
+    let Some(change) = undo_advice::culprit(&changes, &suspects, last_good_start(facts, application, step)?)
     else {
         return Ok(());
     };
@@ -300,7 +300,7 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     }
 
     let writes = writes_of(facts, application, change)?;
-    step.way_back = way_back::command(application, change, writes.last()).as_deref().map(line);
+    step.way_back = undo_advice::command(application, change, writes.last()).as_deref().map(line);
     if step.way_back.is_some() {
         step.takes_back = Some(line(&format!("{}, {} ago", change.summary, span(age))).into());
     }
@@ -420,7 +420,9 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
             if let Some(pod) = failing_pod(&pods).filter(|_| INPUT_CAUSES.contains(&cause)) {
                 // Another name for the same image changes nothing.
                 suspects.retain_mut(|entry| {
-                    entry.changes.retain(|change| rollback::has_changed_image(change, pod) != Some(false));
+                    entry
+                        .changes
+                        .retain(|change| undone_update::has_changed_image(change, pod) != Some(false));
                     entry.action != Action::Changed || !entry.changes.is_empty()
                 });
                 suspects.extend(changes_of_inputs(facts, pod)?);

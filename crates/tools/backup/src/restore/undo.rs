@@ -6,10 +6,10 @@ use anyhow::{Context, Result, ensure};
 use application::check::{Check, Promise};
 use application::jobs::{self, Job, Kind, ReplacedBackup};
 use application::verdict::Unfinished;
-use recovery::bring_back::{self, Return};
 use recovery::connection::Connection;
 use recovery::executor::{self, Executor, Stop, Work};
 use recovery::journal::Journal;
+use recovery::restore_from_trash::{self, Return};
 use recovery::values::{Live, Values};
 use recovery::wait::Wait;
 use terminal::{Consent, Steps, WithoutTerminal};
@@ -21,7 +21,7 @@ use super::source::{Source, with_catalog};
 use crate::config::Config;
 
 /// The connection and options with which a job of the journal, such as a restore, is undone.
-pub struct WayBack<'a> {
+pub struct UndoRestore<'a> {
     /// The backup configuration, which is needed if the replaced files are in a backup. `None` unless this machine is a
     /// server whose repository the user can reach.
     pub config: Option<&'a Config>,
@@ -33,7 +33,7 @@ pub struct WayBack<'a> {
     pub wait_timeout: Option<Duration>,
 }
 
-impl WayBack<'_> {
+impl UndoRestore<'_> {
     /// Undoes `job`: restores the files and values that the job has replaced, and checks that the applications answer.
     /// An interrupted job that has changed nothing is cancelled instead.
     pub fn run(&self, job: &Job) -> Result<()> {
@@ -46,7 +46,7 @@ impl WayBack<'_> {
             match &job.backup {
                 _ if job.can_be_cancelled() => self.cancel(check, job),
                 Some(backup) => self.restore_backup(check, job, backup),
-                None => self.bring_back_from_nodes(check, job),
+                None => self.restore_from_nodes(check, job),
             }
         })
     }
@@ -97,22 +97,22 @@ impl WayBack<'_> {
             let application = label.map(|(_, name)| name.to_owned());
             let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
             with_lock(config, self.api, check, source, &request.with_files(files), |restore| {
-                rollback::run(restore, self.cluster, files, Purpose::WayBack(job))
+                rollback::run(restore, self.cluster, files, Purpose::Undo(job))
             })
         })
     }
 
     /// Undoes the `recorded` job with the replaced files that its nodes have kept, and restores the values that the job
     /// has replaced.
-    fn bring_back_from_nodes(&self, check: &Check, recorded: &Job) -> Result<()> {
+    fn restore_from_nodes(&self, check: &Check, recorded: &Job) -> Result<()> {
         let api = self.api;
         ensure!(
-            recorded.is_finished() || recorded.is_taken_back_by_id(),
+            recorded.is_finished() || recorded.is_undone_by_id(),
             "nothing was changed: the last restore is unfinished, and keeps no earlier files. {}",
             Unfinished::Job(Box::new(recorded.clone())).advice()
         );
 
-        let job = &bring_back::with_kept_files(api, recorded)?;
+        let job = &restore_from_trash::with_kept_files(api, recorded)?;
         let returns = Return::of_job(api, job)?;
         ensure!(
             !returns.is_empty() || job.places.is_empty() || !job.is_finished(),
@@ -121,7 +121,7 @@ impl WayBack<'_> {
         );
 
         let values = values_before(api, job)?;
-        let mut steps = bring_back::steps(api, &returns)?;
+        let mut steps = restore_from_trash::steps(api, &returns)?;
         steps.extend((!job.is_finished()).then(|| "End the interrupted restore, and start its pods.".into()));
         steps.extend(values.steps().iter().map(|(verb, rest)| format!("Also {verb} {rest}.")));
         values.warnings.iter().for_each(|warning| terminal::note!("warning: {warning}"));
@@ -132,7 +132,7 @@ impl WayBack<'_> {
         }
 
         if job != recorded {
-            bring_back::record_kept_files(api, recorded, job)?;
+            restore_from_trash::record_kept_files(api, recorded, job)?;
         }
         values.write(api).wait()?;
 
@@ -144,9 +144,9 @@ impl WayBack<'_> {
                 ..work
             };
             Executor::as_client(api, check)?.run(work, |_, _| Ok(()), |_| Ok(()))?;
-            values.offer_ways_back(check);
+            values.offer_undo_commands(check);
         } else {
-            bring_back::run(api, check, &returns, None)?;
+            restore_from_trash::run(api, check, &returns, None)?;
         }
 
         values.restart(api, check).wait()?;

@@ -105,7 +105,7 @@ impl<'a> Returns<'a> {
             print_line!("{}: undoing the upgrade", list(named));
         }
         for &trial in batch {
-            self.running.push(Box::pin(async move { (trial, take_back(fleet, trial).await) }));
+            self.running.push(Box::pin(async move { (trial, undo_trial(fleet, trial).await) }));
         }
     }
 
@@ -150,7 +150,7 @@ impl<'a> Returns<'a> {
 
 /// Ends a machine's trial, and waits until the installed release runs and its store has caught up. A machine that cannot
 /// be reached goes back by itself. Returns the machine's status.
-async fn take_back(fleet: &impl Fleet, trial: Trial<'_>) -> Result<Answer> {
+async fn undo_trial(fleet: &impl Fleet, trial: Trial<'_>) -> Result<Answer> {
     let name = trial.name();
     fleet.set_kept(name, false);
 

@@ -282,7 +282,7 @@ pub fn run(
 
     let roots = returns.iter().map(|planned| &planned.root).collect();
     let mut work = Work::new(kind, command, roots, Stop::AllPods);
-    let has_all_names = |job: &&Job| job.is_finished() || job.is_taken_back_by_id() && !job.awaits_names();
+    let has_all_names = |job: &&Job| job.is_finished() || job.is_undone_by_id() && !job.awaits_names();
     work.takes_back = undone.filter(has_all_names).map(|job| job.id.as_str());
     work.job.part_of = part_of.and_then(|command| command.entry).map(str::to_owned);
     work.job.is_from_trash = true;

@@ -42,10 +42,10 @@ pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<b
     let Some(interrupted) = Interrupted::find(api, &update.namespace, &update.application).await? else {
         return Ok(false);
     };
-    roll_back(config, api, request, interrupted).await.map(|()| true)
+    undo_update(config, api, request, interrupted).await.map(|()| true)
 }
 
-async fn roll_back(
+async fn undo_update(
     config: &Config,
     api: &JsonApi,
     request: &undo::OfApplication<'_>,
