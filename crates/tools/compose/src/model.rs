@@ -28,7 +28,7 @@ pub struct KnownVolume {
     pub project: String,
     pub namespace: String,
     pub claim: String,
-    /// Earlier releases did not record it.
+    /// The volume's name in Docker's terms. `None` for a claim of Isopod 0.3.0, which did not record the name.
     pub docker_name: Option<String>,
     pub is_usable: bool,
 }

@@ -18,7 +18,8 @@ pub async fn check(api: &JsonApi, node: &Node, findings: &mut Findings) {
     }
 }
 
-/// A machine that loses power on trial boots its earlier release, which may not know the conditions of the trial.
+/// Whether `node` runs Isopod 0.5.0 or earlier, which does not update the conditions about failed attempts. A machine
+/// that loses power on trial boots its installed release, which may then leave the trial's conditions as they are.
 async fn runs_earlier_release(api: &JsonApi, node: &str) -> bool {
     let lease = api.get_object(Some("kube-node-lease"), node).await;
     lease.is_ok_and(|lease| !membership::version::reports_attempts(&lease))

@@ -21,7 +21,7 @@ use crate::record::{Head, Millis, now};
 const FORMAT: &str = ".v1";
 /// Holds the time up to which entries were dropped for their size, so that they are not copied back from other servers.
 const DROPPED: &str = "dropped";
-/// The temporary file of earlier releases.
+/// The temporary file of Isopod 0.2.0.
 const REWRITTEN: &str = "rewritten.new";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// A file covers at most this fraction of either limit, since only whole files are deleted.

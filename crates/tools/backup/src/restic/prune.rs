@@ -34,7 +34,7 @@ impl Restic {
 
     /// Like [`Restic::prune`]. Returns false if it had to stop.
     pub fn prune_until(&self, options: &[&str], must_stop: impl Fn() -> bool) -> Result<bool> {
-        // Earlier releases kept their cache.
+        // Isopod 0.3.0 kept restic's cache in this directory.
         let _ = std::fs::remove_dir_all(self.state_dir.join("cache"));
 
         let arguments = [&["prune"], options].concat();

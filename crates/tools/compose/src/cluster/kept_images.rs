@@ -58,7 +58,7 @@ impl CurrentImages {
                 },
             };
 
-            // Earlier releases recorded the tag's image only in the settings.
+            // Isopod 0.4.0 and earlier recorded the tag's image only in the settings.
             let tagged = match tagged {
                 "" => settings.images.get(&project.image_of(name)).map(|image| image.id.clone()),
                 id => Some(id.to_owned()),
@@ -119,7 +119,7 @@ impl CurrentImages {
         }
     }
 
-    /// Gives the workloads of earlier releases their own record, before `up` overwrites the one in the settings.
+    /// Gives workloads of Isopod 0.4.0 and earlier their own record, before `up` overwrites the record in the settings.
     pub async fn complete_records(&self, namespace: &Namespace, workloads: &[Workload]) -> Result<()> {
         for workload in workloads.iter().filter(|workload| workload.annotation(TAGGED_IMAGE).is_empty()) {
             if let Some(id) = self.0.get(workload.name()).and_then(|current| current.tagged.as_ref()) {
@@ -241,7 +241,7 @@ mod tests {
             ("app:1@good", "bad", "bad", "", true, false),
             // The last up failed before it reached this service.
             ("app@good", "good", "bad", "", true, false),
-            // An earlier release wrote the workload.
+            // Isopod 0.4.0 or earlier wrote the workload.
             ("app@good", "", "bad", "", true, true),
             ("app@good", "", "fixed", "", true, false),
         ] {

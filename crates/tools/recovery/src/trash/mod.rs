@@ -209,7 +209,7 @@ struct Contents {
     volumes: Vec<DeletedVolume>,
     /// The nodes whose trash is not known, each with the reason.
     failures: Vec<(String, ApiError)>,
-    /// The nodes whose kubelet is upstream's or that of an earlier release.
+    /// The nodes that have no trash, because their kubelet is upstream's or belongs to Isopod 0.2.0 or earlier.
     without_trash: Vec<String>,
 }
 
