@@ -111,9 +111,9 @@ mod tests {
         let undo = Change { id: "change-1f".into(), summary: "undo of 4711".into(), ..Change::default() };
 
         let expected = "\
-CHANGE      TIME                      STATE        DETAILS
-4711        1970-01-01T00:00:00.000   taken back   changed service/web (port), by bob (\\u001b[2J)
-change-1f   1970-01-01T00:00:00.000   done         undo of 4711
+CHANGE      TIME                      STATE    DETAILS
+4711        1970-01-01T00:00:00.000   undone   changed service/web (port), by bob (\\u001b[2J)
+change-1f   1970-01-01T00:00:00.000   done     undo of 4711
 ";
         assert_eq!(table(&[edit, undo], |time| time.strftime("%FT%T%.3f").to_string()), expected);
     }

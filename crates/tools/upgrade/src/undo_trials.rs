@@ -149,7 +149,7 @@ impl<'a> Returns<'a> {
 }
 
 /// Ends a machine's trial, and waits until the installed release runs and its store has caught up. A machine that cannot
-/// be reached goes back by itself. Returns the machine's status.
+/// be reached undoes its trial by itself. Returns the machine's status.
 async fn undo_trial(fleet: &impl Fleet, trial: Trial<'_>) -> Result<Answer> {
     let name = trial.name();
     fleet.set_kept(name, false);
