@@ -1,13 +1,13 @@
-//! Isopod: Kubernetes in one binary. This crate alone knows all components; it wires them and gives them a command
+//! Isopod: Kubernetes in one binary. Only this crate knows all components. It connects them, and gives them a command
 //! line.
 //!
-//! `ServerFlags` ends in `cli/server`, which checks it and builds a `server::Config`. `server` gives each part its
-//! share of that. Commands that start no server ask `ServerParts` for the configuration of the part that they need.
-//! `settings/layers` merges flags, variables and files, and knows the origin of each value.
-//! `cli/installation` decides from them which cluster is meant, with the command's row in `cli/scope.rs`.
+//! `settings/layers` merges flags, environment variables and files, and knows the origin of each value. `cli/server`
+//! checks the resulting `ServerFlags` and builds a `server::Config`, from which `server` gives each part its own
+//! configuration. Commands that start no server ask `ServerParts` for the configuration of the part that they need.
+//! `cli/installation` decides which cluster a command means, from the settings and the command's row in `cli/scope.rs`.
 //!
-//! Controllers, scheduler and the parts of `server/cluster_tasks.rs` run on one server at a time, by leader
-//! election. The holder of a lease has the address of `--api-vip` (`server/api_vip.rs`).
+//! The controllers, the scheduler and the tasks in `server/cluster_tasks.rs` run on one server at a time, by leader
+//! election. The address of `--api-vip` belongs to the server that holds a lease (`server/api_vip.rs`).
 //!
 //! # Component identities
 //!
@@ -19,17 +19,18 @@
 //!   `kube-system`, so it may do only what its bootstrap role allows, and audit and managed fields name it.
 //! - The server's own tasks (add-ons, `manifests/`, ACME, tokens and credentials, the approver) act as
 //!   `system:isopod`, in `system:masters`.
-//! - The confined processes have no identity. Their events are recorded as the accounts `ingress` and
-//!   `cluster-dns`.
+//! - The Ingress proxy and cluster DNS run in confined processes, which have no identity. Their events are recorded as
+//!   the accounts `ingress` and `cluster-dns`.
 //!
-//! On agents, each component has a certificate from a CSR that the crate `node-approver` approved. All are read-only
-//! except the kubelet and flannel, which write as the node (`server/join_objects.rs` has their rights). The approver
-//! records the key of each join, and the API server then refuses the node's earlier certificates
-//! (`authentication/node_holder.rs`). An expired certificate can only be renewed (`node_approver::returning_nodes`).
+//! On agents, each component has a certificate from a certificate signing request that the crate `node-approver`
+//! approved. All components are read-only except the kubelet and flannel, which write as the node
+//! (`server/join_objects.rs` has their rights). The approver records the key of each join, and the API server then
+//! refuses the node's earlier certificates (`authentication/node_holder.rs` in `kube-apiserver`). An expired
+//! certificate can only be renewed (`node_approver::returning_nodes`).
 //!
 //! # Invariants
 //!
-//! - `cli`, `server` and `settings` each import only the later ones.
+//! - `cli` may import `server` and `settings`, and `server` may import `settings`. No import goes the other way.
 //! - A command declares no flag that chooses a cluster. It gets its paths and its client from the `Installation`.
 //! - No test in `tests/system` or `tests/disasters` depends on another, or on running alone.
 
@@ -51,8 +52,9 @@ use tracing_subscriber::prelude::*;
 #[global_allocator]
 static ALLOCATOR: allocator::Heap = allocator::Heap;
 
-/// Worker threads: as many as there are cores, but few enough to stay small on a large machine.
+/// The least number of tokio worker threads. Within the limits, there is one thread for each core.
 const WORKERS_MIN: usize = 2;
+/// The greatest number of tokio worker threads, so that the process stays small on a large machine.
 const WORKERS_MAX: usize = 8;
 /// How long the exit waits for blocking work. A thread that has called into a dead mount never returns.
 const THREADS_END_WITHIN: Duration = Duration::from_secs(5);
@@ -60,21 +62,25 @@ const THREADS_END_WITHIN: Duration = Duration::from_secs(5);
 fn main() -> ExitCode {
     let origin = restart::Origin::capture();
     prepare_environment();
-    // Called by the runtime under a CNI plugin's name, or with CNI_COMMAND set, this is that plugin.
+
+    // This process is a CNI plugin if the container runtime has called it by a plugin's name, or with CNI_COMMAND set.
     if let Some(plugin) = flannel::cni::plugin_of_this_process() {
         return flannel::cni::main(&plugin);
     }
     if kubelet::copy_worker::is_this_process() {
-        set_up(LevelFilter::WARN.into());
+        init_logging_and_tls(LevelFilter::WARN.into());
         return kubelet::copy_worker::main().map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
     }
+
     limits::raise_for_process();
     heap::begin_startup();
     panics::end_on_thread_panic();
     if let Some(edge) = node::edge::Edge::of_this_process() {
         // SAFETY: no other thread runs yet, and no file was opened.
-        return unsafe { edge.main(set_up) }.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+        return unsafe { edge.main(init_logging_and_tls) }
+            .map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
     }
+
     let mut invocation = match cli::parse() {
         Ok(invocation) => invocation,
         Err(error) => return fail(&error),
@@ -88,13 +94,15 @@ fn main() -> ExitCode {
         Ok(relay) => relay,
         Err(error) => return fail(&error),
     };
+
     origin.keep();
-    set_up(invocation.cli.log.log_level.clone());
+    init_logging_and_tls(invocation.cli.log.log_level.clone());
     if invocation.cli.command.starts_node()
         && let Err(error) = logging::write_in_background()
     {
         return fail(&anyhow::Error::new(error).context("start the log's thread"));
     }
+
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores.clamp(WORKERS_MIN, WORKERS_MAX))
@@ -115,13 +123,15 @@ fn main() -> ExitCode {
         }
         Err(error) => Err(anyhow::Error::new(error).context("start the async runtime")),
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
 }
 
-/// Replaces what a node, its runtime and its containers would inherit from the caller, while there is a single thread.
+/// Resets the descriptors, umask, locale and resource limits that a node, its runtime and its containers would inherit
+/// from the caller. Must be called while there is a single thread.
 fn detach_from_caller() {
     host::descriptors::keep_from_children();
 
@@ -138,12 +148,13 @@ fn detach_from_caller() {
     }
 }
 
-/// Starts the log, and chooses the cryptography of TLS.
-fn set_up(filter: logging::Filter) {
+/// Starts logging with `filter`, and installs ring as the cryptography provider for TLS.
+fn init_logging_and_tls(filter: logging::Filter) {
     tracing_subscriber::registry().with(logging::layer(filter)).with(progress::warnings()).init();
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
+/// Prints `error` and returns the exit code for a failure. For a usage error, clap prints it and exits at once.
 fn fail(error: &anyhow::Error) -> ExitCode {
     // An error of clap with a context is about a file or a component's flags, and not about the call.
     if let Some(usage) = error.chain().next().and_then(|error| error.downcast_ref::<clap::Error>()) {
@@ -154,7 +165,8 @@ fn fail(error: &anyhow::Error) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Changes the environment for this process and all that it starts, while there is a single thread.
+/// Completes `PATH`, and takes `NOTIFY_SOCKET` out of the environment so that child processes do not inherit it. Must
+/// be called while there is a single thread.
 fn prepare_environment() {
     complete_path();
     if let Ok(socket) = std::env::var("NOTIFY_SOCKET") {
@@ -164,7 +176,8 @@ fn prepare_environment() {
     }
 }
 
-/// Adds the system's directories to PATH, which lacks them after `su` on Debian: nft, modprobe and runc are installed there.
+/// Adds the system's directories to `PATH`, which lacks them after `su` on Debian: nft, modprobe and runc are installed
+/// there.
 fn complete_path() {
     let mut path = std::env::var("PATH").unwrap_or_default();
     for directory in search_path::SYSTEM_DIRECTORIES {

@@ -1,4 +1,5 @@
-//! `isopod backup` and `isopod volume move`: gives the crate `backup` what it needs of this machine's server.
+//! Runs `isopod backup` and `isopod volume move`. The crate `backup` does the work, and this module gives it the
+//! settings and operations of this machine's server.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -43,6 +44,8 @@ pub enum Command {
     Delete(backup::DeleteOptions),
 }
 
+/// Runs a backup command. Creating and listing backups are sent to a server's API if the cluster is not on this
+/// machine. Everything else runs in this process.
 pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     if matches!(command, Command::Create(_)) {
         installation.announce();
@@ -77,6 +80,7 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     }
 }
 
+/// Runs a backup command in this process, without asking a server to do it.
 pub async fn run_here(installation: &Installation, command: Command) -> Result<()> {
     if let Command::List(options) = &command
         && !installation.is_local()
@@ -138,6 +142,7 @@ pub async fn move_here(installation: &Installation, options: MoveOptions) -> Res
     erased::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
 }
 
+/// Cleans up after the moves and restores whose commands no longer run.
 pub async fn complete_interrupted(installation: &Installation) -> Result<()> {
     let server = ThisServer::find(installation)?;
     check_live(&server.paths.data_dir)?;
@@ -145,11 +150,11 @@ pub async fn complete_interrupted(installation: &Installation) -> Result<()> {
     erased::spawn_blocking(move || backup::interrupted::complete(&config, &server.connect()?)).await?
 }
 
-/// The lines of `isopod status`.
+/// The lines about backups in `isopod status`. Empty for a user who may not read the backups' status.
 pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
     Ok(match erased::spawn_blocking(|| backup::status::describe(&Connection::new(config)?)).await? {
         Ok(lines) => lines,
-        // A worker's identity may not read them.
+        // A worker node's identity may not read the backups' status.
         Err(error)
             if error.downcast_ref::<client::ApiError>().and_then(client::ApiError::code) == Some(403) =>
         {
@@ -159,14 +164,16 @@ pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
     })
 }
 
-/// `None` unless this is a server with a repository, whose files the user may read.
+/// The backup configuration of this machine's server. `None` unless this machine is a server with a backup repository,
+/// and the user may read the server's files.
 pub fn local_backups(installation: &Installation) -> Option<backup::Config> {
     let config = installation.server().ok()?.backups().ok()?;
     let is_usable = check_live(&config.data_dir).is_ok() && config.data_dir.join("pki").read_dir().is_ok();
     (is_usable && config.flags.repository().is_some()).then_some(config)
 }
 
-/// Refuses an agent, and a rehearsal, whose backups would pass for those of the live cluster.
+/// Fails unless `data_dir` belongs to a server of a live cluster. It refuses an agent, and a rehearsal (a restored test
+/// copy), because a rehearsal's backups would pass for backups of the live cluster.
 pub fn check_live(data_dir: &Path) -> Result<()> {
     if rehearsal::is_marked(data_dir) {
         return rehearsal::refuse("this command", data_dir);
@@ -175,13 +182,15 @@ pub fn check_live(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// This machine's server, as the crate `backup` sees it. The server need not be running.
 struct ThisServer {
     installation: Installation,
-    /// With the directories and names that the running server has.
+    /// The configuration of the server's parts, with the directories and names that the running server has.
     parts: ServerParts,
     paths: ClusterPaths,
+    /// The flags that the user gave to this command. A restore passes them on to `isopod up`.
     given: Settings,
-    /// Whether it is the first of `--nodes`.
+    /// True if the server is the first node of a cluster that `isopod up --nodes` simulates on this host.
     is_simulated: bool,
     /// The flags of the agent that this server is to replace. `None` unless a restore runs on an agent.
     agent_flags: Option<Settings>,
@@ -201,8 +210,9 @@ impl ThisServer {
         })
     }
 
-    /// The server that a restore makes of an agent. It keeps the node's name, and so its volumes. Fails unless the agent
-    /// is stopped and none of its servers is ready, because the cluster would otherwise run twice.
+    /// Returns the server that a restore will make of this machine's agent. The server keeps the node's name, and so
+    /// its volumes. Fails unless the agent is stopped and none of its servers is ready, because the cluster would
+    /// otherwise run twice.
     async fn in_place_of_agent(self) -> Result<ThisServer> {
         let local = self.installation.local()?;
         if let Some(server) = promotion::ready_server(local).await {
@@ -221,7 +231,8 @@ impl ThisServer {
         Ok(ThisServer { parts, agent_flags: Some(flags), ..self })
     }
 
-    /// An agent has only keys to move aside, which needs no `--force`.
+    /// The options for restoring a snapshot on this machine. On an agent `force` is implied, because an agent has only
+    /// keys to move aside.
     fn restore_options(&self, force: bool) -> snapshots::RestoreOptions {
         snapshots::RestoreOptions { force: force || self.is_agent(), rehearse: false }
     }
@@ -243,6 +254,7 @@ impl backup::Server for ThisServer {
         if self.parts.has_external_datastore() || !self.paths.data_dir.join("etcd").exists() {
             return Ok(None);
         }
+
         let saved = Handle::current()
             .block_on(api.post(snapshots::PATH, &serde_json::json!({"name": snapshots::FOR_BACKUP})))?;
         let saved: snapshots::Saved = serde_json::from_value(saved)?;
@@ -258,7 +270,8 @@ impl backup::Server for ThisServer {
         let mut settings = sources.of_cluster()?.map_or_else(|| sources.of_server(), |cluster| cluster.flags);
         sources.apply_cluster_flags(&mut settings);
 
-        // The server may have inherited it, and a restore needs it before it has unpacked the snapshot.
+        // The server may have inherited this path from the cluster, and a restore needs it before it has unpacked the
+        // snapshot.
         if let Some(path) = self.parts.node().cluster.default_local_storage_path {
             settings.insert("default-local-storage-path".into(), vec![path.display().to_string()]);
         }
@@ -343,7 +356,7 @@ impl Machine for ThisServer {
     }
 
     fn start(&self) -> Result<Option<String>> {
-        // In a new process, which reads the flags that the backup has brought.
+        // The server starts from a new process, which reads the flags that the backup has brought.
         let mut up = process::Command::new(std::env::current_exe().context("find the isopod executable")?);
         print_line!("starting the server");
         secret_flags::pass(up.arg("up"), &self.given);

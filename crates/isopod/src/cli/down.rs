@@ -17,8 +17,10 @@ use crate::cli::installation::{Installation, Local, Outage, Role, Scope};
 use crate::cli::{impact, rehearsal};
 use crate::settings::ClusterPaths;
 
+/// How long a server or an agent gets to exit after it was asked to stop.
 pub const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
-/// The wait to learn what stops, with `--force` or where no dead server can delay the answer.
+/// How long `down` waits to learn which applications it will stop, when it is in a hurry: with `--force`, or when there
+/// is no other server, which could be dead and delay the answer.
 const BRIEF_READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// The flags of `down` alone. Only the command line sets them.
@@ -35,6 +37,7 @@ pub struct Options {
     pub consent: Consent,
 }
 
+/// Runs `isopod down`: shows what will stop or be deleted, asks for consent unless that is harmless, and acts.
 pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let local = installation.local()?;
     if options.purge
@@ -68,7 +71,7 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
         }
         (None, None) => {
             check_node_name(given, &own_names(None, &paths.data_dir))?;
-            unrecorded(&paths, &own_node, server.has_node())?
+            infer_record(&paths, &own_node, server.has_node())?
         }
     };
 
@@ -112,8 +115,10 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     Ok(())
 }
 
-/// `None` where there is nothing to ask: all nodes of `--nodes` stop together, nothing depends on a rehearsal, and the
-/// only server may be down already with its pods.
+/// Finds out how stopping this machine affects the cluster.
+///
+/// Returns `None` if there is nothing to find out: all nodes of `--nodes` stop together, nothing depends on a rehearsal
+/// (a restored test copy), and the only server may be down already with its pods.
 async fn read_impact(local: &Local, own_node: &node::Config, options: Options) -> Option<Impact> {
     let machine = local.first();
     let is_down = machine.process().is_none() && machine.record.is_none();
@@ -132,7 +137,9 @@ async fn read_impact(local: &Local, own_node: &node::Config, options: Options) -
     })
 }
 
-/// Scripts purge a name before they start its cluster and again when they clean up, so it need not exist.
+/// Handles `isopod down` when its cluster was not found: `--purge` of a cluster that does not exist only warns, and
+/// everything else fails with `outage`. Scripts purge a name before they start its cluster and again when they clean
+/// up.
 pub fn without_cluster(outage: Outage, options: Options) -> Result<()> {
     if outage.cause != "no-cluster" || !options.purge || options.consent.dry_run {
         return Err(outage.into());
@@ -142,6 +149,8 @@ pub fn without_cluster(outage: Outage, options: Options) -> Result<()> {
     Ok(())
 }
 
+/// Stops this machine's server or agent and then its node. With `--purge`, also deletes their state. `record` says what
+/// the run has created, and is `None` if nothing has run.
 async fn end_machine(
     paths: &ClusterPaths,
     record: Option<&Record>,
@@ -177,18 +186,20 @@ async fn end_machine(
         }
         None => print_line!("no cluster runs with the run directory {}", paths.run_dir.display()),
     }
-    // Also without a record, which a reboot deletes.
+
+    // The links may exist without a record, because a reboot deletes the record.
     if purge || record.is_some() || node_lock::take()?.is_some() {
         release_host_paths(&UsualPaths::new(&data_dir, &paths.run_dir), purge);
     }
     if purge {
         let kubeconfig = record.map_or(&paths.kubeconfig, |record| &record.kubeconfig);
-        delete(&data_dir, &paths.run_dir, kubeconfig)?;
+        delete_state(&data_dir, &paths.run_dir, kubeconfig)?;
     }
     Ok(())
 }
 
-/// The names that this machine has in its cluster. After a reboot, and without a node, only its certificates tell.
+/// The names that this machine has in its cluster. After a reboot, or without a node, there is no `node` record, and
+/// the names come from the machine's certificates.
 fn own_names(node: Option<&NodeRecord>, data_dir: &Path) -> Vec<String> {
     if let Some(node) = node {
         return vec![node.name.clone()];
@@ -198,7 +209,8 @@ fn own_names(node: Option<&NodeRecord>, data_dir: &Path) -> Vec<String> {
     certificate.map(|text| pki::certificate::dns_names(&text)).unwrap_or_default()
 }
 
-/// `down` takes the flags of `up`, among which `--node-name` looks like a way to choose a node.
+/// Fails if `--node-name` is given and is none of this machine's `own` names. `down` takes the flags of `up`, among
+/// which `--node-name` looks like a way to choose a node.
 fn check_node_name(given: &BTreeMap<String, Vec<String>>, own: &[String]) -> Result<()> {
     let Some(name) = given.get("node-name").and_then(|values| values.last()) else { return Ok(()) };
     ensure!(
@@ -209,6 +221,7 @@ fn check_node_name(given: &BTreeMap<String, Vec<String>>, own: &[String]) -> Res
     Ok(())
 }
 
+/// Removes Isopod's links in the host's kubelet and CNI directories. A failure is only printed.
 fn release_host_paths(paths: &UsualPaths, purge: bool) {
     let kept = if purge { paths.purge() } else { paths.release().map(|()| Vec::new()) };
     match kept {
@@ -223,15 +236,17 @@ fn release_host_paths(paths: &UsualPaths, purge: bool) {
     }
 }
 
-/// Finds nodes without a record (older releases, standalone components) by the containerd that belongs to both
-/// directories.
-fn unrecorded(paths: &ClusterPaths, own_node: &node::Config, has_node: bool) -> Result<Option<Record>> {
+/// Builds a record for a node that wrote none, as with standalone components and early builds of Isopod 0.1.0. Such a
+/// node is recognized by a running server, or by a containerd that belongs to both the data directory and the run
+/// directory. Returns `None` if there is neither.
+fn infer_record(paths: &ClusterPaths, own_node: &node::Config, has_node: bool) -> Result<Option<Record>> {
     let runtime = purge::runtime_state(&paths.data_dir);
     let own_runtime =
         runtime.is_some_and(|state| state == paths.run_dir.join("containerd") && state.exists());
     if !own_runtime && run_dir::server(&paths.run_dir).is_none() {
         return Ok(None);
     }
+
     let node = NodeRecord {
         name: own_node.node_name()?,
         container_runtime_endpoint: own_node.container_runtime_endpoint.clone(),
@@ -248,7 +263,7 @@ fn unrecorded(paths: &ClusterPaths, own_node: &node::Config, has_node: bool) -> 
     }))
 }
 
-fn show(progress: Progress) {
+fn print_drain_progress(progress: Progress) {
     match progress {
         Progress::Stopping { pods, seconds } => {
             let pods = if pods == 1 { "1 pod".to_owned() } else { format!("{pods} pods") };
@@ -259,18 +274,20 @@ fn show(progress: Progress) {
     }
 }
 
+/// Stops a node's pods, and its containerd unless the runtime is external. Then removes the node's network, mounts and
+/// cgroups. With `force`, the pods get no grace period.
 async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: bool) -> Result<()> {
     let config = kubelet::Config::new(&node.name, data_dir, run_dir);
-    let ungraceful =
+    let warn_ungraceful =
         |error: &dyn std::fmt::Display| note!("isopod: pods cannot be stopped gracefully: {error:#}");
     match &node.container_runtime_endpoint {
         None => {
             let runtime = &config.containerd;
-            runtime.revive().await.unwrap_or_else(|error| ungraceful(&error));
+            runtime.revive().await.unwrap_or_else(|error| warn_ungraceful(&error));
             if !force && kubelet::runtime::containerd::answers(&runtime.endpoint()).await {
-                drain_node(&runtime.endpoint(), &config.root_dir, |_| true, show)
+                drain_node(&runtime.endpoint(), &config.root_dir, |_| true, print_drain_progress)
                     .await
-                    .unwrap_or_else(|error| ungraceful(&error));
+                    .unwrap_or_else(|error| warn_ungraceful(&error));
             }
             print_line!("stopping the runtime");
             runtime.stop().await.context("stop the runtime")?;
@@ -280,9 +297,9 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
             let own = kubelet::pod_logs::known_pods(&config.root_dir);
             let is_own = |uid: &str| own.iter().any(|own| own == uid);
             if !force {
-                drain_node(endpoint, &config.root_dir, is_own, show)
+                drain_node(endpoint, &config.root_dir, is_own, print_drain_progress)
                     .await
-                    .unwrap_or_else(|error| ungraceful(&error));
+                    .unwrap_or_else(|error| warn_ungraceful(&error));
             }
             print_line!("removing pods");
             if let Err(error) = kubelet::runtime::end_pods(endpoint, is_own).await {
@@ -290,6 +307,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
             }
         }
     }
+
     if nix::unistd::geteuid().is_root() && !privileges::may_configure_network() {
         note!(
             "isopod: warning: root may not configure the network here, so a pod network, if there is one, stays"
@@ -311,6 +329,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
     } else {
         print_line!("another Isopod node is running on this machine: keeping its pod network");
     }
+
     for path in node_cleanup::unmount_below(&node_cleanup::of_node(data_dir, run_dir))? {
         note!("isopod: {} could not be unmounted", path.display());
     }
@@ -325,7 +344,8 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
     Ok(())
 }
 
-/// For a control plane without a node, which may have been without a network. Keeps an interface that a node uses.
+/// Removes the stand-in network interface that a control plane without a node may have created on a machine without a
+/// network. Keeps the interface while a node runs on this machine.
 fn remove_stand_in(data_dir: &Path) -> Result<()> {
     if machine::has_stand_in_interface()
         && privileges::may_configure_network()
@@ -337,7 +357,9 @@ fn remove_stand_in(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
+/// Deletes Isopod's files in the data and run directories, and the kubeconfig if it belongs to this cluster. Prints the
+/// paths that are kept.
+fn delete_state(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
     let authority = std::fs::read_to_string(data_dir.join("pki/ca.crt")).ok();
     let has_own_ca = authority.is_some_and(|authority| pki::kubeconfigs::has_only_ca(kubeconfig, &authority));
     if has_own_ca || host::witness::names(kubeconfig, data_dir).unwrap_or(false) {

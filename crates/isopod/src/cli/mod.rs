@@ -1,4 +1,5 @@
-//! The command line: one binary, a command for the whole cluster and one for each component.
+//! The command line: defines and parses all commands, and runs the chosen command. Besides the commands for a whole
+//! cluster, there is one command for each Kubernetes component.
 
 mod admin_worker;
 mod adopt;
@@ -265,18 +266,24 @@ pub enum ConfigCommand {
 /// A parsed command line.
 pub struct Invocation {
     pub cli: Cli,
+    /// The values of the command's flags, which `/flagz` reports.
     flag_values: FlagValues,
-    /// `None` for a command that has nothing to do with an installation.
+    /// The settings from flags, environment variables and files. `None` for a command that has nothing to do with an
+    /// installation.
     settings: Option<Settings>,
+    /// The access to a cluster that the command needs.
     need: Need,
     works_on: Option<WorksOn>,
-    /// The flags of the server that the command starts.
+    /// The flags of the server that the command starts. `None` if it starts no server.
     server: Option<Box<ServerFlags>>,
 }
 
 impl Invocation {
-    /// Keeps a command for a rehearsal away from the live cluster. Must be called before any other thread is started.
-    /// Returns the relay to this process if it is a rehearsal's server.
+    /// Keeps the command away from the live cluster if its data directory is a rehearsal (a copy of a cluster, made by
+    /// `isopod snapshot restore --rehearse`). Must be called before any other thread is started.
+    ///
+    /// A rehearsal's server is cut off from the network. For that server, this returns the relay through which clients
+    /// still reach it, and otherwise `None`.
     pub fn confine_rehearsal(&mut self) -> anyhow::Result<Option<Relay>> {
         let data_dir = self.settings.as_ref().map(|settings| settings.paths().data_dir);
         let Some(data_dir) = data_dir.filter(|data_dir| rehearsal::is_marked(data_dir)) else {
@@ -292,7 +299,8 @@ impl Invocation {
         }
     }
 
-    /// Removes the token and the keys for S3 from the environment. They are among the settings by now.
+    /// Removes the secret flags' variables, such as the token and the keys for S3, from the environment, so that child
+    /// processes do not inherit them. The settings already have their values.
     ///
     /// # Safety
     /// No other thread may run.
@@ -317,7 +325,8 @@ pub fn definition() -> clap::Command {
     help::lay_out(definition).args_override_self(true)
 }
 
-/// `definition` must be built. The error may be the help that the command line asks for.
+/// Parses the arguments `line` by `definition`, which must be built already. The error may be the help text that the
+/// arguments ask for.
 fn match_line(definition: &mut clap::Command, line: Vec<OsString>) -> Result<clap::ArgMatches, clap::Error> {
     let line = component_line::normalize(definition, line);
     definition
@@ -373,7 +382,7 @@ pub fn completions(shell: clap_complete::Shell) {
     terminal::write(format_args!("{}", String::from_utf8_lossy(&script)));
 }
 
-/// Adds the remedy to an error that comes of a file or socket which only root may use.
+/// Appends "Use sudo" to `error` if its cause is a denied permission and the user is not root.
 pub fn suggest_sudo(error: anyhow::Error) -> anyhow::Error {
     let cause = error.root_cause().downcast_ref::<std::io::Error>();
     let is_denied = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied);
@@ -392,7 +401,8 @@ pub fn manual(directory: &std::path::Path) -> anyhow::Result<()> {
     Ok(clap_mangen::generate_to(definition(), directory)?)
 }
 
-/// Runs the command, which has also failed if its output was lost.
+/// Runs the parsed command, and adds the installation's explanation to a failure. Also fails if the command's output
+/// could not be written.
 pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
     let need = invocation.need;
     let subject = invocation.works_on.and_then(|works_on| Some((works_on, invocation.settings.clone()?)));
@@ -413,7 +423,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
     let Invocation { cli, flag_values, settings, need, server, .. } = invocation;
     let settings = || settings.as_ref().context("this command has no settings");
     let server = || server.as_deref().context("this command starts no server");
-    // A worker's flags are those of its server, and not of the user who reads its advice.
+    // An admin worker has its server's flags, so its advice must not repeat them to the user.
     let is_worker = matches!(cli.command, Command::AdminWorker { .. });
     let cluster = || {
         let installation = Installation::resolve(settings()?.clone(), need)?;
@@ -504,6 +514,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
     }
 }
 
+/// Runs `isopod config check`: fails if a server would refuse its configuration, and prints the warnings.
 fn check_configuration(installation: &Installation) -> anyhow::Result<()> {
     let settings = installation.settings().with_unit()?;
     for warning in settings.overridden() {
@@ -531,6 +542,7 @@ fn check_configuration(installation: &Installation) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prints Isopod's version and commit, and the version of Kubernetes that it implements.
 fn version() {
     let kubernetes =
         kube_apiserver::discovery::version()["gitVersion"].as_str().unwrap_or_default().to_owned();

@@ -78,7 +78,7 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
     trash::run(installation, client, flags.node.as_deref(), request, find_down_nodes).await
 }
 
-/// The nodes that are known to be down, which the lists of volumes do not ask.
+/// Returns the names of the nodes that are known to be down. The commands that list volumes skip these nodes.
 pub fn find_down_nodes(client: &kube::Client) -> BoxFuture<'_, BTreeSet<String>> {
     Box::pin(health::down_nodes(client))
 }

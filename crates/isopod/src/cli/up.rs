@@ -20,11 +20,14 @@ use crate::cli::{kubectl_version, node_check, rehearsal, status};
 use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly};
 use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
 
+/// How long `up` waits for a server or an agent to start, or to restart.
 const READY_WITHIN: Duration = Duration::from_secs(120);
+/// How long `up` waits for its test pod to reach a Service.
 const SERVICE_WITHIN: Duration = Duration::from_secs(30);
-/// When startup takes longer than this, the latest warning may explain why.
-const QUIET: Duration = Duration::from_secs(3);
-/// Longer than a crashed server holds up a change of the shared settings.
+/// How long startup may show no progress before `up` prints the latest warning, which may explain the delay.
+const SHOW_WARNING_AFTER: Duration = Duration::from_secs(3);
+/// How long `up` waits for this server's edits of the shared settings to reach the other servers. This is longer than a
+/// crashed server can delay such a change.
 const SHARED_WITHIN: Duration = Duration::from_secs(20);
 
 /// Starts `isopod server`: as the installed unit if there is one, otherwise as a background process.
@@ -62,17 +65,20 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
             publish: flags.publish.clone(),
             pass_flags: secret_flags::pass,
         };
+
         let nodes = local_cluster::up(&config, plan, given).await?;
         let not_running = node_check::pods::not_running(&client_of(&config.kubeconfig).await?, &nodes).await;
         keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given))?;
         warn(settings.lost_at_next_start(&lasting(given)));
         return conclude(flags, settings, not_running).await;
     }
+
     if flags.publish.iter().any(|port| port.0.is_some()) {
         terminal::note!(
             "isopod: warning: --publish has no effect without --nodes: a single node uses the host's ports directly"
         );
     }
+
     if let Some(pid) = run_dir::server(&flags.run_dir) {
         print_line!("isopod is running already (process {pid})");
         if has_unit {
@@ -81,8 +87,9 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         if Progress::read(&flags.run_dir).is_some_and(|progress| progress.pid == pid) {
             follow(flags, pid, Log::File(0)).await?;
         }
-        return answers(flags, settings, pid).await;
+        return wait_for_running_server(flags, settings, pid).await;
     }
+
     check_given(flags, given)?;
     membership::life::resume(&flags.data_dir)?;
     super::server::preflight::check(flags)?;
@@ -102,15 +109,16 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         let outcome = follow(flags, pid, Log::Journal).await;
         if has_started(&flags.run_dir, pid) {
             trial.confirm();
-            remember(flags, BTreeMap::new())?;
+            save_flags(flags, BTreeMap::new())?;
         } else if !process::alive(pid) {
             // Otherwise systemd would keep restarting it.
             unit::stop(&flags.run_dir, None).await?;
         }
         outcome?;
-        return finish(&as_joined(flags, settings)?, settings).await;
+        return finish(&with_cluster_flags(flags, settings)?, settings).await;
     }
-    // It starts in this directory, which is what relative paths among its flags refer to.
+
+    // The server starts in the current directory, to which the relative paths among its flags refer.
     let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
     secret_flags::pass(command.arg("server"), given);
     let (pid, log) = spawn(command, flags)?;
@@ -118,11 +126,11 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let outcome = follow(flags, pid, log).await;
     // Flags that a server did not start with must not spoil the next attempt.
     if has_started(&flags.run_dir, pid) {
-        remember(flags, lasting(given))?;
+        save_flags(flags, lasting(given))?;
         warn(settings.lost_at_next_start(&lasting(given)));
     }
     outcome?;
-    finish(&as_joined(flags, settings)?, settings).await
+    finish(&with_cluster_flags(flags, settings)?, settings).await
 }
 
 /// Refuses flags that `isopod server` would take, but that must not be saved.
@@ -134,21 +142,22 @@ pub fn check_given(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) -
         );
     }
     if given.keys().any(|flag| flag.starts_with("backup-")) {
-        // Only when they are set: a lost password file must not keep a cluster down.
+        // The backup flags are checked only when they are given: a lost password file must not keep a cluster down.
         backup::check(&super::server::backup_config(flags)?)?;
     }
     Ok(())
 }
 
-/// The flags with those that the server has taken from the cluster.
-fn as_joined(flags: &ServerFlags, settings: &Settings) -> Result<ServerFlags> {
+/// Returns `flags` with the cluster-wide flags that the started server has taken from its cluster.
+fn with_cluster_flags(flags: &ServerFlags, settings: &Settings) -> Result<ServerFlags> {
     if !flags.may_have_others() {
         return Ok(flags.clone());
     }
     Ok(settings.reload().with_last_cluster_flags().typed()?.0)
 }
 
-/// Shows the cluster's settings once this server's edits have reached the others, or else that they have not.
+/// Waits until this server's edits of the shared settings have reached the other servers, and prints the state of the
+/// settings. After a timeout, the output says that the edits have not arrived.
 async fn print_shared_settings(data_dir: &Path) {
     let published = async {
         while cluster_settings::Report::read(data_dir).is_pending {
@@ -173,13 +182,15 @@ async fn print_shared_settings(data_dir: &Path) {
     }
 }
 
+/// Prints each warning to standard error.
 pub fn warn(warnings: impl IntoIterator<Item = String>) {
     for warning in warnings {
         terminal::note!("isopod: warning: {warning}");
     }
 }
 
-/// The unit's server gets the saved flags and the unit's variables, and nothing directly from this process.
+/// Warns of overridden settings as the systemd unit's server will see them. That server gets the saved flags and the
+/// unit's variables, and nothing directly from this process.
 fn warn_about_unit(settings: &Settings) {
     match Settings::load(Input::default(), settings.reader).with_unit() {
         Ok(of_unit) => warn(of_unit.overridden()),
@@ -189,6 +200,7 @@ fn warn_about_unit(settings: &Settings) {
     }
 }
 
+/// Warns of each configuration file that has changed since the running server started.
 fn warn_about_edits(settings: &Settings, run_dir: &Path) {
     let edited = run_dir::started(run_dir).map(|time| settings.edited_since(time)).unwrap_or_default();
     warn(edited.iter().map(|file| {
@@ -196,7 +208,8 @@ fn warn_about_edits(settings: &Settings, run_dir: &Path) {
     }));
 }
 
-/// A running server reads no new flags, and one of them might be meant to protect the cluster.
+/// Warns of the `given` flags that the running server was not started with. A running server reads no new flags, and a
+/// new flag might be meant to protect the cluster. `has_nodes` is true for a cluster of `--nodes`.
 async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, has_nodes: bool) {
     let saved = match flags.has_unit().await {
         true => unit::FLAGS.into(),
@@ -235,22 +248,24 @@ fn has_started(run_dir: &Path, pid: i32) -> bool {
     process::alive(pid) && Progress::read(run_dir).is_none_or(|progress| progress.refusal.is_none())
 }
 
-/// Saves flags in the data directory, with the node's name: volumes and pods are bound to that, so it outlasts a change
-/// of the host's.
-fn remember(flags: &ServerFlags, kept: BTreeMap<String, Vec<String>>) -> Result<()> {
+/// Saves the flags `kept` and the node's name in the data directory, for later starts. Volumes and pods are bound to
+/// the node's name, so it must outlast a change of the host name.
+fn save_flags(flags: &ServerFlags, kept: BTreeMap<String, Vec<String>>) -> Result<()> {
     let file = flags.data_dir.join(data_dir::UP_FLAGS);
     keep_flags(&file, &kept)?;
     keep_flags_quietly(&file, &[("node-name".to_owned(), vec![flags.node_name()?])].into())
 }
 
-/// The flags that later starts get too: not those that find the data directory, act once, or are secrets.
+/// Returns the `given` flags that are saved for later starts. Leaves out the flags that locate the data directory, act
+/// only once, or are secrets.
 fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
-    const PASSING: [&str; 7] =
+    const NOT_SAVED: [&str; 7] =
         ["name", "data-dir", "run-dir", "nodes", "cluster-reset", "token", "token-file"];
-    given.clone().into_iter().filter(|(flag, _)| !PASSING.contains(&flag.as_str())).collect()
+    given.clone().into_iter().filter(|(flag, _)| !NOT_SAVED.contains(&flag.as_str())).collect()
 }
 
-/// Starts a server or an agent in the background, with its output in the log file. Returns its PID.
+/// Starts a server or an agent in the background, with its output in the log file. Returns its PID, and where its log
+/// begins.
 pub fn spawn(mut command: Command, flags: &ServerFlags) -> Result<(i32, Log)> {
     let log_path = flags.log_file();
     std::fs::create_dir_all(&flags.data_dir)
@@ -274,8 +289,9 @@ pub fn spawn(mut command: Command, flags: &ServerFlags) -> Result<(i32, Log)> {
 
 /// Where a server or an agent logs to.
 pub enum Log {
+    /// systemd's journal.
     Journal,
-    /// From this offset on.
+    /// The log file, from this byte offset on.
     File(u64),
 }
 
@@ -284,11 +300,13 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
     follow_process("server", flags, pid, log).await
 }
 
-/// As [`follow`], for an agent.
+/// Prints the startup progress of the agent `pid` until startup completes.
 pub async fn follow_agent(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
     follow_process("agent", flags, pid, log).await
 }
 
+/// Prints the startup progress of the process `pid` until it is ready. Fails if the process refuses its flags, exits or
+/// takes too long. `noun` is "server" or "agent", for messages.
 async fn follow_process(noun: &str, flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
     let began = Instant::now();
     let (mut steps, mut shown, mut quiet_since) = (0, None, began);
@@ -302,6 +320,7 @@ async fn follow_process(noun: &str, flags: &ServerFlags, pid: i32, log: Log) -> 
             quiet_since = Instant::now();
         }
         steps = progress.steps.len().max(steps);
+
         if progress.ready {
             return Ok(());
         }
@@ -315,7 +334,11 @@ async fn follow_process(noun: &str, flags: &ServerFlags, pid: i32, log: Log) -> 
             };
             bail!("the {noun} exited during startup:\n{last}");
         }
-        if progress.warning.is_some() && progress.warning != shown && quiet_since.elapsed() > QUIET {
+
+        if progress.warning.is_some()
+            && progress.warning != shown
+            && quiet_since.elapsed() > SHOW_WARNING_AFTER
+        {
             print_line!(
                 "  {:>6.2} s  {}",
                 began.elapsed().as_secs_f64(),
@@ -331,6 +354,7 @@ async fn follow_process(noun: &str, flags: &ServerFlags, pid: i32, log: Log) -> 
     }
 }
 
+/// The error message for a start that has timed out, with advice that depends on the latest `warning`.
 fn not_ready(noun: &str, warning: &str) -> String {
     // A damaged value is noticed only when it is read, which is after the store has opened.
     let next = match warning.contains(&storage::Error::Corrupt(String::new()).to_string()) {
@@ -341,11 +365,11 @@ fn not_ready(noun: &str, warning: &str) -> String {
     format!("not ready after {seconds} s; the {noun} is still running. Its latest warning: {warning}. {next}")
 }
 
-/// Waits until an already running server reports the node as Ready.
-async fn answers(flags: &ServerFlags, settings: &Settings, pid: i32) -> Result<()> {
+/// Waits until an already running server reports the node as Ready, and then calls [`finish`].
+async fn wait_for_running_server(flags: &ServerFlags, settings: &Settings, pid: i32) -> Result<()> {
     let deadline = Instant::now() + READY_WITHIN;
     loop {
-        let problem = match ready(flags).await {
+        let problem = match readiness_problem(flags).await {
             Ok(None) => break,
             Ok(Some(why)) => why,
             Err(error) => format!("{error:#}"),
@@ -361,14 +385,15 @@ async fn answers(flags: &ServerFlags, settings: &Settings, pid: i32) -> Result<(
     finish(flags, settings).await
 }
 
-/// False if new nodes are not Ready until the user has started a network plugin, or a controller manager that gives
-/// them their pod CIDRs.
+/// Whether new nodes become Ready by themselves. False if the user must first start a network plugin, or a controller
+/// manager that gives the nodes their pod CIDRs.
 fn nodes_become_ready(flags: &ServerFlags) -> bool {
     flags.has(Part::Flannel) && !flags.control_plane.disable_controller_manager
 }
 
-/// Describes what is not ready yet, if anything.
-async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
+/// Describes why the server's node is not ready yet. `None` if it is Ready, or is not expected to become Ready. Fails
+/// if the API server does not answer.
+async fn readiness_problem(flags: &ServerFlags) -> Result<Option<String>> {
     let client = client_of(&flags.write_kubeconfig).await?;
     client.apiserver_version().await?;
     if flags.disable_agent || !nodes_become_ready(flags) {
@@ -379,7 +404,7 @@ async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
     Ok((!node.as_ref().is_some_and(is_ready)).then(|| format!("node {name} is not Ready")))
 }
 
-/// Shows that the node works, and how to reach the cluster.
+/// Checks with a test pod that the node works, and prints the warnings and how to reach the cluster.
 async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let assumed = machine::Assumptions::load(&flags.machine_file())?.unwrap_or_default();
     for outage in &assumed.outages {
@@ -399,8 +424,9 @@ async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         for warning in node_check::runtime_report(&record, &flags.run_dir).unwrap_or_default().warnings {
             terminal::note!("isopod: warning: {warning}");
         }
+
         let client = client_of(&record.kubeconfig).await?;
-        let tried = async {
+        let node_test = async {
             let object = kube::Api::<Node>::all(client.clone()).get_opt(&node.name).await?;
             // Without flannel, it is not Ready until the user has installed a network plugin.
             let problems = object.iter().filter(|node| is_ready(node)).flat_map(node_check::conditions);
@@ -409,9 +435,10 @@ async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
             node_check::try_pod(&flags.run_dir, &flags.disable, &record, &client, SERVICE_WITHIN).await
         };
         let what = || format!("the server is running, but node {} does not work", node.name);
-        if let Some(works) = tried.await.with_context(what)? {
+        if let Some(works) = node_test.await.with_context(what)? {
             print_line!("            {works}");
         }
+
         if nix::unistd::geteuid().is_root() {
             let own = node::images::socket(&flags.node_config()).display().to_string();
             let endpoint = node.container_runtime_endpoint.clone().unwrap_or(own);
@@ -422,7 +449,10 @@ async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     conclude(flags, settings, not_running).await
 }
 
-/// The last lines. Pods that do not run are no failure of this command: one may only have a misspelt image.
+/// Prints the last lines of `up`: the cluster's problems, the next steps, and how to reach the cluster.
+///
+/// `not_running` describes the pods that do not run. They are no failure of this command, because a pod may only have a
+/// misspelt image.
 async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Option<String>) -> Result<()> {
     let local = Installation::to_start(settings)?;
     status::print_problems(&local.own_kubeconfig()).await;
@@ -443,7 +473,8 @@ async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Option<
     Ok(())
 }
 
-/// The user who ran sudo cannot read the administrator's kubeconfig.
+/// The two shell commands with which the user reaches the cluster by kubectl. They differ under sudo, because the user
+/// who ran sudo cannot read the administrator's kubeconfig.
 fn commands_to_reach(local: &Local, is_under_sudo: bool) -> [String; 2] {
     if is_under_sudo {
         [
@@ -479,7 +510,7 @@ fn print_next_steps(flags: &ServerFlags, local: &Local) {
     }
 }
 
-/// The last lines of a log beyond an offset.
+/// The last lines of the log file at `path`, after the byte offset `from`. Empty if the file cannot be read.
 fn log_tail(path: &Path, from: u64) -> String {
     use std::io::{BufRead, BufReader, Seek, SeekFrom};
     const LINES: usize = 15;

@@ -1,4 +1,5 @@
-//! A server: starts and connects all components in one process.
+//! Runs a server: starts and connects the store, the API server and all other components in one process. [`serve()`] is
+//! the entry point. Many parts have their own crates, and the modules here connect them.
 
 pub mod acme;
 #[cfg(test)]

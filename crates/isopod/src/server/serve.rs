@@ -32,10 +32,14 @@ use super::maintenance::{self, Configure, Loaded, Reloader};
 use super::shared_settings::SharedSettings;
 use super::{Config, Datastore, acme, api_vip, control_plane, own_node, routes, store};
 
+/// How long a stopping server waits for its informers to end.
 const INFORMER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves until `stop` completes, or returns early if the cluster has other flags. `initial` are
-/// the members of the store that this server joins.
+/// Runs a server until `stop` completes. Returns before serving if the server's cluster-wide flags are outdated, so
+/// that it can restart with the cluster's flags.
+///
+/// For a server that is joining, `initial` has the name and URL of each member of the replicated store. `started` is
+/// when the start began, for the log.
 pub async fn serve(
     config: Config,
     initial: Vec<(String, String)>,
@@ -57,7 +61,8 @@ pub async fn serve(
         opened = store::open(&config.datastore, membership, &config.snapshots, &pki, initial) => opened?,
     };
 
-    // Not earlier: a replicated store refuses a member at another address, which must then remember its old one.
+    // The address is recorded only after the store has opened: a replicated store refuses a member at another address,
+    // and the server must then still remember its old address.
     if let Some(assumed) = &config.node.assumed {
         assumed.record(&config.node.machine_file());
     }
@@ -74,11 +79,11 @@ pub async fn serve(
         let Some(flags) = config.cluster_flags.clone() else { return false };
         ClusterFlags::new(flags, &opened).must_restart_first().await
     };
-    let ends = tokio::select! {
+    let must_return = tokio::select! {
         () = &mut stop => true,
         is_outdated = has_outdated_flags => is_outdated,
     };
-    if ends {
+    if must_return {
         drop(keyring);
         opened.close().await;
         return Ok(());
@@ -100,6 +105,7 @@ pub async fn serve(
     outcome
 }
 
+/// Opens the keyring, which keeps the cluster's keys the same on all servers. A single server's keyring is only local.
 async fn open_keyring(config: &membership::Config, opened: &store::Opened) -> Result<Keyring> {
     if !config.may_have_others {
         return Ok(Keyring::single(&config.data_dir));
@@ -115,9 +121,9 @@ struct Server<'a> {
     pki: Pki,
     opened: &'a store::Opened,
     keyring: Arc<Keyring>,
-    /// `None` with an external datastore.
+    /// Saves snapshots of the store. `None` with an external datastore.
     saver: Option<Arc<Saver>>,
-    /// Cancelled once the API server answers.
+    /// A signal that is cancelled once the API server answers.
     api_ready: CancellationToken,
 }
 
@@ -127,20 +133,23 @@ struct ApiServer {
     task: JoinHandle<Result<()>>,
     shutdown: CancellationToken,
     history: Recording,
+    /// Keeps the earlier values of Secrets, for `isopod undo`.
     earlier_secrets: Keeper,
-    /// False if the user has an encryption configuration of their own.
+    /// True if Isopod manages the keys that encrypt Secrets. False if the user has an encryption configuration of their
+    /// own.
     manages_encryption: bool,
 }
 
 impl Server<'_> {
-    /// Consumes the server, whose references would keep the store from closing.
+    /// Starts the API server and the components, and stops them when `stop` completes or the API server or the store
+    /// ends. Consumes `self`, because its references would keep the store from closing.
     async fn run(self, started: Instant, mut stop: impl Future<Output = ()> + Unpin) -> Result<()> {
         let loaded = Loaded::open(&self.config.api, self.pki.clone())?;
         let mut api = self.start_apiserver().await?;
         write_kubeconfig(&self.config.api, &self.pki)?;
 
         tokio::select! {
-            // This may block for long without a quorum.
+            // Without a quorum, the API server may take long to become ready.
             () = &mut stop => {
                 api.shutdown.cancel();
                 let _ = api.task.await;
@@ -192,6 +201,7 @@ impl Server<'_> {
         }
     }
 
+    /// Starts the API server with the endpoints that Isopod adds to it. Does not wait until it is ready.
     async fn start_apiserver(&self) -> Result<ApiServer> {
         let mut config = self.configure()(&self.pki)?;
         config.flags = self.config.flag_values.clone();
@@ -247,7 +257,7 @@ impl Server<'_> {
         Ok(ApiServer { handle, task, shutdown, history, earlier_secrets, manages_encryption })
     }
 
-    /// Builds the API server's configuration, at the start and whenever the keys change.
+    /// Returns the function that builds the API server's configuration, at the start and whenever the keys change.
     fn configure(&self) -> Configure {
         let api = self.config.api.clone();
         let store = self.opened.store.clone();
@@ -258,6 +268,7 @@ impl Server<'_> {
         Elections::new(&self.config.membership, self.opened)
     }
 
+    /// Access to the records that each server keeps about itself in the store, such as its names and manifests.
     fn claims(&self) -> Claims {
         Claims {
             name: self.config.name.clone(),
@@ -267,6 +278,7 @@ impl Server<'_> {
         }
     }
 
+    /// Starts everything that needs the API server: the control plane, the server's own tasks and its node.
     async fn start_components(&self, api: &ApiServer, local: &Local, loaded: Loaded) -> Result<Supervisor> {
         let config = &self.config;
         let admin = administrator(local);
@@ -311,6 +323,7 @@ impl Server<'_> {
         let own_node = config.has_node.then(|| (config.name.clone(), config.api.node_ips.clone()));
         node::cluster_objects::NodeObjects::new(&config.node, own_node)?
             .start(&mut components, admin.clone());
+
         if !config.has_node {
             erased::spawn(async move {
                 if token_written.wait_for(|written| *written).await.is_ok() {
@@ -329,7 +342,8 @@ impl Server<'_> {
                 is_only_server,
             )?;
             if config.control_plane.disable_controller_manager {
-                // The replacement may start only after this server, and a new node needs it for its pod CIDR.
+                // The user's own controller manager may start only after this server, and a new node needs it for its
+                // pod CIDR.
                 let step = format!("not waiting for node {name}, as the controller manager is disabled");
                 node::report_started(ready, step);
             } else {
@@ -344,7 +358,8 @@ impl Server<'_> {
         Ok(components)
     }
 
-    /// Must come before any component that writes a Secret, because it turns on their encryption.
+    /// Starts the tasks that renew, rotate and reload this server's keys. Must be called before any component that
+    /// writes a Secret starts, because it turns on the encryption of Secrets.
     async fn start_credentials(
         &self,
         components: &mut Supervisor,
@@ -378,8 +393,8 @@ impl Server<'_> {
         Ok(reloader)
     }
 
-    /// Records the names in this server's certificate, so that no node or Ingress gets a certificate for them,
-    /// and its ACME directory, so that the servers do not order from different ones.
+    /// Records two facts in the store for the other servers: the names in this server's certificate, so that no node or
+    /// Ingress gets a certificate for them, and its ACME directory, so that all servers order from the same directory.
     fn claim_names(&self, components: &mut Supervisor, admin: &Client) {
         let admin = admin.clone();
         let has_ingress = self.config.node.has(crate::settings::Part::Ingress);
@@ -487,7 +502,8 @@ impl Server<'_> {
     }
 }
 
-/// Starts what renews and changes this server's keys: its maintenance, other servers' changes, and commands.
+/// Starts the tasks that renew and change this server's keys: periodic maintenance, applying other servers' changes,
+/// and the socket for commands.
 fn start_keys(
     components: &mut Supervisor,
     data_dir: &Path,

@@ -29,15 +29,19 @@ pub use agent_flags::AgentFlags;
 use component_flags::ControlPlaneFlags;
 pub use layers::{Flags, Input, Origin, Reader, Settings, Unread};
 
+// Headings in the help text.
 const ACME: &str = "Automatic HTTPS";
 const AUDIT: &str = "Audit";
+/// The heading in the help text for the flags that choose a cluster.
 pub const CLUSTER: &str = "Choosing the cluster";
 const SERVERS: &str = "High availability";
 
+/// The default path of the server's configuration file.
 pub const CONFIG: &str = "/etc/isopod/config.yaml";
+/// The default path of the administrator's kubeconfig.
 pub const KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
 
-/// The values of a command's flags by their names, given or by default; `/flagz` reports them.
+/// A command's flags: each flag's name, with its given or default value. `/flagz` reports them.
 pub type FlagValues = BTreeMap<String, String>;
 
 #[derive(Debug, clap::Args)]
@@ -83,11 +87,12 @@ pub struct ClusterPaths {
 }
 
 impl ClusterPaths {
+    /// The default paths of a cluster that root runs. `name` is the value of `--name`.
     pub fn system(name: Option<&str>) -> ClusterPaths {
         ClusterPaths::below(["/var/lib", "/run", "/etc"].map(PathBuf::from), name)
     }
 
-    /// For a control plane that an ordinary user runs.
+    /// The default paths, below `home`, of a control plane that an ordinary user runs.
     pub fn personal(home: &Path, name: Option<&str>) -> ClusterPaths {
         ClusterPaths::below([".local/share", ".local/state", ".config"].map(|path| home.join(path)), name)
     }
@@ -102,7 +107,8 @@ impl ClusterPaths {
     }
 }
 
-/// An address whose flag can be turned off again although it is remembered.
+/// The value of a flag that takes an IP address or the word `none`, which becomes `None`. `isopod up` saves its flags,
+/// so the user needs `none` to turn such a flag off again.
 #[derive(Clone, Copy, Debug)]
 pub struct AddressOrNone(Option<IpAddr>);
 
@@ -201,7 +207,8 @@ pub struct ServerFlags {
     pub load_balancer_pool: Vec<service_lb::Pool>,
     /// Which nodes serve a pool address with externalTrafficPolicy Local: single (the one that announces it) or spread
     /// (all with endpoints) [default: single]
-    // No default value: it would be published to agents, and those of earlier releases reject unknown settings.
+    // No default value: it would be published to agents, and agents of early builds of Isopod 0.1.0 reject settings
+    // that they do not know.
     #[arg(long, value_name = "MODE")]
     pub load_balancer_mode: Option<service_lb::Mode>,
     /// Ports that LoadBalancer services may take on the nodes although SSH, the cluster or another program uses them
@@ -297,11 +304,13 @@ pub struct ServerFlags {
 }
 
 impl ServerFlags {
+    /// Whether the built-in component `part` is enabled.
     pub fn has(&self, part: Part) -> bool {
         !self.disable.contains(&part) && (part != Part::HelmController || !self.disable_helm_controller)
     }
 
-    /// `--trash-retention` in the form that other machines get, unless it is the default.
+    /// `--trash-retention` as a Go duration, the form in which other machines get it. `None` if it has the default
+    /// value.
     pub fn changed_trash_retention(&self) -> Option<String> {
         changed_trash_retention(self.trash_retention)
     }
@@ -310,7 +319,8 @@ impl ServerFlags {
         self.api_vip.and_then(|address| address.0)
     }
 
-    /// The names and addresses that the user has added to those of the API server.
+    /// The names and addresses that the user has added to the API server's certificate, by `--tls-san` and
+    /// `--node-external-ip`.
     pub fn extra_names(&self) -> Vec<String> {
         self.tls_san.iter().cloned().chain(self.node.node_external_ip.iter().map(IpAddr::to_string)).collect()
     }
@@ -324,7 +334,7 @@ impl ServerFlags {
         self.node_config().cluster_dns()
     }
 
-    /// The flags that are immutable once the cluster exists, by name.
+    /// The flags that are immutable once the cluster exists: each flag's name, with its value.
     pub fn fixed(&self) -> Result<BTreeMap<String, String>> {
         let flags = [
             ("cluster-cidr", join(&self.cluster_cidr)),
@@ -367,7 +377,7 @@ impl ServerFlags {
     }
 }
 
-/// A retention as one of Go's durations, unless it is the default.
+/// Formats a trash retention as a Go duration, such as `5h0m0s`. `None` if it is the default retention.
 pub fn changed_trash_retention(retention: std::time::Duration) -> Option<String> {
     (retention != kubelet::Config::TRASH_RETENTION).then(|| apimachinery::duration::format(retention))
 }
