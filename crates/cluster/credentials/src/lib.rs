@@ -22,32 +22,39 @@ pub use crate::rotation::Key;
 pub enum Request {
     /// Reissues this server's certificates that are missing.
     Reload,
+    /// Replaces these keys with new keys on all servers.
     Rotate {
         keys: Vec<Key>,
     },
+    /// Ends the trust in the earlier versions of these keys. With `force`, it does not check first that all nodes have
+    /// certificates from the present CA.
     Revoke {
         keys: Vec<Key>,
         force: bool,
     },
+    /// Replaces the server token and the servers' node tokens. If `new` is `None`, the new token is random.
     RotateToken {
         new: Option<String>,
     },
+    /// Issues a kubeconfig for a colleague.
     AddUser(users::Wanted),
-    /// A kubeconfig of the administrator for the server at `url`, which is listed with this label.
+    /// Issues an administrator's kubeconfig for the server at `url`. The list of users shows it under `label`.
     Export {
         label: String,
         url: String,
     },
-    /// Why this user could become root on a node, as an optional [`node_access::NodeAccess`] in JSON.
+    /// Asks whether this user could become root on a node. The answer is JSON: a [`node_access::NodeAccess`] with the
+    /// reason, or null.
     NodeAccess(users::Wanted),
     ListUsers,
     RevokeUser {
         name: String,
     },
+    /// Runs a command of `isopod secrets-encrypt`.
     Secrets(secrets_encryption::Command),
-    /// As `Secrets(Status)`, in JSON.
+    /// Asks for the state of the Secrets' encryption, as JSON.
     SecretsState,
-    /// Fails if the server would refuse a change of keys, and changes nothing.
+    /// Asks whether the server would refuse the enclosed change of keys, and fails if so. Changes nothing.
     Check(Box<Request>),
 }
 
@@ -58,7 +65,7 @@ impl Request {
 }
 
 impl Operator {
-    /// Returns what to tell the user.
+    /// Performs `request`, and returns the text of the answer, which the command prints or parses.
     pub async fn perform(&self, request: &Request) -> Result<String> {
         match request {
             Request::Reload => (self.running()?.reload)().await.map(|()| String::new()),
@@ -78,6 +85,7 @@ impl Operator {
         }
     }
 
+    /// Fails if `request` would be refused, without performing it.
     async fn check(&self, request: &Request) -> Result<()> {
         match request {
             Request::Rotate { keys } => rotation::begin(self, keys).await.map(drop),

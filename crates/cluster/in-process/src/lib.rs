@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kube_apiserver::{Body, Handle, SourceEvent as ServerEvent, Wanted};
 
-/// Creates clients for components of this process.
+/// Creates API clients for the components that run in the API server's process.
 #[derive(Clone)]
 pub struct Local {
     handle: Handle,
@@ -32,7 +32,7 @@ impl Local {
         Local { handle, source, informers }
     }
 
-    /// Lists and watches for one reader, without an informer.
+    /// Returns direct access to the API server's watch cache, for a reader that lists and watches without an informer.
     pub fn source(&self) -> Arc<dyn WatchSource> {
         self.source.clone()
     }
@@ -48,6 +48,7 @@ impl Local {
     }
 }
 
+/// An HTTP service that passes each request straight to the API server's handler, as `user`.
 #[derive(Clone)]
 struct InProcess {
     handle: Handle,
@@ -92,6 +93,7 @@ impl WriteSink for InProcess {
     }
 }
 
+/// Converts a failed response into the error that kube's client would return.
 async fn api_error(response: http::Response<Body>) -> kube::Error {
     let code = response.status().as_u16();
     let body = response.into_body().collect(usize::MAX).await.unwrap_or_default();
@@ -101,6 +103,7 @@ async fn api_error(response: http::Response<Body>) -> kube::Error {
     kube::Error::Api(status.into())
 }
 
+/// Serves lists and watches from the API server's watch cache.
 struct Source(Handle);
 
 impl WatchSource for Source {

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::record::Applied;
 use crate::refusal::for_the_log;
 
+/// The field manager under which manifests are applied.
 const MANAGER: &str = "isopod-manifests";
 /// k3s applies its manifests as this field manager, followed by the node's name.
 const K3S_MANAGER: &str = "deploy@";
@@ -31,7 +32,8 @@ const INSTANCE_FIELDS: [&str; 8] = [
 /// namespaced.
 pub type Kinds = HashMap<(String, String), (ApiResource, bool)>;
 
-/// The API of a kind, which the server may only just have started serving.
+/// Returns the API client for the kind and namespace of `object`. A kind that is not in the cache `kinds` is looked up
+/// by discovery, because the API server may only just have started serving it.
 pub async fn api(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<Api<DynamicObject>> {
     let key = (object.api_version.clone(), object.kind.clone());
     if !kinds.contains_key(&key) {
@@ -48,6 +50,7 @@ pub async fn api(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<
     })
 }
 
+/// Applies `value`, the content of `object`, and takes its fields over from k3s. Returns the object's UID.
 pub async fn apply(
     admin: &Client,
     kinds: &mut Kinds,
@@ -85,7 +88,8 @@ fn without_instance(object: &Value) -> Value {
     object
 }
 
-/// A patch for an object that k3s applied. While k3s owns a field too, removing it from the file has no effect.
+/// A merge patch that removes k3s from the object's field managers. `None` if k3s manages no field. While k3s owns a
+/// field too, removing that field from the file has no effect.
 fn without_k3s_manager(object: &DynamicObject) -> Option<Value> {
     let entries = object.metadata.managed_fields.iter().flatten();
     let (of_k3s, others): (Vec<_>, Vec<_>) = entries.partition(|entry| {
@@ -97,6 +101,7 @@ fn without_k3s_manager(object: &DynamicObject) -> Option<Value> {
     (!of_k3s.is_empty()).then(|| json!({"metadata": {"resourceVersion": version, "managedFields": others}}))
 }
 
+/// Whether an error of discovery means that the API server does not serve the kind.
 pub fn is_missing_kind(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Discovery(_))
         || matches!(error, kube::Error::Api(status) if status.code == 404)

@@ -16,23 +16,27 @@ use crate::record::Applied;
 /// The desired state, read from the directory.
 #[derive(Default)]
 pub struct Wanted {
+    /// The objects in the order in which they are applied: each object's identity, with its content.
     pub objects: Vec<(Applied, Value)>,
-    /// Files whose objects are left as they are: empty ones, and those with a file `NAME.skip` beside them.
+    /// The files whose objects are neither applied nor pruned: empty files, and files with a `NAME.skip` beside them.
     pub unread: BTreeSet<PathBuf>,
-    /// The objects in skipped files.
+    /// The objects in the files that have a `NAME.skip` beside them.
     pub skipped: Vec<Applied>,
-    /// An error for each file or directory that cannot be read. Any object may have moved there.
+    /// An error message for each file or directory that cannot be read. While there is any, nothing is pruned, because
+    /// any object may have moved there.
     pub unreadable: Vec<String>,
     pub warnings: Vec<String>,
 }
 
 impl Wanted {
-    /// Several files may define the same object.
+    /// The [`Edition`] of `object` as the files have it now, with the number 0. Its digest covers all definitions of
+    /// the object, because several files may define the same object.
     pub fn edition_of(&self, object: &Applied) -> Edition {
         Edition::oldest(self.objects.iter().filter(|(other, _)| other.is(object)).map(|(_, value)| value))
     }
 }
 
+/// Watches `directory` and its present subdirectories for changes.
 pub fn watch(directory: &Path) -> Result<Watcher> {
     let watcher = Watcher::new().context("watch the manifests")?;
     let flags = AddWatchFlags::IN_CLOSE_WRITE
@@ -50,7 +54,8 @@ pub fn watch(directory: &Path) -> Result<Watcher> {
     Ok(watcher)
 }
 
-/// The manifests in a directory and below it. Adds an error to `unreadable` for each entry that may hide more.
+/// Lists the manifest files in a directory and below it. Adds an error to `unreadable` for each entry that cannot be
+/// read, and so may hide more manifests.
 fn list_files(directory: &Path, unreadable: &mut Vec<String>) -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -81,6 +86,7 @@ fn describe_error(path: &Path, error: &anyhow::Error) -> String {
     }
 }
 
+/// Reads all manifests in `directory` and below it. Fails only if `directory` itself cannot be read.
 pub fn read(directory: &Path) -> Result<Wanted> {
     let mut wanted = Wanted::default();
     let mut files = list_files(directory, &mut wanted.unreadable)
@@ -107,7 +113,7 @@ pub fn read(directory: &Path) -> Result<Wanted> {
         }
     }
 
-    // Other objects depend on the first two. A chart must not be installed before its values exist.
+    // Other objects depend on Namespaces and CRDs. A chart must not be installed before its values exist.
     let rank = |object: &Applied| match object.kind.as_str() {
         "Namespace" => 0,
         "CustomResourceDefinition" => 1,
@@ -122,6 +128,7 @@ pub fn read_manifest(file: &Path) -> Result<Manifest> {
     Ok(manifest::read(&std::fs::read(file)?)?)
 }
 
+/// The objects of the manifest from `file`: each object's identity, with its content.
 pub fn objects(file: &Path, manifest: Manifest) -> impl Iterator<Item = (Applied, Value)> {
     manifest.objects.into_iter().map(move |(line, object)| (Applied::of(file, line, &object), object))
 }

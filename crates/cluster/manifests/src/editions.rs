@@ -10,12 +10,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use storage::{Change, Expect, KeyRange, RangeRequest, WriteRequest};
 
+/// The prefix of the store's keys for each object's latest edition.
 const PREFIX: &str = "/registry/isopod-manifests/";
-/// In place of the digest of a Secret.
+/// The text that is published instead of the digest of a Secret.
 const HIDDEN: &str = "-";
+/// How many digests of earlier editions the store keeps for each object.
 const EARLIER_MAX: usize = 32;
 
-/// One content of an object's manifest.
+/// One version of an object's manifest: the digest of its content, and a number that grows with each edit.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Edition {
     number: u64,
@@ -23,23 +25,26 @@ pub struct Edition {
 }
 
 impl Edition {
-    /// The edition of an object's `documents` that yields to every edit.
+    /// The edition with the digest of an object's `documents` and the number 0, so that every edit outranks it.
     pub fn oldest<'a>(documents: impl Iterator<Item = &'a Value>) -> Edition {
         let text: String = documents.map(Value::to_string).collect();
         let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
         Edition { number: 0, digest: BASE64_STANDARD.encode(&digest.as_ref()[..12]) }
     }
 
-    /// What the other servers read.
+    /// Formats this edition as a claim, the text that the other servers read from the store: `edition NUMBER DIGEST
+    /// OBJECT`.
     pub fn claim(&self, object: &str, is_secret: bool) -> String {
         format!("edition {} {} {object}", self.number, self.public_digest(is_secret))
     }
 
-    /// Editions are not encrypted in the store, and a digest would help to guess a secret.
+    /// The digest to publish, which is [`HIDDEN`] for a Secret. Editions are not encrypted in the store, and a digest
+    /// would help to guess the Secret.
     fn public_digest(&self, is_secret: bool) -> &str {
         if is_secret { HIDDEN } else { &self.digest }
     }
 
+    /// Parses the text of [`Edition::claim`] into the object's key and its edition. `None` for any other claim.
     fn parse(claim: &str) -> Option<(&str, Edition)> {
         let (number, rest) = claim.strip_prefix("edition ")?.split_once(' ')?;
         let (digest, object) = rest.split_once(' ')?;
@@ -47,9 +52,11 @@ impl Edition {
     }
 }
 
+/// Whether this server applies its copy of an object.
 pub enum Decision<'a> {
+    /// The copy is to be applied, as this edition.
     Apply(Edition),
-    /// The named server has applied a later edit.
+    /// The copy is not applied, because the named server has applied a later edit.
     YieldTo(&'a str),
 }
 
@@ -59,18 +66,19 @@ struct Latest {
     server: String,
     #[serde(flatten)]
     edition: Edition,
-    /// The digests of the editions before it, oldest first.
+    /// The digests of the object's earlier editions, oldest first.
     earlier: Vec<String>,
 }
 
 impl Latest {
-    /// Once a Secret has been edited, any copy of it may be an earlier one.
+    /// Whether this latest edition may be a later edit than `copy`. A Secret's digests are hidden, so once a Secret has
+    /// been edited, any copy of it may be outdated.
     fn may_follow(&self, copy: &Edition) -> bool {
         self.earlier.contains(&copy.digest) || self.edition.digest == HIDDEN && self.edition.number > 1
     }
 }
 
-/// The latest edition of each object.
+/// The latest edition of each object, by the object's key.
 pub struct Editions(HashMap<String, Latest>);
 
 impl Editions {
@@ -82,7 +90,7 @@ impl Editions {
         });
         let mut latest: HashMap<String, Latest> = parsed.collect();
 
-        // Earlier releases have their editions only among their claims.
+        // Builds between Isopod 0.3.0 and 0.4.0 have their editions only among their claims.
         for (server, claimed) in claims.of_others(Subject::Objects).await? {
             for (object, edition) in claimed.iter().flatten().filter_map(|claim| Edition::parse(claim)) {
                 if latest.get(object).is_none_or(|known| known.edition.number < edition.number) {
@@ -96,7 +104,8 @@ impl Editions {
         Ok(Editions(latest))
     }
 
-    /// `applied` is what this server applied last, and `found` is what its files hold now.
+    /// Decides whether this server applies its copy of the object with the key `object`. `applied` is the edition that
+    /// this server applied last, if any, and `found` is the edition in its files now.
     pub fn decide(&self, object: &str, applied: Option<&Edition>, found: Edition) -> Decision<'_> {
         let latest = self.0.get(object);
         let Some(unchanged) = applied.filter(|applied| applied.digest == found.digest) else {
@@ -143,7 +152,7 @@ impl Editions {
         write(claims, object, Change::Put { value, lease: 0 }).await
     }
 
-    /// For an object that is in no server's manifests any more.
+    /// Deletes the stored edition of an object that is in no server's manifests any more.
     pub async fn forget(claims: &Claims, object: &str) -> Result<(), Error> {
         write(claims, object, Change::Delete).await
     }

@@ -32,11 +32,13 @@ use crate::directory::{Wanted, read, read_manifest, watch};
 use crate::record::{Applied, RECORD, read_record};
 use crate::sync::{apply_all, claim};
 
+/// The delays before a failed pass is repeated, and between attempts to read unreadable files.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Debounce delay: editors save in several steps, and files arrive in batches.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// Syncs the cluster with the files until `shutdown`.
+/// Syncs the cluster with the files in `<data_dir>/manifests` until `shutdown`. Through `claims`, the servers tell each
+/// other which objects their files have. Each pass reports its failures to `task`.
 pub async fn run(
     data_dir: PathBuf,
     admin: Client,
@@ -88,6 +90,7 @@ pub async fn run(
                 claim(&claims, &recorded, &[]).await
             }
         };
+
         if !complete && failures.is_empty() {
             failures
                 .push("the datastore's record of the servers' manifests cannot be read or written".into());
@@ -121,7 +124,8 @@ fn read_errors(wanted: &Result<Wanted>) -> Vec<String> {
     }
 }
 
-/// Polls, because the watch does not report that a disk is mounted or that a link's target is repaired.
+/// Waits until reading `directory` gives other errors than `errors`. It polls, because the watch does not report that a
+/// disk is mounted or that a link's target is repaired.
 async fn until_errors_change(directory: &Path, errors: &[String]) {
     let mut delays = RETRY.delays();
     loop {
@@ -132,8 +136,9 @@ async fn until_errors_change(directory: &Path, errors: &[String]) {
     }
 }
 
-/// Charts that an earlier start has seen were enabled then, or else were installed in another way, and their files
-/// may be out of date.
+/// Whether a HelmChart in a manifest may enable Helm charts automatically: true unless the record already has a Helm
+/// object. Charts that an earlier start has seen were enabled then, or else were installed in another way, and their
+/// files may be out of date.
 fn may_enable_charts(recorded: &[Applied]) -> bool {
     !recorded.iter().any(Applied::is_for_helm)
 }
@@ -153,7 +158,7 @@ async fn prepare_charts(admin: &Client, wanted: &Wanted, has_helm_controller: bo
     }
 }
 
-/// The objects that a file in the directory would define.
+/// Parses a manifest file and returns its objects, without applying them.
 pub fn read_file(file: &Path) -> Result<Vec<Value>> {
     Ok(read_manifest(file)?.objects.into_iter().map(|(_, object)| object).collect())
 }

@@ -9,7 +9,7 @@ use crate::apply::{Kinds, api, is_missing_kind};
 use crate::directory::Wanted;
 use crate::record::Applied;
 
-/// On an object, `"true"` lets pruning delete it and `"false"` forbids that.
+/// The annotation that overrides whether an object is pruned: `"true"` allows its deletion, and `"false"` forbids it.
 const PRUNE_ANNOTATION: &str = "isopod.io/prune";
 /// Kinds whose deletion destroys data, and which are pruned only with the annotation.
 const HOLD_DATA: [&str; 8] = [
@@ -32,7 +32,8 @@ pub fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
     recorded.iter().filter(|old| !is_held(old)).cloned().collect()
 }
 
-/// Another server whose manifests have the object.
+/// The name of another server whose manifests have the object, or `None` if no other server has it. Fails if a server
+/// has not published its objects: it is starting, or runs Isopod 0.1.0.
 pub async fn other_holder(claims: &Claims, object: &Applied) -> Result<Option<String>> {
     for (server, claimed) in claims.of_others(Subject::Objects).await? {
         let claimed = claimed.with_context(|| {
@@ -45,10 +46,13 @@ pub async fn other_holder(claims: &Claims, object: &Applied) -> Result<Option<St
     Ok(None)
 }
 
+/// Whether an object of this `kind` may be deleted. `annotation` is the value of its [`PRUNE_ANNOTATION`], if any.
 pub fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
     annotation.map_or(!HOLD_DATA.contains(&kind), |value| value == "true")
 }
 
+/// Deletes an object that is no longer in this server's manifests, unless [`may_prune`] forbids that or another
+/// server's manifests have it.
 pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &Applied) -> Result<()> {
     // Never applied, so an object of that name is not ours.
     let Some(uid) = &object.uid else { return Ok(()) };
@@ -58,9 +62,11 @@ pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &
         Err(error) if error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) => return Ok(()),
         Err(error) => return Err(error),
     };
-    // Gone, or replaced by another of that name.
+
+    // The object may be gone, or replaced by another object of that name.
     let live = api.get_opt(&object.name).await?.filter(|live| live.metadata.uid.as_ref() == Some(uid));
     let Some(metadata) = live.map(|live| live.metadata) else { return Ok(()) };
+
     let (kind, name, namespace, file) =
         (&object.kind, &object.name, &metadata.namespace, object.file.display());
     let annotation = metadata.annotations.as_ref().and_then(|all| all.get(PRUNE_ANNOTATION));
@@ -78,6 +84,7 @@ pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &
         );
         return Ok(());
     }
+
     let params = DeleteParams {
         preconditions: Some(Preconditions { uid: Some(uid.clone()), resource_version: None }),
         propagation_policy: Some(PropagationPolicy::Background),

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::editions::Edition;
 
-/// The record of applied objects, stored outside the manifests directory.
+/// The name of the file that records the applied objects. It is in the data directory, outside the manifests directory.
 pub const RECORD: &str = "applied.json";
 
 /// An object defined in a manifest.
@@ -17,20 +17,22 @@ pub const RECORD: &str = "applied.json";
 #[serde(rename_all = "camelCase", default)]
 pub struct Applied {
     pub file: PathBuf,
-    /// Where the object begins in the file. Only for messages.
+    /// The line at which the object begins in its file. Only for messages.
     #[serde(skip)]
     pub line: usize,
     pub api_version: String,
     pub kind: String,
     pub namespace: String,
     pub name: String,
-    /// None: not applied yet.
+    /// The UID of the object in the cluster. `None` if the object was not applied yet.
     pub uid: Option<String>,
-    /// None: not applied yet, or by a release that kept no editions.
+    /// The version of the object's manifest that this server has last applied or seen. `None` if the object was not
+    /// applied yet, or was applied by Isopod 0.3.0 or earlier, which kept no editions.
     pub edition: Option<Edition>,
 }
 
 impl Applied {
+    /// The entry for `object`, which begins at `line` of `file` and is not applied yet.
     pub fn of(file: &Path, line: usize, object: &Value) -> Applied {
         let metadata = &object["metadata"];
         Applied {
@@ -45,7 +47,7 @@ impl Applied {
         }
     }
 
-    /// The same for the same object, regardless of API version and file.
+    /// The object's name, namespace, kind and API group, which identify it regardless of API version and file.
     fn identity(&self) -> (&str, &str, &str, &str) {
         let group = self.api_version.rsplit_once('/').map_or("", |(group, _)| group);
         // A namespace that is left out is the default one.
@@ -53,6 +55,7 @@ impl Applied {
         (&self.name, namespace, &self.kind, group)
     }
 
+    /// Whether `other` is the same object, regardless of API version and file.
     pub fn is(&self, other: &Applied) -> bool {
         self.identity() == other.identity()
     }
@@ -61,18 +64,21 @@ impl Applied {
         self.api_version.split('/').next() == Some(helm_controller::GROUP)
     }
 
+    /// The object's key in the store's records: `GROUP/KIND/NAMESPACE/NAME`.
     pub fn key(&self) -> String {
         let (name, namespace, kind, group) = self.identity();
         format!("{group}/{kind}/{namespace}/{name}")
     }
 
-    /// How other servers recognize it: by its UID, too, because they may write it in another way.
+    /// The texts that this server publishes to tell the other servers that it has this object: the key, UID and
+    /// edition. The UID is needed because another server's file may write the same object in another way.
     pub fn claims(&self) -> impl Iterator<Item = String> {
         let edition = self.edition.as_ref().map(|edition| edition.claim(&self.key(), self.kind == "Secret"));
         std::iter::once(self.key()).chain(self.uid.clone()).chain(edition)
     }
 }
 
+/// Reads the record of applied objects. A missing file is an empty record.
 pub fn read_record(path: &Path) -> Result<Vec<Applied>> {
     match std::fs::read(path) {
         Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {}", path.display())),

@@ -1,6 +1,7 @@
 //! Words the API server's refusal of an object for the log and for the status, so that neither shows a secret value.
 
-/// The API server quotes the values that it rejects, and a Secret's values must stay out of the log and the status.
+/// Converts the API server's refusal of an object of this `kind` into an error for the log. For a Secret it drops the
+/// message, because the API server quotes the values that it rejects.
 pub fn for_the_log(kind: &str, error: kube::Error) -> anyhow::Error {
     match error {
         kube::Error::Api(status) if kind == "Secret" && status.code != 404 => anyhow::anyhow!(
@@ -32,7 +33,8 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-/// Any kind of object may hold a password, and the status has more readers than the log.
+/// Describes `error` for `isopod status`. Of a refusal by the API server it gives only the status code and the fields,
+/// because any kind of object may hold a password, and the status has more readers than the log.
 pub fn for_the_status(error: &anyhow::Error) -> String {
     let Some(Refusal { code, fields, .. }) = error.downcast_ref::<Refusal>() else {
         return format!("{error:#}");

@@ -14,7 +14,8 @@ use crate::prune::{other_holder, prune, stale};
 use crate::record::{Applied, read_record, write_record};
 use crate::refusal::for_the_status;
 
-/// Tells the other servers which of the `recorded` objects this one still has. Returns false if that failed.
+/// Tells the other servers which objects this server's manifests have: the `recorded` objects without the `stale`
+/// objects. Returns false if that failed.
 pub async fn claim(claims: &Claims, recorded: &[Applied], stale: &[Applied]) -> bool {
     let held: BTreeSet<String> =
         recorded.iter().filter(|object| !stale.contains(object)).flat_map(Applied::claims).collect();
@@ -22,7 +23,8 @@ pub async fn claim(claims: &Claims, recorded: &[Applied], stale: &[Applied]) -> 
     outcome.inspect_err(|error| tracing::warn!(%error, "failed to save the list of objects in this server's manifests directory to the datastore; trying again")).is_ok()
 }
 
-/// Returns false if something failed and should be retried.
+/// Makes one pass: applies the `wanted` objects, prunes the removed objects, and updates the file `record`. Adds
+/// messages for the status to `failures`. Returns false if something failed and should be retried.
 pub async fn apply_all(
     admin: &Client,
     claims: &Claims,
@@ -35,8 +37,9 @@ pub async fn apply_all(
     if recorded.is_empty() && wanted.objects.is_empty() {
         return Ok(claim(claims, &[], &[]).await);
     }
-    let mut now: Vec<Applied> = recorded.clone();
-    now.extend(
+
+    let mut tracked: Vec<Applied> = recorded.clone();
+    tracked.extend(
         wanted
             .objects
             .iter()
@@ -44,29 +47,33 @@ pub async fn apply_all(
             .filter(|new| !recorded.iter().any(|old| old.is(new)))
             .cloned(),
     );
-    for entry in now.iter_mut().filter(|entry| entry.uid.is_some() && entry.edition.is_none()) {
+    for entry in tracked.iter_mut().filter(|entry| entry.uid.is_some() && entry.edition.is_none()) {
         entry.edition = Some(wanted.edition_of(entry));
     }
 
     // Record objects before creating them, so that none is ever untracked.
-    write_record(record, &now)?;
-    let mut complete = claim(claims, &now, &[]).await;
+    write_record(record, &tracked)?;
+    let mut complete = claim(claims, &tracked, &[]).await;
     let mut kinds = HashMap::new();
-    complete &= apply_wanted(admin, claims, &mut kinds, &wanted, &mut now, failures).await;
+    complete &= apply_wanted(admin, claims, &mut kinds, &wanted, &mut tracked, failures).await;
 
-    // Files may have come back while the others were applied. An object's replacement may be what failed.
+    // The directory is read again, because files may have come back meanwhile. After a failure nothing is pruned,
+    // because the failed object may be the replacement of a removed object.
     let stale = match read(directory) {
-        Ok(latest) if complete => stale(&stale(&now, &wanted), &latest),
+        Ok(latest) if complete => stale(&stale(&tracked, &wanted), &latest),
         _ => Vec::new(),
     };
-    // Before looking at the others: of servers that drop an object at the same time, the last then sees no claim.
-    if !claim(claims, &now, &stale).await {
-        write_record(record, &now)?;
+
+    // This server withdraws its claims before it reads the other servers' claims. If several servers drop an object at
+    // the same time, the last server then sees no claim, and deletes the object.
+    if !claim(claims, &tracked, &stale).await {
+        write_record(record, &tracked)?;
         return Ok(false);
     }
+
     for object in stale {
         // One object can be written in two ways, as with a namespace that its kind ignores.
-        let is_wanted = now.iter().any(|other| other.uid == object.uid && !other.is(&object));
+        let is_wanted = tracked.iter().any(|other| other.uid == object.uid && !other.is(&object));
         let pruned = if is_wanted { Ok(()) } else { prune(admin, claims, &mut kinds, &object).await };
         let released = async {
             pruned?;
@@ -76,7 +83,7 @@ pub async fn apply_all(
             anyhow::Ok(())
         };
         match released.await {
-            Ok(()) => now.retain(|entry| !entry.is(&object)),
+            Ok(()) => tracked.retain(|entry| !entry.is(&object)),
             Err(error) => {
                 complete = false;
                 failures.push(format!("{} {} was not deleted", object.kind, object.name));
@@ -88,7 +95,7 @@ pub async fn apply_all(
             }
         }
     }
-    write_record(record, &now)?;
+    write_record(record, &tracked)?;
     Ok(complete)
 }
 
@@ -120,7 +127,7 @@ async fn apply_wanted(
                 tracing::info!(
                     "not applying {kind} {name} from {file}: the copy on server {server} changed later"
                 );
-                // So that the next change of this copy counts as an edit.
+                // The copy's digest is recorded, so that its next change counts as an edit.
                 for entry in record.iter_mut().filter(|entry| entry.is(object)) {
                     entry.edition.get_or_insert_with(|| wanted.edition_of(object));
                 }

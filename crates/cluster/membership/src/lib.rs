@@ -1,13 +1,13 @@
-//! Several servers: each runs a control plane of its own and a member of one replicated store.
+//! Lets several servers form one cluster. Each server runs its own control plane, and a member of one replicated store.
 //!
-//! The first server starts with `--cluster-init`. Each further one ([`join`]) authenticates with a token, obtains the
-//! cluster's keys and store membership from a running server ([`members`]), and is an equal peer from then on.
-//! [`life`] has the stages that a server goes through. Servers and agents alike verify the cluster that they join
-//! by [`discovery`].
+//! The first server starts with `--cluster-init`. Each further server ([`join`]) authenticates with a token, obtains
+//! the cluster's keys and store membership from a running server ([`members`]), and is an equal peer from then on.
+//! [`life`] has the stages that a server goes through, and each stage can be resumed. Servers and agents alike verify
+//! the cluster that they join by [`discovery`].
 //!
-//! Each stage can be resumed. A join is a request to another server's API server, at a path that Isopod adds to it.
-//! `flags` compares the servers' cluster-wide flags, and `claims` keeps the names and manifests of each in the
-//! store. Through the store's peer connections, servers report their version and `health` to each other.
+//! A join is a request to another server's API server, at a path that Isopod adds to it. [`flags`] compares the
+//! servers' cluster-wide flags, and [`claims`] records each server's names and manifests in the store. Through the
+//! store's peer connections, servers report their version and [`health`] to each other.
 //!
 //! # Invariants
 //!

@@ -34,12 +34,13 @@ use x509::Request;
 pub use rules::Reserved;
 use rules::{Decision, Wanted};
 
-/// How often a request that waits for its node or for an administrator is looked at again.
+/// The interval at which the approver looks again at a CSR that waits for its node or for an administrator.
 const WAIT: Duration = Duration::from_secs(5);
-/// A running kubelet renews its Lease several times in this interval.
+/// The age at which a node's Lease counts as stale. A running kubelet renews its Lease several times in this interval.
 const HEARD_WITHIN: Duration = Duration::from_secs(40);
 
-/// Runs until `shutdown`.
+/// Approves or denies the nodes' CSRs until `shutdown`. `reserved` has the names and addresses that no node may get,
+/// and `claims` gives the other servers' names, which are reserved too.
 pub async fn run(
     client: Client,
     reserved: Reserved,
@@ -55,10 +56,12 @@ pub async fn run(
             q.add(delta.key());
         }
     });
+
     requests.synced().await;
     client.informer::<Node>().synced().await;
     client.informer::<Service>().synced().await;
     client.informer::<EndpointSlice>().synced().await;
+
     run_workers(queue, 1, shutdown, move |key| {
         let (csr, client, reserved) = (requests.get_key_typed(&key), client.clone(), reserved.clone());
         let claims = claims.clone();
@@ -80,6 +83,7 @@ pub async fn run(
     Ok(())
 }
 
+/// Writes an approval or a denial into the CSR. Any other decision changes nothing.
 async fn carry_out(
     client: &Client,
     mut csr: CertificateSigningRequest,
@@ -101,6 +105,7 @@ async fn carry_out(
         }
         Decision::None | Decision::Wait(_) => return Ok(()),
     };
+
     let name = csr.metadata.name.clone().unwrap_or_default();
     let conditions = csr.status.get_or_insert_default().conditions.get_or_insert_default();
     conditions.push(CertificateSigningRequestCondition {
@@ -110,6 +115,7 @@ async fn carry_out(
         message: Some(message),
         ..CertificateSigningRequestCondition::default()
     });
+
     let requests = client.all::<CertificateSigningRequest>();
     let answer: kube::Result<CertificateSigningRequest> =
         requests.replace_subresource("approval", &name, &PostParams::default(), &csr).await;
@@ -120,8 +126,10 @@ async fn carry_out(
     }
 }
 
-/// Comes before the approval, so that two machines never hold a name at once. The record has the time of the request,
-/// so that the late approval of an abandoned request does not refuse the certificate of a later one.
+/// If `csr` is a node's request to join, records its key as the holder of the node's name.
+///
+/// Must be called before the approval, so that two machines never hold a name at once. The record has the time of the
+/// request, so that the late approval of an abandoned request does not refuse the certificate of a later request.
 async fn record_join(client: &Client, csr: &CertificateSigningRequest) {
     if let Ok(request) = Request::parse(&csr.spec.request.0)
         && let Some(Wanted::Join(node)) = rules::wanted(&csr.spec, &request)
@@ -131,6 +139,7 @@ async fn record_join(client: &Client, csr: &CertificateSigningRequest) {
     }
 }
 
+/// Gathers the facts about `csr`, and decides on it by `rules`. `started` is when this approver started.
 async fn decide(
     client: &Client,
     csr: &CertificateSigningRequest,
@@ -152,21 +161,24 @@ async fn decide(
     if let Some(why) = reserved.unfit_for_node(name) {
         return Ok(Decision::Deny(why));
     }
+
     add_servers(client, claims, &mut reserved).await?;
-    // Not from the cache, in which a node that has just joined may be missing.
+    // The node is read from the API, because a node that has just joined may be missing in the cache.
     let node = client.all::<Node>().get_opt(name).await?;
     if matches!(wanted, Wanted::Join(_)) {
         let is_stale = is_stale(client, name, started).await?;
         return Ok(rules::joins(name, node.as_ref(), is_stale, &reserved));
     }
+
     // Pods reach services by `SERVICE.NAMESPACE`.
     let service =
         name.split_once('.').and_then(|(name, namespace)| client.informer::<Service>().get(namespace, name));
     if service.is_some() {
         return Ok(Decision::Deny(format!("{name} is the name of a service, not of a node")));
     }
+
     let nodes = client.informer::<Node>();
-    // Not before the first request: the index decodes every change of a node.
+    // The index is added only at the first request, because it decodes every change of a node.
     nodes.add_index(CLAIMED, claimed);
     let owner = |text: &str| {
         nodes
@@ -179,24 +191,28 @@ async fn decide(
     Ok(rules::serves(name, &request.names, node.as_ref(), owner, &reserved))
 }
 
-/// Whether a node's kubelet has not renewed its Lease lately, or not since this approver has `started`.
+/// Whether a node's Lease was last renewed more than [`HEARD_WITHIN`] ago, or before this approver `started`. False if
+/// the node has no Lease.
 async fn is_stale(client: &Client, node: &str, started: Timestamp) -> kube::Result<bool> {
     let lease = client.namespaced::<Lease>("kube-node-lease").get_opt(node).await?;
     let renewed = lease.and_then(|lease| lease.spec?.renew_time);
     Ok(renewed.is_some_and(|time| time.0 < started.max(Timestamp::now() - HEARD_WITHIN)))
 }
 
-/// Adds the other servers: what they have claimed and, for those that have not, the endpoints and the store's members.
+/// Adds the other servers' names and addresses to `reserved`. They come from the servers' own records in the store. A
+/// server may have no record yet, so the endpoints of the Service `kubernetes` and the store's members are added too.
 async fn add_servers(client: &Client, claims: &Claims, reserved: &mut Reserved) -> kube::Result<()> {
     let claimed =
         claims.of_others(Subject::Names).await.map_err(|error| kube::Error::Service(error.into()))?;
     claimed.values().flatten().flatten().chain(claimed.keys()).for_each(|name| reserved.add_server(name));
+
     let slice = client.informer::<EndpointSlice>().get_typed("default", "kubernetes");
     let endpoints = slice.and_then(|slice| slice.endpoints).unwrap_or_default();
     endpoints
         .iter()
         .flat_map(|endpoint| &endpoint.addresses)
         .for_each(|address| reserved.add_server(address));
+
     let request = http::Request::get(members::PATH).body(Vec::new()).map_err(kube::Error::HttpError)?;
     let servers: Vec<members::Server> = match client.kube().request(request).await {
         // A single server.
@@ -219,6 +235,7 @@ fn add_member(server: &members::Server, reserved: &mut Reserved) {
 /// The index of nodes by their names and addresses.
 const CLAIMED: &str = "names and addresses";
 
+/// A node's keys in the index [`CLAIMED`]: its addresses in canonical form, and its name.
 fn claimed(node: &Encoded) -> Vec<String> {
     let status = node.decode::<Node>().ok().and_then(|node| node.status).unwrap_or_default();
     let addresses = status.addresses.into_iter().flatten().map(|a| a.address);

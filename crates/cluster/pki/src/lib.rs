@@ -2,12 +2,12 @@
 //!
 //! The keys of authorities are created only for a new cluster. A server's own certificates are reissued whenever needed.
 //!
-//! `keyring` takes each change of the keys to all servers. It passes through the store only sealed to each server's
-//! own key.
+//! [`keyring`] distributes each change of the keys to all servers. The keys pass through the store only in encrypted
+//! form, sealed to each server's own key.
 //!
 //! # Invariants
 //!
-//! - A missing or unreadable key is never replaced by a new one.
+//! - A missing or unreadable key of a CA, or for service accounts, is never replaced by a new key.
 
 pub mod authority;
 pub mod certificate;
@@ -41,14 +41,18 @@ pub use text::{fingerprint, random_text};
 /// The name in the certificate with which API servers call extension servers.
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 
-/// The PKI directory, and its shared contents as they were when it was opened.
+/// The PKI directory, with the keys and certificates that all servers share, as they were when it was opened.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pki {
     directory: PathBuf,
     ca: Pair,
+    /// The certificate of a cluster CA that servers already trust, and that does not sign yet. Empty if there is none.
     next_ca: String,
+    /// Further CAs that API servers trust only for client certificates, such as k3s' client CA. Empty if there are
+    /// none.
     client_ca: String,
-    /// Follows the certificates of the cluster CA, for clients that trust only an earlier CA.
+    /// The cluster CA's certificates as signed by its predecessors. They are appended to the certificates that the CA
+    /// issues, for clients that trust only an earlier CA.
     vouched: String,
     front_proxy_ca: Pair,
     service_account_key: String,
@@ -57,7 +61,8 @@ pub struct Pki {
 }
 
 impl Pki {
-    /// Opens `directory`. For a new cluster, generates the CAs and the service account key that the user did not put there.
+    /// Opens `directory`. For a new cluster, generates the CAs and the service account key, unless the user has put
+    /// them there.
     pub fn open(directory: &Path) -> Result<Pki> {
         make_directory(directory)?;
         let locked = Locked::open(directory)?;
@@ -94,12 +99,13 @@ impl Pki {
         })
     }
 
-    /// The bundle of the cluster's CAs; the first signs.
+    /// The PEM bundle of the cluster's CA certificates. The first CA is the CA that signs.
     pub fn ca_certificate(&self) -> &str {
         &self.ca.certificate
     }
 
-    /// The CAs that a server trusts: those of the bundle, and one that other servers may already sign with.
+    /// The PEM certificates of the CAs that a server trusts: the cluster's CAs, and during a rotation the next CA, with
+    /// which other servers may already sign.
     pub fn trusted_cas(&self) -> String {
         certificate::blocks(&self.ca.certificate).concat() + &self.next_ca
     }
@@ -122,22 +128,24 @@ impl Pki {
         &self.service_account_key
     }
 
-    /// The keys that verify them.
+    /// The public keys that verify service account tokens, in PEM. `None` if the directory has no `sa.pub`.
     pub fn service_account_public_keys(&self) -> Option<&str> {
         self.service_account_public.as_deref()
     }
 
+    /// The record of who holds a certificate that can be revoked.
     pub fn holders(&self) -> &Holders {
         &self.holders
     }
 
-    /// The certificate `name`, signed by the cluster CA. Reissued if it is missing, not valid for long, from another CA,
-    /// or lacks a requested name.
+    /// Returns the certificate and key in the files `NAME.crt` and `NAME.key`, signed by the cluster CA. Reissues them
+    /// if the certificate is missing, expires soon, is from another CA, or lacks a name of `subject`.
     pub fn leaf(&self, name: &str, subject: &Subject<'_>) -> Result<Pair> {
         self.leaf_of(&self.ca, &self.vouched, name, subject)
     }
 
-    /// The administrator's certificate. Only API servers see it, which know the CA.
+    /// The administrator's client certificate. It needs no chain to earlier CAs, because only API servers see it, and
+    /// they know the present CA.
     pub fn admin(&self) -> Result<Pair> {
         self.master("admin", holders::ADMIN, "")
     }
@@ -147,6 +155,7 @@ impl Pki {
         self.master("apiserver-kubelet-client", holders::KUBELET_CLIENT, &self.vouched)
     }
 
+    /// The client certificate `name` in the group `system:masters`, with `chain` appended when it is issued.
     fn master(&self, name: &str, common_name: &str, chain: &str) -> Result<Pair> {
         let credential = self.holders.admin.as_deref().map(holders::group);
         let groups: Vec<&str> = [SYSTEM_MASTERS].into_iter().chain(credential.as_deref()).collect();
@@ -158,7 +167,7 @@ impl Pki {
         )
     }
 
-    /// The certificate of a colleague or of an exported kubeconfig, which is not kept.
+    /// Issues a client certificate for a colleague or for an exported kubeconfig. The server keeps no copy.
     pub fn user(&self, user: &holders::User) -> Result<Pair> {
         let group = holders::group(&user.credential);
         let (common_name, groups) = match user.export_label() {
@@ -177,7 +186,8 @@ impl Pki {
         self.leaf_of(&self.front_proxy_ca, "", "front-proxy-client", &subject)
     }
 
-    /// Ensures the store's peer certificate, and its CA if the store was never replicated.
+    /// Issues this server's peer certificate for the replicated store, unless a usable certificate exists. Creates the
+    /// store's CA first if the store was never replicated.
     pub fn store_peer(&self, name: &str, address: IpAddr) -> Result<()> {
         let locked = Locked::open(&self.directory)?;
         if !had_store_ca(&locked)? {
@@ -198,6 +208,8 @@ impl Pki {
         self.leaf_of(&ca, "", "etcd-peer", &subject).map(drop)
     }
 
+    /// Returns the stored certificate `name` if it is still usable. Otherwise issues it from `ca`, appends `chain`, and
+    /// stores it.
     fn leaf_of(&self, ca: &Pair, chain: &str, name: &str, subject: &Subject<'_>) -> Result<Pair> {
         let certificate_path = self.path(&format!("{name}.crt"));
         let key_path = self.path(&format!("{name}.key"));
@@ -226,7 +238,7 @@ impl Pki {
     }
 }
 
-/// The shared files of a directory, by their names, for a server that joins.
+/// The files in a PKI directory that all servers share, for a server that joins: each file's name, with its text.
 pub fn shared(directory: &Path) -> Result<BTreeMap<String, String>> {
     Pki::open(directory)?;
     let directory = Locked::open(directory)?;
@@ -234,7 +246,8 @@ pub fn shared(directory: &Path) -> Result<BTreeMap<String, String>> {
     Ok(files.into_iter().filter_map(|(name, text)| Some((name, text?))).collect())
 }
 
-/// Whether no server has run with this key directory. The node token beside it tells even if all of it is lost.
+/// Whether no server has run with this PKI directory yet. The node token lies outside the directory, so it reveals an
+/// earlier run even if the whole directory is lost.
 fn is_new(directory: &Path) -> Result<bool> {
     let traces =
         ["apiserver.key", "admin.key", "etcd-peer.key", generation::FILE].map(|name| directory.join(name));
@@ -246,7 +259,8 @@ fn is_new(directory: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Where a server keeps its token for nodes: `token`, unless the user has put a file of that name there.
+/// The path at which a server keeps the token with which nodes join: `token` in the data directory, or `node-token` if
+/// the user has put a file of their own at `token`.
 pub fn node_token_file(data_dir: &Path) -> PathBuf {
     let usual = data_dir.join("token");
     let other = data_dir.join("node-token");
@@ -257,10 +271,12 @@ pub fn node_token_file(data_dir: &Path) -> PathBuf {
     if is_taken || other.exists() { other } else { usual }
 }
 
+/// Whether the replicated store's CA exists, or has existed and left a peer key behind.
 fn had_store_ca(directory: &Locked) -> Result<bool> {
     Ok(Authority::Store.exists(directory)? || directory.read("etcd-peer.key")?.is_some())
 }
 
+/// Generates the CAs and the service account key that a new cluster's directory lacks. Returns the files to write.
 fn first_keys(directory: &Locked) -> Result<Changes> {
     let mut changes = Changes::new();
     for authority in [Authority::Cluster, Authority::FrontProxy] {

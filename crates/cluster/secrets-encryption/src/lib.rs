@@ -23,18 +23,22 @@ use storage::Store;
 
 use keys::{Key, Keys};
 
-/// In the directory `pki`.
+/// The name of the file with the encryption keys, in the directory `pki`.
 pub const FILE: &str = pki::SECRETS_ENCRYPTION;
-/// In this server's own directory: the name of the key after whose rotation the store's files were rewritten.
-/// The file `secrets-erased` of earlier releases is not trusted: their rewrite could miss what a snapshot was reading.
+/// The name of a marker file in this server's keyring directory. It holds the name of the key after whose rotation the
+/// store's files were last rewritten. The marker `secrets-erased` of Isopod before 0.4.0 is not trusted, because that
+/// rewrite could miss data that a snapshot was reading.
 const ERASED: &str = "secrets-erased-2";
+/// The prefix of the Secrets' keys in the store.
 const SECRETS: &str = "/registry/secrets/";
 /// How long `--secrets-encryption` waits for servers that are starting, this one included.
 const STARTED_WITHIN: Duration = Duration::from_secs(20);
+/// The pause between attempts to turn on the encryption while a server starts.
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const OWN_CONFIGURATION: &str =
     "secrets are encrypted as --encryption-provider-config says, whose keys Isopod does not manage";
 
+/// A command of `isopod secrets-encrypt`, as it is sent to the server.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Command {
     Status,
@@ -52,18 +56,20 @@ pub fn file_with_new_key() -> String {
     Keys::only(&Key::generate()).text()
 }
 
-/// Whether a rotation has finished, and no other has begun.
+/// Whether Secrets are encrypted with a managed key, and no rotation is under way.
 pub fn has_settled_key(data_dir: &Path) -> Result<bool> {
     let keys = read_keys(data_dir)?;
     Ok(keys.active().is_some() && !keys.is_rotating())
 }
 
-/// The API server's configuration, unless the user has one. Without a key it stores secrets as they are.
+/// The API server's encryption configuration with the managed keys, for use when the user has no configuration of their
+/// own. While there is no key, it stores Secrets unencrypted.
 pub fn config(data_dir: &Path) -> Result<encryption::Config> {
     Ok(encryption::Config { text: read_keys(data_dir)?.text().into_bytes(), follow: None })
 }
 
-/// Rewrites the store's files, once for each key. The rotation has compacted the older versions of all secrets.
+/// Defragments the store to remove the earlier versions of Secrets from its files, unless that was already done for
+/// `key`. The rotation to `key` has compacted those versions.
 async fn erase_once(engine: &Engine, data_dir: &Path, key: &Key) -> Result<()> {
     let directory = data_dir.join(keyring::DIRECTORY);
     if files::read(&directory.join(ERASED))?.is_some_and(|name| name == key.name) {
@@ -76,16 +82,17 @@ async fn erase_once(engine: &Engine, data_dir: &Path, key: &Key) -> Result<()> {
     pki::write_private(&directory.join(ERASED), &key.name)
 }
 
-/// The encryption of a running server.
+/// Manages the encryption of Secrets on a running server: applies, rotates and reports the keys.
 pub struct Secrets {
     data_dir: PathBuf,
     api: Handle,
-    /// `None` with an external datastore.
+    /// Isopod's own store. `None` with an external datastore.
     engine: Option<Engine>,
-    /// False if the user has a configuration of their own.
+    /// True if Isopod manages the keys. False if the user has an `--encryption-provider-config`.
     is_managed: bool,
-    /// The keys that the API server has.
+    /// The keys that the API server is using.
     applied: tokio::sync::Mutex<Keys>,
+    /// A lock that lets only one task at a time rewrite the store's files.
     erasing: tokio::sync::Mutex<()>,
 }
 
@@ -105,7 +112,8 @@ impl Secrets {
         self.api.encryption().context("the API server was started without encryption")
     }
 
-    /// Makes the API server use the keys on the disk, and removes from the disk what older ones protected.
+    /// Makes the API server use the keys in [`FILE`]. Once a rotation has finished, also removes the earlier versions
+    /// of Secrets from the store's files.
     pub async fn apply(self: Arc<Self>) -> Result<()> {
         let (keys, mut applied) = (read_keys(&self.data_dir)?, self.applied.lock().await);
         if keys != *applied {
@@ -129,7 +137,7 @@ impl Secrets {
         erase_once(engine, &self.data_dir, key).await
     }
 
-    /// Returns what to print.
+    /// Performs `command`, and returns the text to print.
     pub async fn perform(&self, keyring: &Keyring, command: Command) -> Result<String> {
         match command {
             Command::Status => self.status().await,
@@ -142,13 +150,13 @@ impl Secrets {
         Ok(self.is_managed && has_settled_key(&self.data_dir)?)
     }
 
-    /// Honours `--secrets-encryption`. A rotation that was interrupted needs all servers, so it must not keep one from
-    /// starting.
+    /// Turns the encryption on for `--secrets-encryption`, unless a key is active already. It does not finish an
+    /// interrupted rotation: that needs all servers, and must not keep a server from starting.
     pub async fn require(&self, keyring: &Keyring) -> Result<()> {
         let began = Instant::now();
         while !self.is_managed || read_keys(&self.data_dir)?.active().is_none() {
             let Err(error) = self.rotate(keyring).await else { break };
-            if !may_pass(&error) || began.elapsed() > STARTED_WITHIN {
+            if !is_transient(&error) || began.elapsed() > STARTED_WITHIN {
                 return Err(error).context("--secrets-encryption");
             }
             tracing::warn!("failed to turn on the encryption of Secrets: {error:#}; trying again");
@@ -157,7 +165,8 @@ impl Secrets {
         Ok(())
     }
 
-    /// Fails unless a rotation can begin.
+    /// Begins a change of the keys on all servers. Fails if Isopod does not manage the keys, if a server cannot take
+    /// part, or if a Secret cannot be decrypted.
     pub async fn begin<'a>(&self, keyring: &'a Keyring) -> Result<Change<'a>> {
         ensure!(self.is_managed, OWN_CONFIGURATION);
         let change = keyring.begin(Wait::All).await?;
@@ -165,16 +174,18 @@ impl Secrets {
         Ok(change)
     }
 
+    /// Encrypts all Secrets with a new key, and then drops the old keys. Returns the text to print.
     async fn rotate(&self, keyring: &Keyring) -> Result<String> {
         let mut change = self.begin(keyring).await?;
         let store = self.store()?;
         let key = Key::generate();
-        step(&mut change, |keys| {
+        publish_step(&mut change, |keys| {
             keys.add(&key);
             Ok(())
         })
         .await?;
-        step(&mut change, |keys| keys.activate(&key)).await?;
+        publish_step(&mut change, |keys| keys.activate(&key)).await?;
+
         all_readable(store.rewrite(SECRETS).await?)?;
         let census = all_readable(store.census(SECRETS).await?)?;
         store.rewrite(EARLIER_SECRETS).await?;
@@ -183,11 +194,13 @@ impl Secrets {
             census.plain + census.outdated + earlier.plain + earlier.outdated == 0,
             "a server still writes secrets with another key; the old keys are kept. Run the command again"
         );
+
         match store.compact(store.revision().await?).await {
             Ok(()) | Err(storage::Error::Compacted { .. }) => {}
             Err(error) => return Err(error).context("forget earlier versions of secrets"),
         }
-        step(&mut change, |keys| keys.keep_only(&key)).await?;
+        publish_step(&mut change, |keys| keys.keep_only(&key)).await?;
+
         tracing::info!(key = key.name, secrets = census.current, "encrypted all secrets with a new key");
         let left = match self.engine {
             Some(_) => "Snapshots that were saved before still hold them as they were",
@@ -198,7 +211,7 @@ impl Secrets {
         Ok(format!("encrypted {} secrets with the key {}. {left}", census.current, key.name))
     }
 
-    /// The status for programs.
+    /// The state of the encryption as JSON: the active key, whether a rotation is under way, and counts of Secrets.
     pub async fn state(&self) -> Result<serde_json::Value> {
         let keys = read_keys(&self.data_dir)?;
         let census = self.store()?.census(SECRETS).await?;
@@ -210,7 +223,7 @@ impl Secrets {
         }))
     }
 
-    /// One line.
+    /// The state of the encryption as one line for the user.
     async fn status(&self) -> Result<String> {
         let (keys, census) = (read_keys(&self.data_dir)?, self.store()?.census(SECRETS).await?);
         let state = match keys.active() {
@@ -221,6 +234,7 @@ impl Secrets {
             Some(key) => format!("encryption with the key {}", key.name),
             None => "encryption is off (isopod secrets-encrypt enable)".to_owned(),
         };
+
         let counts = [
             (census.current, "encrypted"),
             (census.outdated, "encrypted with an older key"),
@@ -233,8 +247,8 @@ impl Secrets {
     }
 }
 
-/// Whether servers that are starting beside this one explain the error.
-fn may_pass(error: &anyhow::Error) -> bool {
+/// Whether other servers that are starting at the same time can explain `error`, so that a retry may succeed.
+fn is_transient(error: &anyhow::Error) -> bool {
     use keyring::Error::{Overtaken, Stopped, Stranger};
     matches!(
         error.downcast_ref::<keyring::Error>(),
@@ -242,12 +256,14 @@ fn may_pass(error: &anyhow::Error) -> bool {
     )
 }
 
-async fn step(change: &mut Change<'_>, edit: impl FnOnce(&mut Keys) -> Result<()>) -> Result<()> {
+/// Makes one step of a rotation: changes the keys with `edit`, and publishes them to all servers.
+async fn publish_step(change: &mut Change<'_>, edit: impl FnOnce(&mut Keys) -> Result<()>) -> Result<()> {
     let mut keys = Keys::parse(change.read(FILE)?.as_deref())?;
     edit(&mut keys)?;
     Ok(change.publish([(FILE.to_owned(), Some(keys.text()))].into()).await?)
 }
 
+/// Returns `census` (the counts of Secrets by how they are stored), or fails if any Secret cannot be decrypted.
 fn all_readable(census: Census) -> Result<Census> {
     if census.unreadable > 0 {
         bail!(
@@ -303,7 +319,7 @@ mod tests {
             (keyring::Error::LeftOut, false),
         ] {
             let error = anyhow::Error::new(error);
-            assert_eq!(may_pass(&error), waits, "{error}");
+            assert_eq!(is_transient(&error), waits, "{error}");
         }
     }
 }

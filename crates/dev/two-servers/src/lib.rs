@@ -1,4 +1,5 @@
-//! Two servers within a test. They share one store, as servers share an external datastore, and one API server.
+//! A test fixture with two servers in one process. They share one API server, and one store, as real servers share an
+//! external datastore.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +16,7 @@ use pki::keyring::{Keyring, Wait};
 use storage::Store;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The servers `a` and `b`, and one API server.
+/// Two test servers called `a` and `b`, with their shared API server. Dropping this value stops the API server.
 pub struct TwoServers {
     /// A client with all rights.
     pub admin: Client,
@@ -59,10 +60,11 @@ impl TwoServers {
         let store: Arc<dyn Store> = Arc::new(etcd::Engine::open(disk, options).unwrap());
         let pki = Pki::open(&a.join("pki")).unwrap();
         pki::adopt(&b.join("pki"), &pki::shared(&a.join("pki")).unwrap()).unwrap();
+
         let join = async |name: &str| {
             let data_dir = directory.path().join(name);
             let keyring = Keyring::shared(&data_dir, name.to_owned(), store.clone(), None).await.unwrap();
-            // Makes it known to the other.
+            // Beginning a change makes this server known to the other server.
             drop(keyring.begin(Wait::Running).await.unwrap());
             Claims { name: name.to_owned(), store: store.clone(), member: None, keyring: Arc::new(keyring) }
         };

@@ -1,11 +1,11 @@
 //! `isopod agent`: turns a machine into a node of a cluster.
 //!
-//! The agent uses its token to verify the server ([`discovery`]), obtains the node's certificates ([`certificates`])
-//! and the cluster's settings, and runs the node's components. Later starts need no token. This state is persisted, so
-//! the node also starts while no server is reachable.
+//! The agent uses its token to verify the server ([`membership::discovery`]), obtains the node's certificates
+//! ([`certificates`]) and the cluster's settings, and runs the node's components. The certificates and settings are
+//! saved, so later starts need no token, and the node also starts while no server is reachable.
 //!
-//! `published` is the format in which it gets the cluster's settings. [`kubelet_certificates`] gets and renews the
-//! certificates of a kubelet that runs without an agent.
+//! [`published`] reads the settings that the servers publish. [`kubelet_certificates`] gets and renews the certificates
+//! of a kubelet that runs without an agent.
 //!
 //! # Invariants
 //!
@@ -51,11 +51,12 @@ use tokio_util::sync::CancellationToken;
 use crate::bootstrap::{bootstrap, denied, regain};
 pub use crate::cluster::{Cluster, has_joined};
 
+/// The delays between attempts to join or rejoin the cluster.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// How long a joined agent waits for a server before starting from its saved state.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
-/// A node of a cluster whose servers run on other machines.
+/// The configuration of an agent: a node of a cluster whose servers run on other machines.
 #[derive(Clone)]
 pub struct Config {
     /// The URL of the server to ask first.
@@ -64,16 +65,17 @@ pub struct Config {
     pub token_file: Option<PathBuf>,
     /// Hashes of the cluster CA's public key, for a token that pins none.
     pub ca_hashes: Vec<String>,
-    /// Overrides that of the cluster.
+    /// How long this node keeps deleted volumes. `None` uses the cluster's setting.
     pub trash_retention: Option<Duration>,
-    /// The agent replaces its cluster-wide part with what the servers publish.
+    /// The node's settings. The agent replaces their cluster-wide part with the settings that the servers publish.
     pub node: node::Config,
-    /// The flags that no file has, without the token. They are saved, so that `isopod up` can start the agent again.
+    /// The agent's flags that come from no configuration file, without the token: each flag's name, with its values.
+    /// They are saved, so that `isopod up` can start the agent again.
     pub flags: BTreeMap<String, Vec<String>>,
 }
 
 impl Config {
-    /// This node in a cluster with these published settings.
+    /// This node's configuration, combined with the `settings` that the cluster's servers publish.
     fn node_with(&self, settings: &BTreeMap<String, String>) -> Result<node::Config> {
         let mut cluster = published::parse_settings(settings)?;
         cluster.trash_retention = self.trash_retention.unwrap_or(cluster.trash_retention);
@@ -90,7 +92,7 @@ impl Config {
     }
 }
 
-/// Runs until SIGTERM or SIGINT.
+/// Runs the agent until SIGTERM or SIGINT: joins the cluster if necessary, and runs the node's components.
 pub async fn run(config: &Config) -> Result<()> {
     host::privileges::check_for_node(&config.node.cgroup_root)?;
 
@@ -100,6 +102,7 @@ pub async fn run(config: &Config) -> Result<()> {
     requirements::check_node(&config.node)?;
     let _node_lock = node_lock::take()?
         .context("another Isopod node is running on this machine. Stop it with isopod down")?;
+
     let token = config.token()?;
     data_dir::claim(&config.node.data_dir, &BTreeMap::new())?;
     if config.node.pki_dir().join("ca.key").exists() {
@@ -108,6 +111,7 @@ pub async fn run(config: &Config) -> Result<()> {
             "this machine was a server, and its data directory still has that cluster's keys and store; protect it as a server's"
         );
     }
+
     run_dir::write_pid(&config.node.run_dir)?;
     let _log_level = run_dir::serve_log_level(&config.node.run_dir);
     let kubeconfig = config.node.pki_dir().join("node.kubeconfig");
@@ -115,6 +119,7 @@ pub async fn run(config: &Config) -> Result<()> {
         .write(&config.node.run_dir)?;
     // Leave the user's working directory, so that it can be unmounted.
     std::env::set_current_dir("/")?;
+
     let outcome = loop {
         progress::begin(&config.node.run_dir);
         // Returns without a shutdown when the cluster's settings or the machine change. All components then restart.
@@ -127,6 +132,8 @@ pub async fn run(config: &Config) -> Result<()> {
     outcome
 }
 
+/// Joins the cluster and runs the node's components once. Returns on `shutdown`, or when the components must restart
+/// because the cluster's settings or the machine have changed.
 async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationToken) -> Result<()> {
     // The cluster's settings determine which addresses are used.
     let certificates = Certificates {
@@ -146,6 +153,7 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
         liveness: Default::default(),
         alone: Default::default(),
     };
+
     // Also cancelled when the cluster's settings or the machine change.
     let end = shutdown.child_token();
     let mut components = Supervisor::default();
@@ -158,30 +166,35 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
     let ready = node::start(&mut components, &settings, node, clients)?;
     progress::answers();
     node::report_ready(&settings, ready, certificates.node.clone());
+
     let (data_dir, first) = (config.node.data_dir.clone(), server_url(&config.server)?);
     components.keep_running("cluster", move |shutdown| {
         let ((member, node, reader, end), data_dir, first) =
             (follower.clone(), data_dir.clone(), first.clone());
         async move { member.follow(&node, &reader, &data_dir, &first, &end, shutdown).await }
     });
+
     erased::spawn(end.clone().run_until_cancelled_owned(warn_of_skew(member.node.kube())));
     erased::spawn(end.clone().run_until_cancelled_owned(replaced::watch(member.node.kube(), end.clone())));
     if let Some(token) = token {
-        erased::spawn(end.clone().run_until_cancelled_owned(use_later(
+        erased::spawn(end.clone().run_until_cancelled_owned(rejoin_if_needed(
             member.clone(),
             token.clone(),
             end.clone(),
         )));
     }
+
     let (renewing, token) = (member.clone(), token.cloned());
     components.keep_running("certificates", move |shutdown| {
         let (member, token) = (renewing.clone(), token.clone());
         async move { member.keep_certificates(token.as_ref(), shutdown).await }
     });
+
     erased::spawn(heap::release_when_idle(end.clone()));
     let logs =
         vec![config.node.data_dir.join("isopod.log"), config.node.data_dir.join("containerd/containerd.log")];
     erased::spawn(log_files::rotate_periodically(logs, end.clone()));
+
     end.cancelled().await;
     tracing::info!("stopping");
     if shutdown.is_cancelled() {
@@ -192,8 +205,10 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
     Ok(())
 }
 
-/// A node that has started without a server does not know yet whether it needs its new token. If it does, `end` restarts it.
-async fn use_later(member: Arc<Member>, token: Token, end: CancellationToken) {
+/// Waits for a server to answer, and rejoins with a new `token` if the cluster no longer trusts the node. Then it
+/// cancels `end`, which restarts the components. A node that has started without a server does not know yet whether it
+/// needs its new token.
+async fn rejoin_if_needed(member: Arc<Member>, token: Token, end: CancellationToken) {
     let (certificates, mut delays) = (&member.certificates, RETRY.delays());
     while rejoin::is_new(&token, certificates) {
         tokio::time::sleep(delays.next_delay()).await;
@@ -213,6 +228,7 @@ async fn use_later(member: Arc<Member>, token: Token, end: CancellationToken) {
     }
 }
 
+/// Logs a warning if this agent's version is not supported with the server's version.
 async fn warn_of_skew(client: kube::Client) {
     let own = concat!("+isopod.", env!("CARGO_PKG_VERSION"));
     if let Ok(server) = client.apiserver_version().await
@@ -222,7 +238,8 @@ async fn warn_of_skew(client: kube::Client) {
     }
 }
 
-/// Joins the cluster unless already a member. Retries until success or a permanent failure.
+/// Joins the cluster unless the node is a member already. Retries until success or a permanent failure. Returns the
+/// membership, and the facts about the machine (such as its addresses) that the node starts with.
 async fn join(
     config: &Config,
     token: Option<&Token>,
@@ -243,6 +260,7 @@ async fn join(
     }
 }
 
+/// Makes one attempt of [`join`]. If no server answers, a node that has joined before uses its saved settings.
 async fn try_join(
     config: &Config,
     server: &str,
@@ -251,15 +269,16 @@ async fn try_join(
     choice: &Arc<Choice>,
 ) -> Result<(Member, Assumptions), Failure> {
     // Discard the state of the cluster that this machine leaves.
-    let moves = token.is_some_and(|token| !token.is_for(&certificates.authorities()));
-    let known = Cluster::load(&config.node.data_dir).filter(|_| !moves);
+    let changes_cluster = token.is_some_and(|token| !token.is_for(&certificates.authorities()));
+    let known = Cluster::load(&config.node.data_dir).filter(|_| !changes_cluster);
     let mut servers = vec![server.to_owned()];
     servers.extend(known.iter().flat_map(|k| k.servers.iter().filter(|s| *s != server).cloned()));
-    if moves {
+    if changes_cluster {
         bootstrap(&servers, token, certificates).await?;
     } else if certificates.stored(Identity::Node).is_none() {
         regain(&servers, token, certificates).await?;
     }
+
     let node = Connection::open(certificates, Identity::Node, &servers, choice).await;
     let node = node.map_err(Failure::Unavailable)?;
     let client = node.kube();
@@ -313,13 +332,15 @@ async fn try_join(
         (Ok(Err(error)), None) => return Err(Failure::Unavailable(error)),
         (Err(_), None) => return Err(Failure::Unavailable(anyhow::anyhow!("the server is not responding"))),
     };
+
     let needs = addresses::config(&config.node_with(&settings).map_err(Failure::Unavailable)?);
     let mut assumed = machine::assume(&needs).map_err(Failure::Unavailable)?;
-    // The lease that the agent has waited for may have renamed the host.
+    // The DHCP lease that the agent has waited for may have renamed the host.
     assumed.node_name = config.node.node_name.is_none().then(|| certificates.node.clone());
     if !has_joined(&config.node.data_dir) && !assumed.conflicts.is_empty() {
         return Err(Failure::Refused(assumed.conflicts.join("; ")));
     }
+
     let certificates = &Certificates { addresses: assumed.ips(), ..certificates.clone() };
     let cluster = Cluster { servers, settings, flags: Some(config.flags.clone()) };
     cluster.save(&config.node.data_dir).map_err(Failure::Unavailable)?;
@@ -332,7 +353,8 @@ async fn try_join(
     Ok((member, assumed))
 }
 
-/// The cluster's settings from whichever server answers first, apart from the configured one.
+/// Reads the cluster's settings from whichever server answers first, leaving out the server of `--server`. `None` if no
+/// other server answers in time.
 async fn settings_of_others(node: &Connection) -> Option<BTreeMap<String, String>> {
     let clients = node.servers().borrow().clone();
     let requests: Vec<_> = clients.iter().skip(1).map(|(_, client)| Box::pin(settings(client))).collect();
@@ -344,6 +366,7 @@ async fn settings_of_others(node: &Connection) -> Option<BTreeMap<String, String
     Some(first.ok()?.ok()?.0)
 }
 
+/// Reads the settings that the servers publish for agents: each flag's name, with its value.
 async fn settings(client: &kube::Client) -> Result<BTreeMap<String, String>> {
     let maps = kube::Api::<ConfigMap>::namespaced(client.clone(), "kube-system");
     let map = maps.get(joining::cluster_info::SETTINGS).await.context("read the cluster's settings")?;

@@ -1,4 +1,5 @@
-//! The machine and this process on it: directories, locks, systemd, kernel settings, memory and arguments.
+//! Isopod's dealings with the Linux machine and with its own process: directories, locks, systemd, namespaces, kernel
+//! settings, memory and command-line arguments.
 
 mod backtrace;
 pub mod departure;
@@ -28,6 +29,7 @@ pub mod unit;
 pub mod unit_variables;
 pub mod witness;
 
-/// The directories of the cluster without a name.
+/// The default directory for persistent state, for a cluster without `--name`.
 pub const DATA_DIR: &str = "/var/lib/isopod";
+/// The default directory for sockets and PID files, for a cluster without `--name`.
 pub const RUN_DIR: &str = "/run/isopod";

@@ -35,14 +35,19 @@ use terminal::{command, print_line};
 /// The values of the flags that the user has given, by the flags' names.
 pub type Flags = BTreeMap<String, Vec<String>>;
 
+/// The name of the file with the [`Plan`], in the cluster's data directory and in its run directory.
 const FILE: &str = "nodes.json";
+/// The name of the DNS relay's directory, in the cluster's run directory.
 const DNS_RELAY: &str = "dns-relay";
+/// The name of the network namespace with the bridge that connects all machines.
 const SWITCH: &str = "switch";
+/// How long [`up`] waits for the agents' nodes to become Ready.
 const READY_WITHIN: Duration = Duration::from_secs(180);
-/// An agent that is not running this long after its start has exited.
+/// How long an agent gets to start. If it is not running after this time, it is taken to have exited.
 const RUNS_AFTER: Duration = Duration::from_secs(5);
 
-/// Flags with per-machine values.
+/// The flags of `up` that are not passed on to the server as given, because each machine gets its own value or because
+/// they are about the host.
 const OWN_FLAGS: [&str; 8] =
     ["nodes", "publish", "data-dir", "run-dir", "node-name", "node-ip", "cgroup-root", "advertise-address"];
 
@@ -54,27 +59,32 @@ enum Family {
     V6,
 }
 
-/// The default for clusters created before other IP families were supported.
+/// The IP families of a stored plan that names none. Early builds of Isopod 0.1.0 supported only IPv4.
 fn ipv4() -> Vec<Family> {
     vec![Family::V4]
 }
 
-/// What `up` asks for. The first machine's server gets the other flags as the user has given them.
+/// The cluster that `isopod up --nodes` asks for. The first machine's server gets the other flags as the user has given
+/// them.
 pub struct Config {
-    /// `--nodes`, which a later start may omit.
+    /// The number of nodes, from `--nodes`. `None` keeps the number of an existing cluster.
     pub nodes: Option<u8>,
-    /// What all nodes have in common. Each gets its own name, cgroup and directories below these.
+    /// The settings that all nodes have in common. Each node gets its own name, and its own cgroup and directories
+    /// below the cgroup and directories that are named here.
     pub node: node::Config,
-    /// False with `--disable-agent`.
+    /// Whether the server runs a node too. False with `--disable-agent`, which [`up`] refuses.
     pub has_node: bool,
-    /// False with `--disable-controller-manager`.
+    /// Whether the server runs the controller manager. False with `--disable-controller-manager`.
     pub has_controller_manager: bool,
-    /// Whether to wait until the nodes are Ready, or only until they have registered.
+    /// If true, [`up`] waits until the nodes are Ready. If false, it waits only until they have registered.
     pub awaits_ready: bool,
+    /// Where the server writes the administrator's kubeconfig.
     pub kubeconfig: PathBuf,
     pub api_port: u16,
+    /// The ports of the host that lead to the first node, from `--publish`.
     pub publish: Vec<publish::PortOrNone>,
-    /// Adds flags to the command that starts the server, so that no secret value appears in its arguments.
+    /// The function that adds flags to the command that starts the server. It must keep secret values out of the
+    /// command's arguments.
     pub pass_flags: fn(&mut Command, &Flags),
 }
 
@@ -98,10 +108,11 @@ pub struct Plan {
     id: String,
     /// The first three octets of the machines' addresses.
     subnet: [u8; 3],
-    /// Whether the machines have IPv4 addresses in the cluster, IPv6 ones or both, in the cluster's order.
+    /// The IP families of the machines' node IPs: IPv4, IPv6 or both, in the order of the cluster's pod CIDRs.
     #[serde(default = "ipv4")]
     families: Vec<Family>,
-    /// Load balancer address ranges within the machines' network. Older clusters without a pool use the node addresses.
+    /// The address ranges for LoadBalancer Services, within the machines' network. Empty in a plan from early builds of
+    /// Isopod 0.1.0, and the Services then use the nodes' addresses.
     #[serde(default)]
     load_balancer_pool: Vec<String>,
     pub data_dir: PathBuf,
@@ -110,7 +121,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan in a cluster's run or data directory, if it has several machines.
+    /// Reads the plan in a cluster's run or data directory. `None` if the cluster was not started with `--nodes`.
     pub fn read(directory: &Path) -> Result<Option<Plan>> {
         let path = directory.join(FILE);
         if directory.is_file() {
@@ -123,13 +134,14 @@ impl Plan {
     }
 
     fn new(node: &node::Config, nodes: u8) -> Result<Plan> {
-        // In the form used by the mount table.
-        let real = |directory: &Path| {
+        // The paths are canonical, as in the mount table.
+        let canonical_dir = |directory: &Path| {
             std::fs::create_dir_all(directory)
                 .and_then(|()| std::fs::canonicalize(directory))
                 .with_context(|| format!("create {}", directory.display()))
         };
-        let (data_dir, run_dir) = (real(&node.data_dir)?, real(&node.run_dir)?);
+        let (data_dir, run_dir) = (canonical_dir(&node.data_dir)?, canonical_dir(&node.run_dir)?);
+
         let mut hasher = DefaultHasher::new();
         (&data_dir, &run_dir).hash(&mut hasher);
         let hash = hasher.finish();
@@ -142,6 +154,7 @@ impl Plan {
         let prefix = node.node_name.clone().unwrap_or_else(|| "node".into());
         let family = |range: &IpNet| if range.addr().is_ipv4() { Family::V4 } else { Family::V6 };
         let families = node.cluster.cluster_cidr.iter().map(family).collect();
+
         let mut plan = Plan {
             nodes,
             prefix,
@@ -153,7 +166,8 @@ impl Plan {
             run_dir,
             cgroup_root,
         };
-        // Above the machines' addresses.
+
+        // The load balancers' addresses lie above the machines' addresses.
         let (first, last) = (plan.addresses(150), plan.addresses(249));
         plan.load_balancer_pool =
             first.iter().zip(&last).map(|(first, last)| format!("{first}-{last}")).collect();
@@ -163,7 +177,7 @@ impl Plan {
     fn save(&self) -> Result<()> {
         for directory in [&self.data_dir, &self.run_dir] {
             std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-            // It holds no secret, and ordinary users' commands find the nodes by it.
+            // The file is world-readable: it holds no secret, and ordinary users' commands find the nodes by it.
             let mut file = atomic_file::Replacement::begin(&directory.join(FILE), 0o644)?;
             serde_json::to_writer_pretty(&mut file, self)?;
             file.commit()?;
@@ -171,21 +185,23 @@ impl Plan {
         Ok(())
     }
 
+    /// The numbers of the machines. Machine 1 runs the server, and the others run agents.
     pub fn numbers(&self) -> std::ops::RangeInclusive<u8> {
         1..=self.nodes
     }
 
+    /// The node name of machine `number`, such as `node-2`.
     pub fn name(&self, number: u8) -> String {
         format!("{}-{number}", self.prefix)
     }
 
-    /// This host has the first address, the machines those after it.
+    /// The IPv4 address of machine `number`. Number 0 is the host, which has the subnet's first address.
     fn address(&self, number: u8) -> Ipv4Addr {
         let [a, b, c] = self.subnet;
         Ipv4Addr::new(a, b, c, number + 1)
     }
 
-    /// As [`Plan::address`], of a range for private use (RFC 4193).
+    /// The IPv6 address of machine `number`, in a range for private use (RFC 4193). Number 0 is the host.
     fn ipv6_address(&self, number: u8) -> Ipv6Addr {
         let [a, b, c] = self.subnet.map(u16::from);
         Ipv6Addr::new(0xfd69, 0x736f, a << 8 | b, c, 0, 0, 0, u16::from(number) + 1)
@@ -209,15 +225,18 @@ impl Plan {
         self.addresses(1).first().copied().unwrap_or(IpAddr::V4(self.address(1)))
     }
 
+    /// The machines' IPv4 subnet in CIDR notation.
     fn range(&self) -> String {
         let [a, b, c] = self.subnet;
         format!("{a}.{b}.{c}.0/24")
     }
 
+    /// The data directory of machine `number`.
     pub fn data_of(&self, number: u8) -> PathBuf {
         self.data_dir.join("nodes").join(self.name(number))
     }
 
+    /// The run directory of machine `number`.
     pub fn run_of(&self, number: u8) -> PathBuf {
         self.run_dir.join("nodes").join(self.name(number))
     }
@@ -231,13 +250,14 @@ impl Plan {
         NamespaceDir::new(self.run_dir.join("machines"))
     }
 
-    /// This host's interface to the machines, and its table of rules for them.
+    /// The name of the host's network interface that leads to the machines.
     fn host_link(&self) -> String {
         format!("iso{}", self.id)
     }
 
-    /// A machine's directories, in the form that every command accepts.
-    fn place(&self, number: u8) -> Vec<OsString> {
+    /// The command-line flags that give machine `number` its directories, node name and cgroup. `up`, `agent` and
+    /// `down` all accept them.
+    fn machine_flags(&self, number: u8) -> Vec<OsString> {
         let cgroup_root = format!("{}/{}", self.cgroup_root, self.name(number));
         let mut flags: Vec<OsString> = Vec::new();
         for (flag, value) in [
@@ -252,7 +272,8 @@ impl Plan {
     }
 }
 
-/// A subnet of the benchmarking range (RFC 2544) that this host has no route to.
+/// The first three octets of a /24 subnet in the benchmarking range (RFC 2544) that this host has no route to. `hash`
+/// chooses where the search begins.
 fn free_subnet(hash: u64) -> Result<[u8; 3]> {
     for i in 0..512u64 {
         let n = (hash >> 24).wrapping_add(i) % 512;
@@ -286,8 +307,8 @@ fn common_flags(given: &Flags) -> Flags {
     given.clone().into_iter().filter(|(flag, _)| !OWN_FLAGS.contains(&flag.as_str())).collect()
 }
 
-/// Refuses new agents if the server has no controller manager, which signs the cluster's information and their
-/// certificates. The first node is the server's own.
+/// Refuses new agents if the server has no controller manager, which signs `cluster-info` and the agents' certificates.
+/// `existing` and `wanted` are numbers of nodes, including the server's own node.
 fn check_joins(has_controller_manager: bool, existing: Option<u8>, wanted: Option<u8>) -> Result<()> {
     let adds_agents = wanted.is_some_and(|wanted| wanted > existing.unwrap_or(1));
     if adds_agents && !has_controller_manager {
@@ -318,8 +339,9 @@ fn warn_of_neighbour_tables(plan: &Plan) {
     }
 }
 
-/// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start. Returns each
-/// node's name with the endpoint of its container runtime.
+/// Starts the cluster and waits for its nodes. `plan` is the stored plan of an earlier start, or `None` for a new
+/// cluster. `given` has the user's flags, for the server. Returns each node's name with the endpoint of its container
+/// runtime.
 pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Vec<(String, String)>> {
     let node = &config.node;
     if !config.has_node || node.container_runtime_endpoint.is_some() {
@@ -341,6 +363,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Ve
             bail!("{program} is missing. Install it (apt-get install iproute2 nftables)");
         }
     }
+
     let started = Instant::now();
     let progress = |what: &str| print_line!("  {:>6.2} s  {what}", started.elapsed().as_secs_f64());
     let plan = match (plan, config.nodes) {
@@ -364,6 +387,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Ve
         ),
         (None, nodes) => Plan::new(node, nodes.unwrap_or(1))?,
     };
+
     warn_of_neighbour_tables(&plan);
     plan.save()?;
     for node_data in plan.data_dirs() {
@@ -371,6 +395,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Ve
             print_line!("this node uses its own settings, not the cluster's: {}", path.display());
         }
     }
+
     make_machines(&plan, node)?;
     let networks: Result<Vec<_>> = plan.numbers().map(|number| Ok(machine(&plan, number)?.network)).collect();
     dns_relay::start(&plan.run_dir.join(DNS_RELAY), &networks?)
@@ -386,12 +411,13 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Ve
 
     let program = std::env::current_exe().context("find the isopod executable")?;
     let mut server = machine(&plan, 1)?.command(&program)?;
-    (config.pass_flags)(server.arg("up").args(plan.place(1)), &common_flags(given));
+    (config.pass_flags)(server.arg("up").args(plan.machine_flags(1)), &common_flags(given));
     let address = plan.server_address().to_string();
     server.args(["--node-ip", &join(&plan.addresses(1)), "--advertise-address", &address]);
     if node.cluster.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
         server.args(["--load-balancer-pool", &plan.load_balancer_pool.join(",")]);
     }
+
     let server = erased::spawn_blocking(move || run(server));
     // With an existing token, agents can start concurrently: they retry until the server responds.
     let token = node_token::file(&plan.data_of(1));
@@ -404,6 +430,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Ve
     server.await?.with_context(|| format!("start {}", plan.name(1)))?;
     let word = if config.awaits_ready { "Ready" } else { "there" };
     progress(&format!("node {} is {word}", plan.name(1)));
+
     // When readiness is not awaited, the node may register before the token exists.
     while plan.nodes > 1 && !token.exists() && started.elapsed() < READY_WITHIN {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -416,10 +443,12 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Ve
     Ok(plan.numbers().map(|number| (plan.name(number), runtime(number).endpoint())).collect())
 }
 
+/// Finds the namespaces of machine `number`. Fails if they do not exist.
 fn machine(plan: &Plan, number: u8) -> Result<Machine> {
     plan.namespace_dir().find(&plan.name(number)).with_context(|| format!("{} is gone", plan.name(number)))
 }
 
+/// Starts an agent in the background on each machine but the first, unless an agent already runs there.
 fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> Result<()> {
     let server = membership::url(plan.server_address(), config.api_port);
     for number in plan.numbers().skip(1) {
@@ -430,13 +459,19 @@ fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> R
         let mut options = OpenOptions::new();
         options.create(true).append(true).mode(0o600);
         let log = options.open(&path).with_context(|| format!("open {}", path.display()))?;
+
         let mut agent = machine(plan, number)?.command(program)?;
-        agent.arg("agent").args(plan.place(number)).args(["--server", &server, "--token-file"]).arg(token);
+        agent
+            .arg("agent")
+            .args(plan.machine_flags(number))
+            .args(["--server", &server, "--token-file"])
+            .arg(token);
         agent.args(["--node-ip", &join(&plan.addresses(number))]);
         agent.args(config.node.components.words());
         if let Some(image) = &config.node.pod_infra_container_image {
             agent.args(["--pod-infra-container-image", image]);
         }
+
         agent.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
         unsafe {
@@ -448,6 +483,7 @@ fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> R
     Ok(())
 }
 
+/// Waits until the agents' nodes are Ready, or only registered if `config` says so. Fails if an agent exits.
 async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> Result<()> {
     let nodes: kube::Api<Node> = kube::Api::all(client_of(&config.kubeconfig).await?);
     let started = Instant::now();
@@ -465,6 +501,7 @@ async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> R
                 !ready
             });
         }
+
         let ended = waiting.iter().find(|number| run_dir::server(&plan.run_of(**number)).is_none());
         if let Some(number) = ended.filter(|_| started.elapsed() > RUNS_AFTER) {
             let log = std::fs::read_to_string(plan.data_of(*number).join("isopod.log")).unwrap_or_default();
@@ -497,6 +534,7 @@ fn make_machines(plan: &Plan, node: &node::Config) -> Result<()> {
             switch
         }
     };
+
     for number in plan.numbers() {
         let name = plan.name(number);
         if namespace_dir.find(&name).is_some() {
@@ -508,7 +546,8 @@ fn make_machines(plan: &Plan, node: &node::Config) -> Result<()> {
     Ok(())
 }
 
-fn on(machine: &Machine, arguments: &[&str]) -> Result<String> {
+/// Runs `ip` with `arguments` in the namespaces of `machine`, and returns its output.
+fn run_ip_on(machine: &Machine, arguments: &[&str]) -> Result<String> {
     let mut command = machine.command("ip")?;
     command.args(arguments);
     run(command)
@@ -518,8 +557,8 @@ fn on(machine: &Machine, arguments: &[&str]) -> Result<String> {
 fn connect_host(plan: &Plan, service_ranges: &[IpNet], switch: &Machine) -> Result<()> {
     let (link, range) = (plan.host_link(), plan.range());
     let switch_path = switch.network.display().to_string();
-    on(switch, &["link", "add", "br0", "type", "bridge"])?;
-    on(switch, &["link", "set", "br0", "up"])?;
+    run_ip_on(switch, &["link", "add", "br0", "type", "bridge"])?;
+    run_ip_on(switch, &["link", "set", "br0", "up"])?;
     let _ = run(ip(&["link", "delete", &link]));
     run(ip(&["link", "add", &link, "type", "veth", "peer", "name", "host", "netns", &switch_path]))?;
     run(ip(&["address", "add", &format!("{}/24", plan.address(0)), "dev", &link]))?;
@@ -527,7 +566,8 @@ fn connect_host(plan: &Plan, service_ranges: &[IpNet], switch: &Machine) -> Resu
         run(ip(&["address", "add", &format!("{}/64", plan.ipv6_address(0)), "dev", &link, "nodad"]))?;
     }
     run(ip(&["link", "set", &link, "up"]))?;
-    on(switch, &["link", "set", "host", "master", "br0", "up"])?;
+    run_ip_on(switch, &["link", "set", "host", "master", "br0", "up"])?;
+
     // Services can be reached from here through the first node, unless another cluster has the same addresses.
     for services in service_ranges {
         let first =
@@ -539,6 +579,7 @@ fn connect_host(plan: &Plan, service_ranges: &[IpNet], switch: &Machine) -> Resu
             );
         }
     }
+
     // Machines reach what this host reaches.
     masquerade(plan, "ip", &range)?;
     if plan.has_ipv6() {
@@ -552,6 +593,7 @@ fn connect_host(plan: &Plan, service_ranges: &[IpNet], switch: &Machine) -> Resu
     Ok(())
 }
 
+/// Makes the host masquerade the traffic from `range` that leaves the machines' network. `family` is `ip` or `ip6`.
 fn masquerade(plan: &Plan, family: &str, range: &str) -> Result<()> {
     let (delete, id, link) = (delete_table(plan, family), &plan.id, plan.host_link());
     nft(&format!(
@@ -560,7 +602,7 @@ fn masquerade(plan: &Plan, family: &str, range: &str) -> Result<()> {
     ))
 }
 
-/// Replaces the ports that lead from the host to the first machine.
+/// Replaces the host's nftables rules that forward `ports` to the first machine. Without ports, removes the rules.
 fn publish(plan: &Plan, ports: &[publish::Port]) -> Result<()> {
     let (link, table) = (plan.host_link(), format!("ip isopod-{}-ports", plan.id));
     let delete = format!("add table {table}\ndelete table {table}\n");
@@ -583,6 +625,7 @@ fn delete_table(plan: &Plan, family: &str) -> String {
     format!("add table {family} isopod-{0}\ndelete table {family} isopod-{0}\n", plan.id)
 }
 
+/// Applies `rules` on the host, with `nft -f`.
 fn nft(rules: &str) -> Result<()> {
     let program = process::find_program("nft").context("nft is missing")?;
     let mut child =
@@ -597,26 +640,28 @@ fn nft(rules: &str) -> Result<()> {
     written.context("pass the rules to nft")
 }
 
+/// Connects machine `number` to the switch, and gives it its addresses and default routes.
 fn connect(plan: &Plan, number: u8, switch: &Machine, machine: &Machine) -> Result<()> {
     let (port, network) = (format!("node{number}"), machine.network.display().to_string());
     let (address, gateway) = (format!("{}/24", plan.address(number)), plan.address(0).to_string());
-    on(switch, &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &network])?;
-    on(switch, &["link", "set", &port, "master", "br0", "up"])?;
-    on(machine, &["link", "set", "lo", "up"])?;
-    on(machine, &["address", "add", &address, "dev", "eth0"])?;
-    on(machine, &["link", "set", "eth0", "up"])?;
-    on(machine, &["route", "add", "default", "via", &gateway])?;
+    run_ip_on(switch, &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &network])?;
+    run_ip_on(switch, &["link", "set", &port, "master", "br0", "up"])?;
+    run_ip_on(machine, &["link", "set", "lo", "up"])?;
+    run_ip_on(machine, &["address", "add", &address, "dev", "eth0"])?;
+    run_ip_on(machine, &["link", "set", "eth0", "up"])?;
+    run_ip_on(machine, &["route", "add", "default", "via", &gateway])?;
     if plan.has_ipv6() {
         let (address, gateway) =
             (format!("{}/64", plan.ipv6_address(number)), plan.ipv6_address(0).to_string());
-        on(machine, &["address", "add", &address, "dev", "eth0", "nodad"])?;
+        run_ip_on(machine, &["address", "add", &address, "dev", "eth0", "nodad"])?;
         // Service IPs are not routable outside the cluster.
-        on(machine, &["route", "add", "default", "via", &gateway])?;
+        run_ip_on(machine, &["route", "add", "default", "via", &gateway])?;
     }
     Ok(())
 }
 
-/// Host directories that need a per-machine copy, because nodes would conflict in them.
+/// Creates and returns the overlays of machine `number`: each is a host directory in which nodes would conflict, with
+/// the machine's own directory that is mounted over it.
 fn overlays(plan: &Plan, node: &node::Config, number: u8) -> Result<Vec<Overlay>> {
     let mut overlays: Vec<Overlay> = vec![
         ("/run/netns".into(), plan.run_of(number).join("netns")),
@@ -628,6 +673,7 @@ fn overlays(plan: &Plan, node: &node::Config, number: u8) -> Result<Vec<Overlay>
             overlays.push((directory.into(), own));
         }
     }
+
     for (path, own) in &overlays {
         for directory in [path, own] {
             std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
@@ -643,13 +689,17 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
     }
     let program = std::env::current_exe().context("find the isopod executable")?;
     let mut ending = Vec::new();
-    // Stop the server last, so that agents log no connection errors.
+    // The server's stop is started last, so that agents log no connection errors.
     for number in plan.numbers().rev() {
         let Ok(machine) = machine(plan, number) else { continue };
         let mut command = machine.command(&program)?;
-        command.args(["down", "--yes"]).args(plan.place(number)).args(options.force.then_some("--force"));
+        command
+            .args(["down", "--yes"])
+            .args(plan.machine_flags(number))
+            .args(options.force.then_some("--force"));
         ending.push((number, erased::spawn_blocking(move || run(command))));
     }
+
     let mut failure = None;
     for (number, end) in ending {
         match end.await? {
@@ -660,6 +710,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
     if let Some(error) = failure {
         return Err(error);
     }
+
     dns_relay::stop(&plan.run_dir.join(DNS_RELAY)).await.context("stop the nodes' DNS relay")?;
     let _ = run(ip(&["link", "delete", &plan.host_link()]));
     if let Err(error) = flannel::forget_link(&plan.host_link()) {
@@ -670,11 +721,13 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
     if plan.has_ipv6() {
         nft(&delete_table(plan, "ip6"))?;
     }
+
     plan.namespace_dir().remove()?;
     host::node_cleanup::remove_cgroups(&plan.cgroup_root);
     let nodes = plan.run_dir.join("nodes");
     mounts::remove_tree(&nodes).with_context(|| format!("delete {}", nodes.display()))?;
     let _ = std::fs::remove_file(plan.run_dir.join(FILE));
+
     if options.purge {
         for directory in plan.data_dirs() {
             for path in purge::delete_entries(&directory, |name| !data_dir::USER_DIRECTORIES.contains(&name))?

@@ -6,13 +6,14 @@ use std::num::NonZeroU16;
 /// A TCP port of the host, and the port of a node that it leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// If unspecified, all of the host's.
+    /// The host's address on which the port is published. `0.0.0.0` stands for all of the host's addresses.
     pub address: Ipv4Addr,
     pub host: u16,
     pub node: u16,
 }
 
-/// `none` turns the flag off again, since `up` remembers it.
+/// One value of `--publish`: a port, or `None` for the word `none`. `isopod up` saves its flags, so the user needs
+/// `none` to turn the flag off again.
 #[derive(Clone, Copy, Debug)]
 pub struct PortOrNone(pub Option<Port>);
 
@@ -20,6 +21,7 @@ pub struct PortOrNone(pub Option<Port>);
 #[error("expected PORT, PORT:NODE_PORT, either after an IPv4 address as in 127.0.0.1:8080:80, or none")]
 pub struct Malformed;
 
+/// Parses one value of `--publish`: `[ADDRESS:]PORT[:NODE_PORT]` or `none`.
 pub fn parse(text: &str) -> Result<PortOrNone, Malformed> {
     if text == "none" {
         return Ok(PortOrNone(None));

@@ -6,10 +6,11 @@ use anyhow::{Context, Result};
 
 use crate::publish::{Port, PortOrNone};
 
-/// The ports that `--publish` asks for. Fails for one that a program has, since the rules would take its connections.
+/// The ports that `--publish` asks for. Fails if a program listens on such a port, because the rules would take that
+/// program's connections.
 pub fn wanted(publish: &[PortOrNone]) -> Result<Vec<Port>> {
     let ports: Vec<Port> = publish.iter().filter_map(|port| port.0).collect();
-    // All are held at once, so that a port that is named twice fails, too.
+    // All ports are bound at once, so that a port that is named twice fails, too.
     let bind = |port: &Port| {
         TcpListener::bind((port.address, port.host))
             .with_context(|| format!("--publish: cannot use {}:{}", port.address, port.host))
@@ -18,10 +19,11 @@ pub fn wanted(publish: &[PortOrNone]) -> Result<Vec<Port>> {
     Ok(ports)
 }
 
-/// Chains for a table of the family `ip`. `link` is the host's interface to `node`.
+/// The nftables chains that forward `ports` to the address `node`, for a table of the family `ip`. `link` is the host's
+/// interface to the node.
 ///
-/// Connections to `localhost` need `route_localnet` on the link, which would also let the nodes and their pods reach what
-/// listens on the host's loopback: the chain `arriving` prevents that.
+/// Connections to `localhost` need `route_localnet` on the link. That setting would also let the nodes and their pods
+/// reach programs that listen on the host's loopback, which the chain `arriving` prevents.
 pub fn chains(ports: &[Port], link: &str, node: Ipv4Addr) -> String {
     let rule = |port: &Port| {
         let address =

@@ -1,24 +1,29 @@
 //! Gives the nodes of `up --nodes` the `hosts.toml` files in the cluster's data directory.
 //!
-//! Each registry gets a link. The whole directory cannot be shared: every node writes its files for `registries.yaml` there.
+//! Each registry gets a symbolic link. The whole directory cannot be shared, because every node writes the files that
+//! it generates from `registries.yaml` there.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// In a data directory.
+/// The directory of containerd's registry settings, relative to a data directory. It has one subdirectory for each
+/// registry.
 const DIRECTORY: &str = "containerd/registries";
 
-/// Makes a node's links match the cluster's registries. Returns the node's own directories that are in the way, and stay.
+/// Links each of the cluster's registries into a node's data directory, and removes the links to registries that are
+/// gone. Returns the node's own directories that are in the way of a link, and are kept.
 pub fn link(cluster_data: &Path, node_data: &Path) -> io::Result<Vec<PathBuf>> {
     let (shared, own) = (cluster_data.join(DIRECTORY), node_data.join(DIRECTORY));
     let is_set = |registry: &Path| registry.join("hosts.toml").exists();
     let is_link = |path: &Path| fs::read_link(path).is_ok_and(|to| to.parent() == Some(shared.as_path()));
+
     for path in mounts::entries(&own)? {
         if is_link(&path) && !is_set(&path) {
             fs::remove_file(path)?;
         }
     }
+
     let mut kept = Vec::new();
     for registry in mounts::entries(&shared)? {
         let Some(name) = registry.file_name().filter(|_| is_set(&registry)) else { continue };

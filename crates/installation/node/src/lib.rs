@@ -1,4 +1,7 @@
-//! The node's components: kubelet with its runtime, kube-proxy, flannel, cluster DNS.
+//! Starts a node's components, on a server or an agent: the kubelet with its runtime, kube-proxy, flannel, network
+//! policies, load balancers, the Ingress proxy and cluster DNS.
+//!
+//! [`start`] turns one [`Config`] into each component's own configuration. The components have their own crates.
 
 pub mod addons;
 mod archives;
@@ -50,16 +53,17 @@ use crate::edge::{Access, Edge};
 use crate::own_faults::Checks;
 use crate::usual_paths::{CNI_CONF_DIR, UsualPaths};
 
-/// How each component reaches the API.
+/// The API clients of the node's components. Each component has its own client, so that it can have its own rights.
 pub struct Clients {
     pub kubelet: Client,
     pub kube_proxy: Client,
     pub flannel: Client,
     pub cluster_dns: Access,
     pub network_policy: Client,
-    /// `None` if this node serves no Ingresses: that requires reading all secrets, which joined nodes may not do.
+    /// The Ingress proxy's access to the API. `None` if this node serves no Ingresses: that requires reading all
+    /// Secrets, which agents may not do.
     pub ingress: Option<Access>,
-    /// Replaces the pods of dead nodes; `None` on an agent.
+    /// The client with which a server replaces the pods of dead nodes. `None` on an agent.
     pub failover: Option<Client>,
     /// The servers to which an agent opens tunnels; `None` on a server.
     pub tunnels: Option<watch::Receiver<tunnel::Servers>>,
@@ -115,9 +119,10 @@ pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> 
     Ok(())
 }
 
-/// Installs the shim and CNI program. Pods that were started with it need it even if the flags no longer select it.
+/// Installs the pod helper (Isopod's containerd shim and CNI plugins in one program), and returns its path. It is
+/// always installed, because pods that were started with it need it even if the flags no longer select it.
 fn install_pod_helper(settings: &Config) -> std::io::Result<PathBuf> {
-    // Earlier releases purge these directories too.
+    // Isopod 0.2.0 and earlier have no pod helper, but purge these directories too.
     let directories =
         [&settings.data_dir, &settings.run_dir].map(|directory| directory.join("containerd/bin"));
     embedded_helper::install(&directories)
@@ -127,7 +132,8 @@ fn install_pod_helper(settings: &Config) -> std::io::Result<PathBuf> {
         )
 }
 
-/// Starts the components. The returned value becomes true once this run has reported the node Ready to the API.
+/// Starts the node's components under the supervisor `components`. The returned value becomes true once this run has
+/// reported the node Ready to the API.
 pub fn start(
     components: &mut Supervisor,
     settings: &Config,
@@ -140,6 +146,7 @@ pub fn start(
     let running =
         Running { version: settings.version.clone(), installed: host::on_trial::installed_release() };
     config.lease_annotations.insert(membership::version::ANNOTATION.into(), running.annotation());
+
     config.node_ips = node.addresses.clone();
     config.node_ips_are_detected = settings.node_ip.is_empty();
     config.external_ips = settings.components.node_external_ip.clone();
@@ -149,6 +156,7 @@ pub fn start(
     config.trash_retention = settings.cluster.trash_retention;
     config.drains_endpoints = settings.cluster.failover.is_fast();
     config.eviction.ends_pressure_early = settings.cluster.failover.is_fast();
+
     config.container_runtime_endpoint = settings.container_runtime_endpoint.clone();
     if let Some(image) = &settings.pod_infra_container_image {
         config.containerd.sandbox_image = image.clone();
@@ -157,6 +165,7 @@ pub fn start(
     if settings.components.selinux && !Path::new("/sys/fs/selinux/enforce").exists() {
         tracing::warn!("--selinux has no effect, as SELinux is not enabled on this host");
     }
+
     config.cluster_dns = settings.cluster_dns()?;
     config.cluster_domain = settings.cluster.cluster_domain.clone();
     config.cgroup_root = settings.cgroup_root.clone();
@@ -164,12 +173,14 @@ pub fn start(
         config.labels.insert(dns_endpoints::LABEL.into(), "true".into());
     }
     config.manifest_path = settings.pod_manifest_path.clone();
+
     config.client_ca_file = Some(node.pki.join("ca.crt"));
     config.tls = Some((node.pki.join("kubelet.crt"), node.pki.join("kubelet.key")));
     // This process renews the node's certificates itself.
     config.rotate_certificates = true;
     node.kubelet.apply(&mut config)?;
     config.flag_values = settings.components.kubelet_values();
+
     let pod_helper = install_pod_helper(settings);
     config.containerd.shim = match &pod_helper {
         Ok(program) => Shim::Isopod(program.clone()),
@@ -181,6 +192,7 @@ pub fn start(
         .map(|path| PodHelper { path: path.clone(), content: embedded_helper::PROGRAM });
     settings.components.runtime.apply(&mut config)?;
     UsualPaths::new(&settings.data_dir, &settings.run_dir).take(&mut config, settings.has(Part::Flannel));
+
     let endpoint = config.container_runtime_endpoint.clone().unwrap_or_else(|| config.containerd.endpoint());
     if settings.container_runtime_endpoint.is_none() {
         // Import the sandbox image and the user's images before the first pod needs them.
@@ -203,13 +215,14 @@ pub fn start(
             archives::run(archives.clone(), archives_socket.clone(), shutdown)
         });
     }
+
     let resolv_conf = config.resolv_conf.clone();
     if let Some(servers) = clients.tunnels {
         tunnels::start(components, &config, servers);
     }
     let loaded = image_transfer::Node::new(images::transfer_config(&config), clients.kubelet.kube());
     config.image_source = Some(Arc::new(loaded));
-    // Earlier releases purge the kubelet's directory too.
+    // Isopod 0.3.0 and earlier keep no evidence, but purge the kubelet's directory too.
     let evidence = settings.components.evidence.config(settings.data_dir.join("kubelet/evidence"));
     config.evidence = Some(evidence::Recorder::new(evidence));
     failover::start(components, settings, &node, &config, clients.kube_proxy.clone(), clients.failover);
@@ -277,6 +290,7 @@ pub fn start(
         components.keep_running("pod-addresses", move |shutdown| {
             leaked_addresses::run(state_dir.clone(), endpoint.clone(), shutdown)
         });
+
         let (client, runtime) = (clients.flannel, settings.container_runtime_endpoint.clone());
         components.keep_running("flannel", move |shutdown| {
             let (mut config, client, runtime) = (config.clone(), client.clone(), runtime.clone());
@@ -302,6 +316,7 @@ pub fn start(
         Edge::Dns.keep_stopped(components, &settings.run_dir);
         return Ok(ready);
     }
+
     let listen = node.addresses.iter().map(|address| SocketAddr::new(*address, addons::DNS_PORT));
     let mut config = cluster_dns::Config::new(listen.collect());
     config.cluster_domain = settings.cluster.cluster_domain.clone();
@@ -314,8 +329,8 @@ pub fn start(
     Ok(ready)
 }
 
-/// Starts the informers of the collections that cluster DNS shares with other components. On an agent, the DNS process
-/// gets their events, and would open watches of its own if it asked before they run.
+/// Starts the informers of the resources that cluster DNS shares with other components. On an agent, the DNS process
+/// gets the informers' events, and would open its own watches if it asked before the informers run.
 fn start_informers_for_dns(client: &Client) {
     client.informer::<Service>();
     client.informer::<EndpointSlice>();
