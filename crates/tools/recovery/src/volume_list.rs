@@ -10,16 +10,17 @@ use terminal::{Output, note, size, table};
 
 use crate::node_directories::{self, FindDownNodes, LIST_TIMEOUT, Listing};
 
+/// One PersistentVolume in the output of `isopod volume list`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Volume {
     volume: Option<String>,
-    /// `NAMESPACE/NAME`.
+    /// The volume's claim, as `NAMESPACE/NAME`. `None` if it has no claim.
     claim: Option<String>,
     phase: Option<String>,
     storage_class: Option<String>,
     capacity_bytes: Option<u64>,
-    /// Only `local-path` volumes have this and the following fields.
+    /// The node that has the volume's directory. Only `local-path` volumes have this and the following fields.
     node: Option<String>,
     path: Option<String>,
     used_bytes: Option<u64>,
@@ -48,7 +49,8 @@ impl Volume {
         self.node.as_deref() == Some(node)
     }
 
-    /// Directories are matched by name, because a node's volumes may have moved to another disk.
+    /// Sets `used_bytes` from the node's `listing`. Directories are matched by name and not by path, because a node's
+    /// volumes may have moved to another disk.
     fn read_usage(&mut self, listing: &Listing) {
         let name = self.path.as_deref().and_then(|path| path.rsplit('/').next());
         let directory = listing.volumes.iter().find(|directory| Some(directory.name.as_str()) == name);
@@ -71,14 +73,14 @@ impl Volume {
     }
 }
 
-/// Prints the volumes of all nodes, or those of the node `only`.
+/// Prints the volumes of all nodes, or only the volumes on the node `only`.
 pub async fn run(api: &JsonApi, only: Option<&str>, output: Output, find_down: FindDownNodes) -> Result<()> {
     let objects = api.list("/api/v1/persistentvolumes").await.context("list the volumes")?;
     let mut volumes: Vec<Volume> = objects.iter().map(Volume::of).collect::<Result<_>>()?;
     volumes.retain(|volume| only.is_none_or(|node| volume.is_on(node)));
     volumes.order_by(|a, b| a.claim.cmp(&b.claim));
 
-    // A deleted node may still have volumes, so only a name without any is checked.
+    // A deleted node may still have volumes, so the node must exist only if no volume names it.
     if volumes.is_empty() && only.is_some() {
         node_directories::names(api, only).await?;
     }

@@ -1,4 +1,5 @@
-//! The entries of the trash that come from the journal of restores. Most of their files are in the backup repository.
+//! The part of the trash that comes from the journal (the cluster's record of restores): the files that restores have
+//! replaced. Most of these files are in the backup repository.
 
 use anyhow::{Context, Result, ensure};
 use application::advice;
@@ -11,7 +12,8 @@ use crate::journal::Journal;
 use crate::lock::Extent;
 use crate::node_directories::DeletedDirectory;
 
-/// The restores that can be taken back by their IDs. Empty for a user who may not read the journal.
+/// Reads the restores that `isopod trash restore` can undo by their IDs, and that are not undone yet. Empty for a user
+/// who may not read the journal of restores.
 pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
     let all = match jobs::read(api).await {
         Err(error) if error.code() == Some(403) => Vec::new(),
@@ -20,7 +22,7 @@ pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
     Ok(all.iter().filter(|job| job.is_undone_by_id() && !job.is_undone_in(&all)).cloned().collect())
 }
 
-/// Describes a job's replaced files as a node would.
+/// Describes the files that the restore `job` has replaced, in the form in which a node lists a deleted directory.
 pub fn directory(job: &Job) -> DeletedDirectory {
     DeletedDirectory {
         name: job.id.clone(),
@@ -32,7 +34,8 @@ pub fn directory(job: &Job) -> DeletedDirectory {
     }
 }
 
-/// Takes the entry out of the trash. Deleting from the repository can take hours, and has its own command.
+/// Removes the restore with the ID `name` from the trash, by making the journal forget `backup`, which has the replaced
+/// files. The backup itself stays: deleting from the repository can take hours, and has its own command.
 pub fn forget(api: &Connection, name: &str, backup: &str) -> Result<()> {
     tokio::task::block_in_place(|| {
         let extent = Extent { job: Some(name.to_owned()), ..Extent::default() };

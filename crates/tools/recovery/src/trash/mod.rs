@@ -24,17 +24,19 @@ use crate::connection::Connection;
 use crate::node_directories::{self, DeletedDirectory, FindDownNodes, LIST_TIMEOUT};
 use crate::restore_from_trash::{self, Return};
 
+/// How long `isopod status` waits for a node's list of its trash.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Erasing millions of files takes long.
+/// How long a node may take to erase or restore one directory. Erasing millions of files takes long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const EMPTY: &str = "the trash is empty";
 
-/// The cluster that the user has chosen, and the work of the crates that depend on this crate.
+/// The caller's side of `isopod trash`: access to the cluster that the user has chosen, and the undo of a restore. The
+/// crate `backup` implements that undo, and depends on this crate.
 pub trait Cluster {
     /// The cluster's address and credentials.
     fn kube_config(&self) -> impl Future<Output = Result<kube::Config>>;
 
-    /// The name to show above a plan.
+    /// The cluster's name, to show above a plan that the user confirms.
     fn name_for_plan(&self) -> String;
 
     /// Undoes the restore `job`, whose replaced files may be in a backup.
@@ -70,6 +72,7 @@ pub struct RestoreOptions {
     pub consent: Consent,
 }
 
+/// One item in the trash: a deleted volume, or the files that a restore has replaced.
 #[derive(Clone, Serialize)]
 struct DeletedVolume {
     volume: String,
@@ -77,7 +80,7 @@ struct DeletedVolume {
     node: String,
     #[serde(flatten)]
     directory: DeletedDirectory,
-    /// The backup that has the files, if no node does.
+    /// The name of the backup that has the files. `None` if a node has them.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<String>,
     /// All host paths that the files come from. `directory` has only the first.
@@ -98,6 +101,7 @@ impl DeletedVolume {
         }
     }
 
+    /// The item for the files that the restore `job` has replaced.
     fn of_job(job: &Job) -> DeletedVolume {
         let claims =
             job.places.iter().filter(|place| place.claim.is_some()).map(|place| place.label.as_str());
@@ -116,12 +120,14 @@ impl DeletedVolume {
         self.directory.name == name || self.volume == name
     }
 
-    /// The host path or the mounted volume that keeps these replaced files.
+    /// The host path, or the name of the CSI or NFS volume, that keeps these replaced files. `None` for a `local-path`
+    /// volume.
     fn place(&self) -> Option<&String> {
         self.directory.host_path.as_ref().or(self.directory.persistent_volume.as_ref())
     }
 
-    /// Names the claim of a mounted volume's replaced files. Returns false if they have gone with that volume.
+    /// For the replaced files of a CSI or NFS volume, sets `claim` from that volume among `persistent_volumes`. Returns
+    /// false if the volume no longer exists, so that the files are gone too.
     fn find_claim(&mut self, persistent_volumes: &[Value]) -> bool {
         let Some(name) = &self.directory.persistent_volume else { return true };
         let Some(live) = persistent_volumes.iter().find(|live| live["metadata"]["name"] == *name) else {
@@ -153,13 +159,15 @@ impl DeletedVolume {
         ]
     }
 
+    /// Asks the node to change this directory: `DELETE` with the `action` "trash" erases it, and `POST` with "restore"
+    /// moves it out of the trash.
     async fn change(&self, api: &JsonApi, method: Method, action: &str) -> Result<Value, ApiError> {
         let path =
             format!("{}/{}/{action}", node_directories::path(&self.node)?, segment(&self.directory.name)?);
         api.with_timeout(CHANGE_TIMEOUT).request(method, &path, None).await
     }
 
-    /// `None` if the files have no claim or host path to go to.
+    /// Plans how the files are restored into their claim or host path. `None` if they have neither to go to.
     fn plan_return(&self, api: &Connection) -> Result<Option<Return>> {
         let name = &self.directory.name;
         if let Some(volume) = &self.directory.persistent_volume {
@@ -190,7 +198,7 @@ impl DeletedVolume {
         .await?
     }
 
-    /// The path of the directory that has this name outside the trash.
+    /// The path of the node's directory that has this item's name and is outside the trash. `None` if there is none.
     async fn path_in_place(&self, api: &JsonApi) -> Result<Option<String>> {
         let listing = node_directories::list(api, &self.node, "")
             .await
@@ -209,11 +217,11 @@ struct Contents {
     volumes: Vec<DeletedVolume>,
     /// The nodes whose trash is not known, each with the reason.
     failures: Vec<(String, ApiError)>,
-    /// The nodes that have no trash, because their kubelet is upstream's or belongs to Isopod 0.2.0 or earlier.
+    /// The nodes that have no trash, because they run upstream's kubelet, or Isopod 0.2.0 or earlier.
     without_trash: Vec<String>,
 }
 
-/// Carries out `request` on the trash of all nodes, or on that of the node `only`.
+/// Carries out `request` on the trash of all nodes, or only on the trash of the node `only`.
 pub async fn run(
     cluster: &impl Cluster,
     client: kube::Client,
@@ -272,7 +280,7 @@ pub async fn run(
     Ok(())
 }
 
-/// Takes back the restores that are named by their IDs, and removes their names from the options.
+/// Undoes the restores whose IDs are among `options.volumes`, and removes these IDs from that list.
 async fn undo_restores(cluster: &impl Cluster, api: &JsonApi, options: &mut RestoreOptions) -> Result<()> {
     let jobs = backed_up::read(api).await?;
     for name in options.volumes.clone() {
@@ -294,7 +302,7 @@ async fn undo_restores(cluster: &impl Cluster, api: &JsonApi, options: &mut Rest
 /// The [`summary`] of a trash without volumes.
 pub const NOTHING: &str = "empty";
 
-/// The line of `isopod status`; none for a caller who may not ask the nodes.
+/// The line about the trash in `isopod status`. `None` for a caller who may not ask the nodes.
 pub async fn summary(client: &kube::Client, find_down: FindDownNodes) -> Option<String> {
     let is_forbidden = |error: &ApiError| error.code() == Some(403);
     let contents = read(&JsonApi::new(client.clone()), None, STATUS_TIMEOUT, find_down).await;
@@ -318,6 +326,7 @@ pub async fn summary(client: &kube::Client, find_down: FindDownNodes) -> Option<
     Some(if parts.is_empty() { NOTHING.to_owned() } else { parts.join("; ") })
 }
 
+/// Reads the trash of all nodes or of the node `only`, with the replaced files in backups. The oldest item is first.
 async fn read(
     api: &JsonApi,
     only: Option<&str>,
@@ -342,6 +351,7 @@ async fn read(
             Err(error) => contents.failures.push((node, error)),
         }
     }
+
     let jobs = backed_up::read(&api.with_timeout(timeout)).await?;
     let is_chosen = |job: &&Job| {
         job.backup.is_some() && only.is_none_or(|node| job.places.iter().any(|place| place.node == node))
@@ -349,7 +359,7 @@ async fn read(
     contents.volumes.extend(jobs.iter().filter(is_chosen).map(DeletedVolume::of_job));
     contents.volumes.order_by_key(|volume| volume.directory.deleted);
 
-    // A user who may not list them sees the names of the PersistentVolumes.
+    // A user who may not list PersistentVolumes sees their names instead of their claims.
     if contents.volumes.iter().any(|volume| volume.directory.persistent_volume.is_some())
         && let Ok(live) = api.with_timeout(timeout).list("/api/v1/persistentvolumes").await
     {
@@ -367,7 +377,8 @@ fn select(mut volumes: Vec<DeletedVolume>, names: &[String]) -> Result<Vec<Delet
     Ok(volumes)
 }
 
-/// Volumes are erased by name, so that one which is deleted while the user reads the question stays.
+/// The plan of `isopod trash delete`. It names each volume to erase, so that a volume that enters the trash while the
+/// user reads the question stays.
 #[derive(Serialize)]
 struct Erasure {
     volumes: Vec<DeletedVolume>,
@@ -420,6 +431,7 @@ impl Erasure {
         Ok(())
     }
 
+    /// Fails if a node's trash still has any of the erased volumes.
     async fn check(&self, api: &JsonApi) -> Result<()> {
         let on_nodes = self.volumes.iter().filter(|volume| volume.backup.is_none());
         for node in on_nodes.map(|volume| &volume.node).collect::<BTreeSet<_>>() {
@@ -434,7 +446,8 @@ impl Erasure {
     }
 }
 
-/// The directories of these names that no PersistentVolume has, such as those of a cluster that a restore has replaced.
+/// Finds the nodes' volume directories with these `names` that are outside the trash, and that no PersistentVolume
+/// uses. For example, a cluster that a restore has replaced leaves such directories.
 async fn unused(
     api: &JsonApi,
     only: Option<&str>,
@@ -467,7 +480,8 @@ async fn unused(
     Ok(found)
 }
 
-/// How many names precede the first that is in the trash. An interrupted command may have restored those.
+/// Counts the `names` before the first name that is in the trash, because an interrupted command may have restored them
+/// already. Returns 0 if no name is in the trash.
 fn count_gone(volumes: &[DeletedVolume], names: &[String]) -> usize {
     names.iter().position(|name| volumes.iter().any(|volume| volume.is_called(name))).unwrap_or(0)
 }
@@ -488,12 +502,14 @@ fn latest(volumes: &[DeletedVolume], names: &[String]) -> Result<Vec<DeletedVolu
     Ok(chosen)
 }
 
-/// What `isopod trash restore` does.
+/// The plan of `isopod trash restore`.
 #[derive(Default)]
 struct Restoration {
+    /// The files that are restored into their claims or host paths.
     returns: Vec<Return>,
-    /// Those that only leave the trash.
+    /// The volumes whose directories are only moved out of the trash, without a claim.
     directories: Vec<DeletedVolume>,
+    /// The lines of the plan that the user confirms.
     steps: Vec<String>,
 }
 
@@ -534,7 +550,8 @@ impl Restoration {
     }
 }
 
-/// Whether an interrupted command had only its last step left, which this takes.
+/// Finishes an interrupted `isopod trash restore` whose files have already left the trash. Returns true if there was
+/// such a command.
 async fn conclude_interrupted(cluster: &impl Cluster, options: &RestoreOptions) -> Result<bool> {
     let Some(name) = options.volumes.last().filter(|_| !options.consent.dry_run) else { return Ok(false) };
     let api = Connection::new(cluster.kube_config().await?)?;
@@ -550,6 +567,7 @@ async fn conclude_interrupted(cluster: &impl Cluster, options: &RestoreOptions) 
     Ok(Check::around(&api, Promise::Recovers, options.wait_timeout, work).await?.value)
 }
 
+/// Plans the restore of `volumes`, asks for consent, restores them, and waits until the applications answer.
 async fn restore(
     cluster: &impl Cluster,
     api: &JsonApi,
@@ -561,6 +579,7 @@ async fn restore(
     let planner = blocking.clone();
     let Restoration { returns, directories, steps } =
         erased::spawn_blocking(move || Restoration::plan(&planner, volumes, &options)).await??;
+
     // Replaced files that do not expire are in their place already.
     for volume in directories.iter().filter(|volume| volume.directory.expires.is_some()) {
         if let Some(path) = volume.path_in_place(api).await? {
@@ -612,12 +631,13 @@ fn table(volumes: &[DeletedVolume]) -> String {
     terminal::table([header].into_iter().chain(volumes.iter().map(|volume| volume.row(now))))
 }
 
+/// The number and total size of `volumes`, as text for the user.
 fn total(volumes: &[DeletedVolume]) -> String {
     let bytes = volumes.iter().map(|volume| volume.directory.bytes).fold(0, u64::saturating_add);
     format!("{}, {}", count(volumes.len(), "volume"), terminal::size(bytes))
 }
 
-/// Always in this unit, because scripts add up the column.
+/// Formats a size in whole megabytes, rounded up. The unit is always the same, because scripts add up the column.
 fn megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.div_ceil(1_000_000))
 }
