@@ -1,4 +1,5 @@
-//! Situations that a seed reaches rarely or not at all. The rules of the simulation hold in each.
+//! Scripted tests of the kubelet, for situations that the simulation's random seeds reach rarely or never. The
+//! simulation's rules must hold in each.
 
 use std::time::Duration;
 
@@ -11,28 +12,35 @@ use super::runtime::{Program, Run};
 use super::{Simulation, container, exec, with};
 
 const POD: &str = "alpha";
+/// A program that runs until it is told to stop, and then exits after 1.5 seconds.
 const SERVER: Program = Program { works: None, failures: 0, is_missing: false, stops: Some(1500) };
+/// A program that exits successfully after 20 seconds.
 const TASK: Program = Program { works: Some(20_000), ..SERVER };
 
-/// A pod whose container `main` is a server with these fields, and which has these fields itself.
-fn spec(of_main: Value, of_pod: Value) -> Value {
-    with(json!({"containers": [with(container("main", SERVER), of_main)]}), of_pod)
+/// A pod spec with one container, `main`, that runs [`SERVER`]. `main_fields` are added to that container, and
+/// `pod_fields` to the spec.
+fn spec(main_fields: Value, pod_fields: Value) -> Value {
+    with(json!({"containers": [with(container("main", SERVER), main_fields)]}), pod_fields)
 }
 
-fn of_main(change: Value) -> Value {
+/// A patch for a pod that applies `change` to its container `main`.
+fn patch_main(change: Value) -> Value {
     json!({"spec": {"containers": [with(json!({"name": "main"}), change)]}})
 }
 
+/// A container's fields for the memory limit `limit`.
 fn memory(limit: &str) -> Value {
     json!({"resources": {"requests": {"memory": "1Mi"}, "limits": {"memory": limit}}})
 }
 
+/// A simulation in which the pod [`POD`] was just created with `spec`. No time has passed.
 fn created(spec: Value) -> Simulation {
     let simulation = Simulation::new(0);
     simulation.world().create(POD, spec);
     simulation
 }
 
+/// A simulation in which the kubelet has had three seconds to start the pod [`POD`] with `spec`.
 fn running(spec: Value) -> Simulation {
     let mut simulation = created(spec);
     simulation.run(3000);
@@ -40,6 +48,7 @@ fn running(spec: Value) -> Simulation {
 }
 
 impl Simulation {
+    /// Injects `fault` into the next `times` calls of the CRI method `method`.
     fn fault(&self, method: &'static str, fault: Fault, times: usize) {
         self.world().next_faults.extend(vec![(method, fault); times]);
     }
@@ -52,12 +61,12 @@ impl Simulation {
         self.world().pod(POD)["status"]["phase"].clone()
     }
 
-    /// How often this has happened.
+    /// How many lines of the simulation's history contain the text `event`.
     fn count(&self, event: &str) -> usize {
         self.world().history.iter().filter(|(.., text)| text.contains(event)).count()
     }
 
-    /// Writes the one manifest of the test's directory `manifests`.
+    /// Writes the manifest of a static pod called `name`, replacing the only file in the test's directory `manifests`.
     fn write_manifest(&self, name: &str) {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "uid": "fixed"},
             "spec": spec(json!({}), json!({}))});
@@ -70,6 +79,8 @@ impl Simulation {
         self.world().exit(n, code);
     }
 
+    /// Lets the simulation settle, deletes all pods, and lets it settle again. Panics with the history if a rule is
+    /// broken.
     #[track_caller]
     fn end(mut self) {
         if let Err(story) = self.finish() {
@@ -174,7 +185,7 @@ fn a_container_in_an_unknown_state_is_stopped_before_it_runs_again() {
 fn a_runtime_that_refuses_is_not_asked_without_pause() {
     let mut sim = running(spec(json!({}), json!({})));
     sim.fault("StopContainer", Fault::Fails, 1000);
-    sim.world().change(POD, of_main(json!({"image": "app:2"})));
+    sim.world().change(POD, patch_main(json!({"image": "app:2"})));
     sim.run(10_000);
     assert!(sim.count("StopContainer") <= 11);
     sim.end();
@@ -183,7 +194,7 @@ fn a_runtime_that_refuses_is_not_asked_without_pause() {
 #[test]
 fn a_new_image_restarts_a_container_whatever_the_policy() {
     let mut sim = running(spec(json!({}), json!({"restartPolicy": "Never"})));
-    sim.world().change(POD, of_main(json!({"image": "app:2"})));
+    sim.world().change(POD, patch_main(json!({"image": "app:2"})));
     sim.run(5000);
     assert_eq!((sim.phase(), &sim.status("main")["image"]), (json!("Running"), &json!("app:2")));
     sim.end();
@@ -292,7 +303,7 @@ fn a_resize_reaches_a_container_at_any_moment_of_its_start() {
     for moment in (600..900).step_by(40) {
         let mut sim = created(spec(memory("10Mi"), json!({})));
         sim.run(moment);
-        sim.world().change(POD, of_main(memory("20Mi")));
+        sim.world().change(POD, patch_main(memory("20Mi")));
         sim.end();
     }
 }
@@ -302,12 +313,12 @@ fn a_resize_that_is_taken_back_is_undone_even_if_it_seemed_to_fail() {
     for restarts in [false, true] {
         let mut sim = running(spec(memory("10Mi"), json!({})));
         sim.fault("UpdateContainerResources", Fault::LosesAnswer, 1);
-        sim.world().change(POD, of_main(memory("20Mi")));
+        sim.world().change(POD, patch_main(memory("20Mi")));
         sim.run(1000);
         if restarts {
             sim.kill(1);
         }
-        sim.world().change(POD, of_main(memory("10Mi")));
+        sim.world().change(POD, patch_main(memory("10Mi")));
         sim.end();
     }
 }
@@ -316,7 +327,7 @@ fn a_resize_that_is_taken_back_is_undone_even_if_it_seemed_to_fail() {
 fn a_resize_that_fails_is_reported_and_tried_again() {
     let mut sim = running(spec(memory("20Mi"), json!({})));
     sim.fault("UpdateContainerResources", Fault::Fails, 1);
-    sim.world().change(POD, of_main(memory("10Mi")));
+    sim.world().change(POD, patch_main(memory("10Mi")));
     sim.run(2000);
     let conditions = sim.world().pod(POD)["status"]["conditions"].to_string();
     assert!(conditions.contains("injected failure"), "{conditions}");
@@ -632,13 +643,13 @@ fn a_static_pod_preempts_on_a_full_node() {
 fn a_critical_pod_preempts_lower_priorities_for_room_but_not_for_a_port() {
     const CRITICAL: i32 = 2_000_000_000;
     let port = json!({"ports": [{"containerPort": 80, "hostPort": 80}]});
-    for (priority, of_main, phase) in
+    for (priority, main_fields, phase) in
         [(CRITICAL, json!({}), "Failed"), (CRITICAL + 1000, json!({}), "Running"), (0, port, "Running")]
     {
-        let mut sim = created(spec(of_main.clone(), json!({"priority": priority})));
+        let mut sim = created(spec(main_fields.clone(), json!({"priority": priority})));
         sim.config.max_pods = 1;
         sim.run(3000);
-        sim.world().create("beta", spec(of_main, json!({"priority": CRITICAL + 1000})));
+        sim.world().create("beta", spec(main_fields, json!({"priority": CRITICAL + 1000})));
         sim.run(10_000);
         assert_eq!(sim.phase(), phase, "{priority}");
     }
@@ -731,7 +742,7 @@ fn a_downward_api_volume_follows_a_resize() {
         json!({"name": "v", "downwardAPI": {"items": [{"path": "limit", "resourceFieldRef": field}]}});
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     let mut sim = running(spec(with(memory("10Mi"), mounts), json!({"volumes": [volume]})));
-    sim.world().change(POD, of_main(memory("20Mi")));
+    sim.world().change(POD, patch_main(memory("20Mi")));
     sim.run(120_000);
     let directory = sim.world().runtime.runs[0].config.mounts[0].host_path.clone();
     assert_eq!(std::fs::read_to_string(directory + "/limit").unwrap(), "20");
