@@ -11,7 +11,7 @@ PROGRAM = "usr/bin/isopod"
 CRASHES = 'case "$1" in server | agent) kill -SEGV $$ ;; esac'
 HANGS = 'case "$1" in server | agent) exec sleep infinity ;; esac'
 STARTS_NO_PODS = "export ISOPOD_POD_INFRA_CONTAINER_IMAGE=isopod.local/missing:1"
-# The earlier release's rules stay in the kernel, so the site goes on working.
+# The previous release's rules stay in the kernel, so the site goes on working.
 WRITES_BAD_RULES = r"""
 case "$1" in server | agent)
   mkdir -p /run/bad-rules

@@ -244,7 +244,7 @@ def await_on(machine: Machine, condition: str) -> None:
 
 Scenario = Callable[[Stage], Release]
 
-# In this order, most faults meet an upgrade from the earlier release, and each `upgrade` goes back.
+# In this order, most faults meet an upgrade from the previous release, and each `upgrade` goes back.
 SCENARIOS: dict[str, list[Scenario]] = {
     "four": [
         node_off,

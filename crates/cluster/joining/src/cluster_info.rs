@@ -21,10 +21,11 @@ pub const SETTINGS: &str = "isopod-cluster";
 pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
 /// The annotation of [`SETTINGS`] with the URL for join commands, which must not trust the copy in `kube-public`.
 pub const SERVER_ANNOTATION: &str = "isopod.io/server";
-/// The annotation of [`SETTINGS`] with `--trash-retention`. Agents of earlier releases refuse unknown flags in the
-/// map's data.
+/// The annotation of the ConfigMap [`SETTINGS`] that holds the value of `--trash-retention`. Agents of Isopod 0.2.0 and
+/// earlier do not know that flag, and would refuse it in the ConfigMap's data.
 pub const TRASH_RETENTION_ANNOTATION: &str = "isopod.io/trash-retention";
-/// The annotation of [`SETTINGS`] with `--failover`, which earlier agents would refuse in the map's data too.
+/// The annotation of the ConfigMap [`SETTINGS`] that holds the value of `--failover`. Agents of Isopod 0.3.0 and
+/// earlier do not know that flag, and would refuse it in the ConfigMap's data.
 pub const FAILOVER_ANNOTATION: &str = "isopod.io/failover";
 
 /// In a store that comes from a kubeadm cluster, these hold the configuration that kubeadm needs to take over again.

@@ -9,7 +9,7 @@ use crate::expiries::Expiry;
 use crate::tasks::Task;
 use crate::{Config, Settings};
 
-/// All fields are empty for a server of a release without reports.
+/// What a server reports about itself. All fields are empty for a server of Isopod 0.1.0, which makes no reports.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct About {

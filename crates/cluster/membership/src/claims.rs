@@ -56,8 +56,8 @@ impl Claims {
         Ok(())
     }
 
-    /// The claims of the other servers that have not been removed, by name. `None` for one that has not stated any: it
-    /// is starting, or runs an earlier release.
+    /// The claims of the other servers that have not been removed, by name. The value is `None` for a server that has
+    /// not stated any: it is starting, or runs Isopod 0.1.0, which has no claims.
     pub async fn of_others(
         &self,
         subject: Subject,

@@ -16,7 +16,8 @@ use ring::{digest, hmac, pbkdf2};
 use x509_parser::pem::Pem;
 
 const PREFIX: &str = "K10";
-/// Earlier releases pinned the whole bundle, which each rotation adds to. The bound is for bundles of impostors.
+/// Limits how many earlier states of the CA bundle are compared with a token's hash. Tokens of Isopod 0.1.0 pin the
+/// whole bundle, to which each rotation adds a certificate. The limit guards against an impostor's huge bundle.
 const ROTATIONS_MAX: usize = 100;
 /// Anybody can read the signature of a bootstrap token, and try to guess from it a token that a person chose.
 const DERIVATION_ROUNDS: NonZeroU32 = NonZeroU32::new(200_000).expect("not zero");

@@ -11,8 +11,8 @@
 //! | any | `snapshot restore` | `Replacing`, then `Restored` |
 //! | any with a replicated store | `--cluster-reset` | `Member` |
 //!
-//! A single server has no stage, and neither has a directory of an earlier release until its next start. A store is
-//! never deleted: it is moved aside, and only once its replacement is certain.
+//! A single server has no stage, and neither has a directory of Isopod 0.1.0, which recorded none, until its next
+//! start. A store is never deleted: it is moved aside, and only once its replacement is certain.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -98,7 +98,7 @@ fn had_store(config: &Config, marker: &Marker) -> Result<bool> {
         return Ok(true);
     }
 
-    // Earlier releases recorded no version.
+    // Isopod 0.1.0 recorded neither a version nor a stage in the marker.
     let certificate = config.pki_dir().join("admin.crt");
     certificate.try_exists().with_context(|| format!("read {}", certificate.display()))
 }

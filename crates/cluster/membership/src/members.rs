@@ -35,7 +35,7 @@ pub struct Joining {
     pub url: String,
     /// Its disabled components, as named in `--disable`.
     pub disable: Vec<String>,
-    /// Its cluster-wide flags; earlier releases send only `disable`.
+    /// The joining server's cluster-wide flags. Isopod 0.1.0 does not send this field, but only `disable`.
     #[serde(default)]
     pub settings: Settings,
     /// Those of them whose values it takes from the cluster.

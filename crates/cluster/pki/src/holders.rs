@@ -41,7 +41,8 @@ pub struct User {
     /// In seconds since 1970. Isopod 0.4.0 and earlier do not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued: Option<i64>,
-    /// The [`key_id`] of the CA that signed. Those releases do not record it either.
+    /// The [`key_id`] of the CA that signed the user's certificate. `None` in the records of Isopod 0.4.0 and earlier,
+    /// which do not store it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
 }

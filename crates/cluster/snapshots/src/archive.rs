@@ -23,7 +23,8 @@ use crate::config::Config;
 
 /// The entry with the store.
 const STORE: &str = "etcd.db";
-/// The other top-level entries. Earlier releases refuse an archive with more, so everything else is below `pki`.
+/// The top-level entries of a snapshot's archive besides the store. Isopod 0.1.0 refuses an archive with any others, so
+/// everything else is below `pki`.
 const OTHER_ENTRIES: &[&str] = &["pki", data_dir::MARKER];
 /// The entry with the server token.
 const TOKEN: &str = "pki/saved-server-token";

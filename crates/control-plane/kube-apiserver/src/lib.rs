@@ -116,18 +116,18 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The former name of [`interfaces`], kept for compatibility.
+/// The name of [`interfaces`] in the first build of Isopod 0.1.0, kept for compatibility.
 #[doc(hidden)]
 pub use crate::interfaces as seams;
-/// The former path of [`resource::custom`], kept for compatibility.
+/// The path of [`resource::custom`] in the first build of Isopod 0.1.0, kept for compatibility.
 #[doc(hidden)]
 pub use crate::resource::custom;
-/// The former name of [`encode`], kept for compatibility.
+/// The name of [`encode`] in the first build of Isopod 0.1.0, kept for compatibility.
 #[doc(hidden)]
 pub mod wire {
     pub use crate::encode::{decoding::*, patching::*, *};
 }
-/// The former interface of `outbound::Trust`, kept for compatibility.
+/// The interface that Isopod 0.2.0 had in place of `outbound::Trust`, kept for compatibility.
 #[doc(hidden)]
 pub mod server_certificates {
     use ::outbound::Trust;

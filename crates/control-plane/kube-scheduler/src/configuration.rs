@@ -608,7 +608,7 @@ fn configure(config: PluginConfig, profile: &mut Profile) -> Result<()> {
             );
             profile.volume_binding_timeout = Duration::from_secs(seconds.unsigned_abs());
             if let Some(points) = args.shape.filter(|points| !points.is_empty()) {
-                // A file that an earlier release accepted must still start the scheduler.
+                // Isopod 0.3.0 and earlier accepted a file with an invalid shape, so it must still start the scheduler.
                 match shape("shape", &points) {
                     Ok(shape) => profile.storage_shape = shape,
                     Err(error) => {

@@ -20,7 +20,8 @@ pub struct Cluster {
     pub flags: Option<BTreeMap<String, Vec<String>>>,
 }
 
-/// The file of a [`Cluster`]. After a downgrade, an agent would refuse an unknown flag among the settings.
+/// A [`Cluster`] as its file stores it. Two flags are kept outside `settings`, where an agent refuses unknown ones
+/// after a downgrade: Isopod 0.2.0 does not know `--trash-retention`, and 0.3.0 does not know `--failover`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SavedCluster {

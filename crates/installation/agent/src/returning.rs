@@ -22,7 +22,8 @@ pub enum Obstacle {
     Other(Failure),
 }
 
-/// Asks each server until one renews the `expired` certificate. One that refuses may only be of an earlier release.
+/// Asks each server until one renews the `expired` certificate. A refusal is not final, because that server may run
+/// Isopod 0.4.0 or earlier, which renews no expired certificates.
 pub async fn renew(servers: &[String], certificates: &Certificates, expired: &Pair) -> Result<(), Obstacle> {
     let mut errors = Vec::new();
     for server in servers {

@@ -33,7 +33,8 @@ fn has_only(directory: &Path, is_expected: fn(&Path) -> bool) -> bool {
         .is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| is_expected(&entry.path()))))
 }
 
-/// Recognizes directories from releases without the marker by their CA or containerd configuration.
+/// Whether `data_dir` is a data directory of the first build of Isopod 0.1.0, which wrote no marker file. It is
+/// recognized by its CA or its containerd configuration.
 fn made_before_the_marker(data_dir: &Path) -> bool {
     let authority = std::fs::read(data_dir.join("pki/ca.crt")).is_ok_and(|pem| names_isopod(&pem));
     authority || runtime_state(data_dir).is_some()

@@ -17,7 +17,7 @@ pub const RECORD: &str = "isopod.json";
 const PROGRESS: &str = "progress.json";
 pub(crate) const LEAVING: &str = "leaving";
 pub const SILENT_NODES: &str = "silent-nodes.json";
-/// Only earlier releases write this file.
+/// The file in which Isopod 0.4.0 kept the pods of silent nodes. No other release writes it; it is only deleted.
 const LOST_PODS: &str = "silent-nodes.pods.json";
 const CONFINED: &str = "confined";
 pub const INGRESS_PROCESS: &str = "isopod-ingress";
@@ -156,7 +156,7 @@ fn is_listed(locks: &str, pid: i32, inode: u64) -> bool {
 /// The Isopod server that runs with this run directory. Never to be called in a server.
 pub fn server(run_dir: &Path) -> Option<i32> {
     holder(run_dir).or_else(|| {
-        // Releases without the lock left only a PID file, and the PID may have been reused.
+        // The first build of Isopod 0.1.0 took no lock and left only a PID file, whose PID may have been reused.
         let pid = std::fs::read_to_string(run_dir.join(PID)).ok()?.trim().parse().ok()?;
         let process = Path::new("/proc").join(i32::to_string(&pid));
         let exe = std::fs::read_link(process.join("exe")).ok()?;

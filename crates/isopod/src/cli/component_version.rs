@@ -54,7 +54,8 @@ fn parse_request(component: &str, value: &str) -> Result<VersionRequest> {
     }
 }
 
-/// Carries over the suffix of a custom version that was written for an earlier release of Isopod.
+/// Replaces `v1.36.2`, the Kubernetes version of Isopod 0.3.0 and earlier, at the start of a custom version with this
+/// release's, and keeps the suffix. Any other version is returned unchanged.
 fn in_this_release(version: &str) -> String {
     match version.strip_prefix("v1.36.2") {
         Some(suffix) => format!("{}{suffix}", apimachinery::version::RELEASE),

@@ -1,8 +1,8 @@
-//! Whole data directories as a released version left them when it was killed. They are never written anew: a new layout
-//! gets a new archive. Their keys protect nothing.
+//! Whole data directories as Isopod 0.1.0 left them when it was killed. They are never written anew: a new layout gets
+//! a new archive. Their keys protect nothing.
 //!
 //! Each cluster got the secret `before-snapshot`, then a snapshot on its first server, then the secret `after-snapshot`.
-//! `earliest-data` is of the first release with store format 2, which had no such snapshots.
+//! `earliest-data` is of the first build of 0.1.0, which had store format 2 but no such snapshots.
 
 use std::path::Path;
 use std::time::Duration;

@@ -77,7 +77,8 @@ fn merge_own(config: &Config, mut chain: Vec<Value>) -> Vec<Value> {
     let own = own_plugins(config);
     let mut names = own.iter().filter_map(|plugin| plugin["type"].as_str());
     let is_replaced = names.any(|name| launchers::is_third_party(config, name));
-    // Multus keeps copies of this file. After a downgrade, `flannel` would ignore the host ports in a merged one.
+    // Multus keeps copies of this file. After a downgrade to Isopod 0.2.0 or earlier, the plugin `flannel` would ignore
+    // the host ports in a merged entry.
     let is_wrapped = file_in_use(config).is_some_and(|first| first < path(config));
     if is_replaced || is_wrapped {
         tracing::debug!(is_replaced, is_wrapped, "keeping portmap and bandwidth as separate CNI plugins");

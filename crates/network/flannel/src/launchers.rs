@@ -1,8 +1,8 @@
 //! Makes the pod helper, or else this program, available as CNI plugins in a directory that other programs may share.
 //!
 //! Each plugin is a relative link to a one-line script in `.isopod/`, whose interpreter is that program. A link to the
-//! program itself would dangle in a container that has mounted only the directory, where Multus looks for plugins. Older
-//! releases replace links but not files, so the script is not in the link's place.
+//! program itself would dangle in a container that has mounted only the directory, where Multus looks for plugins.
+//! Isopod 0.2.0 and earlier replace links but not files, so the script is not in the link's place.
 
 use std::fs;
 use std::io::{self, ErrorKind, Read};
@@ -46,7 +46,7 @@ pub fn install(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes what [`install`] made, here or in an earlier release.
+/// Removes the links and scripts that [`install`] made, and the plain links of Isopod 0.2.0 and earlier.
 pub fn remove(config: &Config) -> anyhow::Result<()> {
     let binary = binary(config)?;
     let scripts = config.cni_bin_dir.join(DIRECTORY);

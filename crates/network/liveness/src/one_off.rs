@@ -18,7 +18,8 @@ pub struct Survey {
     pub faults: Vec<String>,
     /// The ranges for which no time was left.
     pub undecided: usize,
-    /// The nodes that share no probed IP family with this one, such as those of earlier releases.
+    /// The number of nodes that share no probed IP family with this one. Nodes of Isopod 0.4.0 and earlier are among
+    /// them, because they do not announce that they answer probes.
     pub skipped_nodes: usize,
 }
 

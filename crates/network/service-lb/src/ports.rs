@@ -134,7 +134,7 @@ pub fn held(service: &Service) -> BTreeSet<FamilyPort> {
                 items.contains(&*format!("{number}/{protocol}")) && (!has_families || items.contains(family))
             });
         }
-        // Earlier releases recorded addresses alone.
+        // Isopod 0.1.0 recorded only addresses in a Service's status, and no ports.
         None if ingress(service).next().is_some() && published(service).is_empty() => {}
         None => held.clear(),
     }

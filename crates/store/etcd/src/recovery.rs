@@ -62,7 +62,8 @@ fn unreadable(what: &str) -> impl Fn(io::Error) -> Error + '_ {
     move |e| Error::Unavailable(format!("{what}: {e}"))
 }
 
-/// Records the member and cluster that own the directory. Older releases then refuse it.
+/// Records the member and cluster that own the directory. The first build of Isopod 0.1.0, which has no replication,
+/// then refuses the directory.
 pub fn mark_owner(disk: &dyn Disk, owner: Owner) -> io::Result<()> {
     let temporary = format!("{VERSION_FILE}.tmp");
     let mut file = disk.append_to(&temporary, 0)?;
@@ -83,7 +84,7 @@ pub fn check_version(disk: &dyn Disk) -> Result<Option<Owner>, Error> {
             return Ok(None);
         }
         if let Some(owner) = Owner::parse(&text) {
-            // Earlier releases marked a restored store for member 0, which Raft refused before anything was replicated.
+            // Isopod 0.1.0 marked a restored store for member 0, which Raft refused before anything was replicated.
             return Ok(Some(owner).filter(|owner| owner.member != 0));
         }
         if !text.is_empty() {

@@ -28,7 +28,8 @@ use crate::silence;
 use crate::sockets::{Port, WeakSocket};
 use crate::wire::{self, Reader, Writer};
 
-/// Short, since a release that does not know this process asks for its ports only once.
+/// How often a child without a parent checks whether the file that it is tied to was deleted or replaced. Short, since
+/// Isopod 0.1.0, which does not know this process, tries only once to bind the child's ports.
 const CHECK_TIE_EVERY: Duration = Duration::from_millis(20);
 const AWAIT_PARENT_EVERY: Duration = Duration::from_secs(1);
 

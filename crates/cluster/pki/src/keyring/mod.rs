@@ -39,7 +39,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// Longer than a lease, so that a server that has crashed does not fail a change.
 const APPLIED_WITHIN: Duration = Duration::from_secs(40);
-/// How long a server that has just joined or ended may look like one of an earlier release.
+/// How long to wait for a running server that the keyring does not know. A server that has just joined or ended may
+/// look for this long like one of Isopod 0.1.0, which has no keyring.
 const KNOWN_WITHIN: Duration = Duration::from_secs(12);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 

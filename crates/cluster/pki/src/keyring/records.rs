@@ -191,7 +191,7 @@ impl Records {
             known = running.len();
         }
 
-        // A server that went back to an earlier release looks stopped, and serves.
+        // A server that was downgraded to Isopod 0.1.0, which has no keyring, looks stopped here although it serves.
         let serving = self.store.range(RangeRequest::new(KeyRange::prefix(API_SERVERS))).await?.count;
         let stranger = stranger
             .or_else(|| (serving > known).then(|| format!("one of the {serving} running API servers")));

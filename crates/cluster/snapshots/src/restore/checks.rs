@@ -48,7 +48,8 @@ fn saved_encryption(staged: &Path, marker: &Marker, config: &Config) -> Result<V
     }
 }
 
-/// Opens the store and decrypts every object. Snapshots of earlier releases may lack the keys; `config` supplies those.
+/// Checks an unpacked snapshot by opening its store and decrypting every object. Snapshots of Isopod 0.1.0 may lack the
+/// encryption keys; `config` then supplies them.
 pub async fn check_store(staged: &Path, marker: &Marker, config: &Config) -> Result<()> {
     let has_keys =
         has_provider_config(staged, marker) || staged.join("pki").join(pki::SECRETS_ENCRYPTION).exists();

@@ -226,8 +226,8 @@ fn stage(path: &Path, staged: &Path, used_revision: Revision, config: &Config) -
     Ok((marker, revision))
 }
 
-/// Snapshots of earlier releases lack the server token. This machine's token stays if it is of the same cluster, because
-/// the other servers rejoin with it.
+/// Adds this machine's server token to an unpacked snapshot that lacks one, as the snapshots of Isopod 0.1.0 do. The
+/// token is kept only if it is of the same cluster, whose other servers rejoin with it.
 fn keep_token(data_dir: &Path, staged: &Path) -> Result<()> {
     let own = std::fs::read_to_string(token::file(data_dir)).unwrap_or_default();
     let authorities = std::fs::read_to_string(staged.join("pki/ca.crt")).unwrap_or_default();

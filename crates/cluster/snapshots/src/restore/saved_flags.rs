@@ -9,7 +9,7 @@ use terminal::command;
 use crate::archive::{ENCRYPTION, NODE_NAME_FLAG, TLS_SAN_FLAG};
 use crate::config::Config;
 
-/// Combines the cluster's flags from the snapshot with the machine's from its own marker. Snapshots of earlier releases
+/// Combines the cluster's flags from the snapshot with the machine's from its own marker. Snapshots of Isopod 0.1.0
 /// also hold the addresses and paths of the machine that saved them, which are left out.
 pub fn merge(mut machine: Settings, saved: &Settings, config: &Config, has_encryption: bool) -> Settings {
     let fixed = &config.fixed_flags;
@@ -42,7 +42,8 @@ pub struct Names {
 }
 
 impl Names {
-    /// Takes the names from the saved flags. Snapshots of earlier releases have them only in the API server's certificate.
+    /// Reads the node name and the `--tls-san` names of the server that saved a snapshot from its saved flags.
+    /// Snapshots of Isopod 0.2.0 and earlier have these names only in the API server's certificate.
     pub fn read(staged: &Path, saved: &Settings) -> Result<Names> {
         let certificate = pki::files::read(&staged.join("pki/apiserver.crt"))?.unwrap_or_default();
         // The Service's full name is followed by the node name, and then by the host names of --tls-san.

@@ -125,7 +125,8 @@ impl Saver {
         if let Some(inventory) = inventory {
             let scheduled = match name {
                 SCHEDULED => Some(file_name(&snapshot.path)),
-                // Earlier releases counted no objects, so the present count stands in for that of their last snapshot.
+                // Isopod 0.2.0 and earlier counted no objects, so the present count stands in for that of their last
+                // scheduled snapshot.
                 UPGRADE => self.newest_scheduled(),
                 _ => None,
             };

@@ -68,7 +68,7 @@ pub(crate) use plugins::Selection;
 pub use plugins::{DEFAULT_PLUGINS, SelectionError};
 
 pub use metrics::AdmissionMetrics;
-/// The former name, kept for compatibility.
+/// The name of `AdmissionMetrics` in the first build of Isopod 0.1.0, kept for compatibility.
 #[doc(hidden)]
 pub use metrics::AdmissionMetrics as Figures;
 

@@ -15,8 +15,8 @@ fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a Value> {
     object.at("metadata.annotations").get(key)
 }
 
-/// Gives a new pod's options their earlier spelling too. Kubelets of earlier releases read only that, and would start
-/// the pod without them. Administrators' policies may also know only that spelling.
+/// Copies a new pod's options annotation to its earlier name, `compose.isopod.io/extras`. Kubelets of Isopod 0.4.0 read
+/// only that name, and would start the pod without its options. Administrators' policies may also know only that name.
 pub(super) fn add_earlier_spelling(request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     let target = (request.operation, request.group, request.resource, request.subresource);
     if !matches!(target, (Operation::Create, "", "pods", "")) {

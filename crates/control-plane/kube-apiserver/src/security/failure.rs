@@ -13,7 +13,8 @@ pub fn internal(message: impl std::fmt::Display) -> Status {
     failure(500, "InternalError", format!("Internal error occurred: {message}"))
 }
 
-// These forward to `Status`, and are kept for compatibility. They take the group before the resource.
+// These functions forward to `Status`, and are kept for programs written against the first build of Isopod 0.1.0. They
+// take the group before the resource.
 
 #[doc(hidden)]
 pub fn unauthorized() -> Status {

@@ -254,7 +254,8 @@ impl Controller {
         let renewal = |lease: Lease| Some(lease.spec?.renew_time?.0);
         let cached = self.leases.get_typed(LEASE_NAMESPACE, name).and_then(renewal);
         let live = match self.ctx.client.namespaced::<Lease>(LEASE_NAMESPACE).get_opt(name).await {
-            // An older API server's role forbids the read, and dead nodes must still be noticed.
+            // The role that Isopod 0.3.0 and earlier give this controller forbids the read, and dead nodes must still
+            // be noticed.
             Err(error) if error.code() == 403 => None,
             result => result?.and_then(renewal),
         };

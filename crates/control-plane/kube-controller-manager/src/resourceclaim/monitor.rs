@@ -1,4 +1,5 @@
-//! Metrics about claims. Each has the name that Kubernetes gives it, and its earlier name for existing dashboards.
+//! Metrics about ResourceClaims. Each has the name that Kubernetes gives it and, for existing dashboards, the name that
+//! it had in Isopod 0.3.0.
 
 use apimachinery::pod_resources::EXTENDED_CLAIM_ANNOTATION;
 use k8s_openapi::api::resource::v1::ResourceClaim;

@@ -27,7 +27,7 @@ pub async fn run(installation: &Installation, name: &str) -> Result<()> {
     let client = installation.client().await?;
     installation.announce();
     let saved: Saved = serde_json::from_value(match Call::start(&client, &request).await {
-        // Earlier releases have only this route, and scripts may have a role only for it.
+        // Servers of Isopod 0.3.0 and earlier have only the route below, and scripts may have a role only for it.
         Err(Error::Unsupported | Error::Forbidden(_)) => {
             let answer = JsonApi::new(client).post(snapshots::PATH, &json!({"name": name})).await;
             unless_absent(answer)?.context(EXTERNAL_DATASTORE)?

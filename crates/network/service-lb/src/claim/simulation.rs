@@ -32,7 +32,8 @@ enum Frame {
 
 #[derive(Default)]
 struct Machine {
-    /// `None` while Isopod does not run, or is of a release that sends no messages.
+    /// The node's claim to the address. `None` while Isopod does not run there, or is 0.3.0 or earlier, which sends no
+    /// messages.
     claim: Option<Claim>,
     answers_blindly: bool,
     hangs: bool,

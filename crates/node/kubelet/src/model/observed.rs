@@ -37,7 +37,8 @@ pub struct Instance {
     pub interrupted: bool,
     /// The restart of all containers that it was started after. See `plan::last_reset`.
     pub reset: Option<i64>,
-    /// The container's and the pod's resources when it was created. Earlier releases did not record them.
+    /// The container's and the pod's resources when the container was created. `None` if Isopod 0.1.0 created it, which
+    /// did not record them.
     pub first_resources: Option<(ResourceRequirements, ResourceRequirements)>,
 }
 

@@ -11,7 +11,7 @@ use crate::host::bounded;
 /// Below the root directory; pods may get these as hostPath volumes.
 const OWN: [&str; 6] = ["pods", "plugins", "plugins_registry", "pod-resources", "pods-api", "device-plugins"];
 
-/// Creates the directories, and closes those that earlier releases left open.
+/// Creates the kubelet's directories, and makes private those that Isopod 0.1.0 left open to other users.
 pub fn prepare(config: &Config) -> Result<()> {
     let root = &config.root_dir;
     for path in std::iter::once(root.clone()).chain(OWN.map(|name| root.join(name))) {

@@ -22,7 +22,8 @@ pub fn mount_tmpfs(mounter: &Mounter, path: &Path, flags: MsFlags, options: &str
 
 /// Makes `path` a tmpfs unless it is one, after deleting what is on the disk there. Returns whether it is new.
 ///
-/// An earlier release may have given the directory on the disk to containers. While they run (`is_in_use`), it stays.
+/// Isopod 0.1.0 kept such volumes on the disk, and may have given that directory to containers. While they run
+/// (`is_in_use`), it stays.
 pub fn ensure(mounter: &Mounter, path: &Path, is_in_use: bool) -> io::Result<bool> {
     if mounter.is_mount_point(path)? {
         return Ok(false);
@@ -37,7 +38,7 @@ pub fn ensure(mounter: &Mounter, path: &Path, is_in_use: bool) -> io::Result<boo
     Ok(true)
 }
 
-/// Deletes the secrets that earlier releases wrote to the disk, except those of pods that are running.
+/// Deletes the secrets that Isopod 0.1.0 wrote to the disk, except those of pods that are running.
 pub fn remove_from_disk(root: &Path, is_running: impl Fn(&str) -> bool) -> io::Result<()> {
     try_all(entries(&root.join("pods"))?, |pod| {
         let uid = pod.file_name().unwrap_or_default().to_string_lossy();

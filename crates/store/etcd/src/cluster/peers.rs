@@ -2,8 +2,8 @@
 //!
 //! A connection begins with a line of JSON that names sender, receiver and purpose, which is answered with a line. Then
 //! come Raft's messages, one way only (each member keeps a connection to each other one); or requests and their
-//! responses; or a snapshot. Each has a little-endian length prefix. If both lines say `sums`, which earlier releases
-//! do not, each batch of Raft's messages ends with its CRC-32.
+//! responses; or a snapshot. Each has a little-endian length prefix. If both lines say `sums`, which Isopod 0.1.0 never
+//! sends, each batch of Raft's messages ends with its CRC-32.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -291,7 +291,7 @@ impl Peers {
         let sums = hello["sums"].as_bool().unwrap_or_default();
         write_line(&mut stream, &json!({ "sums": sums })).await?;
         match wanted.as_str() {
-            // Raft messages. Members of earlier releases know them by this name.
+            // Raft messages. Members of every release since Isopod 0.1.0 know them by this name.
             "letters" => {
                 while let Some(mut bytes) = read_frame(&mut stream).await? {
                     if sums && !strip_sum(&mut bytes) {

@@ -99,7 +99,7 @@ impl Start {
             return Ok(Start { identity, cluster: Some((owner, records)) });
         }
         if records.iter().any(|record| record.id == 0) {
-            // Earlier releases left this record in a restored store.
+            // Isopod 0.1.0 left a record of member 0 in a restored store.
             let _ = engine.meta_write(None, members::removal(0)).await?;
             records = engine.members();
         }

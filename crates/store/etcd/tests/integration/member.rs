@@ -91,7 +91,7 @@ async fn http(address: std::net::SocketAddr, request: &str, body: &str) -> (u16,
     (status, body.to_owned())
 }
 
-/// The first release's fields, and no others: programs that name them all keep compiling.
+/// `Config` has the fields that it had in Isopod 0.1.0, and no others: programs that name them all keep compiling.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_configured_field_by_field() {
     let directory = tempfile::tempdir().unwrap();

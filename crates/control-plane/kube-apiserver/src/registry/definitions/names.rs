@@ -87,7 +87,8 @@ impl Names {
 
         let names = Value::Object(names);
         self.hold(definition, &names);
-        // Servers of other releases pick another of several conflicts, and would overwrite this one without end.
+        // A conflict that is already reported stays. Servers of Isopod 0.2.0 and earlier pick the first of several
+        // conflicts, and would overwrite any other without end.
         Accepted { names, conflict: reported.or(conflict) }
     }
 }

@@ -46,7 +46,8 @@ pub struct Authority {
     key: KeyPair,
     /// While no domains are listed, it stays as it is.
     pub narrow: Root,
-    /// A CA of an earlier release has none until the administrator widens it.
+    /// The certificate that also covers the reserved domains. Isopod 0.4.0 and earlier made only the narrow one, so for
+    /// their CAs this is `None` until the administrator widens the CA.
     wide: Option<Root>,
 }
 

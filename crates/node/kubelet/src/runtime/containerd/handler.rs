@@ -11,7 +11,8 @@ use super::runtimes::RUNC_SHIM;
 /// The file name of Isopod's shim.
 pub const OWN_SHIM: &str = "containerd-shim-isopod-v2";
 
-/// The setting that names Isopod's shim. Both work for the pods that remain after a return to a release without it.
+/// The containerd setting that names Isopod's shim. Both variants work for the pods that remain after a downgrade to
+/// Isopod 0.2.0 or earlier, which has no shim of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) enum ShimSetting {
     /// The type stays that of containerd's shim, for which alone containerd passes on runc's options and asks for features.

@@ -33,7 +33,7 @@ pub(crate) const TARGET: &str = "mount";
 const BLOCK_TARGET: &str = "device";
 /// Marks block volumes, whose target may be gone when they are unpublished.
 const BLOCK: &str = "block";
-/// Marks volumes that are published again from time to time. Only earlier releases read it.
+/// The key in a volume's record that marks it as published again from time to time. Only Isopod 0.1.0 reads it.
 const REPUBLISHED: &str = "requiresRepublish";
 /// Marks volumes that the driver has not reported as published, or whose fsGroup walk has not completed. They may be
 /// mounted, but are not ready.
@@ -521,7 +521,7 @@ fn is_refusal(error: &Error) -> bool {
 async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Result<(), Error> {
     let volume = Volume::of(&record);
     let _guard = csi.locks.lock(&volume.handle).await;
-    // Records of earlier releases lack the mark.
+    // Records of Isopod 0.1.0 lack the mark of a block volume.
     let target = target(&directory, record.contains_key(BLOCK) || is_listed(&directory.join(BLOCK_TARGET)));
     let staging = volume.directory(&csi.paths.root);
     let is_staged = staging::may_be_staged(&staging);
@@ -552,7 +552,7 @@ async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Resul
     }
     let _ = std::fs::remove_dir(&target).or_else(|_| std::fs::remove_file(&target));
     if is_staged {
-        // Releases that unstaged a volume with its last pod wrote no record of it.
+        // Early builds of Isopod 0.1.0 unstaged a volume with its last pod, and wrote no record of the staging.
         staging::record(&staging, &volume)?;
     }
     std::fs::remove_file(directory.join(DATA))?;

@@ -1,4 +1,4 @@
-//! Data directories as released versions wrote them. They are never written anew: a new format gets a new directory.
+//! Data directories as Isopod 0.1.0 wrote them. They are never written anew: a new format gets a new directory.
 //!
 //! Both hold the same history: puts, deletes, a compaction at revision 7, a defragmentation, and then a lease and more
 //! puts. The members of `format-3` were killed right after the last put.
