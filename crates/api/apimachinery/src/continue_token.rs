@@ -49,7 +49,8 @@ impl Continue {
 /// Where Go's decoder would stop.
 fn illegal_at(error: &base64::DecodeError) -> usize {
     match error {
-        base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _) => *at,
+        base64::DecodeError::InvalidByte(at, _)
+        | base64::DecodeError::InvalidLastSymbol { offset: at, .. } => *at,
         base64::DecodeError::InvalidLength(length) => length.saturating_sub(length % 4),
         base64::DecodeError::InvalidPadding => 0,
     }

@@ -735,7 +735,7 @@ impl<'a> Reader<'a> {
             Err(e) => {
                 let at = match e {
                     base64::DecodeError::InvalidByte(at, _)
-                    | base64::DecodeError::InvalidLastSymbol(at, _) => at,
+                    | base64::DecodeError::InvalidLastSymbol { offset: at, .. } => at,
                     _ => joined.len() / 4 * 4,
                 };
                 Err(DecodeError::new(format!("illegal base64 data at input byte {at}")))

@@ -269,7 +269,7 @@ fn aggregated(server: &Server, call: &Call, named_groups: bool, version: &'stati
     let [core, named] = server.documents.aggregated([table.clone(), remote.clone()], || {
         [false, true].map(|named| {
             let body = serde_json::to_vec(&aggregate(&table, &remote, named)).unwrap_or_default();
-            let etag = format!("\"{:X}\"", Sha256::digest(&body));
+            let etag = format!("\"{}\"", hex::encode_upper(Sha256::digest(&body)));
             Aggregated { body: body.into(), etag }
         })
     });

@@ -43,7 +43,7 @@ fn fingerprint(table: &Table, group: &str, version: &str) -> String {
         hash.update(&entry.resource);
         hash.update(entry.strategy.fingerprint());
     }
-    format!("{:X}", hash.finalize())
+    hex::encode_upper(hash.finalize())
 }
 
 fn send(call: &Call, document: Document, content_type: &'static str, immutable: bool) -> Response<Body> {
@@ -85,7 +85,7 @@ fn others_fingerprint(table: &Table) -> String {
     hash.update(GIT_VERSION);
     hash.update([table.emulated.0]);
     hash.update(others_paths(table).join(" "));
-    format!("{:X}", hash.finalize())
+    hex::encode_upper(hash.finalize())
 }
 
 /// `/openapi/v3`: the index of documents.
@@ -183,7 +183,7 @@ pub async fn v2(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body>,
             hash.update(fingerprint(&table, group, version));
         }
     }
-    let fingerprint = format!("{:X}", hash.finalize());
+    let fingerprint = hex::encode_upper(hash.finalize());
     let write = move |out: &mut dyn Write| {
         let api = Api { version: table.emulated, serves: &|info| table.serves(info) };
         let versions = table.groups().flat_map(|(group, versions)| versions.keys().map(move |v| (group, v)));

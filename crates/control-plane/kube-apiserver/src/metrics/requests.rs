@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hashbrown::hash_map::EntryRef;
 use hashbrown::{Equivalent, HashMap};
 use http::{HeaderMap, Method};
 use metrics::{FamilyWriter, Histogram, Label};
@@ -210,7 +211,10 @@ impl Requests {
                 ..request_labels
             };
         }
-        let series = requests.entry_ref(&wanted).or_default();
+        let series = match requests.entry_ref(&wanted) {
+            EntryRef::Occupied(entry) => entry.into_mut(),
+            EntryRef::Vacant(entry) => entry.insert_with_key(Key::from(&wanted), Default::default()),
+        };
         series.took.observe(&BOUNDS, answer.took.as_secs_f64(), native);
         if request_labels.dry_run.is_empty() {
             let own = answer.took.saturating_sub(answer.waited);
