@@ -29,8 +29,9 @@ use facts::{Facts, Family};
 pub use preparation::{cleanup, has_stand_in_interface, prepare};
 pub use watch::changed;
 
-/// Returns the assumptions with which a server or agent should start, from the stored assumptions and the machine's
-/// present state. Changes nothing. An error says why a start is impossible, and what to do.
+/// Returns the assumptions about the machine (such as its addresses, MTU and host name) with which a server or agent
+/// should start, from the stored assumptions and the machine's present state. Changes nothing. An error says why a
+/// start is impossible, and what to do.
 pub fn assume(config: &Config) -> Result<Assumptions> {
     let earlier = Assumptions::load(&config.file)?.unwrap_or_default();
     decision::decide(config, &Facts::read()?, &earlier)
@@ -44,12 +45,13 @@ pub fn default_address() -> Result<IpAddr> {
 }
 
 /// Whether the node's primary address is on an interface whose link is up now. False, for example, while the network
-/// switch reboots.
+/// switch reboots. True if the address belongs to no interface, as with a NAT, whose link cannot be seen.
 pub fn has_link(assumed: &Assumptions) -> Result<bool> {
     Ok(decision::has_link(&Facts::read()?, assumed))
 }
 
-/// Whether other machines can reach this one over IPv6 only.
+/// Whether this machine has a usable IPv6 address and no usable IPv4 address. A tunnel's address counts only if its
+/// family has a default route. False if the addresses cannot be read.
 pub fn is_ipv6_only() -> bool {
     Facts::read().is_ok_and(|facts| choice::is_ipv6_only(&facts))
 }

@@ -54,7 +54,8 @@ impl Image {
         Image { config, entries: BTreeMap::new() }
     }
 
-    /// Adds an entry to the image, and any parent directories that the image lacks.
+    /// Adds a file, directory or symbolic link to the image, replacing any at `path`, and adds any parent directories
+    /// that the image lacks.
     fn put(&mut self, path: &Path, mode: u32, owner: (u32, u32), content: Content) {
         let path = path.strip_prefix("/").unwrap_or(path).to_owned();
         let mut parent = path.parent();

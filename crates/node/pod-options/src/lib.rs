@@ -36,8 +36,8 @@ pub const NAMESERVERS: &str = "isopod.io/nameservers";
 /// come from the key `options` of the volume's Secret.
 pub const MOUNT_DRIVER: &str = "isopod.io/mount";
 
-/// Maps each network of a member (a workload of a Compose project) to the member's DNS names on that network, in lower
-/// case.
+/// The Compose networks that one workload is on. The key is a network's name, and the value has the workload's DNS
+/// names on that network, in lower case.
 pub type Networks = BTreeMap<String, BTreeSet<String>>;
 
 /// A DNS server on port 53.

@@ -28,7 +28,8 @@ tokio::task_local! {
     static TRANSPORT: Transport;
 }
 
-/// Runs `work`, and sends all HTTP requests that it makes through `transport`.
+/// Runs `work`, and sends the requests that it makes with this crate's [`Client`] through `transport`. Tasks that
+/// `work` spawns do not inherit the transport.
 pub async fn with_transport<T>(transport: Transport, work: impl Future<Output = T>) -> T {
     TRANSPORT.scope(transport, work).await
 }

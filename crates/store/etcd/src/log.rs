@@ -50,17 +50,20 @@ use zeros::Zeros;
 /// limit is twice the number of its commands instead.
 const SWEEP_EVENTS: usize = 2048;
 
-/// For this long after a checkpoint, the next one needs four times as many appended bytes as usual. A busy log is thus
-/// checkpointed a quarter as often as an idle one.
+/// For this long after a checkpoint (a copy of the store's state that shortens the log's replay), it takes four times
+/// `options.checkpoint_bytes` of appended data to make the next one due. A busy log is thus checkpointed less often per
+/// byte than an idle one.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(10);
 
-/// The retry delay after a background task fails.
+/// How long the log thread waits after a failed checkpoint or copying of live values before it tries to reclaim space
+/// again. A defragmentation, or a checkpoint that the log's growth has made due, does not wait.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a removed file stays open for its last readers. Only closing it frees its space.
 const REMOVED_FILE_GRACE: Duration = Duration::from_secs(60);
 
-/// The maximum bytes copied in one cleaning pass.
+/// The most bytes of live values that one pass of the cleaner copies out of mostly unused files. A pass always takes at
+/// least one whole file, even a larger one.
 const CLEAN_BYTES_MAX: u64 = 256 << 20;
 
 /// A command that is submitted to the log thread, to be logged and applied.
@@ -68,7 +71,8 @@ pub(crate) struct Proposal {
     pub command: Command,
     /// Where to send the command's result. `None` for the log thread's own proposals.
     pub reply: Option<oneshot::Sender<Applied>>,
-    /// If set, only the Raft leader of this term may write the command.
+    /// If set, the command is refused unless this member is the Raft leader in this term. A standalone store ignores
+    /// it.
     pub term: Option<u64>,
 }
 
@@ -77,15 +81,15 @@ pub(crate) enum Message {
     Propose(Proposal),
     /// Asks for all files to be rewritten without their dead data. The reply is sent when that is done.
     Defragment(oneshot::Sender<Result<(), Error>>),
-    /// A reader has released versions that can now be swept.
+    /// A reader no longer needs some compacted versions of keys, so the log thread can now drop them from memory.
     Unpinned,
     /// The background checkpoint has ended. The result is the checkpoint's size in bytes.
     Checkpointed(io::Result<u64>),
-    /// The background pass of the cleaner has ended.
+    /// The cleaner, which copies live values out of mostly unused files in the background, has ended a pass.
     Cleaned(Result<Cleaned, Error>),
     /// Asks the log to start Raft replication from its current state.
     Replicate(Box<Begin>, oneshot::Sender<Result<(), Error>>),
-    /// A Raft heartbeat interval has passed. This and the following variants are only for cluster members.
+    /// A Raft heartbeat interval has passed. A standalone store ignores this message.
     Tick,
     /// Raft messages from other members.
     Raft(Vec<raft::eraftpb::Message>),
@@ -113,8 +117,8 @@ enum Failure {
 
 /// A task of the background thread.
 enum Task {
-    /// Writes a checkpoint at `position`, and then removes the files in `empty`, which had no live values when the task
-    /// began.
+    /// Writes a checkpoint of the store's state at the log's `position`, and then removes the files with the numbers in
+    /// `empty`, which had no live values when the task began.
     Checkpoint { position: Position, empty: Vec<u32> },
     /// Copies the live values out of the files with the numbers in `victims`, so that those can be removed.
     Clean { victims: Vec<u32> },
@@ -142,20 +146,23 @@ struct Log {
     index: u64,
     /// The log position of the latest checkpoint; `None` if there is no checkpoint yet.
     checkpoint: Option<Position>,
-    /// The size of the latest checkpoint.
+    /// The size of the latest checkpoint's file, in bytes.
     checkpoint_bytes: u64,
     /// The bytes appended to the log since the latest checkpoint began.
     since_checkpoint: u64,
     checkpoint_at: Instant,
     /// The background task that is running, if any.
     task: Option<Task>,
-    /// True if files were cleaned since the last checkpoint. They can be removed after the next one.
+    /// True if the cleaner has copied the live values out of some files since the last checkpoint. Those files can be
+    /// removed after the next checkpoint.
     just_cleaned: bool,
-    /// True if a compaction has been swept, and the cleaner has not yet considered the space that it freed.
+    /// True if the versions that a compaction made unreachable have all been dropped from memory, and the log thread
+    /// has not yet considered reclaiming their disk space.
     just_compacted: bool,
     /// When background tasks may be tried again after one has failed. `None` if none has failed.
     retry_at: Option<Instant>,
-    /// The numbers of the files that the cleaner failed on. It skips them until the next defragmentation.
+    /// The numbers of the files whose live values a pass of the cleaner failed to copy out. The cleaner skips them
+    /// until the next defragmentation.
     uncleanable: Vec<u32>,
     /// The numbers of the files that were removed, but are kept open because they may still have readers.
     removed: Vec<u32>,
@@ -166,17 +173,19 @@ struct Log {
     rewrite_below: Option<u32>,
     /// The encoded frame that is being appended.
     buffer: Vec<u8>,
-    /// The most events that the next sweep may drop. See [`SWEEP_EVENTS`].
+    /// The most compacted events that the next sweep may drop from memory. See [`SWEEP_EVENTS`].
     sweep_max: usize,
     /// The Raft replica. `None` until this store has started as a member of a cluster.
     replica: Option<Box<Replica>>,
-    /// The recovered Raft state, held until the replica starts.
+    /// The Raft state that was read from disk at startup, held until this member's Raft replica starts and takes it.
     kept: Option<Kept>,
     /// The cluster member that the data directory belongs to. `None` for a standalone store.
     owner: Option<Owner>,
 }
 
-/// Opens the log for writing and starts its thread.
+/// Opens the log for writing and starts its thread. `recovered` is the state read from disk. `applied` publishes the
+/// latest applied revision, and `swept` the revision up to which compacted versions have been dropped. `receiver` and
+/// `messages` are the two ends of the thread's queue.
 pub(crate) fn start(
     shared: Arc<Shared>,
     recovered: Recovered,
@@ -259,8 +268,8 @@ impl Log {
         while receiver.blocking_recv().is_some() {}
     }
 
-    /// Handles messages, and sweeps while none is waiting. Returns when all engine handles are dropped, or on a fatal
-    /// log error.
+    /// Handles messages, and drops compacted versions from memory while no message is waiting. Returns when all engine
+    /// handles are dropped, or on a fatal log error.
     fn work(mut self, receiver: &mut mpsc::Receiver<Message>) {
         loop {
             let message = if self.shared.state.read().is_swept() {
@@ -374,7 +383,8 @@ impl Log {
         true
     }
 
-    /// Adds a proposal to `batch`, or handles any other message at once.
+    /// Adds a proposal to `batch`, or handles any other message at once. A proposal is refused if the data directory
+    /// belongs to a cluster member, and Raft's messages are ignored here.
     fn take(&mut self, message: Message, batch: &mut Vec<Proposal>) {
         match message {
             Message::Propose(proposal) if self.owner.is_some() => {
@@ -410,7 +420,8 @@ impl Log {
 
     /// Appends a batch of writes to the log with one sync, applies it to the state, and answers the writers.
     ///
-    /// Returns false if the log has failed for good.
+    /// Returns false if the log has failed for good. If the batch is too large or the disk refuses it, the writers get
+    /// an error and this returns true.
     fn commit(&mut self, batch: &mut Vec<Proposal>) -> bool {
         self.encode(batch);
         let logged = if self.buffer.len() > self.shared.options.frame_bytes_max.min(frame::PAYLOAD_MAX) {
@@ -540,7 +551,8 @@ impl Log {
         answers
     }
 
-    /// Replaces the state and returns the old one.
+    /// Replaces the store's whole key-value state, as with a snapshot from the leader, and publishes its revision.
+    /// Returns the old state.
     fn replace_state(&mut self, state: State) -> State {
         let revision = state.revision();
         let old = {
@@ -554,8 +566,9 @@ impl Log {
         old
     }
 
-    /// Does the maintenance between batches: sweeps, compacts, starts a new log file, and begins background tasks, each
-    /// if due. A failure here costs disk space, but no data.
+    /// Does the maintenance between batches of writes: drops compacted versions from memory, compacts an overlong
+    /// history, starts a new log file, and begins background tasks, each if due. A failure here costs disk space, but
+    /// no data.
     fn keep_house(&mut self) {
         if self.owner.is_some() && self.replica.is_none() {
             // It is unknown which entries are committed until the replica starts.
@@ -691,8 +704,8 @@ impl Log {
             .collect()
     }
 
-    /// Starts a checkpoint or a pass of the cleaner, if one is due and no background task is running. Answers the
-    /// defragmentation requests once nothing is left to rewrite.
+    /// Starts a checkpoint or a pass of the cleaner (which copies live values out of mostly unused files), if one is
+    /// due and no background task is running. Answers the defragmentation requests once nothing is left to rewrite.
     fn begin_task(&mut self) -> io::Result<()> {
         if self.task.is_some() {
             return Ok(());
@@ -824,7 +837,8 @@ impl Log {
         Ok(())
     }
 
-    /// Logs the failure of a background task, delays the next task, and fails the defragmentation requests.
+    /// Logs the failure of a background task, delays the next task, and fails the defragmentation requests. `what`
+    /// names the work, as in "write a checkpoint".
     fn failed_task(&mut self, what: &str, error: &dyn std::fmt::Display) {
         tracing::error!(%error, "failed to {what} in etcd's data directory; will be retried");
         self.retry_at = Some(Instant::now() + RETRY_AFTER);
@@ -837,7 +851,9 @@ impl Log {
         }
     }
 
-    /// Handles the result of the background checkpoint.
+    /// Handles the end of the background checkpoint. `result` is the checkpoint's size in bytes. On success, the
+    /// checkpoint becomes the latest one unless a newer one exists, and the files deleted after it are no longer
+    /// tracked.
     fn checkpointed(&mut self, result: io::Result<u64>) {
         let Some(Task::Checkpoint { position, empty }) = self.task.take() else { return };
         match result {
@@ -853,8 +869,8 @@ impl Log {
         }
     }
 
-    /// Drops the files that a checkpoint has removed from the log's bookkeeping. They stay open for a while for
-    /// readers.
+    /// Stops tracking the files with the numbers in `empty`, which were deleted after a checkpoint. They stay open for
+    /// a while for readers.
     fn forget(&mut self, empty: Vec<u32>) {
         self.forget_entries(&empty);
         let mut state = self.shared.state.write();
@@ -868,7 +884,8 @@ impl Log {
         self.publish_size();
     }
 
-    /// Handles the result of the cleaner's background pass.
+    /// Handles the end of a pass of the cleaner, which copies live values out of mostly unused files. Registers the new
+    /// data files, or after a failure excludes the pass's files from cleaning until the next defragmentation.
     fn cleaned(&mut self, result: Result<Cleaned, Error>) {
         let Some(Task::Clean { victims }) = self.task.take() else { return };
         match result {

@@ -240,7 +240,8 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether a key's stored encoding is outdated, so that rewriting the same value is useful.
+    /// Whether a key's stored encoding is outdated, so that rewriting the same value is useful. That is the case if the
+    /// value may not be encrypted as the current encryption configuration demands.
     fn is_stale(&self, _key: &[u8]) -> bool {
         false
     }

@@ -105,7 +105,8 @@ impl Drop for Replacement {
     }
 }
 
-/// Creates and locks the temporary file. The lock distinguishes it from a file that a killed writer has left.
+/// Creates and locks the temporary file. The lock distinguishes it from a file that a killed writer has left. If the
+/// file exists, this waits for its writer, or removes it if it is abandoned.
 fn create_locked(temporary: &Path) -> io::Result<File> {
     loop {
         let attempt = match File::options().write(true).create_new(true).mode(0o600).open(temporary) {
@@ -140,7 +141,8 @@ fn remove_abandoned(temporary: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Locks `file`, and returns whether `path` still names it.
+/// Locks `file`, waiting for any other holder, and returns whether `path` still names it. Returns true at once if the
+/// file cannot be locked.
 fn lock(file: &File, path: &Path) -> io::Result<bool> {
     // Some network file systems have no locks. A single writer needs none.
     if file.lock().is_err() {

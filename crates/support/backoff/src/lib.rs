@@ -23,7 +23,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Delays that double, each lengthened at random by up to a fifth.
+    /// Delays that double from `first` up to `max`, each lengthened at random by up to a fifth.
     pub const fn new(first: Duration, max: Duration) -> Backoff {
         Backoff { first, max, factor: 2.0, jitter: JITTER }
     }

@@ -38,7 +38,7 @@ pub fn parse(pem: impl AsRef<[u8]>) -> Result<KeyPair, Error> {
     convert(key_blocks(pem.as_ref()).first().ok_or(Error::Missing)?)
 }
 
-/// Parses all private keys in a PEM text. Fails if there is none.
+/// Parses all private keys in a PEM text. Fails if there is none, or if any of them is encrypted or unusable.
 pub fn parse_all(pem: impl AsRef<[u8]>) -> Result<Vec<KeyPair>, Error> {
     let blocks = key_blocks(pem.as_ref());
     if blocks.is_empty() {
@@ -47,8 +47,7 @@ pub fn parse_all(pem: impl AsRef<[u8]>) -> Result<Vec<KeyPair>, Error> {
     blocks.iter().map(convert).collect()
 }
 
-/// Converts an elliptic-curve key in PEM to SEC 1, the form that client-go writes. Any other text is returned
-/// unchanged.
+/// Converts a P-256 or P-384 key in PEM to SEC 1, the form that client-go writes. Any other text is returned unchanged.
 ///
 /// Kubeconfigs need this form: Java's fabric8 client takes every key for RSA unless its label is `EC PRIVATE KEY`.
 pub fn for_kubeconfig(pem: &str) -> String {

@@ -14,7 +14,7 @@ use jiff::fmt::rfc2822::DateTimeParser;
 use tokio::time::{Instant, sleep};
 
 const ATTEMPTS_MAX: usize = 5;
-/// The pause between two attempts, unless the service asks for a longer one.
+/// The pause between two attempts at an HTTP request, unless the response's `Retry-After` asks for a longer one.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Calls `attempt` until its outcome is final, five times at most, and returns the last outcome.

@@ -39,7 +39,8 @@ pub enum Session {
 pub struct MissingKey;
 
 impl Session {
-    /// Whether a request asks for a WebSocket protocol that container runtimes lack. Runtimes understand the older
+    /// Whether the `request` headers ask for the WebSocket protocol of this kind of session that container runtimes
+    /// lack: `v5.channel.k8s.io`, or SPDY tunnelled in a WebSocket for port-forward. Runtimes understand the older
     /// WebSocket protocols themselves.
     pub fn needs_translation(self, request: &HeaderMap) -> bool {
         let upgrade = request.get(header::UPGRADE);
@@ -50,7 +51,8 @@ impl Session {
             && lists.flat_map(|list| list.split(',')).any(|offered| offered.trim() == self.client_protocol())
     }
 
-    /// The headers of the request that upgrades the connection to the backend.
+    /// The headers of the request that upgrades the connection to the backend (a container runtime or a kubelet) to
+    /// SPDY.
     pub fn backend_headers(self) -> HeaderMap {
         let protocol = match self {
             Session::Command(_) => "v4.channel.k8s.io",

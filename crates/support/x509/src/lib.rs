@@ -30,8 +30,8 @@ pub use server_verifier::ServerVerifier;
 pub use subject::Subject;
 pub use tls::ClientVerifier;
 
-/// The prefix of a special group name in a client certificate. That group identifies the certificate, so that it can be
-/// revoked.
+/// The prefix of a special group name in a client certificate. The rest of the name is the ID of the certificate's
+/// credential, by which it can be revoked.
 pub const CREDENTIAL_GROUP: &str = "isopod:credential:";
 
 /// Why a certificate or certificate request is refused. The messages that API clients see are the same as Go's.

@@ -95,8 +95,9 @@ impl Addition {
         self.value_in(object).is_some()
     }
 
-    /// Whether `object` would drop an item of this addition. That applies to lists that the server replaces whole, such
-    /// as the rules of an Ingress: `object` has the same list, but lacks one of the addition's items.
+    /// Whether replacing the live object with `object` would drop an item of this list, which a user has written. That
+    /// applies to lists that the server replaces whole, such as the rules of an Ingress: `object` has the same list,
+    /// but lacks one of the addition's items.
     pub fn is_cut_by(&self, object: &Value) -> bool {
         match (&self.value, self.value_in(object)) {
             (Value::Array(items), Some(Value::Array(others))) => {
@@ -106,13 +107,15 @@ impl Addition {
         }
     }
 
-    /// Sets this field in `object`, and creates its missing parents.
+    /// Sets this field in `object` to the value that the user gave it, and creates its missing parents.
     pub fn add_to(&self, object: &mut Value) {
         let place = self.path.iter().fold(object, |parent, element| element.find_or_create(parent));
         place.clone_from(&self.value);
     }
 
-    /// Whether the field is only run-time state: how many pods run, which image they have, or the record of a command.
+    /// Whether the field is only run-time state: how many pods run, which image they have, or a label or annotation
+    /// that only notes an action of a command or controller ([`RECORD_PREFIXES`]). Such a field does not count as a
+    /// user's addition.
     fn is_run_state(&self) -> bool {
         use Element::{Field, Item};
         match &self.path[..] {
@@ -149,8 +152,9 @@ pub fn names(additions: &[Addition]) -> String {
     additions.iter().map(Addition::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether an entry of `managedFields` records writes by a user, and not by Isopod. Writes to a subresource, such as
-/// `status` or `scale`, do not count.
+/// Whether an entry of `managedFields` records writes by a user: by any manager other than Isopod's. The manager under
+/// which `up` copies a user's fields to a recreated object counts as a user. Writes to a subresource, such as `status`
+/// or `scale`, do not count.
 pub fn is_by_user(entry: &Value) -> bool {
     let manager = entry["manager"].as_str().unwrap_or_default();
     let is_isopod = manager == "isopod" || manager.starts_with("isopod-") && manager != ADDITIONS_MANAGER;
@@ -158,7 +162,8 @@ pub fn is_by_user(entry: &Value) -> bool {
 }
 
 /// Returns the fields that users have added to an object of a Compose project. `object` must be as the server has
-/// stored it, with its `managedFields`.
+/// stored it, with its `managedFields`. Fields that `up` has also written are left out, and so is run-time state such
+/// as `replicas` and images.
 pub fn of(object: &Value) -> Vec<Addition> {
     let written_by = |is_counted: fn(&Value) -> bool| {
         let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();

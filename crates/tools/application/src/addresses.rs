@@ -48,8 +48,8 @@ pub struct Address {
     pub port: i32,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
-    /// The URL for a browser. For a published port, the scheme is a guess from the number and name of the port behind
-    /// it. `None` without a host, and for protocols other than HTTP.
+    /// The URL for a browser. For a host port or a Service's port, the scheme is a guess from the number and name of
+    /// the port behind it. `None` without a host, and for protocols other than HTTP.
     pub url: Option<String>,
     /// The Ingress, HTTPRoute, Service or workload that declares the address.
     pub source: ObjectRef,
@@ -106,7 +106,7 @@ impl std::fmt::Display for Address {
     }
 }
 
-/// The workload and container port to which a published port leads.
+/// The workload and container port to which a host port or a Service's port leads.
 struct Target<'a> {
     workload: Option<&'a Workload>,
     port: Option<i32>,
@@ -179,7 +179,8 @@ pub(crate) fn of_workload(workload: &Workload) -> Vec<Address> {
 }
 
 /// Returns the addresses at which a Service is reached from outside the cluster: its load balancer, external IPs and
-/// node ports. `workload` is a workload whose pods the Service selects.
+/// node ports. A LoadBalancer Service's node ports are listed only while it has no other address. `workload` is a
+/// workload whose pods the Service selects.
 pub(crate) fn of_service(service: &Service, workload: Option<&Workload>) -> Vec<Address> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let source = ObjectRef::of("Service", &service.metadata);

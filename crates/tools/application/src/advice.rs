@@ -6,12 +6,14 @@ use terminal::{CommandLine, command};
 
 static SELECTOR: OnceLock<CommandLine> = OnceLock::new();
 
-/// Sets the flags that select this process's cluster, such as `--name blue`.
+/// Stores the flags with which the user has selected a cluster, such as `--name blue`, so that the commands which
+/// messages advise repeat them. Only the first call has an effect.
 pub fn select_cluster(flags: CommandLine) {
     SELECTOR.get_or_init(|| flags);
 }
 
-/// The flags that [`select_cluster`] has set.
+/// The flags with which the user has selected a cluster, such as `--name blue`. Empty unless [`select_cluster`] has
+/// stored some.
 pub fn selector() -> CommandLine {
     SELECTOR.get().cloned().unwrap_or_default()
 }

@@ -75,13 +75,14 @@ pub enum Error {
     Io(#[from] std::io::Error),
 }
 
-/// The delay before the start of a container is tried again after a failure.
+/// The delay before a container that failed to be created or started is tried again. Failed image pulls and crashes
+/// have back-offs of their own.
 const RETRY: SignedDuration = SignedDuration::from_secs(10);
 /// How often a container's start is tried again while it waits for the pod whose network it shares.
 const SHARED_NETWORK_RETRY: SignedDuration = SignedDuration::from_secs(2);
-/// How long the start of a container with `stdinOnce` is held open, so that a short command can finish before the pod
-/// is reported as ready. `kubectl run -i` attaches to a ready pod and misses its earlier output, but prints the whole
-/// log of a finished pod.
+/// How long the kubelet waits after starting a container with `stdinOnce` before it counts the start as done, so that a
+/// short command can finish before the pod is reported as ready. `kubectl run -i` attaches to a ready pod and misses
+/// its earlier output, but prints the whole log of a finished pod.
 const BEFORE_ATTACH: Duration = Duration::from_secs(1);
 
 /// The volumes of one pod, shared between the tasks of its operations.
@@ -122,7 +123,8 @@ impl PodContext {
         if spec::host_network(&self.pod) { self.deps.node.host_ips() } else { observed.ips().to_vec() }
     }
 
-    /// Sets up the pod's missing volumes and refreshes the others. Failures are also reported as `FailedMount` events.
+    /// Sets up the pod's missing volumes and refreshes the others. Failures are also reported as `FailedMount` events,
+    /// except for a volume that only waits to be attached.
     pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), SandboxError> {
         if self.handle.volumes().is_empty() {
             Box::pin(self.report_covers(observed)).await;
@@ -186,7 +188,8 @@ impl PodContext {
         Err(SandboxError::Other(text))
     }
 
-    /// Sets up the pod's directories, cgroup, devices and volumes, and has the runtime create its sandbox.
+    /// Sets up the pod's directories, cgroup, devices and volumes, and has the runtime create its sandbox. `attempt` is
+    /// 0 for the pod's first sandbox; otherwise the earlier sandbox is stopped first.
     ///
     /// The sandbox holds the namespaces that the containers share. The runtime calls the CNI plugins for its network.
     pub async fn create_sandbox(&self, attempt: u32, observed: &Observed) -> Result<(), SandboxError> {
@@ -350,7 +353,8 @@ impl PodContext {
     }
 
     /// Prepares and returns a container's CRI mounts: its volumes (with a bind mount for each `subPath`), `/etc/hosts`,
-    /// and the file for its termination message.
+    /// and the file for its termination message. `restarts` is the new instance's restart count. `env` and the
+    /// variables that device plugins add (in `edits`) expand `subPathExpr`.
     async fn mounts(
         &self,
         container: &Container,
@@ -504,7 +508,8 @@ impl PodContext {
     }
 
     /// Pulls the image if needed, and creates the container in the runtime. Returns `None` if an earlier attempt turns
-    /// out to have started the container already.
+    /// out to have started the container already. `restarts` is the new instance's restart count, and events are
+    /// recorded for `reference`.
     async fn create(
         &self,
         container: &Container,
@@ -589,7 +594,8 @@ impl PodContext {
         Ok(Some(Created { id, steady_volumes }))
     }
 
-    /// Creates and starts a container, and runs its postStart hook.
+    /// Creates and starts a container, and runs its postStart hook. `restarts` is the new instance's restart count. If
+    /// the hook fails, the container is killed.
     pub async fn start(
         &self,
         kind: Kind,
@@ -766,9 +772,10 @@ impl PodContext {
         Ok(config)
     }
 
-    /// Sets the limits of the pod's cgroup, including the resizes of other containers that were accepted during this
-    /// operation. If `container` itself or the pod-level resources have been resized since, this operation's version of
-    /// the pod is used, so that the container fits as it is. That resize is applied afterwards.
+    /// Sets the limits of the pod's cgroup while `container` is being started or resized. The limits include resizes of
+    /// other containers that were accepted since that work began. If `container` itself or the pod-level resources have
+    /// been resized since, the older `self.pod` is used, so that the container fits as it is. That resize is applied
+    /// afterwards.
     fn update_cgroup(&self, container: &Container) -> std::io::Result<()> {
         let latest = self.handle.resized().filter(|latest| {
             spec::spec(latest).resources == spec::spec(&self.pod).resources
@@ -778,7 +785,7 @@ impl PodContext {
         self.deps.resources.cgroups.make_pod(latest.as_ref().unwrap_or(&self.pod))
     }
 
-    /// Applies the spec's resources to a running container, and resizes the pod cgroup to match.
+    /// Applies the resources in `container`'s spec to its running instance `id`, and resizes the pod cgroup to match.
     pub async fn resize(&self, id: &str, container: &Container) -> Result<(), Error> {
         self.deps.resources.cgroups.check_resize(&self.pod, container, id)?;
         self.deps.resources.balance_classes();

@@ -14,11 +14,13 @@ use crate::model::spec::{self, Kind};
 /// A container's CrashLoopBackOff delay is reset if more than this time has passed since the exit that last advanced
 /// it.
 const CRASH_LOOP_RESET: SignedDuration = SignedDuration::from_mins(10);
-/// The first restart delay of a container with quick restarts (see `options::restarts_quickly`).
+/// The first restart delay of a container with quick restarts, which replace CrashLoopBackOff's delays for the main
+/// container of a Compose service, or of a pod with the option `quick_restarts`.
 const QUICK_FIRST: SignedDuration = SignedDuration::from_millis(100);
-/// The longest restart delay of a container with quick restarts.
+/// The longest restart delay of a container with quick restarts, such as a Compose service's. The kubelet's longest
+/// CrashLoopBackOff delay applies instead if it is shorter.
 const QUICK_MAX: SignedDuration = SignedDuration::from_mins(1);
-/// How long a container with quick restarts must run for its restart delay to be reset.
+/// How long a container with quick restarts, such as a Compose service's, must run for its restart delay to be reset.
 const QUICK_RESET: SignedDuration = SignedDuration::from_secs(10);
 
 /// A container's CrashLoopBackOff state.
@@ -47,7 +49,8 @@ pub struct Knowledge<'a> {
     pub busy: &'a HashSet<String>,
     /// True while a sandbox is being created or torn down, or volumes are being set up. Nothing is planned meanwhile.
     pub sandbox_busy: bool,
-    /// The earliest retry time after a failure, by container name; the empty name is the sandbox.
+    /// The earliest time to try again after a failed start or resize, by container name. The empty name stands for the
+    /// creation of the sandbox.
     pub not_before: &'a HashMap<String, Timestamp>,
     /// The CrashLoopBackOff state of each container that has been restarted, by container name.
     pub crash_loops: &'a HashMap<String, Backoff>,
@@ -116,7 +119,8 @@ pub fn last_reset(pod: &Pod, observed: &Observed) -> i64 {
     ends.max_by_key(|run| (round(run), Reverse(reset_by(run)))).map_or(0, |run| reset_by(run))
 }
 
-/// The identifier of the reset that this instance's exit would trigger. See [`last_reset`].
+/// The identifier of the restart of all containers (`RestartAllContainers`) that this instance's exit would trigger:
+/// the exit's time in nanoseconds, but above the identifier of the previous such restart. See [`last_reset`].
 fn reset_by(run: &Instance) -> i64 {
     run.finished_at.max(run.reset.map_or(0, |reset| reset + 1))
 }
@@ -200,7 +204,7 @@ pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
 }
 
 /// Plans for a pod without a ready sandbox: finishes the pod if nothing is left to run, and otherwise stops leftover
-/// containers or creates a sandbox.
+/// containers or creates a sandbox. After a failed creation, it only plans a wake-up until the retry is due.
 fn plan_sandbox(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, plan: &mut Plan) {
     let reset = last_reset(pod, observed);
     // The exit code of a container that does not run again.
@@ -254,15 +258,16 @@ impl Context<'_> {
         is_past(run, self.reset)
     }
 
-    /// Plans to kill an instance, unless its container has an operation under way.
+    /// Plans to kill an instance, unless its container has an operation under way. `message` is for the event, and
+    /// `grace` is the grace period in seconds; `None` means the pod's.
     fn kill(&self, run: &Instance, message: String, grace: Option<i64>, plan: &mut Plan) {
         if !self.know.busy.contains(&run.name) {
             plan.actions.push(Action::Kill { id: run.id.clone(), name: run.name.clone(), message, grace });
         }
     }
 
-    /// Plans to kill the instances that predate the last restart of all containers. Returns true while any of them may
-    /// still be running.
+    /// Plans to kill the instances of init and main containers that predate the last restart of all containers
+    /// (`RestartAllContainers`). Returns true while any of them may still be running.
     fn stop_for_reset(&self, plan: &mut Plan) -> bool {
         const RESTARTING: (&str, &str) =
             ("RestartingAllContainers", "The container is removed because RestartAllContainers in place");
@@ -300,8 +305,8 @@ impl Context<'_> {
         })
     }
 
-    /// Plans to start a container, unless it is busy, waits for an earlier postStart hook, or has failed to start
-    /// recently.
+    /// Plans to start a container, unless it has an operation under way, waits for an earlier postStart hook, or has
+    /// failed to start recently.
     fn start(&self, kind: Kind, name: &str, plan: &mut Plan) {
         if self.know.busy.contains(name) || kind == Kind::Main && self.awaits_hook(name, plan) {
             return;
@@ -315,7 +320,7 @@ impl Context<'_> {
     }
 
     /// Plans to restart a container that is not running, and advances its back-off. If the container is in
-    /// CrashLoopBackOff, this plans only a wake-up.
+    /// CrashLoopBackOff, this plans only a wake-up. `last` is the container's newest instance.
     fn restart(&self, kind: Kind, container: &Container, last: &Instance, plan: &mut Plan) {
         let name = &container.name;
         if self.know.busy.contains(name) {
@@ -465,12 +470,14 @@ impl Context<'_> {
     }
 }
 
-/// Whether a back-off is old enough to be reset, for a container that exited at `ended`.
+/// Whether a back-off is old enough to be reset, for a container that exited at `ended`. That is so if more than
+/// [`CRASH_LOOP_RESET`] lies between the exit that last advanced the back-off and `ended`.
 fn is_backoff_expired(backoff: &Backoff, ended: Timestamp) -> bool {
     ended.duration_since(backoff.at) > CRASH_LOOP_RESET
 }
 
-/// Whether an instance ran long enough to reset the delay of quick restarts.
+/// Whether an exited instance ran for at least [`QUICK_RESET`], which resets the restart delay of a container with
+/// quick restarts, such as a Compose service's.
 fn has_run_steadily(run: &Instance) -> bool {
     run.started_at > 0 && SignedDuration::from_nanos(run.finished_at - run.started_at) >= QUICK_RESET
 }
@@ -487,7 +494,9 @@ fn crash_loop_reason(pod: &Pod, container: &str, delay: SignedDuration) -> (Stri
     ("CrashLoopBackOff".into(), message)
 }
 
-/// Plans to remove old sandboxes, and all but the newest two instances of each container.
+/// Plans to remove old sandboxes that have no containers, and each container's instances beyond the newest two. An
+/// instance stays if it may be running, if its container has an operation under way, or if its exit triggered `reset`,
+/// the last restart of all containers.
 fn collect_garbage(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, reset: i64, plan: &mut Plan) {
     let mut count: HashMap<&str, usize> = HashMap::new();
     for instance in &observed.instances {

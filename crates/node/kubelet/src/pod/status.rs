@@ -170,8 +170,9 @@ struct ReportedPhase {
     message: Option<String>,
 }
 
-/// Decides which phase to report, given the `phase` of the containers. A verdict (such as an eviction) fails the pod,
-/// a terminal phase in the API is kept, and a new terminal phase waits until the pod has stopped.
+/// Decides which phase to report, given the `phase` of the containers. The kubelet's rejection or ending of the pod
+/// (such as an eviction) fails it, a terminal phase in the API is kept, and a new terminal phase waits until the pod
+/// has stopped.
 fn reported_phase(i: &Inputs<'_>, mut phase: &'static str, any_running: bool) -> ReportedPhase {
     let (mut reason, mut message) = (None, None);
     if let Some(verdict) = i.verdict {
@@ -195,7 +196,8 @@ fn reported_phase(i: &Inputs<'_>, mut phase: &'static str, any_running: bool) ->
     ReportedPhase { phase, reason, message }
 }
 
-/// Computes all conditions of a pod. `resetting` is true while `RestartAllContainers` is in progress.
+/// Computes the kubelet's conditions of a pod from the statuses of its `init` and `main` containers, and keeps the
+/// conditions that others have set. `resetting` is true while `RestartAllContainers` is in progress.
 fn pod_conditions(
     i: &Inputs<'_>,
     init: &[ContainerStatus],
@@ -256,7 +258,8 @@ fn pod_conditions(
     list
 }
 
-/// The message of the `DisruptionTarget` condition. `None` if the kubelet does not disrupt the pod.
+/// The message of the `DisruptionTarget` condition: the kubelet ends the pod for a reason that counts as a disruption,
+/// or the machine's shutdown ends a running pod with `restartPolicy: Never`. `None` otherwise.
 fn disruption_message(i: &Inputs<'_>) -> Option<String> {
     if let Some(verdict) = i.verdict.filter(|verdict| verdict.disruption) {
         return Some(verdict.message.clone());
@@ -519,7 +522,8 @@ fn terminal_before_start(_pod: &Pod) -> &'static str {
 }
 
 /// The statuses of a pod's `containers` of one kind. Init containers are in spec order, and the others are sorted by
-/// name.
+/// name. If `has_init`, containers that are not created yet wait with the reason `PodInitializing` instead of
+/// `ContainerCreating`.
 fn container_statuses(
     i: &Inputs<'_>,
     kind: Kind,
@@ -613,7 +617,9 @@ fn volume_mounts(container: &Container, recursive_paths: &[String]) -> Option<Ve
     Some(mounts).filter(|m| !m.is_empty())
 }
 
-/// The status of a container that has no instance in the runtime: it was not created yet, or has been removed.
+/// The status of a container that has no instance in the runtime: it was not created yet, or has been removed. `old` is
+/// its status in the API. `has_init` selects the waiting reason `PodInitializing`. `mains_started` says that a main
+/// container has an instance, so that a regular init container counts as completed.
 fn status_without_instance(
     i: &Inputs<'_>,
     kind: Kind,
@@ -723,7 +729,8 @@ fn terminated(i: &Inputs<'_>, instance: &Instance) -> ContainerState {
     })
 }
 
-/// The status of a container whose newest instance in the runtime is `instance`.
+/// The status of a container whose newest instance in the runtime is `instance`. `old` is the container's current
+/// status in the API.
 fn status_from_instance(
     i: &Inputs<'_>,
     kind: Kind,

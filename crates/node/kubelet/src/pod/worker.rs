@@ -30,11 +30,11 @@ use crate::runtime::observer::Observer;
 /// The result of an operation's task.
 type Ended = Result<(), Failure>;
 
-/// How often a deferred resize is tried again, in case the node's allocatable resources have changed. A pod that frees
-/// resources wakes the worker at once, without this delay.
+/// How often a pod resize that the node has no room for is considered again, in case the node's allocatable resources
+/// have changed. A pod that frees resources wakes the worker at once, without this delay.
 const RESIZE_RETRY: SignedDuration = SignedDuration::from_secs(30);
 
-/// The name under which pod reports show the step that reads the runtime's state.
+/// The name under which the kubelet's report on a pod (for `isopod why`) shows the step that reads the runtime's state.
 const OBSERVING: &str = "list the pod's containers";
 
 /// The state of the task that manages one pod on this node.
@@ -56,8 +56,8 @@ struct Worker {
     /// The IDs of the containers and sandboxes whose exit event has arrived, but which the runtime's status does not
     /// show as exited yet.
     expected_exits: Vec<String>,
-    /// How many reads of the runtime in a row have lacked one of `expected_exits`. The delay before the next read grows
-    /// with it.
+    /// How many reads of the runtime in a row have not yet shown an exit that an event has announced
+    /// (`expected_exits`). The delay before the next read grows with it.
     stale_reads: u32,
 }
 
@@ -258,7 +258,7 @@ impl Worker {
     }
 
     /// Reads the pod's containers from the runtime if they may have changed. Returns when to read again if the
-    /// runtime's status still lacks an exit that an event has announced.
+    /// runtime's status still lacks an exit that an event has announced. Otherwise returns `None`.
     async fn observe(&mut self) -> cri::Result<Option<Timestamp>> {
         let runtime_changed = self.handle().runtime_changed.swap(false, Ordering::AcqRel);
         // An event may have arrived since the update was taken.
@@ -304,7 +304,8 @@ impl Worker {
         Ok(Some(clock::now() + pause))
     }
 
-    /// The pod's current status in the API. For a static pod, it is the status of the mirror pod.
+    /// The pod's current status in the API. For a static pod, it is the status of the mirror pod, without a terminal
+    /// phase that another component has set while the pod still runs.
     fn old_status(&self, update: &Update, pod: &Pod) -> PodStatus {
         let source = if self.handle().is_static {
             let mirror = update.mirror.as_ref().and_then(|m| m.decode::<Pod>().ok());
@@ -361,7 +362,8 @@ impl Worker {
     }
 
     /// Runs the kubelet's admission for the pod, and reserves its node resources. Returns why the pod is rejected, or
-    /// `None` if it is admitted.
+    /// `None` if it is admitted. A static pod, or one that ran here before, is not checked against taints, node labels
+    /// and node pressure. A critical pod may preempt others.
     async fn admit(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed) -> Option<Verdict> {
         let deps = &self.context.deps;
         let reference = crate::model::events::pod_reference(pod);
@@ -579,8 +581,8 @@ async fn node_labels(deps: &Dependencies, pod: &Pod) -> Option<BTreeMap<String, 
     Some(live.ok().and_then(|node| node.metadata.labels).unwrap_or(labels))
 }
 
-/// Records an operation's result for pod reports: keeps an error that holds the pod up, or clears the error after a
-/// success.
+/// Records an operation's result for the kubelet's report on the pod (for `isopod why`): keeps the error of a failed
+/// container start, sandbox creation or teardown, or clears the error after a success.
 fn record_progress(progress: &Progress, operation: &Operation, result: &Ended) {
     let step = operation.name();
     let is_teardown = matches!(
@@ -610,7 +612,8 @@ fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::Other(error.to_string())
 }
 
-/// Converts the error of an API request. An unreachable API server gives [`Failure::Quiet`].
+/// Converts the error of an API request. An unreachable API server gives [`Failure::Quiet`], which is retried without a
+/// log message.
 fn request_failed(error: RequestError) -> Failure {
     if matches!(error, RequestError::Unreachable) { Failure::Quiet } else { failed(error) }
 }

@@ -116,7 +116,8 @@ fn listen_on(address: std::net::SocketAddr) -> Result<TcpListener> {
 }
 
 /// Accepts connections until the kubelet stops, and runs `serve` for each. If too many connections have not made an
-/// authorized request yet, the oldest of them is closed.
+/// authorized request yet, the oldest of them is closed. `serve` gets the connection's `Ticket`, on which it marks the
+/// connection as authorized.
 async fn accept<F>(
     deps: Arc<Dependencies>,
     listener: TcpListener,
@@ -159,7 +160,8 @@ async fn serve_http(
     http1::serve(stream, http1::options_for_long_headers(), respond).await;
 }
 
-/// Routes, authorizes and handles one request, and counts it in the metrics.
+/// Routes, authorizes and handles one request, and counts it in the metrics. With no `guard`, as on the read-only port,
+/// nothing is authorized and only the public routes are served.
 async fn answer(deps: Arc<Dependencies>, request: Request<Incoming>, guard: Guard) -> Response<Body> {
     let (started_at, method, path) =
         (Instant::now(), request.method().clone(), request.uri().path().to_owned());
@@ -435,7 +437,8 @@ fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, quer
     Ok(response)
 }
 
-/// How long a log request waits for the first output of a container that has just started.
+/// How long a log request waits for the first output of a container that has just started. It is the rest of the first
+/// 500 ms after the container's start, and zero afterwards.
 fn first_output_timeout(instance: &crate::model::observed::Instance) -> Duration {
     const WAIT_AFTER_START: SignedDuration = SignedDuration::from_millis(500);
     let remaining = WAIT_AFTER_START

@@ -115,8 +115,8 @@ impl PodVolumes {
         spec::used_volumes(pod).iter().all(|volume| self.mounted.get(&volume.name).is_some_and(is_there))
     }
 
-    /// Sets up the pod's missing volumes and refreshes the others. The error has one failure for each volume that
-    /// failed.
+    /// Sets up the pod's missing volumes and refreshes the others. Volumes that no container uses are skipped, and a
+    /// host path is checked only once. The error has one failure for each volume that failed.
     pub async fn sync(
         &mut self,
         deps: &Dependencies,
@@ -217,7 +217,8 @@ async fn report_waiting(
     }
 }
 
-/// Sets up one volume according to its type. For a claim, the type of the bound persistent volume decides.
+/// Sets up or refreshes one volume according to its type. For a volume with a `claim`, the type of the bound persistent
+/// volume decides.
 async fn set_up(setup: &mut Setup<'_>, volume: &Volume, claim: Option<&BoundClaim>) -> Outcome {
     refuse_git_repo(volume)?;
     let Some(bound) = claim else {

@@ -17,7 +17,8 @@ use crate::plugins::host_view::{self, Scope};
 /// The directory, within a pod's directory, that has the bind mounts for `subPath`s.
 const SUBPATHS: &str = "volume-subpaths";
 
-/// Tears down a pod's volumes: unpublishes its CSI volumes, unmounts the others, and removes the pod's directory.
+/// Tears down a pod's volumes: unpublishes its CSI volumes, unmounts the others, and removes the pod's directory. If a
+/// CSI volume cannot be unpublished, this fails and the directory stays.
 pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error> {
     let (mounter, root) = (deps.mounter.clone(), deps.paths.root.clone());
     // The `subPath` mounts keep a volume's file system busy, so they are unmounted before the volume's driver unstages
@@ -75,14 +76,16 @@ pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
     }
 }
 
-/// Releases the local disks that no pod uses. Returns true if that succeeded and the node has no iSCSI disks. Otherwise
-/// [`unused_disks`] must run later, and a pod must not wait for it, because any iSCSI target of the node may hang.
+/// Unmounts the disks of `local` PersistentVolumes that no pod uses. Returns true if that succeeded and the node has no
+/// iSCSI disks. Otherwise [`unused_disks`] must run later, and a pod must not wait for it, because any iSCSI target of
+/// the node may hang.
 pub async fn unused_local_disks(deps: &Dependencies) -> bool {
     let released = local::release(&deps.mounter, &deps.paths.root).await;
     released.is_ok() && iscsi::in_use(&deps.paths.root).is_empty()
 }
 
-/// Releases the iSCSI and local disks that no pod uses. Returns whether all were released.
+/// Releases the disks that no pod uses: unmounts those of `local` and iSCSI volumes, and logs out of the iSCSI targets.
+/// Returns whether all were released.
 pub async fn unused_disks(deps: &Dependencies) -> bool {
     let (mounter, root) = (&deps.mounter, &deps.paths.root);
     let iscsi_released = iscsi::release(mounter, root).await.is_ok();
@@ -93,6 +96,7 @@ pub async fn unused_disks(deps: &Dependencies) -> bool {
 }
 
 /// Unmounts everything below a pod's directory, and removes the directory. The pod's logs are elsewhere, and stay.
+/// Fails if the mount point of a persistent volume has files after the unmount. `root` is the kubelet's root directory.
 pub fn remove_pod_dir(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
     let dir = pod_dir(root, uid);
     if !dir.exists() {

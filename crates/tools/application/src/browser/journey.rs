@@ -52,8 +52,9 @@ impl Journey {
         self.cookies.values().any(|(_, is_secure)| *is_secure)
     }
 
-    /// Records the redirect with which `url` was answered, and returns its target. The caller decides whether that
-    /// URL may be requested.
+    /// Records the redirect with which `url` was answered, keeps the cookies in its response `headers`, and returns its
+    /// target. Fails if the target is not HTTP or HTTPS, or if the redirects loop or are too many. The caller decides
+    /// whether that URL may be requested.
     pub fn follow(&mut self, url: &Url, headers: &HeaderMap) -> Result<Url, DeadEnd> {
         self.visited.push((url.clone(), self.cookie(url)));
         for header in headers.get_all(SET_COOKIE).iter().filter_map(|value| value.to_str().ok()) {

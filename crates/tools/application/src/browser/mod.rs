@@ -18,10 +18,11 @@ pub enum Standing {
     Works,
     /// The status is an error that the application may intend, as when an API has no page at `/`.
     Unclear,
-    /// The application rejects an ordinary request. Usually it does not accept the host name, but a server that
-    /// speaks only WebSocket or TLS gives the same status.
+    /// The application rejects an ordinary request with status 400 or 421, for a page that is not known to exist.
+    /// Usually it does not accept the host name, but a server that speaks only WebSocket or TLS gives the same status.
     Rejected,
-    /// The page is broken: the status is a server error, or a page that should exist is missing or rejected.
+    /// The page is broken: the status is a server error other than 501, or is 400, 404, 421 or 501 for a page that
+    /// should exist.
     Fails,
 }
 

@@ -8,12 +8,13 @@ use serde_json::json;
 
 use crate::model::Application;
 
-/// The `reason` of the Kubernetes Event which records that an application has answered after a command. The Event is
-/// about one of the application's workloads.
+/// The `reason` of the Kubernetes Event which records that an application has answered HTTP requests in the health
+/// check after a command. The Event is about one of the application's workloads.
 pub const REASON: &str = "Answered";
 
-/// Posts the Event which says that the application answers. The command has succeeded without the Event, so a failure
-/// is only logged.
+/// Posts the Event which says that the application has answered in the health check after a command. The Event is about
+/// its first Deployment, StatefulSet or DaemonSet; without one, nothing is posted. The command has succeeded without
+/// the Event, so a failure is only logged.
 pub(super) async fn record(api: &JsonApi, application: &Application) {
     let kinds = ["Deployment", "StatefulSet", "DaemonSet"];
     let mut workloads = application.workloads.iter();

@@ -10,7 +10,8 @@ use futures::future::BoxFuture;
 
 use crate::verdict::Fault;
 
-/// A function that finds the causes of applications' faults, and returns them as lines for a terminal.
+/// A function that finds the causes of the faults (symptoms, such as an unready workload) that have failed a health
+/// check, and returns them as lines for a terminal.
 pub type Explainer = fn(JsonApi, Vec<Fault>) -> BoxFuture<'static, Vec<String>>;
 
 static EXPLAINER: OnceLock<Explainer> = OnceLock::new();
@@ -20,8 +21,9 @@ pub fn explain_with(explainer: Explainer) {
     EXPLAINER.get_or_init(|| explainer);
 }
 
-/// Prints the causes of `faults`, and returns whether any was found. The causes quote logs, so they stay out of the
-/// command's error, which may be sent on in a notification.
+/// Prints the causes of `faults`, the symptoms that have failed a health check, and returns whether any cause was
+/// found. Does nothing unless [`explain_with`] was called. The causes quote logs, so they stay out of the command's
+/// error, which may be sent on in a notification.
 pub(super) async fn print(api: &JsonApi, faults: &[Fault]) -> bool {
     let Some(explain) = EXPLAINER.get().filter(|_| !faults.is_empty()) else { return false };
 

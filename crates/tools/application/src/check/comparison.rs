@@ -6,19 +6,23 @@ use crate::object_ref::{ObjectRef, annotation, label};
 use crate::verdict::{Fault, IGNORE, Observation, Port, Reply, State, WorkingPorts, ignores};
 use crate::workload::{Readiness, Workload};
 
-/// The health that a command promises for the applications afterwards. It decides which faults fail the command.
+/// The health that a command promises for the applications afterwards. It decides which faults (observed symptoms, such
+/// as an unready workload or a page with an error) fail the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Promise {
-    /// The promise of an undo or a restore: all of [`Promise::Answers`], and a touched application also listens on one
-    /// of its published ports, even if it did not before. People run these commands because a site is down.
+    /// The promise of an undo or a restore: as [`Promise::Answers`], and an application that the command has changed
+    /// must also listen on one of its published ports, if it has any and all are TCP, even if it did not before. People
+    /// run these commands because a site is down.
     Recovers,
-    /// Each workload that the command starts or replaces answers, and so does each workload that answered before.
+    /// Each workload that the command starts or replaces must answer (be ready, and serve its page if it has one), and
+    /// so must each workload that answered before. CronJobs are exempt, as are workloads that are restored from a
+    /// backup in which they were failing.
     Answers,
-    /// Only the workloads that answered before must still answer. This suits a move, which repairs nothing, and an
-    /// isolated copy, which may be unable to run.
+    /// Only the workloads that answered (were ready and had no fault) before the command must still answer. This suits
+    /// a move, which repairs nothing, and an isolated copy, which may be unable to run.
     NoWorse,
-    /// No fault fails the command, and an application that stops answering only gets a warning. This suits a command
-    /// that stops a service on request.
+    /// The health check never fails the command, and an application that stops working only gets a warning. This suits
+    /// a command that stops a service on request.
     Warns,
 }
 
@@ -26,10 +30,11 @@ pub enum Promise {
 #[derive(Default)]
 pub(super) struct Baseline {
     pub ports: WorkingPorts,
-    /// The resources that the user could not read.
+    /// The names of the API resource types that could not be listed before the command.
     pub unread: BTreeSet<String>,
     workloads: BTreeMap<ObjectRef, Workload>,
-    /// The objects that had a fault before the command.
+    /// The objects that had a fault (a symptom, such as unready pods) before the command, and the restored workloads
+    /// that were failing when they were backed up.
     failing: BTreeSet<ObjectRef>,
     /// The ports that were not seen to be open before the command, by [`Port::key`].
     unopened_ports: BTreeSet<String>,
@@ -49,8 +54,8 @@ impl Baseline {
         }
     }
 
-    /// Records that a workload was failing when a backup saved it. Does nothing if the workload existed before this
-    /// command.
+    /// Records that the workload `saved`, which is being restored, was failing when it was backed up, so that it need
+    /// not work now. Does nothing if the workload existed before this command.
     pub fn recall_failure(&mut self, saved: &ObjectRef) {
         if !self.workloads.contains_key(saved) {
             self.failing.insert(saved.clone());
@@ -78,8 +83,9 @@ impl Baseline {
         })
     }
 
-    /// Whether `fault` breaks the promise, and so fails the command if it lasts. `workload` is the workload that has
-    /// the fault, if any. `is_named` says whether the user has asked for its application.
+    /// Whether `fault`, a symptom observed after the command, breaks the command's `promise` of health, and so fails
+    /// the command if it lasts. `workload` is the workload that has the fault, if any. `is_named` says whether the
+    /// command explicitly demands that it works, as when the user has named its application.
     pub fn breaks(
         &self,
         promise: Promise,

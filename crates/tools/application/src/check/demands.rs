@@ -13,9 +13,11 @@ use crate::workload::Workload;
 /// The conditions and options that one command adds to its health check.
 #[derive(Clone, Default)]
 pub(super) struct Demands {
-    /// The applications that the user has named, and that must therefore answer afterwards.
+    /// The applications that the user has named, and that must therefore pass the health check even if the command
+    /// changes nothing in them.
     pub named: BTreeSet<ObjectRef>,
-    /// The claims and host paths that the command has released to their pods. These pods must start and answer.
+    /// The claims and host paths that pods may have been waiting for, as during a restore, and that the command has
+    /// made available. The pods that use them must start and pass the health check.
     pub released: Vec<Storage>,
     /// The custom resources that must become ready again, if the command recreates them.
     pub resources: Vec<ReadyResource>,
@@ -26,15 +28,17 @@ pub(super) struct Demands {
 }
 
 impl Demands {
-    /// Whether the user has named the application, or the command has released any of the application's storage.
+    /// Whether the user has named the application, or the command has made any of its claims or host paths available to
+    /// waiting pods.
     pub fn concern(&self, application: &Application) -> bool {
         let is_released = |storage| self.released.iter().any(|released| released.contains(storage));
         self.named.contains(&application.object())
             || application.data.iter().any(|data| is_released(&data.storage))
     }
 
-    /// Whether the command has let the workload start: the workload uses released storage, and none of its other claims
-    /// is missing. An undo of one claim may be only the first of several.
+    /// Whether the command has let the workload start: the workload uses a claim or host path that the command has made
+    /// available to waiting pods, and none of its other claims is missing. An undo of one claim may be only the first
+    /// of several.
     pub fn has_released(&self, application: &Application, workload: &Workload, objects: &Objects) -> bool {
         let mounted = application
             .data

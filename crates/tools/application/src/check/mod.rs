@@ -43,15 +43,18 @@ use crate::{holders, jobs};
 /// How long a command waits for applications to answer, unless the user gives `--wait-timeout`. It is long because a
 /// database has to stop, and may then take long to start.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long to wait for a workload that the command has started, but that need not answer.
+/// How long the health check waits for a workload that the command has started, when the wait cannot fail the command:
+/// the workload has a tolerated fault, or has not opened its HTTP port yet. `--wait-timeout` replaces this time in the
+/// first case, and can only shorten it in the second.
 const START_PATIENCE: Duration = Duration::from_secs(30);
-/// How long to wait for a workload that failed before, and whose database or settings the command may have repaired.
+/// How long the health check waits for a failing workload that the command has not changed, and that cannot fail the
+/// command. The command may have repaired the workload's database or settings.
 const RECOVERY_PATIENCE: Duration = Duration::from_secs(10);
 /// How long applications must keep answering before a check passes. A container without a probe is ready for a moment
 /// even if it fails at once.
 pub const STEADY_FOR: Duration = Duration::from_secs(2);
-/// The time limit for each observation by a command that only warns ([`Promise::Warns`]). Such a command must not wait
-/// for a hung application, which the user may be trying to stop.
+/// The time limit for reading the applications' health, before and again after a command that only warns
+/// ([`Promise::Warns`]). Such a command must not wait for a hung application, which the user may be trying to stop.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a command waits for applications before it tells the user why it is waiting.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
@@ -62,29 +65,32 @@ pub struct Check {
     api: JsonApi,
     promise: Promise,
     timeout: Option<Duration>,
-    /// The state of each covered namespace before the command, by its name. The value is `None` if the user may not
-    /// read the namespace's workloads.
+    /// The health of the applications before the command, for each namespace that [`Check::cover`] has added, by its
+    /// name. The value is `None` if the user may not read the namespace's workloads.
     baselines: RefCell<BTreeMap<String, Option<Baseline>>>,
     demands: RefCell<Demands>,
     /// The applications that this check skips, because another command was changing them and will check them itself.
     left_to_others: RefCell<BTreeSet<ObjectRef>>,
-    /// Sentences with commands that complete the change. See [`Check::advise`].
+    /// Advice for the user, printed if an application does not work afterwards: sentences with commands that complete
+    /// the change. See [`Check::advise`].
     remedies: RefCell<Vec<String>>,
-    /// Futures that find a sentence with a command to undo the change. See [`Check::offer_undo_command`].
+    /// Futures that each find a sentence telling the user how to undo the change, or `None`. They run only if the check
+    /// fails. See [`Check::offer_undo_command`].
     ways_back: RefCell<Vec<BoxFuture<'static, Option<String>>>>,
 }
 
 /// The result of a command's work, after the health check has found that the command has kept its [`Promise`].
 pub struct Checked<T> {
     pub value: T,
-    /// Whether all applications that the command has touched answer. If this is false, one still has a fault that the
-    /// promise allows, and the user has got a warning.
+    /// False if an application that the command has changed still does not work, in a way that the command's
+    /// [`Promise`] allows; the user has then got a warning. Also true if the health check was skipped.
     pub all_answer: bool,
 }
 
 impl Check {
-    /// Runs `work`, waits for the applications in the namespaces that it has covered, and fails unless they are as
-    /// healthy as `promise` demands. `timeout` is the user's `--wait-timeout`.
+    /// Runs `work`, waits for the applications in the namespaces that it has added with [`Check::cover`], and fails
+    /// unless they are as healthy as `promise` demands. `timeout` is the user's `--wait-timeout`. If `work` fails,
+    /// nothing is checked.
     pub async fn around<T>(
         api: &JsonApi,
         promise: Promise,
@@ -158,13 +164,14 @@ impl Check {
         }
     }
 
-    /// Demands that this application answers, even if the command finds nothing to change in it.
+    /// Demands that this application passes the health check afterwards, even if the command finds nothing to change in
+    /// it.
     pub fn require(&self, namespace: &str, application: &str) {
         self.demands.borrow_mut().named.insert(ObjectRef::new("Application", namespace, application));
     }
 
-    /// Demands that the pods which use this storage start and answer. The pods may have been waiting for the storage
-    /// since before the command, so nothing else shows that the command has released them.
+    /// Demands that the pods which use this claim or host path start and pass the health check. The pods may have been
+    /// waiting for the storage since before the command, so nothing else shows that the command has let them start.
     pub fn require_users(&self, storage: Storage) {
         self.demands.borrow_mut().released.push(storage);
     }
@@ -206,8 +213,9 @@ impl Check {
         self.ways_back.borrow_mut().push(search);
     }
 
-    /// Waits for the applications, and prints the outcome. Fails if the promise is broken, and otherwise returns
-    /// whether all touched applications answer.
+    /// Ends the check after the command's work: waits for the applications, and prints the outcome. Fails if they are
+    /// less healthy than the [`Promise`] demands. Otherwise returns whether all applications that the command has
+    /// changed work, or true if the check is skipped.
     async fn conclude(self) -> Result<bool> {
         let mut baselines = BTreeMap::new();
         for (namespace, baseline) in self.baselines.take() {
@@ -301,8 +309,9 @@ impl Check {
         }
     }
 
-    /// Removes the applications that another command is changing from the observation, unless this command's `demands`
-    /// concern them. An application that another command has stopped must neither delay nor fail this command.
+    /// Removes the applications that another command is changing from the observation, unless this command has named
+    /// them or made their storage available (see `demands`). An application that another command has stopped must
+    /// neither delay nor fail this command.
     async fn leave_out_busy_neighbours(&self, now: &mut Observation, demands: &Demands) {
         let busy = holders::scopes_of_others(&self.api).await;
         let mut left_to_others = self.left_to_others.borrow_mut();

@@ -14,41 +14,46 @@ use crate::model::Application;
 use crate::verdict::{Fault, Observation, Port, Reply, State, Verdict};
 use crate::workload::Workload;
 
-/// The comparison of one observation after a command with the state before it, for all namespaces that the check
-/// covers.
+/// The comparison of the applications' health at one moment after a command with their health before it, for all
+/// namespaces that the check covers.
 #[derive(Default)]
 pub(super) struct Report {
     pub sample: Sample,
     /// Whether the namespaces have any application, or any unready custom resource, to wait for.
     pub has_applications: bool,
-    /// Whether a workload that the command has touched has a fault that does not fail the command.
+    /// Whether a workload that the command has created or changed, or a custom resource that it has recreated, has a
+    /// fault (such as unready pods) that does not fail the command. The check then waits a while for it.
     pub has_unready_start: bool,
-    /// Whether a workload that the command has touched has yet to open its HTTP port.
+    /// Whether a workload that the command has created or changed seems to be still starting: none of its ports is
+    /// open, and an HTTP port is expected to open.
     pub has_closed_page: bool,
-    /// Whether a workload that the command has not touched has a fault that does not fail the command.
+    /// Whether a workload that the command has not changed has a fault (such as unready pods) that does not fail the
+    /// command. The check then waits briefly, in case the command has repaired its cause.
     pub has_earlier_fault: bool,
     /// Whether the causes of the faults in `sample` have been printed already.
     pub has_printed_causes: bool,
     entries: Vec<Entry>,
-    /// The faults of the custom resources that the command has recreated.
+    /// For each custom resource that the command has recreated and that is not ready again, the reason.
     unready_resources: Vec<Fault>,
 }
 
-/// One namespace before and after a command, with the command's promise and demands.
+/// One namespace before and after a command, with the health that the command promises and the conditions that it adds
+/// to the check.
 struct Namespace<'a> {
     promise: Promise,
     before: &'a Baseline,
     now: &'a Observation,
     demands: &'a Demands,
-    /// The demanded custom resources that have been recreated, each with its live object.
+    /// The custom resources that must become ready again and that the command has recreated, each with its live object.
     returned: &'a [(&'a ReadyResource, Value)],
     /// Whether the command has touched no workload in the namespace: none has a new spec or new pods.
     is_unchanged: bool,
 }
 
 impl Namespace<'_> {
-    /// Returns the promise that holds for a workload, and whether the command has explicitly demanded that the workload
-    /// answers.
+    /// Returns the health that a workload must have, and whether the command demands that even if it has not changed
+    /// the workload. It does if it has made the workload's storage available, which raises the promise to
+    /// [`Promise::Recovers`], or has recreated the custom resource that owns the workload.
     fn demand_on(&self, application: &Application, workload: &Workload) -> (Promise, bool) {
         if self.demands.has_released(application, workload, &self.now.objects) {
             return (Promise::Recovers, true);
@@ -57,7 +62,8 @@ impl Namespace<'_> {
     }
 }
 
-/// An application that the command has touched, or that has a fault.
+/// One application in the report after a command: the user has named it, the command has changed it, or it has a fault
+/// (a symptom, such as unready pods).
 struct Entry {
     application: Application,
     verdict: Verdict,
@@ -69,8 +75,8 @@ struct Entry {
 }
 
 impl Report {
-    /// Compares one namespace with its state `before` the command, and adds the result. `returned` has the demanded
-    /// custom resources that have been recreated, each with its live object.
+    /// Compares one namespace with its state `before` the command, and adds the result. `returned` has the custom
+    /// resources that must become ready again and that the command has recreated, each with its live object.
     pub fn add(
         &mut self,
         promise: Promise,
@@ -167,23 +173,25 @@ impl Report {
         }
     }
 
-    /// The applications that the command has touched, and whose pages answer.
+    /// The applications that the user has named or the command has changed, and whose pages answer HTTP requests.
     pub fn answering(&self) -> impl Iterator<Item = &Application> {
         let is_answering =
             |entry: &&Entry| entry.is_touched && matches!(entry.verdict.state, State::Answers(_));
         self.entries.iter().filter(is_answering).map(|entry| &entry.application)
     }
 
-    /// Prints a warning for each application that has stopped answering. Returns true if there is no such application.
+    /// Prints a warning for each application with a workload that worked before the command and is failing now. Returns
+    /// true if there is no such application.
     pub fn warn(mut self) -> bool {
         self.entries.retain(|entry| entry.worked_before);
         self.entries.iter().for_each(|entry| note!("warning: {}", entry.describe()));
         self.entries.is_empty()
     }
 
-    /// Prints a line for each touched or faulty application. Fails if `sample` has faults, and the error then gives the
-    /// next steps, with the `remedies` and the commands to undo the change (`ways_back`). Otherwise returns whether all
-    /// touched applications answer.
+    /// Prints a line for each application that the command has changed or that is failing. Fails if `sample` has
+    /// faults, which are those that break the command's promise. The error then gives the next steps: the advice on
+    /// completing the change (`remedies`) and, if a failing application did not fail before, on undoing it
+    /// (`ways_back`). Otherwise returns whether all changed applications work.
     pub fn print(mut self, remedies: Vec<String>, ways_back: Vec<String>) -> Result<bool> {
         let mut failed = Vec::new();
         for entry in &mut self.entries {
@@ -263,8 +271,8 @@ impl Entry {
         format!("{title} ({}){past}", faults.join("; "))
     }
 
-    /// Returns the first of the application's published ports, if all of them are closed. The verdict has no fault for
-    /// that unless the ports worked before, but the application may well be down.
+    /// Returns the first of the application's published ports, if all of them are closed. The application's health
+    /// verdict counts that as a fault only if the ports worked before, but the application may well be down.
     fn closed_port(&self) -> Option<&Port> {
         let mut published = self.verdict.ports.iter().filter(|port| port.is_published);
         published.clone().next().filter(|_| published.all(|port| port.reply == Reply::Closed))
@@ -281,14 +289,16 @@ impl Entry {
     }
 }
 
-/// Returns a sentence that advises the `isopod why` command for an application or an object.
+/// Returns a sentence that advises the `isopod why` command for an application or an object. `subject` is its name. If
+/// `has_printed_causes`, the sentence offers to check it again, instead of to find the cause.
 fn advise_why(namespace: &str, subject: &str, has_printed_causes: bool) -> String {
     let purpose = if has_printed_causes { "To check it again" } else { "To find the cause" };
     format!("{purpose}, run: {}", advice::isopod(command!("why -n", namespace, subject)))
 }
 
-/// Returns a remark for a port without a fault whose page could not be seen as a visitor sees it. `None` if there is
-/// nothing to remark.
+/// Returns a remark for the report's line about an application without faults, if this port's page could not be seen as
+/// a visitor sees it: it could not be requested, rejects an ordinary request, or is not reached at its URL although the
+/// pod listens. `None` otherwise.
 fn caveat(port: &Port) -> Option<String> {
     let url = port.url.as_ref()?;
     if port.reply == Reply::Unknown {
