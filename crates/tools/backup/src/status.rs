@@ -40,7 +40,7 @@ pub enum Subject {
     Saving,
     /// Saved data cannot be read.
     Damage,
-    /// Some volumes or host paths have no sound copy in the latest backup.
+    /// The latest backup has failed to save some volumes or host paths, or their copies are incomplete or inconsistent.
     Coverage,
     /// Other parts of the latest backup have failed, such as images or hooks.
     Parts,
@@ -66,14 +66,15 @@ pub(crate) struct Faults {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct SecondRepository {
-    /// Why the latest attempt made no complete backup.
+    /// Why the latest attempt made no complete backup in the second repository. `None` if it made one.
     failure: Option<String>,
     /// Since when the second repository lacks a complete backup that corresponds to one in the first. `None` while it
     /// is up to date. This reveals attempts that were killed or hang.
     pub behind_since: Option<Timestamp>,
     /// Why expired backups could not be deleted.
     pub expiry: Option<String>,
-    /// Since when the space of expired backups has not been freed.
+    /// Since when the pruning of the second repository, which frees the space of expired backups, has been put off.
+    /// `None` if no pruning is outstanding.
     pub prune_deferred_since: Option<Timestamp>,
 }
 
@@ -90,8 +91,8 @@ impl SecondRepository {
         }
     }
 
-    /// Describes the problem with the second repository, if there is one. The text continues a sentence that begins
-    /// with "the".
+    /// Describes the problem with the second repository, if its latest backup has failed, or if it has been behind the
+    /// first repository for longer than [`OVERDUE_AFTER`]. The text continues a sentence that begins with "the".
     fn problem(&self, now: Timestamp) -> Option<String> {
         if let Some(why) = &self.failure {
             return Some(format!("latest backup to the second repository failed: {why}"));
@@ -102,7 +103,7 @@ impl SecondRepository {
     }
 }
 
-/// A volume or host path without a sound copy in the latest backup.
+/// A volume or host path that is not excluded from backups, but whose copy in the latest backup is missing or flawed.
 pub struct UnprotectedPlace<'a> {
     /// A short hash that identifies the volume or host path, and stays the same from one backup to the next.
     pub id: String,
@@ -148,14 +149,16 @@ pub struct Status {
     /// The volumes and host paths that the latest backup knew, each with the state of its copy. To fit into a
     /// ConfigMap, this leaves out the PersistentVolumes that were saved without a problem; `volumes` has their names.
     pub(crate) inventory: Vec<Entry>,
-    /// The keys of the host paths that the latest backup found to be absent, or to be sockets or devices.
+    /// The inventory keys of the host paths that the latest backup found to be absent, or to be sockets or devices.
     pub(crate) without_files: BTreeSet<String>,
-    /// When a share of the saved files was last read back, and found intact.
+    /// When a backup last read a sample of the saved files back from the repository, and found them intact.
     last_read_back: Option<Timestamp>,
-    /// Since when the space of expired backups has not been freed.
+    /// Since when the pruning of the usual repository, which frees the space of expired backups, has been put off.
+    /// `None` if no pruning is outstanding.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prune_deferred_since: Option<Timestamp>,
-    /// When the latest restore ended.
+    /// When the latest restore ended, successfully or not. A due backup is postponed for up to [`RETRY_AFTER`] from
+    /// then.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_restore: Option<Timestamp>,
     /// The number of scheduled backups of each earlier cluster that this cluster was restored from, by that cluster's
@@ -174,7 +177,8 @@ pub struct Status {
 /// Whether and when the latest backup has saved one volume or host path.
 #[derive(Clone, Debug, Serialize)]
 pub struct VolumeBackup {
-    /// When the latest backup began. `None` if it has no sound copy of the volume.
+    /// When the latest backup began. `None` if that backup lacks the volume or host path, or reports a problem with its
+    /// copy.
     pub time: Option<Timestamp>,
     /// Why the volume is not in the latest backup, or what is wrong with its copy. `None` if the copy is sound.
     pub remark: Option<String>,
@@ -281,7 +285,8 @@ impl Status {
         [self.last_backup, self.last_success].contains(&Some(backup.began))
     }
 
-    /// Clears the records of the latest backups, after one of them has been deleted.
+    /// Clears the times and contents of the latest backup and the latest complete backup from this status, after one of
+    /// the two has been deleted.
     pub(crate) fn forget_backups(&mut self) {
         self.since = self.last_backup;
         self.last_backup = None;
@@ -312,7 +317,8 @@ impl Status {
     }
 
     /// Records that an attempt at a backup to the usual repository has ended at `now`, with the error `failure` if it
-    /// made no backup. After a failure, the faults of the latest backup still stand; otherwise they are cleared.
+    /// made no backup. After a failure, the [`Faults`] of the latest backup that was made (its errors in images, hooks,
+    /// reading back and expiry) still stand; otherwise they are cleared.
     pub(crate) fn record_attempt(&mut self, now: Timestamp, failure: Option<String>) {
         if failure.is_none() {
             self.faults = Faults::default();
@@ -335,7 +341,8 @@ impl Status {
         self.usual_repository.as_ref().is_none_or(|usual| Path::new(usual) == Path::new(repository))
     }
 
-    /// Records the outcome of a backup to a repository other than the usual one. Such a backup neither clears the usual
+    /// Records the outcome of a backup to a repository other than the usual one. `saved_to` is that repository's
+    /// location if a backup was made, and `failure` is the error, if any. Such a backup neither clears the usual
     /// repository's failure nor postpones its next backup.
     pub(crate) fn record_elsewhere(&mut self, saved_to: Option<String>, failure: Option<String>) {
         self.repositories.extend(saved_to);
@@ -343,7 +350,8 @@ impl Status {
     }
 
     /// Records the state that the next backup to the second repository needs: that the repository has been used, and
-    /// how the deletion of its expired backups went.
+    /// how the deletion of its expired backups went. `saved_to` is the repository's location if a backup was made. Of
+    /// `faults`, only the expiry's error is kept.
     pub(crate) fn record_second_backup(
         &mut self,
         saved_to: Option<String>,
@@ -379,8 +387,8 @@ impl Status {
         self.partial_overdue_at = deadline(self.last_backup);
     }
 
-    /// Returns when the next scheduled backup is to start, which is in the past if a backup was missed. `None` if the
-    /// schedule has no further time.
+    /// Returns when the next scheduled backup is to start, which is in the past if a backup was missed. A failed
+    /// attempt or a restore postpones it by up to [`RETRY_AFTER`]. `None` if the schedule has no further time.
     pub(crate) fn due(&self, schedule: &Schedule, now: Timestamp) -> Option<Timestamp> {
         let next = |after| schedule.next(after, &TimeZone::system());
         // A time that a wrong clock recorded must not suspend backups until then.
@@ -392,8 +400,8 @@ impl Status {
         Some(regular.max(next(paused)?.min(paused + RETRY_AFTER)))
     }
 
-    /// Describes each problem with the backups, by category, the worst first. Each text continues a sentence that
-    /// begins with "the".
+    /// Describes the problems with the backups, with at most one text for each category, the worst category first. Each
+    /// text continues a sentence that begins with "the".
     pub fn problems(&self, now: Timestamp) -> BTreeMap<Subject, String> {
         let explain = |what: &str, why: &Option<String>| why.as_ref().map(|why| format!("{what}: {why}"));
         let has_stopped = self.is_overdue(now) && self.partial_overdue_at.is_none_or(|at| at < now);
@@ -440,8 +448,8 @@ impl Status {
             .then(|| format!("latest backup is not consistent: {}", terminal::names(&self.inconsistent)))
     }
 
-    /// Returns the volumes and host paths without a sound copy in the latest backup, which [`Subject::Coverage`] is
-    /// about.
+    /// Returns the volumes and host paths whose copy in the latest backup is missing or flawed, which
+    /// [`Subject::Coverage`] is about. Those that are excluded from backups do not count.
     pub fn unprotected_places(&self) -> impl Iterator<Item = UnprotectedPlace<'_>> {
         self.inventory.iter().filter(|entry| entry.problem().is_some()).map(|entry| UnprotectedPlace {
             id: volumes::short_hash(&[&entry.key]),
@@ -509,8 +517,8 @@ impl Status {
         self.of_place(nearest.map_or(path, |(entry, _)| entry.key.as_str()))
     }
 
-    /// Lists the host paths that have no claim, for one namespace or for all. Each comes with its label, such as
-    /// `node-1:/srv/shop`, and with whether the latest backup has saved it.
+    /// Lists the host paths that the latest backup knew and that are behind no PersistentVolume, for one namespace or
+    /// for all. Each comes with its label, such as `node-1:/srv/shop`, and with whether the latest backup has saved it.
     pub fn of_host_paths(&self, namespace: Option<&str>) -> Vec<(&str, VolumeBackup)> {
         let unclaimed =
             self.inventory.iter().filter(|entry| entry.host.is_some() && entry.volumes.is_empty());

@@ -90,8 +90,9 @@ impl Notifier {
         }
     }
 
-    /// Posts problems and outages, and sends heartbeats, until `shutdown`. `election` chooses the one server that posts
-    /// the cluster's problems; it is `None` in a cluster with a single server.
+    /// Posts the cluster's problems and the outages of its datastore to the webhook, and sends heartbeats, each if it
+    /// is configured, until `shutdown`. `election` chooses the one server that posts the cluster's problems; it is
+    /// `None` in a cluster with a single server.
     pub async fn run(&self, client: &Client, election: Option<LeaderElection>, shutdown: CancellationToken) {
         let kube = client.kube();
         let channel = self.channel.as_ref();

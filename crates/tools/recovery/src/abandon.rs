@@ -20,12 +20,15 @@ use crate::{cancel, holds};
 /// The plan to abandon an entry of the journal: to end an unfinished restore, update or undo without doing the rest of
 /// its work.
 pub struct Abandonment {
-    /// The unfinished jobs among the entry and its steps.
+    /// The journal's unfinished records of the work to abandon: the entry (the whole restore, update or undo) and its
+    /// steps (its parts).
     jobs: Vec<Job>,
 }
 
 impl Abandonment {
-    /// Plans to abandon the journal entry `id`. Fails unless the entry is unfinished and can be abandoned.
+    /// Plans to abandon the journal entry `id`. Fails unless the entry is an unfinished restore from a backup, or an
+    /// unfinished update or undo of a deleted application. Also fails if a volume or host path that it has half written
+    /// is in use.
     pub fn plan(api: &Connection, id: &str) -> Result<Abandonment> {
         let plan = Abandonment::choose(Journal::load(api)?.jobs, id)?;
         let entry = plan.jobs.iter().find(|job| job.id == id).unwrap_or(&plan.jobs[0]);
@@ -90,7 +93,8 @@ impl Abandonment {
         [end].into_iter().chain(held).collect()
     }
 
-    /// Ends the entry in the journal. Its half-written volumes and host paths stay held, and the others are released.
+    /// Marks the unfinished restore, update or undo as ended in the journal. Pods keep waiting for its half-written
+    /// volumes and host paths, and may use the others again.
     pub fn run(self, api: &Connection, lock: &Lock) -> Result<()> {
         lock.verify()?;
         let mut journal = Journal::load(api)?;
@@ -115,8 +119,8 @@ impl Abandonment {
     }
 }
 
-/// Whether the job may have written files. The step in which an update stops its pods has not: it changes only objects,
-/// and is recognized by having no source.
+/// Whether the journal's job may have written files in its volumes or host paths. The step in which an update stops its
+/// pods has not: it changes only objects, and is recognized by having no source.
 fn has_written_files(job: &Job) -> bool {
     let is_of_update = job.part_of.is_some() && job.command.first().is_some_and(|word| word == "update");
     job.has_changed && (!is_of_update || job.source.is_some())

@@ -25,7 +25,8 @@ pub(crate) fn release_paths(api: &Connection, job: &Job, journal: &Journal) -> R
     Ok(())
 }
 
-/// Lets pods use the volumes and host paths that a job has not finished.
+/// Lets pods use the volumes and host paths that a job of the journal has not finished. A path stays blocked if another
+/// unfinished job in `journal` blocks it too.
 pub(crate) fn release_places(api: &Connection, job: &Job, journal: &Journal) -> Result<()> {
     release_paths(api, job, journal)?;
     job.unfinished_places().try_for_each(|place| holds::release_claim(api, place))
@@ -43,14 +44,15 @@ pub(crate) fn cancel(api: &Connection, journal: &mut Journal, job: &Job) -> Resu
 }
 
 /// Cleans up after interrupted commands, as far as that needs no decision by the user. It completes a saved rebinding
-/// of volumes, and ends jobs that have changed nothing or have no work left. Running commands are left alone.
+/// (a replacement of volumes, claims or pods), and ends the journal's jobs that have changed nothing or have no work
+/// left. Running commands are left alone.
 pub fn clean_up(api: &Connection, lock: &Lock) -> Result<()> {
     rebind::complete(api, lock)?;
     end_abandoned_jobs(api, |_| true)
 }
 
-/// As [`clean_up`], for a command on any machine. It skips moves and rebindings, which only a server can end, and does
-/// nothing if the user lacks the rights.
+/// As [`clean_up`], for a command on any machine. It skips volume moves and rebindings (replacements of volumes, claims
+/// or pods), which only a server can end, and does nothing if the user lacks the rights.
 pub(crate) fn clean_up_as_client(api: &Connection) -> Result<()> {
     match end_abandoned_jobs(api, |job| job.kind != Kind::Move) {
         Err(error) if is_forbidden(&error) => Ok(()),
@@ -66,8 +68,8 @@ fn may_be_ended(job: &Job, journal: &Journal) -> bool {
         || job.is_from_trash && job.unfinished_places().next().is_some()
 }
 
-/// Ends the jobs that `is_chosen` selects, if their commands are gone and [`may_be_ended`] allows it. A job that cannot
-/// be ended causes only a warning, because it must not keep other commands from their work.
+/// Ends the journal's unfinished jobs that `is_chosen` selects, if their commands are gone and [`may_be_ended`] allows
+/// it. A job that cannot be ended causes only a warning, because it must not keep other commands from their work.
 fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Result<()> {
     let mut candidates = Journal::load(api)?.jobs;
     candidates.retain(|job| !job.is_finished() && is_chosen(job));
@@ -103,7 +105,8 @@ fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Res
     Ok(())
 }
 
-/// Marks each of the job's places (volumes and host paths) as finished once its node has released it.
+/// For an interrupted restore from the trash, marks in `journal` those of the job's places (volumes and host paths) as
+/// finished that pods may already use again. It does not wait for the others.
 fn finish_released_places(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
     for released in job.unfinished_places() {
         if !holds::is_held(api, released)? {

@@ -20,7 +20,8 @@ pub struct NeededClaim {
     pub since: Timestamp,
 }
 
-/// The claims that the pods of a workload mount.
+/// The claims that the pods of a workload mount, whether or not they exist. For a StatefulSet, this includes each
+/// replica's claims from the `volumeClaimTemplates`.
 pub fn needed_claims(workload: &Value) -> Vec<NeededClaim> {
     let claim = |name: &str, would_be_replaced| NeededClaim {
         id: Id::new(CLAIM, namespace(workload), name),

@@ -120,7 +120,8 @@ impl Connection {
         within(REQUEST_TIMEOUT, connecting).flatten().with_context(|| format!("cannot use node {node}"))
     }
 
-    /// Runs a command in a container, and fails unless the command succeeds.
+    /// Runs a command in a container, and fails unless the command succeeds within `limit`. Its standard output is
+    /// discarded.
     pub fn exec(&self, pod: &Pod, container: &str, command: Vec<String>, limit: Duration) -> Result<()> {
         let running = async {
             let pods = kube::Api::<k8s_openapi::api::core::v1::Pod>::namespaced(

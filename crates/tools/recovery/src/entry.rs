@@ -15,7 +15,8 @@ use crate::{cancel, holds};
 
 /// An open entry of the journal (the record of one whole restore, update, move or undo), with the lock on its scopes
 /// (the applications or namespaces that it changes). If this value is dropped without [`Entry::close`], the entry stays
-/// open as unfinished work, until the server sees that it has changed nothing.
+/// open as unfinished work, for the user to continue, undo or abandon. Only if it has changed nothing, or is a volume
+/// move, does a server end it.
 ///
 /// Opening, recording and closing block, so async code calls them through `block_in_place`.
 pub struct Entry {
@@ -30,7 +31,8 @@ pub struct Entry {
 impl Entry {
     /// Opens a journal entry for `job`, after waiting for the commands that have locked any of its scopes (applications
     /// or namespaces). `job` needs its kind, command and scopes. An interrupted entry is continued instead if it has
-    /// `job`'s ID, or else the same command.
+    /// `job`'s ID. If `job` has no ID and is no update, an interrupted entry with the same command and overlapping
+    /// scopes is continued.
     pub fn open(api: &Connection, job: Job) -> Result<Entry> {
         Entry::open_if(api, job, |_| Ok(()))
     }
@@ -40,7 +42,8 @@ impl Entry {
         Entry::open_if(api, job, |job| lock.refuse_outdated_plan(job))
     }
 
-    /// Opens the entry, unless `admit` fails. `admit` runs once the scopes are locked.
+    /// As [`Entry::open`], but opens nothing if `admit` fails. `admit` is a last check of the job, and runs once its
+    /// scopes (applications or namespaces) are locked.
     fn open_if(api: &Connection, mut job: Job, admit: impl FnOnce(&Job) -> Result<()>) -> Result<Entry> {
         let before = Journal::load_if_allowed(api)?;
         let mut share = lock::take_as_client(api, &job.command, job.extent())?;
@@ -106,8 +109,8 @@ impl Entry {
         self.save(|_| ())
     }
 
-    /// Marks the entry as finished in the journal, and unlocks its scopes. If neither the entry nor any of its steps
-    /// has changed anything, the entry is recorded as cancelled.
+    /// Marks the entry as finished in the journal, and unlocks its applications or namespaces. If neither the entry nor
+    /// any of its steps has changed anything, the entry is recorded as cancelled.
     pub fn close(mut self) -> Result<()> {
         let journal = Journal::load_if_allowed(&self.api)?;
         let has_changed = journal.has_changed(&self.job);
@@ -164,9 +167,9 @@ impl Entry {
     }
 }
 
-/// Whether `job` repeats the command of the open entry `earlier`, on overlapping scopes. The caller has locked the
-/// scopes, so the command of `earlier` no longer runs. An update never counts: it is continued only by its ID, because
-/// a new plan must not replace its record.
+/// Whether `job` repeats the command of the open entry `earlier`, on overlapping scopes (applications or namespaces).
+/// The caller has locked the scopes, so the command of `earlier` no longer runs. An update never counts: it is
+/// continued only by its ID, because a new plan must not replace its record.
 fn repeats(job: &Job, earlier: &Job) -> bool {
     let scopes = |job: &Job| Extent::of_scopes(job.scopes.iter().cloned());
     earlier.is_open
@@ -175,8 +178,8 @@ fn repeats(job: &Job, earlier: &Job) -> bool {
         && scopes(job).overlaps(&scopes(earlier))
 }
 
-/// Copies into `job` the progress that an earlier attempt has recorded. A source, undo target or update that `job`
-/// already has is kept.
+/// Copies into `job`, a journal entry that is being reopened, the progress that its interrupted attempt `earlier` has
+/// recorded. A source, undo target or update that `job` already has is kept.
 fn inherit(job: &mut Job, earlier: Job) {
     job.has_changed |= earlier.has_changed;
     job.began = earlier.began.or(job.began);

@@ -36,7 +36,8 @@ pub struct Executor<'a> {
     runs_on: RunsOn<'a>,
 }
 
-/// Where the command runs. That decides how the executor detects an outdated plan, and recreates stopped pods.
+/// Whether the command runs on a server or may run on any machine. That decides how the executor detects an outdated
+/// plan, and recreates stopped pods.
 enum RunsOn<'a> {
     /// The command runs on a server, with this lock.
     Server(&'a Lock),
@@ -66,15 +67,16 @@ impl RunningJob {
 #[derive(Clone, Copy, PartialEq)]
 pub enum Stop {
     AllPods,
-    /// Stops only running pods. This suits volumes and host paths that lack their files, where pending pods are already
-    /// waiting for the missing files.
+    /// Stops only running pods, and leaves pending pods alone. This suits volumes and host paths that lack their files,
+    /// where pending pods are already waiting for the missing files.
     RunningPods,
     /// Stops no pods, and lets new pods start too. This suits jobs in which each step leaves a working state, so that
     /// they can be cancelled at any moment: a single file appears whole, and a move saves a `rebind::Rebinding`.
     NoPods,
 }
 
-/// The state in which a job finds the files of its places (volumes and host paths), after any earlier job.
+/// Whether an interrupted command has half written the files of a job's places (volumes and host paths) before the job
+/// begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Found {
     /// The files are the application's own. No interrupted job has half written them.
@@ -115,23 +117,24 @@ impl<'a> Work<'a> {
 
 impl<'a> Executor<'a> {
     /// Makes an executor for a command that runs on a server. Its first job fails if another command has changed the
-    /// job's volumes or host paths since `lock` was made.
+    /// job's applications, volumes or host paths since `lock` was made.
     pub fn on_server(api: &'a Connection, check: &'a Check, lock: &'a Lock) -> Executor<'a> {
         Executor { api, check, runs_on: RunsOn::Server(lock) }
     }
 
     /// Makes an executor for a command that can run on any machine, and first cleans up after interrupted commands. A
-    /// job fails if another job has changed its volumes or host paths since this call.
+    /// job fails if another command has changed the job's applications, volumes or host paths since this call.
     pub fn as_client(api: &'a Connection, check: &'a Check) -> Result<Executor<'a>> {
         cancel::clean_up_as_client(api)?;
         Ok(Executor { api, check, runs_on: RunsOn::Client(Journal::load_if_allowed(api)?) })
     }
 
-    /// Runs a job: locks its volumes and host paths, stops their pods, calls `save` and then `write`, and lets the pods
-    /// start again.
+    /// Runs a job: locks its volumes and host paths, stops their pods as `work.stop` says, calls `save` and then
+    /// `write`, and lets the pods start again.
     ///
     /// `save` preserves the present files, and must change none of them. `write` writes the new files. Both record in
-    /// the job where the replaced files are.
+    /// the job where the replaced files are. If a step fails once files may have changed, the job stays unfinished, and
+    /// pods keep waiting.
     pub fn run(
         &self,
         work: Work<'_>,
@@ -196,8 +199,8 @@ impl<'a> Executor<'a> {
     }
 
     /// Locks the job's places (volumes and host paths), after waiting for the commands that use them. Fails if one of
-    /// those commands has outdated the plan. A job that is not a step of an entry also locks its applications. Returns
-    /// `None` if the user may not take the lock.
+    /// those commands has outdated the plan. A job that is not part of a larger journal entry also locks its
+    /// applications. Returns `None` if the user may not take the lock.
     fn lock_places(&self, job: &mut Job) -> Result<Option<Share>> {
         let api = self.api;
         if job.part_of.is_none() && job.scopes.is_empty() && !lock::has_scopes(api)? {
@@ -275,8 +278,8 @@ impl<'a> Executor<'a> {
         mounted.try_for_each(|volume| mounts::await_handover(api, volume))
     }
 
-    /// Records the job as finished, and lets pods use its places again. The places of the undone job `takes_back` are
-    /// released too.
+    /// Records the job as finished, and lets pods use its volumes and host paths again. `takes_back` is the ID of the
+    /// job that this job undoes, if any. That job's volumes and host paths are released too.
     fn release(
         &self,
         running: &RunningJob,
@@ -438,8 +441,10 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
     Ok(found)
 }
 
-/// Fails if `earlier` is the step in which an update exchanges images, unless that update is the entry `own_entry`.
-/// That step writes no files, so no restore can complete it, and ending it would start the new images unwatched.
+/// Fails if `earlier`, an unfinished job on a volume or host path that a new job wants, is the step in which an update
+/// exchanges images. `label` names that volume or path. `own_entry` is the ID of the new job's journal entry, which
+/// passes if it is that update. That step writes no files, so no restore can complete it, and ending it would start the
+/// new images unwatched.
 fn refuse_stop_of_update(
     journal: &Journal,
     earlier: &Job,
@@ -457,8 +462,9 @@ fn refuse_stop_of_update(
     bail!("{label} keeps its files, because {update}. {}{}", update.advice(), way_back.unwrap_or_default())
 }
 
-/// Whether `job` repeats the work of `earlier`, and so inherits the replaced files with which `earlier` can be undone.
-/// The user may have added a flag, or chosen another backup.
+/// Whether `job` repeats the work of the interrupted job `earlier`, on all of its unfinished volumes and host paths,
+/// and so inherits the replaced files with which `earlier` can be undone. The user may have added a flag, or chosen
+/// another backup.
 fn continues(job: &Job, earlier: &Job) -> bool {
     let has_place = |job: &Job, place: &Place| job.places.iter().any(|own| own.key == place.key);
     let is_forward = |job: &Job| job.kind != Kind::WayBack && !job.is_from_trash;
@@ -491,8 +497,9 @@ fn close_entry_of(journal: &mut Journal, step: &Job, successor: &Job) {
     }
 }
 
-/// Adds to the health `check` every application that waits for the job's volumes, host paths or values. After an undo
-/// or a restore, the check also demands that the pods which the job releases start.
+/// Adds to the health `check` the namespaces that the job affects: those of its claims, of the pods that use its host
+/// paths, and of the Secrets and ConfigMaps that it changes. After an undo or a restore, the check also demands that
+/// the pods which the job releases start.
 pub fn cover(api: &Connection, check: &Check, job: &Job) -> Result<()> {
     if check.promise() == Promise::Recovers {
         job.places.iter().filter_map(Place::storage).for_each(|storage| check.require_users(storage));

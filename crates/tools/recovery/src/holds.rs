@@ -37,7 +37,8 @@ pub(crate) fn hold(api: &Connection, place: &Place) -> Result<()> {
     mounted_claim(place).map_or(Ok(()), |claim| mounts::set_restoring(api, claim, true))
 }
 
-/// Lets pods mount the paths that `place` holds again, except for the paths that one of the `others` holds too.
+/// Lets pods mount the paths again that were blocked for `place` (a volume or host path). A path stays blocked if one
+/// of the `others`, the unfinished places of other jobs, blocks it on the same node.
 pub(crate) fn release_paths(api: &Connection, place: &Place, others: &[&Place]) -> Result<()> {
     let is_shared = |path| others.iter().any(|other| other.node == place.node && other.held.contains(path));
     let mut own = place.held.iter().filter(|path| !is_shared(*path));
@@ -84,8 +85,9 @@ pub fn users_of(api: &Connection, roots: &[&Root]) -> Result<Vec<Pod>> {
     Ok(pods)
 }
 
-/// Whether a pod can write to `root` (a volume or host path): directly, through a directory above or within it, or
-/// through the claim of one of `volumes`.
+/// Whether a pod is on the node of `root` (a volume or host path) and can write to it: through a writable host mount of
+/// it or of a directory above or within it, or through a claim. `volumes` are further PersistentVolumes that lead to
+/// the same files. A claim counts even if it is mounted read-only.
 pub fn writes_to(pod: &Pod, root: &Root, volumes: &[Volume]) -> bool {
     let has_claim = matches!(root, Root::Volume(volume) if volume.is_used_by(pod))
         || volumes.iter().any(|volume| volume.is_used_by(pod));

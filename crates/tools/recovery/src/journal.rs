@@ -54,7 +54,7 @@ impl Journal {
         self.jobs.iter().find(|job| job.id == id)
     }
 
-    /// The jobs that are steps of the entry with this ID.
+    /// The jobs that are steps (parts) of the entry (the whole restore, update, move or undo) with this ID.
     pub(crate) fn steps_of<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Job> {
         self.jobs.iter().filter(move |step| step.part_of.as_deref() == Some(id))
     }
@@ -71,14 +71,16 @@ impl Journal {
         !job.is_finished() && !self.has_changed(job) && self.steps_of(&job.id).all(Job::is_finished)
     }
 
-    /// Whether the job is an open entry that can simply be closed once its command is gone. That is true only of a
-    /// volume move whose steps have all ended, because each of its volumes is then complete on the old or the new node.
+    /// Whether the job is an open entry (a whole unfinished operation) that can simply be closed once its command is
+    /// gone. That is true only of a volume move whose steps have all ended, because each of its volumes is then
+    /// complete on the old or the new node.
     pub fn can_close(&self, job: &Job) -> bool {
         job.kind == Kind::Move && job.is_open && self.steps_of(&job.id).all(Job::is_finished)
     }
 
-    /// Closes the open entry `id`, whose work another command has undone or taken over. Does nothing while one of the
-    /// entry's steps is unfinished.
+    /// Marks the open entry `id` (a whole restore, update, move or undo) as ended on behalf of its command, as when
+    /// another command has undone or taken over its work. An entry that has changed nothing is marked as cancelled.
+    /// Does nothing while one of the entry's steps is unfinished.
     pub fn close_superseded(&mut self, id: &str) {
         let Some(entry) = self.find(id).filter(|entry| entry.is_open) else { return };
         if self.steps_of(id).all(Job::is_finished) {
@@ -88,7 +90,8 @@ impl Journal {
     }
 
     /// Fails with [`Outdated`] if another command has changed any of `job`'s applications, volumes or paths since
-    /// `earlier` was read. Changes by the entry that `job` is a step of do not count.
+    /// `earlier` was read. Changes by the entry that `job` is a step of do not count, nor do rebindings (replacements
+    /// of volumes, claims or pods).
     pub(crate) fn refuse_changes_since(&self, earlier: &Journal, job: &Job) -> Result<()> {
         let extent = job.extent();
 
@@ -125,7 +128,7 @@ impl Journal {
         self.unfinished_places().find(|place| place.key == key)
     }
 
-    /// The places (volumes and host paths) of all jobs that have yet to release them.
+    /// The places (volumes and host paths) on which a job has begun work and not finished it, across all jobs.
     pub fn unfinished_places(&self) -> impl Iterator<Item = &Place> {
         self.jobs.iter().flat_map(Job::unfinished_places)
     }
@@ -155,8 +158,8 @@ impl Journal {
         self.jobs.retain(|job| job.id != id);
     }
 
-    /// Replaces the job with the same ID. Unlike [`Journal::put`], this keeps the job's time and position. An unknown
-    /// job is added as the newest.
+    /// Replaces the job with the same ID. Unlike [`Journal::put`], this keeps the job's position, and does not set its
+    /// time to the present. An unknown job is added as the newest.
     pub(crate) fn replace(&mut self, job: Job) {
         match self.jobs.iter_mut().find(|other| other.id == job.id) {
             Some(stored) => *stored = job,
@@ -206,8 +209,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns the `stored` jobs with this command's changes applied. If `has_earlier_jobs` is true, unchanged jobs
-    /// that are not stored are added too: Isopod 0.5.0 and earlier kept their jobs in another ConfigMap.
+    /// Returns the `stored` jobs, which the ConfigMap has now, with this command's unsaved changes applied. If
+    /// `has_earlier_jobs` is true, unchanged jobs that are not stored are added too: Isopod 0.5.0 and earlier kept
+    /// their jobs in another ConfigMap.
     fn applied_to(&self, stored: &[Job], has_earlier_jobs: bool) -> Journal {
         let mut merged = Journal::from(stored.to_vec());
         for removed in self.known.iter().filter(|known| self.find(&known.id).is_none()) {
@@ -242,8 +246,9 @@ impl Journal {
         removals.chain(changed.map(|job| (job.id.clone(), json!(job).to_string().into()))).collect()
     }
 
-    /// Removes the finished entries that have expired or exceed [`FINISHED_BYTES_MAX`], together with their steps, the
-    /// oldest first. The newest entry is never removed for its size.
+    /// Removes the finished entries (whole restores, updates, moves and undos) that are older than [`KEPT_FOR`] or
+    /// exceed [`FINISHED_BYTES_MAX`], together with their steps, the oldest first. The newest entry is never removed
+    /// for its size.
     fn drop_old_jobs(&mut self, now: Timestamp) {
         let mut entries: BTreeMap<&str, Vec<&Job>> = BTreeMap::new();
         for job in &self.jobs {
@@ -266,8 +271,9 @@ impl Journal {
 }
 
 /// Merges two concurrent edits of one job, because two commands can each end a part of a third command's job. `known`
-/// is the job as this command read it, and `own` is this command's edit. The places, the backup and the open state that
-/// `own` has ended are ended in `stored` too.
+/// is the job as this command read it, and `own` is this command's edit. `stored` has the other command's edit, and
+/// gets only these changes from `own`: volumes and host paths marked as finished, a removed reference to a backup, and
+/// the closing of the job.
 fn merge_endings(stored: &mut Job, known: &Job, own: &Job) {
     let had_ended = |key: &str| known.unfinished_places().all(|place| place.key != key);
     for ended in own.places.iter().filter(|place| place.is_finished && !had_ended(&place.key)) {

@@ -23,7 +23,8 @@ pub struct LocalVolumes {
 pub struct ListedDirectory {
     pub name: String,
     pub path: String,
-    /// The origin of the directory's files, if a restore or a move has put them there. `None` if they are its own.
+    /// The node's record of where the directory's files came from, if a restore or a move has put them there. `None` if
+    /// the node has no such record.
     pub receipt: Option<String>,
     /// For replaced files of a host path, that path. Replaced files of a `local-path` volume have the claim in their
     /// name instead.
@@ -48,7 +49,8 @@ impl LocalVolumes {
             .await
     }
 
-    /// The names of the files that restores have replaced in `place` (a volume or host path), the oldest first.
+    /// The names under which the node keeps the sets of files that restores have replaced in `place` (a volume or host
+    /// path), the oldest set first.
     pub fn replaced_in(&self, place: &Place) -> impl Iterator<Item = String> {
         let is_from_place = |files: &&ListedDirectory| match &place.claim {
             None => files.host_path.as_ref() == Some(&place.path),

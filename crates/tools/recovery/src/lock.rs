@@ -46,19 +46,22 @@ struct State {
     planned_on: Mutex<Journal>,
     /// True once the plan has been found to be up to date, just before the command's first change.
     has_begun: AtomicBool,
-    /// A lock for each extent that the command has locked through this value.
+    /// A lock for each [`Extent`] (a set of applications, namespaces, volumes and paths) that the command has locked
+    /// through this value.
     shares: Mutex<Vec<Share>>,
     /// The lock on the journal's record of a rebinding. `None` while this command has no rebinding in progress.
     rebinding: Mutex<Option<Share>>,
 }
 
 impl Lock {
-    /// Locks the whole cluster.
+    /// Locks the whole cluster against other backups, restores, updates and moves, after waiting for those that hold a
+    /// lock.
     pub fn take(api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
         Lock::take_extent(api, server, Extent::cluster())
     }
 
-    /// Locks `extent`, after waiting for the commands that have locked any part of it.
+    /// Locks `extent` (a set of applications, namespaces, volumes and paths), after waiting for the commands that have
+    /// locked any part of it.
     pub fn take_extent(api: &Connection, server: LocalServer<'_>, extent: Extent) -> Result<Lock> {
         release_killed_predecessor(api, server, CHANGES, "lock")?;
         let share = Share::take(api, CHANGES, &[], extent)?;
@@ -103,7 +106,8 @@ impl Lock {
         self
     }
 
-    /// Locks `extent` in addition, without waiting. Returns false if a running command has locked a part of `extent`.
+    /// Locks `extent` (a set of applications, namespaces, volumes and paths) in addition, without waiting. Returns
+    /// false if another running command has locked a part of `extent`.
     pub fn try_add(&self, extent: Extent) -> Result<bool> {
         let share = Share::try_take(&self.api, CHANGES, &[], extent, IfBusy::GiveUp)?;
         Ok(share.map(|share| unpoisoned(&self.state.shares).push(share)).is_ok())
@@ -114,9 +118,9 @@ impl Lock {
         self.state.has_begun.load(Ordering::Relaxed)
     }
 
-    /// Removes the stale lock holders that a restored cluster snapshot has in its Leases, such as the backup that made
-    /// the snapshot. A command that runs on this machine keeps its locks, because it may be another attempt at the same
-    /// restore.
+    /// After the restore of a whole cluster, removes the stale lock holders that its snapshot has in the Leases, such
+    /// as the backup that made the snapshot. A command that runs on this machine keeps its locks, because it may be
+    /// another attempt at the same restore.
     pub fn remove_restored(api: &Connection) -> Result<()> {
         for name in [CHANGES, TRANSFERS] {
             lease::remove(api, name, |holder| holder.is_alive() != Some(true)).wait()?;
@@ -201,14 +205,15 @@ fn release_killed_predecessor(
     Ok(())
 }
 
-/// Waits until no other command has locked any part of `extent`, but locks nothing. A plan that is made in the middle
-/// of another command's changes would be refused as outdated.
+/// Waits until no other command has locked any part of `extent` (a set of applications, namespaces, volumes and paths),
+/// but locks nothing. A plan that is made in the middle of another command's changes would be refused as outdated.
 pub fn await_idle(api: &Connection, extent: &Extent) -> Result<()> {
     lease::await_turn(api, CHANGES, extent, None, IfBusy::Wait).map(drop)
 }
 
-/// Locks `extent` for a command that can run on any machine, after waiting for the commands that have locked a part of
-/// it. Warns and returns `None` if the user lacks the right to take the Lease.
+/// Locks `extent` (a set of applications, namespaces, volumes and paths) for a command that can run on any machine,
+/// after waiting for the commands that have locked a part of it. `command` has the arguments by which waiting commands
+/// name this one. Warns and returns `None` if the user lacks the right to take the Lease.
 pub fn take_as_client(api: &Connection, command: &[String], extent: Extent) -> Result<Option<Share>> {
     static WARNING: Once = Once::new();
 
@@ -249,7 +254,7 @@ pub enum Loan {
     /// The backup has released the lock. The value is the Lease from before the release, to detect later use. It is
     /// `None` if the Lease was not unused right after the release, so that another command may have taken it.
     Offered(Option<Box<Lease>>),
-    /// The backup has kept the lock.
+    /// The backup has kept its lock on the whole cluster, so other commands wait for it.
     Refused(Box<Lock>),
 }
 
@@ -267,8 +272,9 @@ impl Loan {
         Ok(())
     }
 
-    /// Ends the loan, and returns a lock that lets the backup write the status of the backups. If the cluster's lock
-    /// was released, only that status is locked again, so this does not wait for a restore that has begun meanwhile.
+    /// After a backup's upload or pruning, returns a lock that lets the backup write the status of the backups. If the
+    /// cluster's lock was released, only that status is locked again, so this does not wait for a restore that has
+    /// begun meanwhile.
     pub fn end(self, api: &Connection, server: LocalServer<'_>) -> Result<Lock> {
         match self {
             Loan::Offered(_) => Ok(Lock::reserve(api, server)?.with_share(take_status(api)?)),
@@ -277,7 +283,8 @@ impl Loan {
     }
 }
 
-/// Locks the record with the status of the backups, for a command that reads the record and writes it back.
+/// Locks the ConfigMap with the status of the backups, for a command that reads the status and writes it back. Waits
+/// while another command has that lock.
 pub fn take_status(api: &Connection) -> Result<Share> {
     Share::take(api, CHANGES, &[], Extent::of_record(Record::BackupStatus))
 }

@@ -11,19 +11,20 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A node may have to count the files of its volumes first.
+/// The timeout of a request for a node's volume directories. It is long, because the node may have to count the files
+/// of its volumes first.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const PARALLEL_REQUESTS: usize = 64;
 
 /// Finds the names of the nodes that are known to be down. The crate `health` decides that, and depends on this crate.
 pub type FindDownNodes = fn(&kube::Client) -> BoxFuture<'_, BTreeSet<String>>;
 
-/// A kubelet's answer.
+/// A kubelet's listing of its `local-path` volume directories and its trash.
 #[derive(Deserialize)]
 pub struct Listing {
     pub volumes: Vec<Directory>,
     pub trash: Vec<DeletedDirectory>,
-    /// The replaced files that do not expire.
+    /// The sets of files that restores have replaced, and that the node keeps without an expiry.
     #[serde(default)]
     pub replaced: Vec<DeletedDirectory>,
 }
@@ -38,13 +39,14 @@ pub struct Directory {
 
 #[derive(Clone, Deserialize, Serialize)]
 pub struct DeletedDirectory {
-    /// `VOLUME_NAMESPACE_CLAIM`.
+    /// The directory's name in the trash, which for a volume has the form `VOLUME_NAMESPACE_CLAIM`.
     pub name: String,
     pub deleted: Timestamp,
     pub expires: Option<Timestamp>,
     #[serde(rename = "hostPath", skip_serializing_if = "Option::is_none")]
     pub host_path: Option<String>,
-    /// The CSI or NFS volume that keeps these replaced files.
+    /// For files that a restore has replaced in a CSI or NFS volume, the name of that PersistentVolume, which also
+    /// keeps them. Otherwise `None`.
     #[serde(rename = "persistentVolume", skip_serializing_if = "Option::is_none")]
     pub persistent_volume: Option<String>,
     pub bytes: u64,
@@ -71,8 +73,9 @@ pub async fn list(api: &JsonApi, node: &str, query: &str) -> Result<Listing, Api
     api.get_as(&format!("{}{query}", path(node)?)).await
 }
 
-/// Each node with its answer, in the order of their names. A node that is known to be down is not asked, unless it is
-/// the only one.
+/// Asks the `nodes` for their volume directories and their trash, with `query` appended to the URL. Returns each node's
+/// name with its listing or error, ordered by name. A node that is known to be down is not asked, unless it is the only
+/// one.
 pub async fn list_all(
     api: &JsonApi,
     nodes: Vec<String>,
@@ -92,7 +95,8 @@ pub async fn list_all(
     answers.collect::<BTreeMap<_, _>>().await.into_iter().collect()
 }
 
-/// A phrase for each node that gave no listing, such as `node a`, with the reason. Many nodes get one phrase together.
+/// Returns a phrase for each node that gave no listing, such as `node a`, with its error. Four or more nodes get one
+/// phrase together, with the first node's error.
 pub fn describe_failures(failures: &[(String, ApiError)]) -> Vec<(String, &ApiError)> {
     match failures {
         [(_, first), _, _, _, ..] => {

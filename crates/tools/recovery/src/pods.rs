@@ -18,8 +18,8 @@ pub fn delete_pod(api: &JsonApi, pod: &Pod, grace_seconds: Option<u32>) -> Resul
     deleted.with_context(|| format!("delete the pod {}/{}", pod.namespace(), pod.name()))
 }
 
-/// Deletes the pods, and returns once their containers have ended. Their namespaces are added to `check`, so their
-/// applications must answer again afterwards.
+/// Deletes the pods, and returns once their containers have ended. Their namespaces are first added to the health
+/// `check`, which examines the applications there when the command ends.
 pub fn stop_all(api: &JsonApi, check: &Check, pods: &[Pod]) -> Result<()> {
     pods.iter().try_for_each(|pod| check.cover(pod.namespace()).wait())?;
     stop_for_journal(api, pods)

@@ -20,7 +20,7 @@ use crate::volumes::{Volume, equals, host_mounts};
 use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
 use crate::workloads::Workload;
 
-/// Whether a pod or a pod template belongs to a Compose service.
+/// Whether a pod or a pod template belongs to a service of a Compose project.
 pub fn is_service(pod: &Pod) -> bool {
     pod.label(GROUP_LABEL).is_some()
 }
@@ -57,7 +57,8 @@ pub fn store_settings(api: &Connection, namespace: &str, settings: &str) -> Resu
     Ok(())
 }
 
-/// The Jobs of all Compose projects, which stand for the services that run only once.
+/// The Jobs of all Compose projects, which stand for the services that run only once. Jobs that are being deleted are
+/// left out.
 pub fn jobs(api: &Connection) -> Result<Vec<Job>> {
     let mut jobs = api.list_all::<Job>().wait()?;
     jobs.retain(|job| {
@@ -85,7 +86,8 @@ pub fn affinity_for(node: &str) -> NodeAffinity {
 }
 
 /// The namespaces of the Compose projects that must follow the `moving` volumes to the node `target`. Fails if a
-/// project would leave files behind: a host path, or another of the `bound` volumes.
+/// project would leave files behind: a host path, or one of its volumes among `bound` (the volumes that have claims)
+/// that is neither moving nor on `target`.
 pub fn following(
     workloads: &[Workload],
     moving: &[Volume],

@@ -153,8 +153,8 @@ pub enum Progress {
     Failing(String),
 }
 
-/// Calls `poll` after each `pause` until the images are pulled. Gives up when an attempt fails a minute or more after
-/// the first failure.
+/// Calls `poll` after each `pause` until the images are pulled. Gives up when `poll` returns an error, or reports a
+/// failed attempt a minute or more after the first.
 pub async fn until_pulled(pause: Duration, mut poll: impl AsyncFnMut() -> Result<Progress>) -> Result<()> {
     let mut first_failure: Option<Instant> = None;
     loop {

@@ -30,7 +30,8 @@ use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
 /// saved in the journal, so that it can be completed after an interruption.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Rebinding {
-    /// The ID of the journal entry that this rebinding is a step of. `None` if it belongs to no entry.
+    /// The ID of the journal entry (a whole restore, update, move or undo) that this rebinding is a part of. `None` if
+    /// it belongs to no entry.
     #[serde(skip)]
     pub part_of: Option<String>,
     /// The PersistentVolumes as they must be after the rebinding.
@@ -61,7 +62,8 @@ impl Rebinding {
         Ok(Rebinding { pods: bare, jobs, ..Rebinding::default() })
     }
 
-    /// The rebindings that have been saved and not completed.
+    /// The rebindings that have been saved and not completed. Fails unless a server has signed them with the key in
+    /// `lock`.
     pub fn load(api: &Connection, lock: &Lock) -> Result<Vec<Rebinding>> {
         stored::load(api, &lock.journal_key)?.iter().map(Rebinding::parse).collect()
     }
@@ -85,7 +87,7 @@ impl Rebinding {
 
     /// Adapts the rebinding to the directories that really exist, so that it never gives up a copy of a volume unless
     /// the other copy is there. A restored snapshot can contain the rebinding of a move that has long been completed.
-    /// `exists` returns `None` if the node cannot tell.
+    /// `exists` says whether a volume's directory is on its node, and returns `None` if the node cannot tell.
     fn adapt_to_existing_copies(&mut self, exists: impl Fn(&Volume) -> Option<bool>) {
         for (kept, mut other) in self.volumes.iter_mut().zip(std::mem::take(&mut self.released)) {
             match (exists(kept), exists(&other)) {
@@ -117,7 +119,9 @@ pub fn users(api: &Connection, volumes: &[Volume]) -> Result<Vec<Pod>> {
     Ok(pods)
 }
 
-/// Stops the pods that use the volumes of a saved rebinding, and keeps new pods off the volumes until [`complete`].
+/// Stops the pods that use the volumes of a saved rebinding, and keeps new pods off the volumes until [`complete`], by
+/// deleting the PersistentVolumes but not their files. Records the pods without a controller in `rebinding`, and saves
+/// it again.
 ///
 /// Their controllers' new pods wait for the claims, so no workload has to be scaled down.
 pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, rebinding: &mut Rebinding) -> Result<()> {
@@ -205,7 +209,8 @@ pub fn apply(api: &Connection, rebinding: Rebinding) -> Result<()> {
     recreate(api, rebinding.pods.into_iter().map(with_placement)).map(drop)
 }
 
-/// Creates each of the `stored` objects that does not exist. Returns how many objects it has created.
+/// Creates those of the `stored` objects that do not exist, except the ones that [`crate::recreate::select()`] skips,
+/// such as a controller's pods. Returns how many objects it has created, and fails if any could not be created.
 pub fn recreate(api: &Connection, stored: impl IntoIterator<Item = impl Into<Value>>) -> Result<usize> {
     let selection = crate::recreate::select(stored.into_iter().map(Into::into).collect());
     let report = crate::recreate::create(api, &selection.objects).wait();
@@ -300,8 +305,8 @@ pub fn unassigned(mut pod: Pod) -> Pod {
     pod
 }
 
-/// A sentence that says why the pod's node selector, affinity or tolerations keep it off `node`. `None` if the pod may
-/// run there.
+/// A sentence that says why the pod's node selector, node affinity or tolerations keep it off `node`. `None` if they
+/// allow that node. Resources and other pods are not considered.
 pub fn obstacle(pod: &Pod, node: &Node) -> Option<String> {
     let tolerations = pod.spec().tolerations.as_deref().unwrap_or_default();
 

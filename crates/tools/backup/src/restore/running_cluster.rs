@@ -25,8 +25,8 @@ use crate::status::Status;
 /// The most plans that one restore makes while other commands keep changing the same files. Then the restore fails.
 const PLANS_MAX: usize = 5;
 
-/// Chooses and opens the backup for a restore that names no application. Then runs `act`, the restore itself, through
-/// [`with_health_check`].
+/// Chooses and opens the backup for a restore that names no application. Fails if the backup is of an unrelated cluster
+/// and the request names no namespace. Then runs `act`, the restore itself, through [`with_health_check`].
 pub fn with_chosen_backup(
     config: &Config,
     connect: impl FnOnce() -> Result<Connection>,
@@ -52,8 +52,9 @@ pub fn with_chosen_backup(
     })
 }
 
-/// Runs `act`, the restore itself, through [`with_lock`], and afterwards checks that the applications answer. The
-/// application named `required` must answer even if the restore has stopped none of its pods.
+/// Runs `act`, the restore itself, through [`with_lock`], and afterwards checks that the affected applications are
+/// healthy. The application named `required`, in the request's namespace, must be healthy even if the restore has
+/// stopped none of its pods.
 pub fn with_health_check(
     config: &Config,
     api: &Connection,
@@ -94,8 +95,9 @@ fn requested_extent(request: &Request) -> Extent {
     }
 }
 
-/// Runs `act`, and runs it again if another command has outdated its plan meanwhile, up to [`PLANS_MAX`] times in all.
-/// It repeats only with `--yes`, where the user has agreed to any plan, and not with JSON output.
+/// Runs `act`, the restore, and runs it again if another command has outdated its plan meanwhile, up to [`PLANS_MAX`]
+/// times in all. It repeats only with `--yes`, where the user has agreed to any plan, and not with JSON output. Before
+/// each repetition, it waits until no other command has locked a part of `extent`.
 fn retry_outdated_plans(
     restore: &Restore<'_>,
     extent: &Extent,
@@ -115,8 +117,9 @@ fn retry_outdated_plans(
     act(restore)
 }
 
-/// Runs `act`, the restore itself, after cleaning up what interrupted commands have left. The lock is only reserved
-/// here: `act` takes it once the plan is approved. Ends by telling the user what is left to do.
+/// Runs `act`, the restore itself, after cleaning up what interrupted commands have left. Nothing is locked yet: `act`
+/// gets a reserved [`Lock`], and locks what it changes once the plan is approved. Ends by telling the user what is left
+/// to do.
 pub fn with_lock(
     config: &Config,
     api: &Connection,

@@ -22,9 +22,11 @@ pub fn is_absence(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(FindError::NotFound(_)))
 }
 
-/// Finds the application `name` in the requested backup, or for [`LATEST`] in the newest backup that has it.
+/// Finds the application `name`, which the live cluster lacks, in the requested backup, or for [`LATEST`] in the newest
+/// backup that has it.
 ///
-/// `absence` is the error from the search in the live cluster. It is returned unchanged unless it means "not found".
+/// `absence` is the error from the search in the live cluster. Unless it means "not found", it is returned unchanged,
+/// and no backup is searched.
 pub fn find(
     config: &Config,
     api: &Connection,

@@ -16,19 +16,19 @@ use super::source::Restore;
 use super::{execute, hooks, images, mending, mounted};
 
 /// The result of the preparation that is specific to one kind of restore: the objects that are still to be created, and
-/// the objects and volumes that are restored already. Host paths, values and the volumes of existing claims are not
-/// part of it, because [`run`] restores those for every kind.
+/// the objects and volumes that are restored already. Host paths, the values of Secrets and ConfigMaps, and the volumes
+/// of existing claims are not part of it, because [`run`] restores those for every kind.
 #[derive(Default)]
 pub struct Arrivals<'a> {
     /// The objects to create, unless they exist, once all local volumes have their files.
     pub objects: Vec<Value>,
-    /// How many objects have been created already.
+    /// How many Kubernetes objects the preparation has created already.
     pub created: usize,
     /// The volumes that have got the backup's files already.
     pub volumes: Vec<Volume>,
     /// The part of `volumes` whose claims had been created again since the backup, and had other files.
     pub refilled: Vec<Volume>,
-    /// The saved pods that the restore recreates. Their hooks run even if the pods have no claims.
+    /// The saved pods that the restore recreates. Their post-restore hooks run even if the pods have no claims.
     pub pods: Vec<&'a Pod>,
 }
 
@@ -41,8 +41,8 @@ pub struct Counts {
 
 /// Carries out a plan that the user has approved, as one entry of the journal.
 ///
-/// `pods` are the pods in the backup. `prepare` is called with the live pods from before the restore, and makes the
-/// changes that are specific to the caller's kind of restore.
+/// `cluster` is the cluster's name in questions to the user. `pods` are the pods in the backup. `prepare` is called
+/// with the live pods from before the restore, and makes the changes that are specific to the caller's kind of restore.
 pub fn run<'a>(
     restore: &Restore<'_>,
     cluster: &str,
@@ -85,9 +85,9 @@ pub fn run<'a>(
     })
 }
 
-/// Plans and restores the values of the Secrets that go with the CSI and NFS volumes among `written`. They need a
-/// separate plan, because only a mount shows whether such a volume gets the saved files. Returns how many objects have
-/// got other values.
+/// Plans and restores the values of the Secrets that go with the CSI and NFS volumes among `written`, the volumes whose
+/// other files the restore has just replaced. `pods` are the pods in the backup. They need a separate plan, because
+/// only a mount shows whether such a volume gets the saved files. Returns how many objects have got other values.
 fn restore_values_of_mounts(
     restore: &Restore<'_>,
     cluster: &str,

@@ -56,8 +56,8 @@ pub struct Source<'a> {
     /// The advice that is printed at the end of the restore: how to undo each replacement of a Secret's or ConfigMap's
     /// values, and what the user must do so that the restored values last.
     pub closing_advice: RefCell<Vec<String>>,
-    /// A sentence for each hook that had to succeed, but failed or was skipped. These hooks fail the command only at
-    /// its end, so that no other pod waits because of them.
+    /// A sentence for each post-restore hook that had to succeed, but failed or was skipped. These hooks fail the
+    /// command only at its end, so that no other pod waits because of them.
     pub failed_hooks: RefCell<Vec<String>>,
     /// The workloads that the restore has left stopped, because their older image could damage newer files.
     pub stopped: RefCell<Vec<Stopped>>,
@@ -207,8 +207,9 @@ impl<'a> Source<'a> {
         Ok(self)
     }
 
-    /// Adds a fallback copy for each of the `volumes` that an earlier restore made, and that this backup has no copy
-    /// of. The fallback is the saved volume from which that restore made the volume, as [`RESTORED_FROM`] names it.
+    /// Adds to `copies` a fallback for each of the `volumes` that an earlier restore made, and that this backup has no
+    /// copy of. The fallback is the saved volume from which that restore made the volume, as [`RESTORED_FROM`] names
+    /// it.
     pub fn add_origins(&mut self, catalog: &'a Catalog, volumes: Vec<Volume>) -> Result<()> {
         for volume in volumes {
             let origin = volume.annotation(RESTORED_FROM).and_then(|origin| origin.split_once('/'));
@@ -278,7 +279,8 @@ impl<'a> Source<'a> {
         read_objects(self.restic, self.backup, wanted)
     }
 
-    /// The newest other backup of a whole cluster that has the namespace `scope`. Unreadable backups are skipped.
+    /// The newest whole-cluster backup in the repository, other than this backup, that has the namespace `scope`.
+    /// Unreadable backups are skipped.
     pub fn other_with(&self, scope: &str) -> Option<&'a Backup> {
         let is_wanted =
             |object: &Value| object::kind(object) == ("", "Namespace") && object::name(object) == scope;
@@ -333,8 +335,8 @@ impl<'a> Source<'a> {
             .collect())
     }
 
-    /// Reads the files of a saved volume, and fails if any is damaged. Each volume is read only once. With `--partial`
-    /// nothing is read, because the restore would go on anyway.
+    /// Reads the files of a saved volume from the repository before they are restored, and fails if any is damaged.
+    /// Each volume is read only once. With `--partial` nothing is read, because the restore would go on anyway.
     pub fn verify(&self, copy: &VolumeCopy<'_>, request: &Request) -> Result<()> {
         if !request.partial && !copy.is_verified.replace(true) {
             let files = copy.files(self.restic);
@@ -358,7 +360,8 @@ pub fn read_objects(restic: &Restic, backup: &Backup, wanted: impl Fn(&Value) ->
     objects.with_context(|| format!("cannot read the objects of backup {}", backup.name))
 }
 
-/// Lists the backup's host paths. For each path that the backup missed, it adds the copy in the newest earlier backup.
+/// Lists the backup's host paths. For each path that the backup missed, it adds the copy in the newest earlier backup
+/// that has one.
 fn newest_paths<'a>(
     restic: &Restic,
     catalog: &'a Catalog,
@@ -389,7 +392,7 @@ fn newest_paths<'a>(
 }
 
 /// Lists the backup's image archives, each with the backup that contains it. For each node whose images the backup
-/// missed, it adds the archive in the newest earlier backup.
+/// missed, it adds the archive in the newest earlier backup that has one.
 fn newest_images<'a>(
     restic: &Restic,
     catalog: &'a Catalog,
@@ -422,7 +425,7 @@ pub struct Restore<'a> {
     pub lock: &'a Lock,
     /// The restore's open journal entry during [`Restore::in_entry`]. `None` while no entry is open.
     pub entry: &'a RefCell<Option<Entry>>,
-    /// The health check that waits for the applications to answer at the end of the restore.
+    /// The health check that waits, at the end of the restore, for the affected applications to be healthy.
     pub check: &'a Check,
     pub source: &'a Source<'a>,
     pub request: &'a Request,
@@ -460,8 +463,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Gives the health check advice for the user: the command that restores the Secrets and ConfigMaps that still
-    /// differ from the backup. A database's files work only with the password that they were saved with.
+    /// If Secrets or ConfigMaps in `values` still differ from the backup, gives the health check advice for the user:
+    /// the command that restores them. A database's files work only with the password that they were saved with.
     pub fn advise_on_values(&self, values: &Values) {
         let differing: Vec<_> = values.differing.iter().map(|(id, _)| id.to_string()).collect();
         if !differing.is_empty() {
@@ -526,8 +529,9 @@ impl Restore<'_> {
         Ok(Some(volume.placed(node, &placed.path)))
     }
 
-    /// Lets pods use a volume's new directory. An abandoned restore may have left pods waiting for an earlier directory
-    /// at the same `path`. Does nothing while the journal has an unfinished job for the volume.
+    /// Tells `node` to let pods mount `path`, the directory that the restore has just created for `volume`. An
+    /// abandoned restore may have left pods waiting for an earlier directory at the same path. Does nothing while the
+    /// journal has an unfinished job for the volume.
     fn release_new_directory(&self, volume: &Volume, node: &Node, path: &Path) -> Result<()> {
         if Journal::load(self.api)?.unfinished(volume.name()).is_some() {
             return Ok(());

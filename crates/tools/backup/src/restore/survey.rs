@@ -64,8 +64,8 @@ pub fn contents(source: &Source<'_>) -> Contents {
 
 /// Gathers the facts about the live cluster that the planner needs, from the API server and from the nodes.
 ///
-/// `stored` has the saved objects if a namespace is restored, and is `None` otherwise. The `removed_nodes` are treated
-/// as deleted already.
+/// `stored` has the saved objects if a namespace is restored, and is `None` otherwise. `contents` summarizes the
+/// backup. The nodes named in `removed_nodes` are treated as deleted already.
 pub fn facts(
     restore: &Restore<'_>,
     contents: &Contents,
@@ -153,8 +153,9 @@ fn ask_for_volumes(api: &Connection, node: &Node, volumes: &[&Volume], facts: &m
     Ok(())
 }
 
-/// Whether `directory`, which no PersistentVolume uses, belongs to the lost `volume` and has a later state of its files
-/// than the backup.
+/// Whether `directory`, which no PersistentVolume uses, belongs to `volume`, whose own directory or node is gone, and
+/// has a later state of its files than the backup. A directory that still has the volume's own directory name counts
+/// without a comparison.
 fn is_newer(
     restore: &Restore<'_>,
     contents: &Contents,

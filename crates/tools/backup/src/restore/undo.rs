@@ -29,13 +29,14 @@ pub struct UndoRestore<'a> {
     /// The cluster's name in plans.
     pub cluster: &'a str,
     pub consent: Consent,
-    /// How long to wait for the applications to answer afterwards. `None` means the default.
+    /// How long to wait for the applications to be healthy after the undo. `None` means the default.
     pub wait_timeout: Option<Duration>,
 }
 
 impl UndoRestore<'_> {
-    /// Undoes `job`: restores the files and values that the job has replaced, and checks that the applications answer.
-    /// An interrupted job that has changed nothing is cancelled instead.
+    /// Undoes `job`, a change that the journal records: restores the files and the values of Secrets and ConfigMaps
+    /// that the job has replaced, and checks that the applications are healthy. An interrupted job that has changed
+    /// nothing is cancelled instead.
     pub fn run(&self, job: &Job) -> Result<()> {
         Check::around_blocking(self.api, Promise::Recovers, self.wait_timeout, |check| {
             if !self.consent.dry_run {
@@ -102,8 +103,8 @@ impl UndoRestore<'_> {
         })
     }
 
-    /// Undoes the `recorded` job with the replaced files that its nodes have kept, and restores the values that the job
-    /// has replaced.
+    /// Asks the user, and undoes the journal's job `recorded` with the replaced files that the nodes have kept in their
+    /// trash. Also restores the values of the Secrets and ConfigMaps that the job has replaced.
     fn restore_from_nodes(&self, check: &Check, recorded: &Job) -> Result<()> {
         let api = self.api;
         ensure!(
@@ -164,7 +165,8 @@ fn require_cancelled(journal: &Journal, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// The plan that gives Secrets and ConfigMaps the values that they had before the job.
+/// Plans to give the Secrets and ConfigMaps that the journal's `job` has changed their earlier values. It writes
+/// nothing.
 pub(super) fn values_before(api: &Connection, job: &Job) -> Result<Values> {
     let live = Live::read(api, job.values.iter().map(|values| values.namespace.as_str()).collect()).wait()?;
     Ok(Values::taking_back(&job.values, &live))

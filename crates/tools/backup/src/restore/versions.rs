@@ -20,8 +20,8 @@ pub(super) fn key(namespace: &str, container: &str, image: &str) -> Key {
     (namespace.to_owned(), container.to_owned(), without_digest(image).to_owned())
 }
 
-/// Lists the containers of a pod that run an image from a registry. Each item is the container's key, the container,
-/// and the digest of the image that it runs.
+/// Lists the containers of a pod whose status reports a registry digest for their image. Each item is the container's
+/// key, the container, and the digest of the image that it runs.
 pub(super) fn digests_of(pod: &Pod) -> impl Iterator<Item = (Key, &Container, &str)> {
     pod.containers().filter_map(|container| {
         let status = pod.statuses().find(|status| status.name == container.name)?;
@@ -30,7 +30,8 @@ pub(super) fn digests_of(pod: &Pod) -> impl Iterator<Item = (Key, &Container, &s
     })
 }
 
-/// The image digests that containers ran at the time of a backup.
+/// The image digests that containers ran at the time of a backup, in the namespaces that have data. A restore compares
+/// them with the images that run afterwards.
 pub struct Versions {
     /// Maps each container to the digests that its replicas ran.
     digests: BTreeMap<Key, BTreeSet<String>>,
@@ -40,7 +41,8 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Reads the digests of the saved pods in the requested namespace. Call this before the restore, because
+    /// Reads the image digests of the saved pods in the requested namespace. The result is empty if the request names
+    /// no namespace, or restores only Secrets and ConfigMaps. Call this before the restore, because
     /// [`Versions::report`] compares only the pods that are created later.
     pub fn read(source: &Source<'_>, request: &Request) -> Result<Versions> {
         let from = request.namespace.as_deref().filter(|_| !matches!(request.subject, Subject::Values(_)));
@@ -52,8 +54,9 @@ impl Versions {
         Ok(Versions::from_pods(&pods))
     }
 
-    /// Collects the digests of the `saved` pods in namespaces that have data in claims or host paths. All pods of such
-    /// a namespace count, because a site without files may migrate its database.
+    /// Collects the image digests of the `saved` pods that have not ended, in the namespaces that have data. A
+    /// namespace has data if one of its pods mounts a claim or a host path, and does not merely serve the machine, as a
+    /// DaemonSet's pod does. Its pods without volumes count too, because a site without files may migrate its database.
     pub fn from_pods(saved: &[Pod]) -> Versions {
         let has_data = |pod: &&Pod| {
             let mut volumes = pod.volumes().iter();
@@ -81,8 +84,9 @@ impl Versions {
         self.digests.get(key).is_some_and(|all| all.contains(digest))
     }
 
-    /// Warns of pods that have started on another image than they ran in the backup, as happens after an update or
-    /// under an operator.
+    /// After a restore, warns of containers that run another digest of their image's tag than in the backup, as happens
+    /// after an update or under an operator. Unless the whole cluster was restored, only pods that were created since
+    /// the restore began count.
     pub fn report(&self, api: &Connection, request: &Request) {
         let listed = match request.scope() {
             _ if self.digests.is_empty() => return,
@@ -109,8 +113,8 @@ impl Versions {
         }
     }
 
-    /// Finds the containers of the `live` pods that run another image than in the backup. Returns pairs of the
-    /// namespace and the backup's image, as `tag@digest`.
+    /// Finds the containers of the `live` pods that have the same image tag as in the backup, but run another digest.
+    /// Returns pairs of the namespace and the backup's image, as `tag@digest`.
     fn replaced_in(&self, live: &[Pod]) -> BTreeSet<(String, String)> {
         let differing = live.iter().flat_map(digests_of).filter_map(|(key, container, digest)| {
             // The runtime may know an image by several digests.

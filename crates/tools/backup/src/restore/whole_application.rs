@@ -99,8 +99,9 @@ impl<'a> BackupRequirements<'a> {
         Ok(BackupRequirements { data: Some(data), ..needs })
     }
 
-    /// Whether the backup has the application's present data and its absent claims. If the application is deleted or
-    /// has no data, the backup must have the application itself.
+    /// Whether the backup has enough of the application's present claims and host paths, as [`has_data`] decides, and
+    /// has the claims that its workloads name but the cluster lacks. If the application is deleted or has no data, the
+    /// backup must have the application itself.
     fn are_met_by(&self, source: &Source<'_>) -> Result<bool> {
         let data = self.data.as_ref().filter(|data| !data.is_empty());
         if data.is_some_and(|data| !has_data(source, data)) {
@@ -138,7 +139,7 @@ struct Work {
     /// it.
     members: Vec<Application>,
     objects: SavedObjects,
-    /// The claims and host paths that exist, and are restored in place.
+    /// The application's existing claims and host paths, whose files are replaced with the saved files.
     files: ChosenFiles,
     paths: SavedPaths,
     /// The claims and host paths that are created together with the missing objects.
@@ -146,8 +147,8 @@ struct Work {
 }
 
 impl Work {
-    /// Compares the `wanted` application with the backup, and determines the work. Also lets the `request` write to the
-    /// application's own host paths.
+    /// Compares the `wanted` application with the backup, and determines the work. `live` lists the applications that
+    /// run now. Also changes `request`, so that the restore may write to the application's own host paths.
     fn read(
         config: &Config,
         api: &Connection,
@@ -329,7 +330,8 @@ impl Work {
         saved.iter().filter(is_needed).cloned().collect()
     }
 
-    /// Whether the planned creation has anything to do, or any missing files to report.
+    /// Whether the plan for the application's missing objects and storage has anything to do, or any missing files to
+    /// report.
     fn has_work(&self, Creation { plan, .. }: &Creation<'_>) -> bool {
         !(self.objects.returning.is_empty()
             && plan.steps().is_empty()
@@ -369,8 +371,8 @@ impl Work {
         claims.map(|claim| claim.name.as_str()).collect()
     }
 
-    /// Suggests an older backup after a restore that had nothing to do. If the application is already as the backup has
-    /// it, the backup may have been made after the damage.
+    /// Suggests an older backup, if there is one, after a restore that had nothing to do. If the application is already
+    /// as the backup has it, the backup may have been made after the damage.
     fn advise_after_nothing(&self, restore: &Restore<'_>) -> Result<()> {
         let Restore { source, check, .. } = *restore;
         let Application { namespace, name, .. } = &self.members[0];

@@ -21,10 +21,11 @@ use crate::lock::{self, Lock};
 use crate::rebind::{self, Rebinding};
 use crate::{cancel, wait};
 
-/// The jobs that this process runs, for the signal handler to end. A journal entry comes before its steps.
+/// The journal's jobs (restores, updates, moves, undos and their steps) that this process runs, for the signal handler
+/// to end. A journal entry comes before its steps.
 static RUNNING: Mutex<Vec<RunningJob>> = Mutex::new(Vec::new());
 
-/// A job that this process runs.
+/// A job of the journal that this process runs, with all that the signal handler needs to end it.
 struct RunningJob {
     number: u64,
     api: Connection,
@@ -33,8 +34,9 @@ struct RunningJob {
     /// Whether the job is stored in the journal. False if the user may not write the journal.
     is_stored: bool,
     lock: Option<Lock>,
-    /// The stopped pods and Jobs that no controller would create again, so that the signal handler must. Only a client
-    /// sets this field, because a server saves them in the journal.
+    /// The stopped pods and Jobs that no controller would create again, so that the signal handler must. `None` except
+    /// while the executor stops pods for a command that may run on any machine. A command on a server saves them in the
+    /// journal instead.
     successors: Option<Rebinding>,
 }
 
@@ -105,7 +107,8 @@ fn end_command() {
     lock::release_all(&first.api);
 }
 
-/// Cancels the jobs that have changed nothing, and returns the journal as it is afterwards.
+/// After a signal, cancels those of this process's jobs that have changed nothing, and completes their pending
+/// replacements of pods and volumes. Returns the journal as it is afterwards.
 fn settle(running: &[RunningJob]) -> Result<Journal> {
     let api = &running[0].api;
     let is_stored = running.iter().all(|own| own.is_stored);

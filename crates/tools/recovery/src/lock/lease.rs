@@ -23,7 +23,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// cannot make a clock wrong by that much.
 const FORGOTTEN_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-/// What a command does if a running command has locked a part of the extent that it wants.
+/// What a command does if another running command has locked one of the applications, namespaces, volumes or paths that
+/// it wants to lock.
 #[derive(Clone, Copy, PartialEq)]
 pub enum IfBusy {
     Wait,
@@ -47,7 +48,8 @@ pub struct Share {
 }
 
 impl Share {
-    /// Waits until no other command has locked any part of `extent` in the Lease `name`, and locks it.
+    /// Waits until no other command has locked any part of `extent` in the Lease `name`, and locks it. `command` has
+    /// the arguments by which waiting commands name this one. If it is empty, this process's subcommand is used.
     pub fn take(api: &Connection, name: &'static str, command: &[String], extent: Extent) -> Result<Share> {
         let share = Share::try_take(api, name, command, extent, IfBusy::Wait)?;
         share.map_err(|holder| anyhow::anyhow!("{holder} has the lock"))
@@ -174,7 +176,8 @@ pub async fn release(api: &JsonApi, name: &str, is_chosen: impl Fn(&Holder) -> b
     remove(&api.with_timeout(RELEASE_TIMEOUT), name, is_chosen).await
 }
 
-/// Removes the chosen holders from a Lease.
+/// Removes the lock holders (commands) that `is_chosen` selects from the Lease `name`. If it removes any, it also
+/// removes the holders whose process is known to be dead.
 pub async fn remove(api: &JsonApi, name: &str, is_chosen: impl Fn(&Holder) -> bool) -> Result<(), ApiError> {
     loop {
         let (lease, mut holders) = read(api, name).await?;
@@ -189,8 +192,9 @@ pub async fn remove(api: &JsonApi, name: &str, is_chosen: impl Fn(&Holder) -> bo
     }
 }
 
-/// Waits until no other command has locked any part of `extent`, and then adds `own`, if given, to the Lease's holders.
-/// Returns `None` on success. If `if_busy` makes it give up, it returns the running command that is in the way.
+/// Waits until no other command has locked any part of `extent`, and then adds `own`, the entry for this command's
+/// lock, to the holders of the Lease `name`. Without `own`, it only waits. Returns `None` on success. If `if_busy`
+/// makes it give up, it returns the running command that is in the way.
 pub fn await_turn(
     api: &Connection,
     name: &str,
@@ -247,7 +251,7 @@ struct Observer {
     seen: Vec<ObservedHolder>,
 }
 
-/// The observations of one lock holder.
+/// What a command that waits for a lock has seen of one of the Lease's holders so far.
 struct ObservedHolder {
     holder: Holder,
     /// How many polls have followed the poll that first showed the holder.

@@ -22,12 +22,15 @@ use crate::volumes::{Volume, claims_of};
 use crate::wait::Wait;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The image of a holder pod. A node that lacks the image mounts the volume all the same.
+/// The image of a holder pod, which only keeps a volume mounted for a command. A node that lacks the image mounts the
+/// volume all the same.
 const IMAGE: &str = "isopod.local/pause:1";
-/// The annotation of a holder pod that its command keeps changing, to show that the command still runs.
+/// The annotation of a holder pod (which keeps a volume mounted for a command) that its command keeps changing, to show
+/// that the command still runs.
 const HEARTBEAT: &str = "isopod.io/heartbeat";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
-/// How often a server looks for holder pods whose heartbeat has not changed since its last look.
+/// How often a server deletes the holder pods (which keep a volume mounted for a command) whose [`HEARTBEAT`]
+/// annotation has not changed since its last look.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(120);
 
 /// A pod that keeps a claim's volume mounted for this command, until this value is dropped. Servers delete the holder
@@ -71,7 +74,8 @@ impl<'a> Holder<'a> {
         Ok(Holder { api, pod, heartbeats })
     }
 
-    /// Fails if a quota or a policy would refuse a pod that mounts this claim. The claim need not exist. This is a dry
+    /// Fails if a quota or a policy would refuse a pod that mounts this claim, given by namespace and name. The claim
+    /// need not exist. Nothing is checked if the namespace or its default service account is missing. This is a dry
     /// run, and changes nothing.
     pub fn check_admission(api: &Connection, (scope, claim): (&str, &str)) -> Result<()> {
         // A namespace that has yet to be restored cannot be asked.
@@ -160,8 +164,8 @@ fn create<T>(mut pod: Pod, send: impl Fn(&Pod) -> Result<T>) -> Result<T> {
     created.context("cannot create a pod that mounts it")
 }
 
-/// Deletes the holder pods that interrupted commands have left on `claim`. Such a pod would keep the repeated command
-/// from mounting a `ReadWriteOncePod` volume.
+/// Deletes all holder pods (which keep a volume mounted for a command) among `pods` that use `claim`, as interrupted
+/// commands leave them. Such a pod would keep the repeated command from mounting a `ReadWriteOncePod` volume.
 fn delete_predecessors(api: &Connection, claim: &Claim, pods: &[Pod]) -> Result<()> {
     let holds_it = |pod: &&Pod| is_holder(pod) && claims_of(pod).any(|(_, used)| used == claim.name());
     for pod in pods.iter().filter(holds_it) {
@@ -171,8 +175,9 @@ fn delete_predecessors(api: &Connection, claim: &Claim, pods: &[Pod]) -> Result<
     Ok(())
 }
 
-/// Builds the pod that mounts a claim for a command. The pod meets the Pod Security level `restricted`, and has no
-/// `fsGroup`, which would change the files.
+/// Builds the pod that mounts a claim for a command, on `node` if one is given. `is_bound` says whether the claim has
+/// its volume. With a volume or a `node`, the pod tolerates the taints of the `ready_nodes`. The pod meets the Pod
+/// Security level `restricted`, and has no `fsGroup`, which would change the files.
 fn holder_pod(
     (scope, claim): (&str, &str),
     is_bound: bool,

@@ -86,15 +86,15 @@ impl Mount {
         }
     }
 
-    /// Gets a mount from which a backup can read the volume. It uses a running pod's mount, or else starts a holder pod
-    /// and adds that to `holders`.
+    /// Gets a mount from which a backup can read the volume. It uses the mount of a suitable application pod, or else
+    /// starts a pod just to mount the volume, and adds that to `holders`. Fails if the claim waits for a restore.
     pub fn borrow<'a>(api: &'a Connection, volume: &Volume, holders: &mut Vec<Holder<'a>>) -> Result<Mount> {
         ensure!(!is_restoring(&claim_of(api, volume)?), "it waits for a restore");
         Mount::of_user(api, volume)?.map_or_else(|| Mount::hold(api, volume, None, holders), Ok)
     }
 
-    /// Mounts the volume through a new holder pod, which it adds to `holders`. The mount outlasts the claim's own pods,
-    /// until `holders` are dropped.
+    /// Starts a pod just to mount the volume, on `node` if one is given, waits for the mount, and adds the pod to
+    /// `holders`. The mount outlasts the claim's own pods, until `holders` are dropped.
     pub fn hold<'a>(
         api: &'a Connection,
         volume: &Volume,
@@ -113,8 +113,8 @@ impl Mount {
         self.volume.annotation(RECEIPT)
     }
 
-    /// A string that distinguishes the mounted file system from any other, also from a new file system under the same
-    /// name or address.
+    /// A string that distinguishes the mounted file system from others, as a rule also from a new file system under the
+    /// same name or address. [`Mount::has_unique_identity`] describes the exception.
     pub fn identity(&self) -> String {
         let spec = self.volume.spec();
         let (csi, nfs) = (spec.csi.clone().unwrap_or_default(), spec.nfs.clone().unwrap_or_default());
@@ -135,8 +135,9 @@ impl Mount {
         receipt.map(|(restored, _)| restored).into_iter().chain([saved]).collect()
     }
 
-    /// Whether the [`identity::base`] alone identifies this file system. False for a network share that is a whole file
-    /// system, because a new file system at the same address has the same base.
+    /// Whether the [`identity::base`] (the volume's address and its directory's identity) alone identifies this file
+    /// system. False for a network share that is a whole file system, because a new file system at the same address has
+    /// the same base.
     pub fn has_unique_identity(&self) -> bool {
         let inode = self.state.identity.as_deref().and_then(|identity| identity.parse::<u64>().ok());
         !self.state.is_network || inode.is_none_or(|inode| inode > TOP_INODE_MAX)
@@ -165,8 +166,8 @@ pub fn set_restoring(api: &Connection, claim: (&str, &str), is_restoring: bool) 
     patch_claim(api, claim, patch).map(drop)
 }
 
-/// Fails if one of `roots` is a CSI or NFS volume, and some node's Isopod is too old to obey [`set_restoring`]. That
-/// node would start pods on the volume during the restore.
+/// Fails if one of `roots` is a CSI or NFS volume, and the Isopod on some Ready node is too old to obey
+/// [`set_restoring`]. That node would start pods on the volume during the restore.
 pub fn check_nodes<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Root>) -> Result<()> {
     let Some(volume) = roots.into_iter().find_map(Root::mounted) else { return Ok(()) };
     for node in api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()) {
@@ -182,8 +183,8 @@ pub fn check_nodes<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Roo
     Ok(())
 }
 
-/// Waits until the holder pod has mounted a volume whose application pods were stopped. The holder may have had to wait
-/// for those pods to end.
+/// Waits until the command's own pod (a [`Holder`]) has mounted a volume whose application pods were stopped. The
+/// holder may have had to wait for those pods to end.
 pub fn await_handover(api: &Connection, volume: &Volume) -> Result<()> {
     wait_until(&format!("{volume} is mounted"), MOUNT_TIMEOUT, || {
         Ok(Mount::find(api, volume.clone())?.is_some())

@@ -9,13 +9,15 @@ use crate::rebind::obstacle;
 use crate::typed::{Node, Pod};
 use crate::volumes::{HOSTNAME, short_hash};
 
-/// The label of a holder pod that identifies the application pod for which the holder stands in.
+/// The label of a holder pod (which mounts a volume for a command) that identifies, by a hash of its name, the
+/// application pod for which the holder stands in.
 const POD: &str = "isopod.io/holder-for-pod";
-/// The label of a holder pod that identifies the workload of the application pod for which the holder stands in.
+/// The label of a holder pod (which mounts a volume for a command) that identifies, by a hash of its name, the workload
+/// of the application pod for which the holder stands in.
 const WORKLOAD: &str = "isopod.io/holder-for-workload";
 
-/// Labels a holder pod with the application pod `user` that it stands in for, and with that pod's workload. Other
-/// holders can then be scheduled in relation to this holder.
+/// Labels a holder pod (which mounts a volume for a command) with the application pod `user` that it stands in for, and
+/// with that pod's workload. Other holders can then be scheduled in relation to this holder.
 pub fn label(holder: &mut Pod, user: &Pod) {
     let workload = user.controller().map_or(user.name(), |owner| owner.name.as_str());
     let labels =
@@ -27,9 +29,9 @@ fn term(topology: &str, label_selector: Option<LabelSelector>) -> PodAffinityTer
     PodAffinityTerm { topology_key: topology.into(), label_selector, ..PodAffinityTerm::default() }
 }
 
-/// Gives a holder pod the scheduling rules of the application pod `user`. The holder then runs on a node that `user`
-/// may run on, with the holders of that pod's other volumes, and apart from other replicas. [`label`] must have been
-/// called first.
+/// Gives a holder pod (which mounts a volume for a command) the scheduling rules of the application pod `user`. The
+/// holder then runs with the holders of that pod's other volumes, preferably apart from other replicas, and on a node
+/// that `user` may run on, if one of the `ready_nodes` is such a node. [`label`] must have been called first.
 pub fn imitate(holder: &mut Pod, user: &Pod, ready_nodes: &[Node]) {
     let holders_with = |key: &str, topology: &str| {
         let labels = [(key.to_owned(), holder.label(key).unwrap_or_default().to_owned())];

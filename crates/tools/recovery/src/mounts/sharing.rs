@@ -26,8 +26,9 @@ pub fn shares_files(volume: &PersistentVolume, other: &PersistentVolume) -> bool
     volume.name() != other.name() && other.phase() == "Bound" && (on_nfs || on_csi)
 }
 
-/// Returns a warning for each other claim whose files would change together with the files of `roots`. Fails if such a
-/// claim is used by a pod that the restore does not stop.
+/// Returns a warning for each other claim whose files would change together with the files of the CSI and NFS volumes
+/// among `roots`, which a restore is about to write. Fails if such a claim is used by a pod that the restore does not
+/// stop.
 pub fn check<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Root>) -> Result<Vec<String>> {
     let written = Vec::from_iter(roots.into_iter().filter_map(Root::mounted));
     if written.is_empty() {

@@ -20,15 +20,16 @@ use crate::wait::Wait;
 /// The name of the ConfigMap in which Isopod 0.6.0 and earlier keep a rebinding, instead of the journal. The signature
 /// of such a rebinding covers the UID of this same ConfigMap.
 pub const EARLIER_CONFIG_MAP: &str = "isopod-volume-move";
-/// The name of the seal: an empty ConfigMap whose UID is signed with a rebinding, so that deleting the seal invalidates
-/// the signature. It differs from [`EARLIER_CONFIG_MAP`], because Isopod 0.6.0 would delete an empty ConfigMap of that
-/// name as a completed rebinding.
+/// The name of the seal: an empty ConfigMap whose UID is signed together with a saved rebinding (a replacement of
+/// volumes, claims or pods), so that deleting the seal invalidates the signature. It differs from
+/// [`EARLIER_CONFIG_MAP`], because Isopod 0.6.0 would delete an empty ConfigMap of that name as a completed rebinding.
 const SEAL: &str = "isopod-journal-seal";
-/// The ID of the journal's job that has the rebinding. One ID suffices, because every command that takes the lock first
-/// completes its predecessor's rebinding.
+/// The ID of the journal's record of the unfinished rebinding (a replacement of volumes, claims or pods). One ID
+/// suffices, because every command that takes the lock first completes its predecessor's rebinding.
 const JOB: &str = "rebinding";
 
-/// A rebinding that has been saved and not removed, with a verified signature.
+/// A rebinding (a replacement of volumes, claims or pods) that has been saved and not removed, with a verified
+/// signature.
 pub struct StoredRebinding {
     /// The rebinding as JSON. `None` if nothing is left to do but to remove its record.
     pub text: Option<String>,

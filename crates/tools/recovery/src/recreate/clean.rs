@@ -69,7 +69,8 @@ pub fn returning_status(stored: &Value) -> Option<Value> {
     Some(status)
 }
 
-/// Removes a Service's cluster IPs and node ports, so that the cluster allocates new ones.
+/// Removes a Service's cluster IPs and node ports, so that the cluster allocates new ones. A headless Service stays
+/// headless.
 pub fn release_allocations(service: &mut Value) {
     if service["spec"]["clusterIP"] != "None" {
         remove(service, "/spec", &["clusterIP", "clusterIPs"]);

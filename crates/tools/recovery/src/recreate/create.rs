@@ -19,8 +19,9 @@ use crate::writes;
 /// second run recognizes by this name the objects that an interrupted run has left incomplete.
 pub const MANAGER: &str = "isopod-restore";
 
-/// For how long after the last successful creation a refused creation is retried. A new CustomResourceDefinition or
-/// webhook may need that long to take effect.
+/// For how long after the last successful creation (or the start) a creation is retried, if its error may be transient:
+/// an API that is not served yet, or HTTP 404, 409, 429 or 5xx. Other errors are not retried. A new
+/// CustomResourceDefinition or webhook may need that long to take effect.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const ACCOUNT_FIELDS: [&str; 3] = ["secrets", "imagePullSecrets", "automountServiceAccountToken"];
@@ -34,7 +35,8 @@ pub struct Report {
     /// The objects that existed already, and were left as they are.
     pub existing: Vec<Id>,
     pub failed: Vec<(Id, Failure)>,
-    /// The workloads and webhooks that were not created, because an object that they may need has failed.
+    /// The workloads, custom resources, quotas and webhooks that were not created, because an object that they may need
+    /// has failed.
     pub held_back: Vec<Id>,
     /// Sentences for the user about objects that were restored with differences, such as a Service with a new address.
     pub notes: Vec<String>,
@@ -55,8 +57,9 @@ fn is_blank_account(object: &Value) -> bool {
         && ACCOUNT_METADATA.iter().all(|field| object["metadata"][field].is_null())
 }
 
-/// Creates the objects of a [`Selection`](super::Selection) that do not exist. It goes on after a failure, but then
-/// starts no workload that might miss its data. It can be interrupted and repeated at any point.
+/// Creates the objects of a [`Selection`](super::Selection) that do not exist. It goes on after a failure, but creates
+/// no workload if something that workloads need has failed, such as a claim or a Secret, and no webhook after any
+/// failure. It can be interrupted and repeated at any point.
 pub async fn create(api: &JsonApi, objects: &[Value]) -> Report {
     let mut report = Report::default();
     let (webhooks, others): (Vec<&Value>, Vec<&Value>) =

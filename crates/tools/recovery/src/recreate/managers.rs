@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::object::owners;
 
 /// Sets the `managedFields` of `live` to the entries of `stored`, so that the earlier field managers own their fields
-/// again. Entries that only `live` has are kept, except for the entries of the manager `own`.
+/// again. Entries that only `live` has are kept, except for the entries of `own`, the restore's own field manager.
+/// Stored entries for the status are not copied.
 pub fn hand_back(stored: &Value, live: &mut Value, own: &str) {
     let mut entries = stored.list("metadata.managedFields").to_vec();
     entries.retain(|entry| entry["subresource"] != "status");

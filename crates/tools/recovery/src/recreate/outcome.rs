@@ -36,7 +36,8 @@ pub fn is_bound(claim: &Claim, live: &Claim) -> bool {
     live.phase() == "Bound" && live.volume_name() == claim.volume_name() && !live.is_terminating()
 }
 
-/// Whether the object keeps pods running, or is a pod.
+/// Whether the object is a pod, or of a kind that keeps pods running: a Deployment, a StatefulSet, a DaemonSet, or a
+/// Job that is not suspended. The number of replicas does not matter.
 pub fn keeps_pods(object: &Value) -> bool {
     match kind(object) {
         ("apps", "Deployment" | "StatefulSet" | "DaemonSet") | POD => true,
@@ -45,7 +46,7 @@ pub fn keeps_pods(object: &Value) -> bool {
     }
 }
 
-/// Whether the object is a pod or runs pods, either all the time or on occasion, as a CronJob does.
+/// Whether the object is a pod, a Deployment, a StatefulSet, a DaemonSet, a Job or a CronJob.
 pub fn is_workload(object: &Value) -> bool {
     keeps_pods(object) || kind(object).0 == "batch"
 }

@@ -31,9 +31,9 @@ pub fn move_to_namespace(objects: &mut Vec<Value>, from: &str, to: &str) {
     }
 }
 
-/// Detaches an object in the copy of a namespace from the original's operator state. A custom resource loses its
-/// status, which may name things that the original has outside the cluster. A claim loses its custom owners, so that
-/// the copy's operator can adopt it.
+/// Detaches an object in the copy of a namespace from the original's operator state. A custom resource loses a status
+/// that was written through the subresource, which may name things that the original has outside the cluster. A claim
+/// loses its custom owners, so that the copy's operator can adopt it.
 fn detach_from_operator(object: &mut Value) {
     if is_custom(object) && has_reported_status(object) {
         remove(object, "", &["status"]);

@@ -38,7 +38,7 @@ pub struct Selection {
 /// operator that missed its Secret or its claim would make a new password or an empty volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Namespaces and CustomResourceDefinitions.
+    /// The first stage: Namespaces and CustomResourceDefinitions, which other objects need in order to exist.
     Scope,
     /// Service accounts and roles.
     Account,
