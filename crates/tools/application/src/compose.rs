@@ -22,7 +22,8 @@ pub const LAST_COMMAND: &str = "compose.isopod.io/last-command";
 pub const TAGGED_IMAGE: &str = "compose.isopod.io/tagged-image";
 /// The annotation of a stopped workload that has the number of replicas to start again.
 pub const STOPPED: &str = "compose.isopod.io/stopped";
-/// The annotation of a pod that has a digest of the pod's template, its Secrets and its image.
+/// The annotation of a pod that has a digest of the pod's template, its Secrets and its image, by which `compose up`
+/// sees whether the pod is out of date.
 pub const REVISION: &str = "compose.isopod.io/revision";
 /// The annotation of a workload that names the image with which its [`REVISION`] was computed, after `isopod update`
 /// has replaced that image. The value is the image's pin (see [`Settings::pins`]), a space, and the image's ID.
@@ -45,7 +46,7 @@ pub const ADDITIONS_MANAGER: &str = "isopod-compose-additions";
 pub const SITE: &str = "compose.isopod.io/site";
 /// The annotation of a service's pods that has the service's name as the Compose file spells it.
 pub const SERVICE: &str = "compose.isopod.io/service";
-/// The init container that fills a service's volumes from its image.
+/// The name of the init container that fills a service's volumes from its image.
 pub const SEED_CONTAINER: &str = "isopod-seed";
 /// The annotation of a claim that has the volume's Docker name, by which all Compose projects on the node know the
 /// volume.
@@ -90,8 +91,8 @@ pub struct Settings {
     /// The pins of the project's images. The key is a tag among the `images`, and the value is its _pin_: a name that
     /// keeps referring to the same image even if the tag moves.
     pub pins: BTreeMap<String, String>,
-    /// The image IDs of the pins that are no longer current, by pin. An entry stays until its image is
-    /// garbage-collected.
+    /// The image IDs of the pins (fixed image names; see `pins`) that are no longer current, by pin. An entry stays
+    /// until its image is garbage-collected.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub replaced: BTreeMap<String, String>,
 }
@@ -133,7 +134,7 @@ impl Settings {
         self.files.iter().map(String::as_str).find(is_compose_file)
     }
 
-    /// Whether the path is in the project's directory.
+    /// Whether the path is the project's directory or lies below it. Always false if that directory is `/` or unknown.
     pub fn contains(&self, path: &str) -> bool {
         let directory = self.directory();
         directory.parent().is_some() && Path::new(path).starts_with(directory)

@@ -30,8 +30,8 @@ const INTERFACES: [&str; 14] = [
 /// The directory in which desktops mount removable disks. It can hold data, although it is below `/run`.
 const MEDIA: &str = "/run/media";
 
-/// Whether this host path is an interface to the machine, such as `/dev` or a socket, and so holds no application's
-/// data.
+/// Whether this host path is an interface to the machine, such as `/dev`, `/var/log` or a file `*.sock`, and so holds
+/// no application's data.
 pub fn is_machine_interface(path: &str) -> bool {
     let is_listed = INTERFACES.iter().any(|interface| Path::new(path).starts_with(interface));
     is_listed && !Path::new(path).starts_with(MEDIA) || path.ends_with(".sock")
@@ -76,8 +76,8 @@ pub struct Mount {
 /// A claim or a path on a node that belongs to an application.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Data {
-    /// The name by which the owner knows the data: a Compose file's `db_data` or `./html`, a claim template's name, or
-    /// else the claim's name or the absolute path.
+    /// The name by which users know the data: a Compose file's `db_data` or `./html`, a claim template's name, or else
+    /// the claim's name or the absolute path.
     pub name: String,
     /// Other names of the data: the claim's name, Docker's name of the volume, and other spellings of the path.
     pub aliases: Vec<String>,
@@ -133,7 +133,7 @@ impl<'a> Claims<'a> {
     }
 }
 
-/// Collects the data of one application.
+/// Collects the claims and host paths in which one application keeps its files, each with its names and mounts.
 pub(crate) struct Inventory<'a> {
     claims: &'a Claims<'a>,
     project: Option<&'a Settings>,
@@ -184,8 +184,8 @@ impl<'a> Inventory<'a> {
         self.found.into_values().collect()
     }
 
-    /// Returns the names of a claim, of which there is at least one. The owner's name comes first: for a Compose
-    /// volume, that is the name in the Compose file, to which Docker adds the project's name as a prefix.
+    /// Returns the names by which users may refer to a claim, at least one. The name that they know best comes first:
+    /// for a Compose volume, that is the name in the Compose file, to which Docker adds the project's name as a prefix.
     fn names_of_claim(&self, namespace: &str, claim: &str) -> Vec<String> {
         let Some(docker_name) = self.claims.docker_name(namespace, claim) else {
             return vec![claim.to_owned()];
@@ -196,8 +196,8 @@ impl<'a> Inventory<'a> {
         vec![key, claim.to_owned(), docker_name]
     }
 
-    /// Returns the names of a host path, of which there is at least one. The owner's name comes first, such as `./html`
-    /// for a path in a Compose project's directory.
+    /// Returns the names by which users may refer to a host path, at least one. The name that they know best comes
+    /// first, such as `./html` for a path in a Compose project's directory.
     fn names_of_path(&self, path: &str) -> Vec<String> {
         let project = self.project.filter(|settings| settings.contains(path));
         let relative =

@@ -32,7 +32,8 @@ pub fn settings_among<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Setti
 }
 
 /// Whether the application `client` uses the application `server`: its environment variables, arguments, ConfigMaps or
-/// Secrets name a Service of `server`.
+/// Secrets name a Service of `server` that `client` does not share. `settings` has the values of the ConfigMaps and
+/// Secrets.
 pub fn uses(client: &Application, server: &Application, settings: &Settings) -> bool {
     let specs = client.workloads.iter().filter_map(|workload| workload.template.spec.as_ref());
     let containers =

@@ -26,7 +26,7 @@ pub const CONTROLLER_KINDS: [(&str, &str); 4] =
 /// annotations on the deployed objects name no namespace.
 pub(crate) const ARGO_NAMESPACE: &str = "argocd";
 
-/// The kinds of deployers.
+/// The kinds of tools and controllers that create an application's objects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum DeployerKind {
@@ -38,7 +38,7 @@ pub enum DeployerKind {
     ArgoCd,
     FluxKustomization,
     FluxHelmRelease,
-    /// The server's manifests directory.
+    /// The server's manifests directory, whose files the server applies by itself.
     Manifests,
     /// The operator of a custom resource that owns the object.
     Operator {
@@ -114,14 +114,16 @@ impl Deployer {
         Deployer::of(&apimachinery::object::typed(&object["metadata"]).ok()?)
     }
 
-    /// Whether a controller will overwrite a change by hand without anybody asking it to. Helm and Compose do so only
-    /// when they are run again. A controller whose status is unknown counts as active.
+    /// Whether the deployer will overwrite a manual change to its objects without anybody asking it to. False for a
+    /// paused controller, and for Helm and Compose, which do so only when they are run again. A controller whose status
+    /// is unknown counts as active.
     pub fn overwrites_changes(&self) -> bool {
         let is_paused = self.status.as_ref().is_some_and(|status| status.is_paused);
         !is_paused && !matches!(self.kind, DeployerKind::Compose | DeployerKind::Helm)
     }
 
-    /// The controller's current error.
+    /// Returns the error that the deploying controller reports in its custom resource. `None` if it reports none, or if
+    /// no such resource was read.
     pub fn error(&self) -> Option<&str> {
         self.status.as_ref()?.error.as_deref()
     }
@@ -217,7 +219,8 @@ impl Deployer {
         Some((deployer, string_at(resource, target).unwrap_or(home).to_owned()))
     }
 
-    /// Whether `marked`, the deployer that [`Deployer::of`] has read from an object's metadata, is this deployer.
+    /// Whether `marked`, the deployer that [`Deployer::of`] has read from an object's metadata, has this deployer's
+    /// kind and name. A Helm release matches a HelmChart too. Namespaces are not compared.
     pub(crate) fn has_marks_of(&self, marked: &Deployer) -> bool {
         let is_same_kind = self.kind == marked.kind
             || self.kind == DeployerKind::HelmChart && marked.kind == DeployerKind::Helm;
@@ -391,7 +394,8 @@ impl<'a> DeployerResources<'a> {
         Some(self.with_resource_details(&marked).unwrap_or(marked))
     }
 
-    /// Returns the `marked` deployer with the details from its custom resource. `None` if that resource is not in the
+    /// Returns `marked`, the deployer that an object's metadata names, with the status and namespace from its custom
+    /// resource. A Helm release becomes the HelmChart that has installed it. `None` if that resource is not in the
     /// index.
     fn with_resource_details(&self, marked: &Deployer) -> Option<Deployer> {
         let is_helm = marked.kind == DeployerKind::Helm;

@@ -66,8 +66,8 @@ struct Grouping<'a> {
     applications: BTreeMap<Key, Application>,
 }
 
-/// Returns the key of the deployer's application in a namespace. `None` if the deployer gives its objects no common
-/// name.
+/// Returns the key of the application that a deployer, such as a Helm release, has in a namespace. `None` if the
+/// deployer has no name, as with the manifests directory.
 fn key_of(namespace: &str, deployer: &Deployer) -> Option<Key> {
     Some((namespace.to_owned(), deployer.name.clone()?, Some(deployer.kind.clone())))
 }
@@ -93,7 +93,7 @@ impl Grouping<'_> {
     }
 
     /// Assigns each workload to an application, which is created if need be, and returns each workload with its
-    /// application's key. A completed Job or pod without a deployer is dropped.
+    /// application's key. A completed Job or pod is dropped unless it has a named deployer, such as a Helm release.
     fn assign(&mut self, workloads: Vec<Workload>) -> Vec<(Key, Workload)> {
         let mut assigned = Vec::new();
         for workload in workloads {
@@ -112,8 +112,8 @@ impl Grouping<'_> {
         assigned
     }
 
-    /// Adds each claim that has a deployer to the deployer's application. The claims form an application even while it
-    /// has no workload.
+    /// Adds each claim whose metadata names a deployer, such as a Helm release, to that deployer's application. The
+    /// claims form an application even while it has no workload.
     fn add_marked_claims(&mut self, objects: &Objects) {
         for claim in &objects.claims {
             let Some(deployer) = self.resources.deployer_of(&claim.metadata) else { continue };
@@ -147,8 +147,8 @@ impl Grouping<'_> {
         }
     }
 
-    /// Adds an application for each deploying controller's resource that reports an error, because the controller may
-    /// never have created a workload.
+    /// Adds an application for each deploying controller's resource that reports an error and has no application yet,
+    /// because the controller may never have created a workload.
     fn add_failed_deployers(&mut self, objects: &Objects) {
         let identity =
             |deployer: &Deployer| (deployer.kind.clone(), deployer.namespace.clone(), deployer.name.clone());
@@ -166,8 +166,8 @@ impl Grouping<'_> {
         }
     }
 
-    /// Adds each Service and its addresses to the applications that it belongs to. Returns the Services with these
-    /// applications.
+    /// Adds each Service and its addresses to the applications whose workloads it selects, and to the application of
+    /// its deployer. Returns all Services, each with these applications.
     fn add_services<'a>(
         &mut self,
         services: &'a [Service],
@@ -200,8 +200,9 @@ impl Grouping<'_> {
         served
     }
 
-    /// Adds each Ingress and HTTPRoute, with its addresses, to the applications behind its Services, and to the
-    /// application of its deployer.
+    /// Adds each Ingress and HTTPRoute, with its addresses, to the applications behind its Services in the same
+    /// namespace. The application of its deployer gets the object too, but no address. `served` has the applications of
+    /// each Service.
     fn add_routes(
         &mut self,
         objects: &Objects,
@@ -263,7 +264,8 @@ fn endpoint_of<'a>(backend: &Backend, service: &Service, workload: &'a Workload)
     }
 }
 
-/// Adds the details that follow from an application's workloads: published ports, ConfigMaps, Secrets and data.
+/// Adds the details that follow from an application's workloads: published ports, ConfigMaps, Secrets, claims and host
+/// paths.
 fn add_workload_details(application: &mut Application, claims: &Claims<'_>) {
     application.workloads.sort_by(|one, other| one.object.name.cmp(&other.object.name));
     let mut inventory = Inventory::new(claims, application.project.as_ref());

@@ -88,7 +88,8 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
-    /// Resolves a reference in the HTTPRoute `route` to an object of `usual_kind`. `None` if it refers to another kind.
+    /// Returns the object that this parent or backend reference in the HTTPRoute `route` names. `usual_kind` is the
+    /// kind that a reference without a kind means: `Gateway` or `Service`. `None` if it refers to another kind.
     pub fn object(&self, usual_kind: &str, route: &ObjectMeta) -> Option<ObjectRef> {
         let namespace = self.namespace.as_deref().unwrap_or(namespace_of(route));
         let is_usual = self.kind.as_deref().is_none_or(|kind| kind == usual_kind);
@@ -104,7 +105,7 @@ impl Gateway {
 }
 
 impl HttpRoute {
-    /// Returns the Gateways to which the route is attached.
+    /// Returns the Gateways that the route names as its parents, whether or not they exist or have accepted it.
     pub fn gateways(&self) -> impl Iterator<Item = ObjectRef> {
         self.spec.parent_refs.iter().filter_map(|parent| parent.object("Gateway", &self.metadata))
     }

@@ -5,11 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::image_names::{digest_in, without_digest};
 
-/// The version labels of images, in the order in which the images were last seen.
+/// The versions that container images state in their own labels, by digest, in the order in which the images were last
+/// seen.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Labels(pub Vec<Label>);
 
-/// The version label of one image.
+/// The version that one container image states in its own labels.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Label {
     pub digest: String,
@@ -38,7 +39,7 @@ impl Labels {
 
     /// Formats the version of `image` so that it differs from the version of `other`, which is shown beside it. The
     /// result is `6.7.1`, or `6.7.1 (3f1c09a27e44)` if `other` has that version too, or only the digest's digits if the
-    /// image has no version label. Both references must end with digests.
+    /// image has no version label that agrees with its tag. Both references must end with digests.
     pub fn version_or_digits(&self, image: &str, other: &str) -> String {
         let version = self.version_of(image);
         match (version, digits(image, version, self.version_of(other))) {
@@ -48,8 +49,8 @@ impl Labels {
     }
 
     /// Formats an image's name with the version from its label, such as `ghost:latest (6.7.1)`, or `ghost:6.7.1` if the
-    /// tag is that version. `None` for an image without a label. `other` is the image that is shown beside it, or
-    /// empty.
+    /// tag is that version. `None` unless the image has a digest, and a known label that agrees with its tag. `other`
+    /// is the image that is shown beside it, or empty. If both have the same version, the start of the digest is added.
     pub fn labelled_name(&self, image: &str, other: &str) -> Option<String> {
         let (name, version) = (without_digest(image), self.version_of(image)?);
         Some(match digits(image, Some(version), self.version_of(other)) {
@@ -60,8 +61,8 @@ impl Labels {
     }
 }
 
-/// Whether the label's numbers begin with the tag's numbers, as `v16.4` does for `16-alpine`. Every label agrees with a
-/// tag that is no version, such as `latest` or the hash of a commit.
+/// Whether the numbers in an image's version `label` begin with the numbers in the tag of `image`, as `v16.4` does for
+/// `16-alpine`. Every label agrees with a tag that is no version, such as `latest` or the hash of a commit.
 fn agrees_with_tag(label: &str, image: &str) -> bool {
     let is_of_number = |character: char| character.is_ascii_digit() || character == '.';
     let tag = versioned_name(image).and_then(|name| name.rsplit(':').next());
@@ -72,8 +73,9 @@ fn agrees_with_tag(label: &str, image: &str) -> bool {
     rest.is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_digit()))
 }
 
-/// The first 12 digits of the image's digest, if a reader needs them: if its `version` is unknown, or is also the
-/// version of the image that is shown beside it.
+/// The first 12 digits of the image's digest, if a reader needs them: if its `version` is unknown, or equals
+/// `other_version`, the version of the image that is shown beside it. `None` otherwise, and for an image without a
+/// digest.
 pub fn digits<'a>(image: &'a str, version: Option<&str>, other_version: Option<&str>) -> Option<&'a str> {
     let (_, digest) = image.split_once("@sha256:")?;
     (version.is_none() || version == other_version).then(|| digest.get(..12).unwrap_or(digest))

@@ -29,7 +29,8 @@ pub use crate::scope::Scope;
 pub const CONFIG_MAP: &str = "isopod-journal";
 /// The name of the ConfigMap with the backups' status, in which Isopod 0.5.0 and earlier recorded unfinished restores.
 pub const EARLIER_CONFIG_MAP: &str = "isopod-backup";
-/// How long a finished job stays in the journal, and how long the backup of the files that it replaced is kept.
+/// How long the record of a finished restore, update, move or undo stays in the journal, and how long the backup of the
+/// files that it replaced is kept.
 pub const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 /// Returns the text that a journal entry has among its [`Job::subjects`] if its command named this application.
@@ -47,7 +48,8 @@ pub enum Kind {
     WayBack,
     /// A move of volumes to another node.
     Move,
-    /// A part of a larger command, such as the rollback of an update.
+    /// A part of a larger command, such as the restore of files after a failed update. The entry of a whole update has
+    /// this kind too.
     #[default]
     Step,
 }
@@ -68,12 +70,14 @@ pub struct Job {
     pub command: Vec<String>,
     /// When the job was last written to the journal.
     pub time: Timestamp,
-    /// Whether the job has begun to change anything. It is set just before the first change. While this is false, the
-    /// job can be cancelled.
+    /// Whether the job has begun to change anything. It is set just before the first change. While this is false, an
+    /// unfinished job can be cancelled.
     pub has_changed: bool,
-    /// The name of the backup from which the job restores files. `None` if the files come from no backup.
+    /// The name of the backup from which the job restores files. For an update, it is the backup from before the
+    /// update. `None` if the files come from no backup.
     pub source: Option<String>,
-    /// Whether the restored files come from a node's trash instead of a backup.
+    /// Whether the restored files come from a node's trash, where it keeps deleted and replaced files, instead of a
+    /// backup.
     pub is_from_trash: bool,
     /// Whether the nodes keep the files that the job replaces, because no backup has saved those files.
     pub keeps_on_nodes: bool,
@@ -91,17 +95,19 @@ pub struct Job {
     /// see it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part_of: Option<String>,
-    /// Whether the entry's command has work left. This can be true even if all its volumes and host paths are finished.
+    /// Whether the command of this entry (a whole restore, update, move or undo) has work left. This can be true even
+    /// if all its volumes and host paths are finished.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_open: bool,
     /// Whether the job was ended before its first change, and so has changed nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_cancelled: bool,
-    /// Whether the entry was closed before its work was complete. An undo that has failed does not count as having
-    /// undone its change.
+    /// Whether this entry (a whole restore, update, move or undo) was closed before its work was complete. An undo that
+    /// has failed does not count as having undone its change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
-    /// When the entry was opened. `None` in the jobs of Isopod 0.6.0, which recorded only `time`.
+    /// When the command of this entry (a whole restore, update, move or undo) first recorded it in the journal. `None`
+    /// in the jobs of Isopod 0.6.0, which recorded only `time`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub began: Option<Timestamp>,
     /// The applications, namespaces or whole cluster that the entry changes. Empty in the jobs of Isopod 0.6.0, which
@@ -126,20 +132,20 @@ pub struct Job {
     /// not know.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<serde_json::Value>,
-    /// The signed record of the PersistentVolumes, claims and pods that this step replaces, in a format that the module
-    /// `recovery::rebind` defines. `None` for all other jobs.
+    /// The signed record from which an interrupted replacement of PersistentVolumes, claims and pods is finished, in a
+    /// format that the module `recovery::rebind` defines. `None` for all other jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebinding: Option<Signed>,
 }
 
-/// A text, and a server's signature of the text. The signature is in base64.
+/// A text in the journal, and the signature that shows that a server has written it. The signature is in base64.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Signed {
     pub text: String,
     pub signature: String,
 }
 
-/// A volume or host path that a job writes to.
+/// A volume or host path that a job in the journal, such as a restore or a move, writes to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Place {
@@ -160,9 +166,11 @@ pub struct Place {
     pub was_empty: bool,
     /// The paths within the volume or host path to which `--path` limits the job. Empty if the job covers all files.
     pub paths: Vec<PathBuf>,
-    /// The paths that the job holds on `node`. Pods that mount a held path do not start until it is released.
+    /// The paths on `node` from which the job keeps pods away while it replaces files. Pods that mount such a path do
+    /// not start until it is released.
     pub held: BTreeSet<String>,
-    /// Whether this job has released the volume or host path to its pods, or a later job has taken it over.
+    /// Whether the job is done with this volume or host path: it has let pods use it again, or a later job has taken it
+    /// over.
     pub is_finished: bool,
     /// The name under which the node keeps this place's replaced files, if no backup could save them. `None` if the
     /// node keeps none, or if the name is not known yet.
@@ -173,7 +181,7 @@ pub struct Place {
     pub kept_before: Option<BTreeSet<String>>,
 }
 
-/// The backup in which a job has saved the files that it was about to replace.
+/// The backup in which a restore or another job in the journal has saved the files that it was about to replace.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReplacedBackup {
@@ -184,7 +192,7 @@ pub struct ReplacedBackup {
     pub host_paths: Vec<PathBuf>,
 }
 
-/// A Secret or ConfigMap whose values a job replaces.
+/// A Secret or ConfigMap whose values a restore or another job in the journal replaces.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReplacedValues {
     pub kind: String,
@@ -222,7 +230,8 @@ pub async fn is_running(api: &JsonApi, job: &Job) -> Result<bool, ApiError> {
     Ok(holder.await?.is_some())
 }
 
-/// Parses the jobs in the journal's ConfigMap, the oldest first. A job that cannot be parsed counts as unfinished work.
+/// Parses the jobs in the journal's ConfigMap, the oldest first. A job that cannot be parsed is returned as an
+/// unfinished change to an unknown volume.
 pub fn stored_in(journal: &ConfigMap) -> Vec<Job> {
     let parse = |(id, text): (&String, &String)| {
         let job = serde_json::from_str(text).unwrap_or_else(|_| {
@@ -260,7 +269,8 @@ impl Job {
         Job { has_changed: true, keeps_on_nodes: true, places: vec![place], ..Job::default() }
     }
 
-    /// Returns the ID of the job's journal entry: `part_of` for a step, and the job's own ID for an entry.
+    /// Returns the ID of the journal entry (the whole restore, update, move or undo) that the job belongs to: `part_of`
+    /// for a step, and the job's own ID for an entry.
     pub fn entry_id(&self) -> &str {
         self.part_of.as_deref().unwrap_or(&self.id)
     }
@@ -308,14 +318,15 @@ impl Job {
         !self.is_open && self.unfinished_places().next().is_none()
     }
 
-    /// Whether the job is unfinished and has changed nothing yet, so that ending it now leaves everything as it was.
+    /// Whether the job has an unfinished volume or host path, and has changed nothing yet, so that ending it now leaves
+    /// everything as it was.
     pub fn can_be_cancelled(&self) -> bool {
         !self.has_changed && self.unfinished_places().next().is_some()
     }
 
     /// Whether the job counts as a restore of this application: it replaces files that the application writes, or only
-    /// files that the application mounts. A job without files counts if it replaces one of the application's Secrets or
-    /// ConfigMaps.
+    /// files that the application mounts. A job whose backup of the replaced files is of another namespace never
+    /// counts. A job without files counts if it replaces one of the application's Secrets or ConfigMaps.
     pub fn concerns(&self, application: &Application) -> bool {
         if self.backup.as_ref().is_some_and(|backup| backup.namespace != application.namespace) {
             return false;
@@ -348,8 +359,9 @@ impl Job {
         self.unfinished_places().any(|place| place.kept_before.is_some())
     }
 
-    /// Whether `isopod trash restore` can undo the job when given the job's ID. Isopod 0.5.0 and earlier recorded too
-    /// little for that.
+    /// Whether `isopod trash restore` can undo the job when given the job's ID. It can if a backup has the replaced
+    /// files, or if the job is unfinished and the nodes keep them. Isopod 0.5.0 and earlier recorded too little for the
+    /// latter.
     pub fn is_undone_by_id(&self) -> bool {
         self.backup.is_some() || self.keeps_on_nodes && !self.is_finished() && !self.command.is_empty()
     }
@@ -359,15 +371,16 @@ impl Job {
         self.command.starts_with(&["backup".to_owned(), "restore".to_owned()])
     }
 
-    /// Returns the command that ends this unfinished restore without doing the rest of its work. `None` for a restore
-    /// of the whole cluster, and for the jobs of other commands.
+    /// Returns the command `isopod backup abandon`, which ends this unfinished `isopod backup restore` without doing
+    /// the rest of its work. `None` for a restore of the whole cluster, and for the jobs of other commands.
     pub fn way_to_abandon(&self) -> Option<String> {
         (self.is_of_backup_restore() && !self.scopes.contains(&Scope::Cluster))
             .then(|| advice::isopod(command!("backup abandon", self.entry_id())))
     }
 
     /// Returns the command that undoes the job by restoring the files that it has replaced, or `None` if there is no
-    /// such command. `jobs` is searched for the job's entry, which the command names.
+    /// such command. That is `isopod undo` of the job's whole entry, which is looked up in `jobs`, or
+    /// `isopod trash restore` for a [`Kind::Step`].
     pub fn way_back(&self, jobs: &[Job]) -> Option<String> {
         let from_trash = self.restore_command_from_trash()?;
         // The files that an update's step has replaced suit only the new images, so the undo of its entry does not
@@ -405,6 +418,7 @@ impl Place {
     }
 
     /// Returns this place (a volume or host path) as the claim or path by which an application's [`Data`] refers to it.
+    /// `None` if the place has neither, as in a damaged job.
     pub fn storage(&self) -> Option<Storage> {
         let claim = self.static_claim.as_ref().and_then(|claim| claim.split_once('/'));
         match self.claim.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str())).or(claim) {

@@ -10,7 +10,7 @@ use crate::objects::Unread;
 /// The most applications that the error for an ambiguous name lists.
 const NAMED_MAX: usize = 10;
 
-/// The applications that the caller can see.
+/// The applications of one namespace or of the cluster, as far as the caller may read their objects.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Listing {
     /// The applications, sorted by namespace and name.

@@ -54,13 +54,15 @@ impl Application {
         ObjectRef::new("Application", &self.namespace, &self.name)
     }
 
-    /// Whether the application has a deployer other than Compose, so that only the deployer may change its images.
-    /// Compose keeps the images that its workloads have, but every other deployer has its own record of the images.
+    /// Whether the application has a deployer other than Compose, such as Helm or Argo CD, so that `isopod update` must
+    /// leave its images to that deployer. Compose keeps the images that its workloads have, but every other deployer
+    /// has its own record of the images.
     pub fn is_deployed_by_other(&self) -> bool {
         self.deployer.as_ref().is_some_and(|deployer| deployer.kind != DeployerKind::Compose)
     }
 
-    /// Returns the readiness of the application's worst workload. Stopped workloads count only if no workload runs.
+    /// Returns the readiness of the application's worst workload. Stopped and completed workloads count only if there
+    /// are no others. Without workloads, it is `NotReady` for a Compose project after `up`, and else `Stopped`.
     pub fn readiness(&self) -> Readiness {
         let worst = self.workloads.iter().map(|workload| workload.readiness).min();
         worst.unwrap_or(if self.is_brought_up { Readiness::NotReady } else { Readiness::Stopped })
@@ -75,9 +77,9 @@ impl Application {
             || object.namespace == self.namespace && self.workloads.iter().any(is_workload_or_pod)
     }
 
-    /// Whether the object with this kind and metadata belongs to the application: it has the labels or annotations of
-    /// the application's deployer, or [`Self::contains`] finds it. This works for any kind, and for deleted objects
-    /// too.
+    /// Whether the object with this kind and metadata belongs to the application: it is in the application's namespace
+    /// and has the labels or annotations of its deployer, or [`Self::contains`] finds it. This works for any kind, and
+    /// for deleted objects too.
     pub fn includes(&self, kind: &str, metadata: &ObjectMeta) -> bool {
         let has_marks = || {
             let deployers = self.deployer.as_ref().zip(Deployer::of(metadata));

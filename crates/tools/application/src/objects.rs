@@ -22,8 +22,8 @@ pub struct Unread {
     pub is_forbidden: bool,
 }
 
-/// The short record of a healthy or completed pod that [`Objects::read_thinned`] has not decoded, because a decoded pod
-/// is like it.
+/// The few facts that are kept of a healthy or completed pod that [`Objects::read_thinned`] has not decoded, because a
+/// decoded pod has the same controller, phase and labels.
 #[derive(Clone, Debug)]
 pub struct Replica {
     /// The position in [`Objects::pods`] of a pod with the same controller, phase and labels.

@@ -21,8 +21,8 @@ type Kind = (String, String);
 
 impl Objects {
     /// Reads the objects of one namespace, or of all namespaces for `None`. The number of requests depends on the
-    /// kinds, and not on the number of applications. Fails if not even the Deployments can be read; any other failure
-    /// is recorded in `unread`.
+    /// kinds, and not on the number of applications. Fails if not even the Deployments can be read. Other failures are
+    /// recorded in `unread`, except for a missing permission to read a deployer's custom resource.
     pub async fn read(api: &JsonApi, namespace: Option<&str>) -> Result<Objects, ApiError> {
         Objects::read_with(api, namespace, usize::MAX).await
     }
@@ -33,8 +33,8 @@ impl Objects {
         Objects::read_with(api, namespace, SMALL_LIST_MAX).await
     }
 
-    /// Reads the objects. Once `thinning_start` pods are decoded, further pods that are like one of them go into
-    /// `replicas`.
+    /// Reads the objects. Once `thinning_start` pods are decoded, further healthy or completed pods with the same
+    /// controller, phase and labels as one of them go into `replicas`.
     pub(crate) async fn read_with(
         api: &JsonApi,
         namespace: Option<&str>,
@@ -140,8 +140,8 @@ impl Objects {
         }
     }
 
-    /// Returns the kinds of custom resources to read. Each has the namespaces to try if the caller may not list the
-    /// kind across the cluster.
+    /// Returns the kinds of custom resources to read: those of deployers, and Gateways if a route names one. Each has
+    /// the namespaces to try if the caller may not list the kind across the cluster.
     fn wanted_kinds(&self) -> BTreeMap<Kind, BTreeSet<String>> {
         let mut wanted: BTreeMap<Kind, BTreeSet<String>> = BTreeMap::new();
         for (api_version, kind) in CONTROLLER_KINDS {

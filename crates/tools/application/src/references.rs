@@ -6,7 +6,8 @@ use crate::workload::Workload;
 /// The ConfigMap of the cluster's CA, which the API server adds to every pod.
 const ROOT_CA: &str = "kube-root-ca.crt";
 
-/// Returns the ConfigMaps and Secrets that the workload's pod template refers to. The list may have repetitions.
+/// Returns the ConfigMaps and Secrets that the workload's pod template refers to. The list may have repetitions, and
+/// leaves out [`ROOT_CA`].
 pub(crate) fn configuration_of(workload: &Workload) -> Vec<ObjectRef> {
     let Some(spec) = &workload.template.spec else { return Vec::new() };
     let mut config_maps: Vec<&String> = Vec::new();

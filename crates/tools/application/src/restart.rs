@@ -31,7 +31,8 @@ use crate::{advice, derive};
 /// pods.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
-/// How long a controller may take to notice a new template.
+/// How long a restart waits for a StatefulSet's controller to observe the new pod template, before the unready pods can
+/// be deleted. After this time, the restart fails.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -40,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Refusal {
     #[error(transparent)]
     Unknown(#[from] FindError),
-    /// The application's kind or state allows no restart.
+    /// The application's kind or state allows no restart, for example because it is stopped. The text says why.
     #[error("{0}")]
     Unfit(String),
     #[error("{0}")]
@@ -156,7 +157,8 @@ impl Restart {
         Ok(Restart { application, workloads, blocking_pods })
     }
 
-    /// Fails if the last check for updates has found another image behind a tag that the new pods would pull.
+    /// Fails if the restart would install an update by accident: `checks`, the stored results of the last search for
+    /// newer images, show another image behind a tag that the new pods would pull.
     fn refuse_waiting_update(&self, checks: &Checks) -> Result<(), String> {
         let Application { namespace, name, .. } = &self.application;
         for workload in &self.workloads {
@@ -200,8 +202,9 @@ impl Restart {
         rights
     }
 
-    /// Restarts all workloads at once, each by its own strategy, and fails unless the application then answers. Returns
-    /// false if the application has a fault that is only worth a warning; see [`crate::check::Checked::all_answer`].
+    /// Restarts all workloads at once, each by its own strategy, and fails unless the application then passes the
+    /// health check. Not for a Compose project. Returns true if it is healthy, and false if it has a problem that is
+    /// only worth a warning; see [`crate::check::Checked::all_answer`].
     pub async fn roll_out(&self, api: &JsonApi) -> anyhow::Result<bool> {
         let Application { namespace, name, .. } = &self.application;
         let work = async |check: &Check| {
@@ -233,8 +236,8 @@ impl Restart {
         Ok(())
     }
 
-    /// Fails if a pod from before the restart still runs. That happens if the deployer's own manifest sets the
-    /// annotation [`RESTARTED_AT`], so that the deployer undoes the restart.
+    /// Fails if a pod from before the restart is still ready, and is not being deleted. That happens if the deployer's
+    /// own manifest sets the annotation [`RESTARTED_AT`], so that the deployer undoes the restart.
     async fn confirm_replacement(&self, api: &JsonApi) -> anyhow::Result<()> {
         let old: BTreeSet<&String> = self.workloads.iter().flat_map(|own| own.restarts.keys()).collect();
         let pods = api.list_in::<Pod>(&self.application.namespace).await.context("list the new pods")?;
@@ -275,7 +278,8 @@ fn is_project(application: &Application) -> bool {
     deployer.is_some_and(|own| own.kind == DeployerKind::Compose) && application.name == application.namespace
 }
 
-/// Whether a restart of the application covers workloads of this kind.
+/// Whether a restart of the application covers workloads of this kind: Deployments and StatefulSets, and besides them
+/// Jobs in a Compose project, or DaemonSets elsewhere.
 fn is_of_restarted_kind(application: &Application, workload: &Workload) -> bool {
     match workload.object.kind.as_str() {
         "Deployment" | "StatefulSet" => true,
@@ -304,7 +308,8 @@ fn describe_stopped(application: &Application) -> String {
     )
 }
 
-/// Returns the reason why a new pod template would not replace all pods of the workload, or `None` if it would.
+/// Returns the reason why a new pod template would not replace all pods of the workload, such as a paused rollout, or
+/// `None` if it would.
 fn rollout_obstacle(workload: &ObjectRef, objects: &Objects) -> Option<&'static str> {
     const ON_DELETE: &str = "its update strategy is OnDelete";
     let is_workload = |metadata: &ObjectMeta| name_of(metadata) == workload.name;

@@ -25,7 +25,7 @@ pub(crate) struct Endpoint<'a> {
     pub port: Option<i32>,
 }
 
-/// One path of an Ingress or HTTPRoute.
+/// One URL path of an Ingress, or one rule of an HTTPRoute, with its hosts and the Services behind it.
 pub(crate) struct RoutedPath {
     /// The Ingress or HTTPRoute that has this path.
     pub source: ObjectRef,
@@ -58,8 +58,9 @@ pub(crate) fn divided_hosts(objects: &Objects) -> HashSet<String> {
     with_prefix.flat_map(|routed| routed.origins).map(|origin| origin.host).collect()
 }
 
-/// Returns one address for each host of each Ingress and HTTPRoute among `paths`: the URL with the shortest path. Hosts
-/// that a browser cannot open, such as wildcards, are left out.
+/// Returns one address for each scheme, host and port of each Ingress and HTTPRoute among `paths`: the URL with the
+/// shortest path. Each path comes with the workload behind it, if that is known. Hosts that a browser cannot open, such
+/// as wildcards, are left out.
 pub(crate) fn entrances<'a>(
     paths: impl IntoIterator<Item = (&'a RoutedPath, Option<Endpoint<'a>>)>,
 ) -> Vec<Address> {

@@ -27,7 +27,7 @@ pub enum Readiness {
     /// Pods are missing, not ready, or of an earlier template.
     NotReady,
     Ready,
-    /// The workload is scaled to zero or suspended.
+    /// The workload is scaled to zero or suspended, or is a DaemonSet that matches no node.
     Stopped,
     /// A Job or pod has done its work.
     Completed,
@@ -83,7 +83,8 @@ pub struct Workload {
     /// The highest restart count among the workload's pods that are not ready.
     #[serde(skip)]
     pub unready_restarts: i32,
-    /// Whether a container cannot be created until somebody changes an object or imports an image.
+    /// Whether a container cannot be created until somebody changes an object or imports an image: it waits with
+    /// `InvalidImageName`, `ErrImageNeverPull` or `CreateContainerConfigError`.
     #[serde(skip)]
     pub is_stuck: bool,
     /// The IP addresses of the nodes on which the workload's pods run.
@@ -347,8 +348,8 @@ fn built_in_controller(metadata: &ObjectMeta) -> Option<&OwnerReference> {
     owners.find(|owner| owner.controller == Some(true) && !owner.api_version.contains('.'))
 }
 
-/// Returns the workload that a pod belongs to. `cron_jobs` maps Jobs to their CronJobs. A Deployment names its
-/// ReplicaSets after itself, so the ReplicaSets need not be read.
+/// Returns the workload that a pod belongs to, or the pod itself if it has no built-in controller. `cron_jobs` maps
+/// Jobs to their CronJobs. A Deployment names its ReplicaSets after itself, so the ReplicaSets need not be read.
 fn owner_of(pod: &Pod, cron_jobs: &HashMap<ObjectRef, ObjectRef>) -> ObjectRef {
     let Some(owner) = built_in_controller(&pod.metadata) else { return ObjectRef::of("Pod", &pod.metadata) };
     let namespace = namespace_of(&pod.metadata);

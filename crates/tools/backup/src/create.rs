@@ -60,7 +60,8 @@ pub struct CreateOptions {
     pub if_due: bool,
 }
 
-/// Provides the parts of a backup that come from the server on which it runs.
+/// Provides the parts of a backup that come from the server on which it runs: the datastore's snapshot and the server's
+/// settings.
 pub trait Server {
     /// Takes a new snapshot of the cluster's datastore. `None` if the datastore is external.
     fn snapshot(&self, api: &Connection) -> Result<Option<File>>;
@@ -80,12 +81,13 @@ enum Target {
 /// How an attempt at a backup has ended, unless it has failed.
 enum Attempt {
     Complete,
-    /// Nothing was done, because another server has already made the scheduled backup.
+    /// Nothing was done, because no scheduled backup is due, usually since another server has already made it.
     NotDue,
 }
 
 /// Makes a backup, deletes expired backups, and records the outcome in the cluster. Only a complete backup is a
-/// success. A second repository then gets a backup of its own, even if the first backup has failed.
+/// success. If the whole cluster is saved, a second repository then gets a backup of its own, even if the first backup
+/// has failed.
 ///
 /// Other commands do not wait for the upload, so the files that were read meanwhile may be half changed. If an update
 /// comes in between, a manual backup therefore starts again. If a restore does, the backup ends, because its hooks
@@ -108,8 +110,9 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     }
 }
 
-/// Makes a new backup in the second repository, if there is one. It does not copy the first backup, because that would
-/// spread any damage in the first repository.
+/// Makes a new backup in the second repository, if there is one, unless the user has sent the first backup to another
+/// repository than the usual one. It fails if a restore has run since `command_began`. It does not copy the first
+/// backup, because that would spread any damage in the first repository.
 fn create_second(
     config: &Config,
     api: &Connection,
@@ -303,14 +306,16 @@ struct Run<'a> {
     /// The number of scheduled backups of each earlier cluster that this cluster was restored from. See
     /// [`retention::inherited`].
     inherited: BTreeMap<String, usize>,
-    /// How many of the index's failures are volumes or host paths that the backup does not even try to save.
+    /// How many of the failures that the backup's index lists are volumes or host paths that the backup does not even
+    /// try to save.
     uncovered: usize,
     /// The failures of single volumes and host paths, which the inventory shows too. They are appended to the index's
     /// failures once everything is saved.
     place_failures: Vec<String>,
     /// How many transfers from nodes broke off.
     broken_uploads: usize,
-    /// Since when the space of expired backups has not been freed.
+    /// Since when freeing the space of expired backups (restic's prune) has been put off. `None` if no prune is
+    /// pending.
     prune_deferred_since: Option<Timestamp>,
     faults: Faults,
 }
@@ -383,8 +388,9 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Saves the cluster's objects, the images, the volumes and host paths, and then the index. Returns all backups in
-    /// the repository, including the new one.
+    /// Saves the cluster's objects, the images, the volumes and host paths, and then the index. `loan` tells whether
+    /// another command has taken the lock meanwhile, and `earlier` has the backups from before this one. Returns all
+    /// backups in the repository, including the new one.
     fn save(
         &mut self,
         server: &dyn Server,
@@ -402,8 +408,9 @@ impl<'a> Run<'a> {
         self.save_index(earlier, status, !options.if_due)
     }
 
-    /// Checks the saved data, and writes the index, which makes the data count as a backup. Returns all backups in the
-    /// repository, including the new one.
+    /// Checks the repository's structure, reads saved files back if that is due, and writes the index: the backup's
+    /// table of contents, which makes the data count as a backup. `earlier` has the backups from before this one.
+    /// Returns all backups in the repository, including the new one.
     fn save_index(&mut self, earlier: &Catalog, status: &Status, is_manual: bool) -> Result<Catalog> {
         self.faults.parts = (!self.index.failures.is_empty()).then(|| self.index.failures.join("; "));
         self.index.failures.append(&mut self.place_failures);
@@ -517,8 +524,9 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Records in the index that the part `what` has failed, and lets the backup go on. Use it for parts that are not
-    /// in the inventory, such as images. Returns the error if a write to the repository has failed.
+    /// Records in the backup's index that saving the part `what` has failed, and lets the backup go on. Use it for
+    /// parts other than single volumes and host paths, such as images. Returns the error if a write to the repository
+    /// has failed.
     fn fail(&mut self, what: &str, error: anyhow::Error) -> Result<()> {
         self.index.failures.push(tolerate(what, error)?);
         Ok(())

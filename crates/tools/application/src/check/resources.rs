@@ -16,8 +16,9 @@ pub struct ReadyResource {
     pub object: ObjectRef,
     api_version: String,
     saved_uid: String,
-    /// Whether the resource owned pods or workloads when it was saved. A resource is restored with its saved status, so
-    /// its condition alone does not show that the operator has started the pods again.
+    /// Whether the resource owned unfinished pods, Deployments, StatefulSets or DaemonSets when it was saved. A
+    /// resource is restored with its saved status, so its condition alone does not show that the operator has started
+    /// the pods again.
     had_pods: bool,
 }
 
@@ -29,7 +30,8 @@ fn ready_condition(resource: &Value) -> Option<&Value> {
     resource["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == "Ready")
 }
 
-/// Whether the object is a custom resource that is ready, and that its operator has not been told to leave alone.
+/// Whether the object is a custom resource whose condition `Ready` is true, and that is neither suspended nor being
+/// deleted.
 fn is_ready_resource(object: &Value) -> bool {
     let (group, version) = text(object, "/apiVersion").split_once('/').unwrap_or_default();
     let is_custom = !group.is_empty()
@@ -43,7 +45,7 @@ fn is_ready_resource(object: &Value) -> bool {
 
 impl ReadyResource {
     /// Finds the ready custom resources among the objects of a backup or of the history. `saved` should include the
-    /// pods.
+    /// pods, whose owner references show which resources must have pods again.
     pub fn among(saved: &[Value]) -> Vec<ReadyResource> {
         let runs_pods = |object: &&Value| match text(object, "/kind") {
             "Pod" => !matches!(text(object, "/status/phase"), "Succeeded" | "Failed"),
@@ -70,8 +72,8 @@ impl ReadyResource {
         resources.collect()
     }
 
-    /// Reads the recreated resource from the API. `None` if the resource has not been recreated, was never deleted, or
-    /// may not be read.
+    /// Reads the resource from the API, as a restore or an undo has recreated it. `None` if the resource has not been
+    /// recreated, was never deleted, or may not be read.
     pub(super) async fn read(&self, api: &JsonApi) -> Result<Option<Value>, ApiError> {
         let ObjectRef { kind, namespace, name } = &self.object;
         let metadata = json!({"namespace": namespace, "name": name});
@@ -88,8 +90,9 @@ impl ReadyResource {
         owners.any(|owner| owner.kind == self.object.kind && owner.name == self.object.name)
     }
 
-    /// Returns the reason why the `live` resource is not ready again, or `None` if it is ready. Faults of its pods are
-    /// not reported here, but by their application.
+    /// Returns why `live`, the custom resource as a restore or undo has recreated it, is not ready yet; `None` if it
+    /// is. If it had pods when it was saved, it must own a workload or pod in the observation `now`. Whether those are
+    /// healthy is left to the check of their application.
     pub(super) fn fault(&self, live: &Value, now: &Observation) -> Option<Fault> {
         let condition = ready_condition(live).unwrap_or(&Value::Null);
         let observed =

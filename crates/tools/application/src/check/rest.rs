@@ -31,7 +31,8 @@ pub(super) async fn is_at_rest(api: &JsonApi, namespace: &str, now: &Observation
     api.list(&path).await.is_ok_and(|usage| are_idle(&usage))
 }
 
-/// Whether a workload is not ready, a Job runs, or a young pod has yet to open its first port.
+/// Whether, in the observation `now`, a workload is not ready, a Job runs, or a young pod has yet to open its first
+/// port. A pod is young if a container has started less than [`DEFAULT_TIMEOUT`] before `time`.
 fn is_starting(now: &Observation, time: Timestamp) -> bool {
     let mut workloads = now.verdicts().flat_map(|(application, _)| &application.workloads);
     let has_pending_workload = workloads.any(|workload| {
@@ -54,7 +55,7 @@ fn is_starting(now: &Observation, time: Timestamp) -> bool {
         })
 }
 
-/// Whether these PodMetrics show only idle containers.
+/// Whether these PodMetrics show only containers that use less CPU than [`IDLE_MILLICORES`]. False for an empty list.
 fn are_idle(usage: &[Value]) -> bool {
     let mut containers = usage.iter().filter_map(|pod| pod["containers"].as_array()).flatten();
     let is_idle = |container: &Value| {

@@ -17,36 +17,39 @@ const CRASH_PATIENCE: Duration = Duration::from_secs(60);
 /// How often a pod that is not ready must have restarted to count as being in a crash loop.
 const CRASHES_MIN: i32 = 3;
 /// How long a page may keep failing while all pods of its namespace are idle. After that it is not going to recover,
-/// and the wait ends.
+/// and the command's wait for its applications ends early, unless the user has allowed more than [`DEFAULT_TIMEOUT`].
 const REST_PATIENCE: Duration = Duration::from_secs(60);
 /// The wait that replaces [`CRASH_PATIENCE`] and [`REST_PATIENCE`] after a command that has changed nothing. Such a
 /// command has started nothing that could repair a crash loop or a failing page.
 const UNCHANGED_PATIENCE: Duration = Duration::from_secs(5);
-/// How much longer to wait while a pod is ready but its published address still refuses connections. The node's
-/// forwarding rules follow a new pod only after the pod is ready.
+/// How much longer a command waits for applications that are otherwise healthy, while a pod is ready but its published
+/// address still refuses connections. The node's forwarding rules follow a new pod only after the pod is ready.
 const ADDRESS_PATIENCE: Duration = Duration::from_secs(10);
 
 /// For each workload, the restart count of each of its pods, by the pod's UID.
 type Restarts = BTreeMap<ObjectRef, BTreeMap<String, i32>>;
 
-/// The facts from one observation that a [`Watch`] needs to decide whether to keep waiting: faults, restarts, and
-/// idleness.
+/// The facts from one observation that a [`Watch`] needs to decide whether a command keeps waiting for its
+/// applications: their health problems, restarts, and idleness.
 #[derive(Debug, Default)]
 pub struct Sample {
-    /// The faults that fail the command if they last.
+    /// The observed health problems, such as an unready pod or a failing page, that fail the command if they last.
     pub faults: Vec<Fault>,
     /// Whether a published address still refuses connections for a workload that the command has touched.
     pub(super) has_refusing_address: bool,
     restarts: Restarts,
-    /// The changed workloads that are in a crash loop, or whose containers cannot be created.
+    /// The workloads that the command has changed or is responsible for, and that are in a crash loop, or whose
+    /// containers cannot be created.
     crashing: BTreeSet<ObjectRef>,
-    /// The namespaces in which nothing is starting, and all containers use almost no CPU.
+    /// The namespaces that have one of the `faults`, although nothing is starting in them, and all their containers use
+    /// almost no CPU.
     resting: BTreeSet<String>,
 }
 
 impl Sample {
-    /// Records the workload's restart counts, so that the wait goes on while its containers restart. If the command has
-    /// changed the workload (`is_changed`), a crash loop ends the wait early, as a failure.
+    /// Records the workload's restart counts, so that the wait goes on while its containers restart. With `is_changed`,
+    /// which says that the command has changed the workload or is responsible for it, a crash loop can end the wait
+    /// early, as a failure.
     pub fn follow(&mut self, workload: &Workload, is_changed: bool) {
         self.restarts.insert(workload.object.clone(), workload.restarts.clone());
         if is_changed && (workload.unready_restarts >= CRASHES_MIN || workload.is_stuck) {
@@ -54,8 +57,8 @@ impl Sample {
         }
     }
 
-    /// Records whether the namespace is idle, so that its faults are not going to end by themselves. Call this after
-    /// the namespace's faults have been added.
+    /// Records whether a namespace with health problems is idle, so that these are not going to end by themselves. Does
+    /// nothing unless `faults` already has a problem in this namespace. `now` is the namespace's latest observation.
     pub async fn look_for_rest(&mut self, api: &JsonApi, namespace: &str, now: &Observation) {
         let has_fault = self.faults.iter().any(|fault| fault.object.namespace == namespace);
         if has_fault && rest::is_at_rest(api, namespace, now).await {
@@ -73,8 +76,8 @@ impl Sample {
         !self.faults.is_empty() && self.faults.iter().all(is_settled)
     }
 
-    /// Whether the faults are due to crash loops, and no workload is merely slow to start. Pages with an error status
-    /// are not considered, because they may only follow from the crashes.
+    /// Whether there are health problems, and all are in the `crashing` workloads, so that no workload is merely slow
+    /// to start. Pages with an error status are not considered, because they may only follow from the crashes.
     fn is_crashing(&self) -> bool {
         let mut others =
             self.faults.iter().filter(|fault| !matches!(fault.state, State::FailsWith(_))).peekable();
@@ -82,24 +85,25 @@ impl Sample {
     }
 }
 
-/// The state of one wait for applications to answer. It gets a [`Sample`] for each observation, and decides when the
-/// wait is over.
+/// The state of a command's wait for applications to become healthy, after it has changed them. It gets a [`Sample`]
+/// for each observation, and decides when the wait is over.
 pub struct Watch {
     began: Instant,
     timeout: Duration,
     steady_for: Duration,
-    /// The time after `began` since which there has been no fault and no restart. `None` while there is a fault.
+    /// The time after `began` since which there has been no health problem and no container restart. `None` while there
+    /// is a problem.
     good_since: Option<Duration>,
     /// The time after `began` since which pages have been failing while all pods were idle. `None` if that is not so
     /// now.
     at_rest_since: Option<Duration>,
     restarts: Restarts,
-    /// Whether the command has found nothing to do.
+    /// Whether the command has found nothing to change, so that a crash loop or a failing page ends the wait sooner.
     pub(super) is_unchanged: bool,
 }
 
 impl Watch {
-    /// Starts a wait. The applications get `timeout` to answer, and must then go on answering for `steady_for`.
+    /// Starts a wait. The applications get `timeout` to become healthy, and must then stay healthy for `steady_for`.
     pub fn new(timeout: Duration, steady_for: Duration) -> Watch {
         Watch {
             began: Instant::now(),
@@ -129,7 +133,8 @@ impl Watch {
     }
 
     /// Decides from the latest sample whether the wait is over. Returns `None` to keep waiting, an empty list if the
-    /// applications answer, and otherwise the faults that have lasted.
+    /// applications have been healthy for long enough, and their health problems if the time is over or more waiting is
+    /// hopeless.
     pub fn decide(&mut self, sample: Sample) -> Option<Vec<Fault>> {
         tracing::debug!(faults = ?sample.faults, "observed the applications");
         self.decide_at(self.elapsed(), sample)

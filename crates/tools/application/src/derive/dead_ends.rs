@@ -15,7 +15,8 @@ use crate::routes::RoutedPath;
 use crate::workload::Workload;
 
 /// Finds the Ingresses, HTTPRoutes and published Services that lead to no pod, each with a sentence that says why. A
-/// Service without pods is left out if it is not published. Empty if the Services or pods could not be read.
+/// Service without pods is left out if it is not published. So is the Ingress of a Compose project. Empty if the
+/// Services or pods could not be read. `served` has all Services, with their applications.
 pub(super) fn find(
     objects: &Objects,
     paths: &[RoutedPath],
@@ -55,7 +56,7 @@ pub(super) fn find(
 }
 
 /// Returns the reason why a route's backend leads to no pod, as a predicate such as `does not exist`. `None` if there
-/// is no such flaw.
+/// is no such flaw. `served` is the Service that the backend names, if it exists.
 fn flaw_of<'a>(
     backend: &Backend,
     served: Option<&OwnedService<'a>>,
@@ -72,8 +73,8 @@ fn flaw_of<'a>(
     }
 }
 
-/// Returns the reason why none of these ports of a Service leads to a pod. `None` if one of them does, or if the
-/// Service has no selector.
+/// Returns the reason why none of these ports of a Service leads to a pod, as a predicate such as `selects no pod`.
+/// `None` if one of them leads to a pod or a workload's pod template, or if the Service has no selector.
 fn flaw_behind<'a>(
     served: &OwnedService<'a>,
     ports: impl IntoIterator<Item = &'a ServicePort>,

@@ -10,28 +10,31 @@ use crate::scope::Scope;
 /// The part of the cluster that a command has locked.
 ///
 /// Each field conflicts only with the same field of another extent, except that [`Scope::Cluster`] conflicts with
-/// everything. A command locks scopes first, then volumes and paths, and a record last, so waiting forms no circle.
+/// everything. A command locks scopes first, then volumes and paths, and a cluster-wide [`Record`] last, so waiting
+/// forms no circle.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Extent {
-    /// The ID of the job in the journal that the command runs.
+    /// The ID of the journal's job (a restore, update, move or undo) that the command runs, so that no second command
+    /// runs it too. `None` if the lock is for no job.
     pub job: Option<String>,
     pub scopes: BTreeSet<Scope>,
-    /// Names of PersistentVolumes, and claims such as `shop/data`.
+    /// The locked volumes: names of PersistentVolumes, and claims such as `shop/data`.
     pub volumes: BTreeSet<String>,
     /// The locked host paths, each as a node's name and a path on that node. An empty name stands for every node.
     pub paths: BTreeSet<(String, String)>,
-    /// The locked cluster-wide record, if any.
+    /// The piece of cluster-wide bookkeeping that the command has locked, such as the status of the backups, if any.
     pub record: Option<Record>,
 }
 
-/// A lockable ConfigMap of which a cluster has only one, so that unrelated commands must take turns to write it.
+/// A piece of Isopod's bookkeeping of which a cluster has only one. It has a lock of its own, so that otherwise
+/// unrelated commands take turns to write it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Record {
-    /// The status of the backups.
+    /// The lock on the stored status of the backups, for a command that reads the status and writes it back.
     BackupStatus,
-    /// The record of the PersistentVolumes and pods that a command is replacing.
+    /// The lock on the journal's record of an unfinished replacement of PersistentVolumes, claims or pods.
     Rebinding,
 }
 
@@ -48,7 +51,8 @@ impl Extent {
         Extent { record: Some(record), ..Extent::default() }
     }
 
-    /// Whether the two extents conflict, so that their commands must not run at the same time.
+    /// Whether two commands' locks cover a common part of the cluster, so that their commands must not run at the same
+    /// time.
     pub fn overlaps(&self, other: &Extent) -> bool {
         let shares_path = self.paths.iter().any(|own| other.paths.iter().any(|path| are_nested(own, path)));
 

@@ -27,14 +27,15 @@ use crate::scope::Scope;
 pub const CHANGES: &str = "isopod-backup";
 /// How often the holder of a lock renews its entry in the Lease, to show that it is alive.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a holder on another machine may go without a renewal before it loses its lock. A shorter time would let a
-/// killed command be repeated sooner, but a slow store could then cost a running command its lock.
+/// How long a command on another machine may go without renewing its entry in the Lease before it loses its lock. A
+/// shorter time would let a killed command be repeated sooner, but a slow store could then cost a running command its
+/// lock.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How often a command looks at a Lease while it waits for the holder.
+/// How often a command reads a lock's Lease while it waits for the holder to renew or release the lock.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a holder may go without a renewal before status reports treat its command as ended. This is shorter than
-/// [`SILENCE_MAX`], because a report, unlike a lock, may be wrong for a moment.
+/// How long a command on another machine may go without renewing its lock before status reports treat it as ended. This
+/// is shorter than [`SILENCE_MAX`], because a report, unlike a lock, may be wrong for a moment.
 const REPORTED_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The value of the Lease's `holderIdentity` while its annotation lists at least one holder.
 const SHARED_IDENTITY: &str = "isopod-commands";
@@ -140,9 +141,9 @@ pub(crate) async fn scopes_of_others(api: &JsonApi) -> Vec<Scope> {
     holders.into_iter().flat_map(|holder| holder.extent.scopes).collect()
 }
 
-/// Returns the first holder of the Lease `name` that `is_chosen` accepts, if its command still runs. A killed command
-/// stays in the Lease, so for a holder on another machine this function waits for a renewal. `None` if no such command
-/// runs, or if the user may not read the Lease.
+/// Returns the first command that holds the lock (the Lease `name` in `kube-system`) and that `is_chosen` accepts, if
+/// it still runs. A killed command stays in the Lease, so for a holder on another machine this function waits for a
+/// renewal. `None` if no such command runs, or if the user may not read the Lease.
 pub async fn find_running(
     api: &JsonApi,
     name: &str,

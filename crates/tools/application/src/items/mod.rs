@@ -23,7 +23,8 @@ const PIECE_BYTES: usize = 256 << 10;
 /// How long to wait for more bytes of a list before the request times out. The list as a whole may take any time.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// One object of a list. Like every item of a list, it may lack its `apiVersion` and `kind`.
+/// One object of a streamed API list, as its raw JSON and a few parsed fields. Like every item of a list, it may lack
+/// its `apiVersion` and `kind`.
 pub struct Item<'a> {
     pub json: &'a [u8],
     pub summary: Summary<'a>,

@@ -8,8 +8,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-/// How long after a container has ended its pod still counts as unsettled. During this time, `isopod why` may report
-/// the restart although the pod is ready again.
+/// How long after a container's restart its pod still needs a closer look; see [`Summary::is_settled_pod`]. During this
+/// time, `isopod why` may report the restart although the pod is ready again.
 const RESTART_MEMORY: SignedDuration = SignedDuration::from_hours(1);
 
 /// A string that is borrowed from the JSON, unless it has escapes.
@@ -183,8 +183,8 @@ impl<'a> Summary<'a> {
         self.containers().map(|container| container.restart_count).sum()
     }
 
-    /// Whether the pod is settled: it has succeeded, or it is ready and no container has restarted within the last
-    /// hour. A pod that is being deleted is never settled.
+    /// Whether the pod is settled, and so needs no closer look: it has succeeded, or it is ready and no container has
+    /// restarted within the last hour. A pod that is being deleted is never settled.
     pub fn is_settled_pod(&self, now: Timestamp) -> bool {
         let is_long_ago = |end: &Termination<'_>| {
             let time = end.finished_at.as_ref().and_then(|time| time.parse().ok());

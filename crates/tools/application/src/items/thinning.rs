@@ -10,9 +10,9 @@ pub const SMALL_LIST_MAX: usize = 2000;
 /// The kinds of controllers whose pods are interchangeable.
 const REPLICATORS: [&str; 4] = ["ReplicaSet", "ReplicationController", "DaemonSet", "Job"];
 
-/// Decides which pods of a long list need not be decoded. A settled (healthy or completed) pod is left out if it has a
-/// _twin_: a kept, settled pod with the same controller, phase and labels. Every selector that matches a pod then still
-/// matches a kept pod.
+/// Decides which pods of a long list need not be decoded. Once enough pods are kept, a settled (healthy or completed)
+/// pod of a ReplicaSet, ReplicationController, DaemonSet or Job is left out if it has a _twin_: a kept, settled pod
+/// with the same controller, phase and labels. Every selector that matches a pod then still matches a kept pod.
 pub struct Thinning {
     /// How many pods are kept before any pod is left out.
     start: usize,
@@ -27,9 +27,10 @@ impl Thinning {
         Thinning { start, twins: HashMap::new(), key: String::new() }
     }
 
-    /// Returns the index of a kept pod that can stand for this settled pod, because it has the same controller, phase
-    /// and labels. `kept` is the number of pods kept so far. On `None`, the caller must keep this pod, at the index
-    /// `kept`.
+    /// Returns the index of a kept pod that can stand for this healthy or completed pod, because it has the same
+    /// controller, phase and labels. `kept` is the number of pods kept so far. `None` if there is no such pod, if the
+    /// controller's pods are not interchangeable (as a StatefulSet's), or while fewer than `start` pods are kept. On
+    /// `None`, the caller must keep this pod, at the index `kept`.
     pub fn twin_of(&mut self, pod: &Summary<'_>, kept: usize) -> Option<usize> {
         let controller = pod.controller().filter(|owner| REPLICATORS.contains(&&*owner.kind))?;
         self.key.clear();

@@ -44,8 +44,8 @@ async fn config_maps(api: &JsonApi) -> Result<Vec<ConfigMap>, ApiError> {
     Ok(found)
 }
 
-/// Converts the ConfigMap of an update into an open journal entry. `None` if the ConfigMap does not even say which
-/// application is updated.
+/// Converts the ConfigMap in which Isopod 0.5.0 or 0.6.0 stored an update into an unfinished journal entry. `None` if
+/// the ConfigMap does not even say which application is updated.
 fn entry(stored: &ConfigMap) -> Option<Job> {
     let record: Value = serde_json::from_str(stored.data.as_ref()?.get("journal")?).ok()?;
     let UpdateSummary { namespace, application, .. } = UpdateSummary::deserialize(&record).ok()?;

@@ -13,7 +13,7 @@ use crate::listing::Listing;
 const WORKLOAD_RESOURCES: [&str; 4] = ["deployments", "statefulsets", "daemonsets", "cronjobs"];
 
 /// Returns the namespace and name of the application that the job's `update` or `undo` command names. `None` for other
-/// commands.
+/// commands, and for one that names a single object, such as `deployment/web`.
 fn application_of(job: &Job) -> Option<(&str, &str)> {
     let [verb, flag, namespace, name, ..] = &job.command[..] else { return None };
     let is_of_application = (verb == "update" || verb == "undo") && flag == "-n" && !name.contains('/');

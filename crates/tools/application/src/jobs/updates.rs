@@ -40,7 +40,7 @@ pub struct ImageChange {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UpdateOutcome {
-    /// The application answered with the new images, so the update kept them.
+    /// The application passed the health check with the new images, so the update kept them.
     Held,
     /// The update undid its change of the images, and left the data as the new version had left it.
     ImagesTakenBack,
@@ -51,15 +51,15 @@ pub enum UpdateOutcome {
 }
 
 impl UpdateOutcome {
-    /// Whether the application has its old images again, so that nothing is left to undo.
+    /// Whether the update has itself put the application's old images back, so that nothing is left to undo.
     pub fn is_taken_back(self) -> bool {
         matches!(self, UpdateOutcome::ImagesTakenBack | UpdateOutcome::ImagesAndDataTakenBack)
     }
 }
 
 impl UpdateSummary {
-    /// Reads the summary from an update's journal entry, open or closed. `None` if `job` is no update, or if its record
-    /// is damaged.
+    /// Reads the summary from an update's journal entry, finished or not. `None` if `job` is no update, or if its
+    /// record is damaged.
     pub fn of(job: &Job) -> Option<UpdateSummary> {
         UpdateSummary::deserialize(job.update.as_ref()?).ok()
     }

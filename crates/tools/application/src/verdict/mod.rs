@@ -32,11 +32,11 @@ use crate::workload::{Readiness, Workload};
 /// The annotation with which a user silences findings of `isopod why` and of health checks on a workload or namespace.
 /// Its value is `all`, or names of causes separated by commas.
 pub const IGNORE: &str = "isopod.io/why-ignore";
-/// The name of the cause "a page fails" in the annotation [`IGNORE`]. A workload that ignores this cause gets no HTTP
-/// requests.
+/// The name of the cause "a page fails" in the annotation [`IGNORE`]. The health check examines no port of a workload
+/// or namespace that ignores this cause.
 pub const PAGE_CAUSE: &str = "application-error";
 
-/// Whether this value of the annotation [`IGNORE`] silences a cause.
+/// Whether this value of the annotation [`IGNORE`] silences the findings of `cause`, by naming that cause or `all`.
 pub fn ignores(annotation: &str, cause: &str) -> bool {
     annotation.split(',').any(|named| ["all", cause].contains(&named.trim()))
 }
@@ -48,7 +48,7 @@ pub enum State {
     Unfinished,
     /// The controller that deploys the application, such as Argo CD, reports an error.
     DeployerFailed,
-    /// A Job or pod has ended with an error.
+    /// A Job or pod has ended with an error, or a CronJob's last run has.
     Failed,
     NotReady,
     /// The pods are ready, but a page fails with this HTTP status.
@@ -57,9 +57,11 @@ pub enum State {
     NoAnswer,
     /// A port that worked before a command cannot be examined after it.
     Unchecked,
-    /// The application answers in HTTP. The value is the highest status code among the pages at its addresses.
+    /// The application answers in HTTP. The value is the highest status code among the pages at its addresses. It can
+    /// be an error, such as 404, that does not count as a failure.
     Answers(u16),
-    /// The pods are ready, and no page was seen at any of the application's addresses.
+    /// The pods are ready and nothing is known to be wrong, but no HTTP response was seen at any of the application's
+    /// addresses, as with a database.
     Running,
     Stopped,
     Completed,
@@ -84,7 +86,7 @@ impl fmt::Display for State {
     }
 }
 
-/// One observed reason why an application does not count as answering.
+/// One observed problem with an application's health, such as an unready workload, a closed port or a failing page.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fault {
     pub state: State,
@@ -105,9 +107,9 @@ impl Fault {
 /// The result of checking one application's health.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// The application's overall state. If there are faults, this is the state of the worst fault.
+    /// The application's overall state. If there are health problems in `faults`, this is the state of the worst.
     pub state: State,
-    /// The application's faults, the worst first.
+    /// The application's observed health problems, the worst first. Empty if nothing is wrong.
     pub faults: Vec<Fault>,
     pub ports: Vec<Port>,
     /// The update, restore, move or undo of the application that is unfinished, if there is one.
@@ -115,7 +117,7 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Returns the fault that the reply of `port` shows, if there is one.
+    /// Returns the health problem that was found by examining `port`, such as a failing page, if there is one.
     pub fn fault_of(&self, port: &Port) -> Option<&Fault> {
         self.faults.iter().find(|fault| fault.port.as_ref() == Some(port))
     }
@@ -172,8 +174,8 @@ pub fn judge(
     Verdict { state, faults, ports, unfinished }
 }
 
-/// Returns the fault that a workload's Kubernetes status shows, such as pods that are not ready. `None` if there is no
-/// fault, or if the workload is being deleted.
+/// Returns the health problem that a workload's Kubernetes status shows, such as pods that are not ready. `None` if
+/// there is none, or if the workload is being deleted.
 pub fn workload_fault(workload: &Workload) -> Option<Fault> {
     let Workload { object, ready_pods, desired_pods, .. } = workload;
     let (state, text) = match workload.readiness {
@@ -190,7 +192,8 @@ pub fn workload_fault(workload: &Workload) -> Option<Fault> {
     Some(Fault::new(state, object, format!("{object} {text}")))
 }
 
-/// Returns the fault that a port's reply shows, if any. `all` has all ports of the application.
+/// Returns the health problem that a port's reply shows, if any. `all` has all ports of the application, and `before`
+/// the ports that worked before a change.
 ///
 /// A port without an Ingress or route may be closed or silent, unless it has worked before. Manifests often publish
 /// ports that nothing uses, and only a route proves that a port speaks HTTP.
@@ -215,8 +218,9 @@ fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault>
     Some(Fault { port: Some(port.clone()), ..Fault::new(state, workload, text) })
 }
 
-/// Returns the state and the description of a fault in the page of an open port, if there is one. A page whose status
-/// was below 400 `before` must still have a status below 400.
+/// Returns the state and the description of a problem with the web page of an open port, such as a server error or a
+/// redirect loop, if there is one. A page whose status was below 400 `before` a change must still have such a status,
+/// unless the pod alone was asked for a path that the proxy may rewrite.
 fn page_fault(port: &Port, before: &WorkingPorts) -> Option<(State, String)> {
     let url = port.url.as_ref()?;
     let page = match &port.redirected_to {

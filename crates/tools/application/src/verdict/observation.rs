@@ -33,8 +33,8 @@ pub enum Depth {
     Ports,
 }
 
-/// Selects the applications that an [`Observation`] covers, and how thoroughly. The default is the pages of all
-/// applications.
+/// Selects the applications whose health an [`Observation`] examines, and how thoroughly. The default covers all
+/// applications, and requests their web pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Scope {
     pub namespace: Option<String>,
@@ -57,7 +57,7 @@ impl Scope {
     }
 }
 
-/// The applications in a [`Scope`] at one moment, each with the verdict on its health.
+/// The applications in a [`Scope`] at one moment, each with the result of its health check.
 #[derive(Debug, Default)]
 pub struct Observation {
     pub objects: Objects,
@@ -73,8 +73,8 @@ impl Observation {
         Observation::make_again(api, scope, &WorkingPorts::default()).await
     }
 
-    /// Observes the applications after a change. This is like [`Observation::make`], but the ports that worked `before`
-    /// must still work.
+    /// Observes the applications after a change. This is like [`Observation::make`], but a port that worked `before`
+    /// and no longer does counts as a health problem.
     pub async fn make_again(
         api: &JsonApi,
         scope: &Scope,
@@ -128,7 +128,7 @@ impl Observation {
             all.filter(|(application, _)| !is_chosen(application)).unzip();
     }
 
-    /// Returns the ports of all observed applications.
+    /// Returns the container ports of the ready workloads of all observed applications, each with its reply.
     pub fn ports(&self) -> impl Iterator<Item = &Port> {
         self.verdicts.iter().flat_map(|verdict| &verdict.ports)
     }

@@ -15,7 +15,7 @@ use tokio::io::{
 use super::ports::{Detour, Reply};
 use crate::browser::{ACCEPT, DeadEnd, Journey, Url};
 
-/// How long each response of a site may take.
+/// How long the health check waits for each HTTP response of an application, once the port is known to speak HTTP.
 pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
 const USER_AGENT: &str = "isopod-check";
 const HEAD_BYTES_MAX: u64 = 256 << 10;
@@ -57,8 +57,9 @@ pub(super) trait Transport: Sync {
     ) -> impl Future<Output = Result<Head, Reply>> + Send;
 }
 
-/// Requests `front_page`, and follows its redirects as long as the transport leads to their targets. The first response
-/// must come within `first_timeout`, which is short for a port that may speak another protocol.
+/// Requests `front_page`, the URL of an application's address, and follows its redirects as long as they stay within
+/// the application and `transport` can reach them. The first response must come within `first_timeout`, which is short
+/// for a port that may speak another protocol.
 pub(super) async fn browse(transport: &impl Transport, front_page: &Url, first_timeout: Duration) -> Page {
     let mut journey = Journey::default();
     let mut redirected_to: Option<Url> = None;
@@ -142,7 +143,8 @@ async fn read_head(reader: &mut BufReader<impl AsyncRead + Unpin>) -> Option<Hea
 }
 
 /// Sends a GET request for `url` to the socket address `entrance`, whatever the URL's host resolves to. The request has
-/// no credentials, so any certificate is accepted.
+/// no credentials, so any certificate is accepted. Returns the response's status and headers, or as the error what has
+/// happened instead, such as a refused connection.
 pub(super) async fn fetch(entrance: SocketAddr, url: &Url, cookie: &str) -> Result<Head, Reply> {
     let mut request = http::Request::get(url.uri.clone())
         .header(header::USER_AGENT, USER_AGENT)

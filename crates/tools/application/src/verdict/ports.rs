@@ -28,7 +28,7 @@ pub enum Reply {
     Closed,
     /// A program listens on the port. It was not asked for a page, or speaks a protocol other than HTTP.
     Open,
-    /// The request for the port's page has timed out.
+    /// The HTTP request to the port has timed out, or could not reach the published address.
     Silent,
     /// The port has answered with this HTTP status, after the redirects within the application.
     Status(u16),
@@ -46,7 +46,8 @@ pub enum Detour {
 }
 
 impl Reply {
-    /// Whether the reply is an HTTP status that means failure for any page, even for a page that need not exist.
+    /// Whether the reply is an HTTP status, such as 500, that means failure for any page, even for a page that need not
+    /// exist.
     pub(crate) fn is_server_error(self) -> bool {
         matches!(self, Reply::Status(status) if Standing::of(status, false) == Standing::Fails)
     }
@@ -80,12 +81,13 @@ pub struct Port {
     pub(super) shares_host: bool,
     /// Whether no proxy has accepted the port's Ingress or HTTPRoute, so that the address leads nowhere.
     pub(super) lacks_proxy: bool,
-    /// The port's reply as it counts for the health check. It comes from the pod, or from the published address.
+    /// The result of examining the port, as it counts for the health check. It comes from the pod, or from the
+    /// published address.
     pub reply: Reply,
     /// The last URL that was requested after redirects, and that has given `reply`. `None` if `url` does not redirect.
     pub redirected_to: Option<Url>,
-    /// The reply to a request at the port's published address, as opposed to the pod. A missing answer is a fault only
-    /// if this machine has got an answer before, because a firewall may block just this machine.
+    /// The reply to a request at the port's published address, as opposed to the pod. A missing answer is a health
+    /// problem only if this machine has got an answer before, because a firewall may block just this machine.
     pub(crate) reply_of_address: Reply,
     /// All socket addresses on which the pod listens for TCP, including other ports and loopback.
     pub(crate) listeners: Vec<SocketAddr>,
@@ -141,7 +143,8 @@ impl Port {
         self.is_open() && self.reply_of_address == Reply::Closed
     }
 
-    /// Returns a sentence which says that this port is closed, and names the ports on which the pod listens instead.
+    /// Returns a sentence about a port that was found closed. It says that the workload listens on this port only for
+    /// localhost, or else that it does not listen there, and on which other ports it does.
     pub(crate) fn describe_closed(&self) -> String {
         let Port { workload, number, listeners, .. } = self;
         if listeners.iter().any(|own| own.port() == *number) {
@@ -169,8 +172,8 @@ pub struct WorkingPorts {
     pub open: BTreeSet<String>,
     /// The open ports that also answered in HTTP, with any status, by [`Port::key`].
     pub pages: BTreeSet<String>,
-    /// The final HTTP status of each page that was below 400. The keys are [`Port::key`] and, for a published page,
-    /// also its URL. Empty in the records of Isopod 0.6.0, which did not store statuses.
+    /// The HTTP status of each port's page after redirects, if it was below 400. The keys are [`Port::key`] and, for a
+    /// published page, also its URL. Empty in the records of Isopod 0.6.0, which did not store statuses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub statuses: BTreeMap<String, u16>,
     /// The URLs that answered this machine at their published address with a status below 400. They are not stored,
@@ -219,9 +222,11 @@ pub(super) struct Index<'a> {
     /// The IP address of the proxy or load balancer for each Ingress, HTTPRoute, Gateway and Service. Requests go
     /// there, because this machine may not resolve a site's name, or may resolve it to a cache in front of the site.
     proxies: HashMap<ObjectRef, IpAddr>,
-    /// The Ingresses and HTTPRoutes that no proxy has given an address or a host name.
+    /// The Ingresses, Gateways and HTTPRoutes whose status has no address or host name from a proxy. For an HTTPRoute,
+    /// that is the status of its Gateways.
     unserved: HashSet<ObjectRef>,
-    /// The hosts that have a rule for a path other than `/`.
+    /// The hosts that have an Ingress or HTTPRoute rule for a path other than `/`, so that their requests may go to
+    /// different pods.
     divided_hosts: HashSet<String>,
     /// The namespaces whose annotation [`IGNORE`] turns off the requests to their applications.
     silenced_namespaces: HashSet<&'a str>,
@@ -283,8 +288,9 @@ impl<'a> Index<'a> {
         }
     }
 
-    /// Returns the ports of the application's ready workloads, none of which is examined yet. A port appears once for
-    /// each URL that an Ingress or route leads to it, or else once, with its first address.
+    /// Returns the TCP ports of the application's ready workloads that an address or a Service leads to, none of which
+    /// is examined yet. Workloads and namespaces that opt out with [`IGNORE`] have none. A port appears once for each
+    /// URL that an Ingress or route leads to it, or else once, with its first address.
     pub fn ports_of(&self, application: &Application) -> Vec<Port> {
         if self.silenced_namespaces.contains(application.namespace.as_str()) {
             return Vec::new();

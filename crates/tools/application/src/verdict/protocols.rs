@@ -33,7 +33,7 @@ fn key(port: &Port) -> (String, u16) {
     (port.workload_uid.clone(), port.number)
 }
 
-/// Returns the port's protocol, or `None` if it is not known yet.
+/// Returns whether this process has found the port to speak HTTP or another protocol, or `None` if it does not know.
 pub(super) fn lookup(port: &Port) -> Option<Protocol> {
     let mut known = KNOWN.lock();
     if known.len() >= KNOWN_MAX {

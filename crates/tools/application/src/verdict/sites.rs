@@ -8,7 +8,7 @@ use crate::browser::Url;
 use crate::listing::Listing;
 use crate::object_ref::ObjectRef;
 
-/// One address of an application.
+/// One URL at which an application is reached from outside the cluster.
 struct Site {
     application: ObjectRef,
     url: Url,
@@ -37,14 +37,14 @@ impl Sites {
     }
 
     /// Returns the socket address to connect to for `url`. `None` unless the URL is at or below one of this
-    /// application's addresses.
+    /// application's addresses, no other application has a longer matching path, and the socket address is known.
     pub fn entrance(&self, application: &ObjectRef, url: &Url) -> Option<SocketAddr> {
         let closest = self.closest(url, url.port);
         closest.into_iter().filter(|site| site.application == *application).find_map(|site| site.entrance)
     }
 
-    /// Whether a request for `next` reaches the same pod as the application's `front_page`. A change between HTTP and
-    /// HTTPS on their usual ports does, because TLS ends at a proxy.
+    /// Whether `next`, the target of a redirect, reaches the same pod as `front_page`, the application's URL that was
+    /// requested first. A change between HTTP and HTTPS on their usual ports does, because TLS ends at a proxy.
     pub fn stays_on_pod(&self, application: &ObjectRef, front_page: &Url, next: &Url) -> bool {
         let has_same_port = next.port == front_page.port && next.is_secure == front_page.is_secure
             || next.has_usual_port() && front_page.has_usual_port();

@@ -15,9 +15,10 @@ use crate::updates::UpdateSummary;
 /// An update, restore, move or undo that still runs, or was interrupted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Unfinished {
-    /// An update, with the ID of its journal entry. It stands for the entry's steps too.
+    /// An unfinished update of an application's images, with the ID of its journal entry. It stands for the update's
+    /// steps too, such as a restore after a failure.
     Update { id: String, namespace: String, application: String },
-    /// A restore, move or undo, as one job that stands for its whole journal entry.
+    /// A restore, move or undo, as one record from the journal that stands for all its steps.
     Job(Box<Job>),
 }
 
@@ -123,8 +124,9 @@ async fn read_jobs(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
     }
 }
 
-/// Returns one job for each journal entry that has work left. If the entry has steps, that job is the step that records
-/// how to undo the work, with the entry's command, scopes and subjects. Otherwise it is the entry itself.
+/// Returns one job for each journal entry (a whole restore, update, move or undo) that has work left. If the entry has
+/// steps that write files or values, that job is the last of them, and an unfinished one if possible, as it records how
+/// to undo the work. It gets the entry's command, scopes and subjects. Otherwise it is the entry itself.
 fn one_for_each_entry(jobs: &[Job]) -> Vec<Job> {
     let mut found: Vec<Job> = Vec::new();
     for unfinished in jobs.iter().filter(|job| !job.is_finished()) {

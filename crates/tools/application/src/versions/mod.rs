@@ -41,7 +41,8 @@ pub struct Checks(pub BTreeMap<String, StoredCheck>);
 pub struct Versions {
     /// The application's images, each once, in the order of the workloads. Isopod's own init containers are left out.
     pub images: Vec<ImageVersion>,
-    /// Whether a newer version of any image is available. See [`ImageVersion::waiting`].
+    /// Whether a newer version of any image is available. An image whose installation was undone does not count. See
+    /// [`ImageVersion::waiting`].
     pub is_waiting: bool,
     /// When the registries were last asked about the application's present images. If the times differ, this is the
     /// oldest. `None` if no image was ever checked.
@@ -58,7 +59,7 @@ pub struct Versions {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageVersion {
-    /// The image's name as the owner wrote it, without a digest, such as `ghost:6`.
+    /// The image's name in the pod template, without a digest, such as `ghost:6`.
     pub image: String,
     /// The running version, such as `6.7.1`. It comes from the image's label, unless that contradicts the tag, and
     /// otherwise from the tag. `None` if neither gives a version.
@@ -124,13 +125,14 @@ impl Checks {
         Ok(Checks(checks.collect()))
     }
 
-    /// The version labels that the checks of a namespace have seen, also of images that no longer run.
+    /// Returns the versions that the checks for newer images have found in the labels of a namespace's images, also of
+    /// images that no longer run. Empty if the namespace was never checked.
     pub fn labels(&self, namespace: &str) -> Labels {
         self.0.get(namespace).map(|check| check.labels.clone()).unwrap_or_default()
     }
 
-    /// Whether, at the last check, the container's tag pointed to another image than the workload's pods run. An image
-    /// whose installation was undone counts too.
+    /// Whether, at the last check for newer images, the container's tag pointed to another image than the workload's
+    /// pods run. An image whose installation was undone counts too.
     pub(crate) fn has_moved(
         &self,
         application: &Application,
@@ -172,8 +174,8 @@ impl Checks {
     }
 }
 
-/// Reads the version labels of a namespace's images. The result is empty if they cannot be read, so that digests are
-/// shown instead.
+/// Reads the version labels of a namespace's images, as the last check for newer images has stored them. The result is
+/// empty if they cannot be read, so that digests are shown instead.
 pub async fn read_labels(api: &JsonApi, namespace: &str) -> Labels {
     match Checks::read(api, Some(namespace)).await {
         Ok(checks) => checks.labels(namespace),
@@ -192,7 +194,7 @@ impl ImageVersion {
     }
 
     /// Lists the available updates of this image, for people. First comes the newer image behind the same tag, by its
-    /// version or else by the start of its digest, and then the newer tags.
+    /// version or else by the start of its digest, unless its installation was undone before. The newer tags follow.
     pub fn waiting(&self) -> Vec<String> {
         let newer_image = self.newer_image.as_ref().filter(|_| self.has_due_image());
         let newer_image = newer_image.map(|newer| match &newer.version {

@@ -23,8 +23,8 @@ use crate::browser::Url;
 use crate::object_ref::ObjectRef;
 
 const API_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout for a request whose silence is no fault, because the port may speak another protocol, or this machine
-/// may be unable to reach the address.
+/// The timeout for a request whose silence is no health problem, because the port may speak another protocol, or this
+/// machine may be unable to reach the address.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Examines the ports of one application. It has the context that all their requests share.
@@ -38,8 +38,8 @@ pub(super) struct Examiner<'a> {
 }
 
 impl Examiner<'_> {
-    /// Examines the port, and records the replies in it. `had_page` says whether an earlier observation has shown that
-    /// the port speaks HTTP.
+    /// Asks the node whether the pod listens on the port, requests the port's web page if it has one, and records the
+    /// replies in `port`. `had_page` says whether an earlier observation has shown that the port speaks HTTP.
     pub async fn examine(self, port: &mut Port, had_page: bool) {
         let mut socket = Reply::Unknown;
         if let Some(listeners) = find_listeners(self.api, port).await {
@@ -106,7 +106,8 @@ fn first_timeout(port: &Port) -> Option<Duration> {
     }
 }
 
-/// Remembers whether the port has answered in HTTP, and returns `page` unchanged.
+/// Remembers for this process whether `page`, the outcome of a request, shows that the port speaks HTTP, and returns
+/// `page` unchanged.
 fn remember_protocol(port: &Port, page: Page) -> Page {
     match page.redirected_to {
         Some(_) => protocols::set(port, Protocol::Http),
@@ -115,7 +116,8 @@ fn remember_protocol(port: &Port, page: Page) -> Page {
     page
 }
 
-/// Whether the reply at the published address counts as the port's reply, instead of the pod's own reply.
+/// Whether `of_address`, the reply at the published address, counts as the port's reply, instead of `of_pod`, the pod's
+/// own reply. `has_prefix` says whether the requested URL has a path other than `/`.
 ///
 /// A server error counts wherever it was seen, because a good page at the address may come from a login or a cache. The
 /// exception is a URL with a path prefix: the proxy may remove the prefix, so that the pod was asked for the wrong
@@ -188,7 +190,8 @@ impl Transport for AtAddress<'_> {
 }
 
 /// Tests whether the published address of a port without HTTP refuses TCP connections, and sends no data. Returns
-/// `Closed` if it does, and otherwise `Unknown`.
+/// `Closed` if it does, and otherwise `Unknown`. After a connection that was not refused, the test is skipped while the
+/// same pod is behind the port.
 async fn test_connection(port: &Port, entrance: SocketAddr) -> Reply {
     let connected = Protocol::Other { connected_pod: Some(port.pod.clone()) };
     if protocols::lookup(port).as_ref() == Some(&connected) {
