@@ -27,9 +27,9 @@ use crate::lineage::Lineage;
 use crate::members::{Members, neighbours};
 
 /// Restores the data of the application `name`: the claims and host paths that the user has `written` on the command
-/// line, or else all of the application's own.
+/// line, or else all that only this application, and those restored with it, write to.
 ///
-/// With a `handover`, the restore is a part of another command, which has asked the user and checks the outcome.
+/// With a `handover`, the restore is a part of an update or undo, which has asked the user and checks the outcome.
 pub(super) fn run(
     config: &Config,
     api: &Connection,
@@ -69,7 +69,8 @@ pub(super) fn run(
 }
 
 /// Returns the applications whose data is restored together, and the claims and host paths that only these applications
-/// write to. Tells the user which data is included, and which is left out.
+/// write to. Tells the user which data is included, and which is left out. `found` has the requested application and
+/// those that belong with it.
 pub(super) fn own_data<'a>(
     source: &Source<'_>,
     listing: &'a Listing,
@@ -105,7 +106,8 @@ pub(super) fn secrets_of(members: &[&Application]) -> Vec<String> {
     secrets.map(|secret| secret.name.clone()).collect()
 }
 
-/// Restores all of an application's data from `backup` without asking the user. The undo of an update calls this.
+/// Restores an application's own claims and host paths, as far as `backup` has them, without asking the user. The undo
+/// of an update calls this.
 pub fn restore_application_in_place(
     config: &Config,
     api: &Connection,
@@ -157,8 +159,8 @@ fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationDat
     other.claims.difference(&own.claims).any(has_claim) || other.host_paths.iter().any(has_path)
 }
 
-/// Returns a `--claim` or `--bind-mount` flag for each claim or host path in `read` that the backup has, and that is
-/// not covered by the `restored` data.
+/// Returns a `--claim` or `--bind-mount` flag for each claim or host path in `read` (the data that an application only
+/// reads) that the backup has, and that is not covered by the `restored` data.
 fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationData) -> Vec<CommandLine> {
     let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
     let has_claim =
@@ -195,8 +197,8 @@ fn namespace_restore_command(backup: &str, saved: &ApplicationData) -> String {
     advice::isopod(command!("backup restore", backup, "-n", saved.namespace).words(host_paths))
 }
 
-/// Restores the data that [`crate::save_before_update`] has saved, without asking the user. The files that are replaced
-/// go to the trash.
+/// Restores the claims and host paths in `data` from the `backup` that [`crate::save_before_update`] has made, when an
+/// update is undone, without asking the user. The files that are replaced go to the trash.
 pub fn restore_in_place(
     config: &Config,
     api: &Connection,
@@ -218,15 +220,15 @@ struct InPlaceRestore<'a> {
     config: &'a Config,
     api: &'a Connection,
     cluster: &'a str,
-    /// The application's own claims and host paths.
+    /// The claims and host paths that no other application writes to.
     data: &'a ApplicationData,
     /// Set if the restore is a part of an update or undo. `None` if the user has asked for the restore directly.
     handover: Option<&'a Handover<'a>>,
 }
 
 impl InPlaceRestore<'_> {
-    /// Opens the backup, and restores the claims and host paths in `named`. If `named` has none, `select` chooses them
-    /// from the open backup.
+    /// Opens the backup, and restores the claims and host paths in `named`, in place or into `--to-dir`. If `named` has
+    /// none, `select` chooses them from the open backup.
     fn run(
         &self,
         request: &Request,

@@ -44,21 +44,24 @@ use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
 use crate::settings::{self, Settings};
 use crate::status::Status;
 
-/// How long the restore waits for a node to answer before the node counts as lost. An agent that has lost its server
-/// pauses for up to 15 s between its attempts to connect.
+/// How long a whole cluster's restore waits for another node's kubelet to answer, before that machine counts as lost.
+/// An agent that has lost its server pauses for up to 15 s between its attempts to connect.
 const NODE_ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 /// The pause between two rounds of probing the nodes that have not answered yet.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The context of errors that occur once the snapshot is in place.
+/// The text that is put before an error of a whole cluster's restore once the datastore snapshot is in the data
+/// directory.
 const UNFINISHED: &str = "the restore is unfinished; remove the cause and repeat the command";
 
-/// The Isopod installation on this machine, which a restore can inspect, give a snapshot, start and connect to.
+/// The Isopod installation on this machine, which a restore can inspect, give a datastore snapshot, start and connect
+/// to.
 pub trait Machine {
     /// The cluster's name, as it is shown in plans.
     fn name(&self) -> String;
     /// Whether the server runs on this machine.
     fn is_running(&self) -> bool;
-    /// Whether this machine is a stopped agent. Restoring a snapshot makes the machine a server, with the same Node.
+    /// Whether this machine is an agent (a worker node) whose Isopod is stopped. Restoring a snapshot makes the machine
+    /// a server, with the same Node.
     fn is_agent(&self) -> bool;
     /// Fails if the data directory cannot take a snapshot, as when it holds a cluster and `force` is not set.
     fn check_restorable(&self, force: bool) -> Result<()>;
@@ -68,7 +71,8 @@ pub trait Machine {
     fn volumes_dir(&self, saved: &Settings) -> PathBuf;
     /// Puts the snapshot's state into the data directory. With `force`, a cluster that is there is moved aside.
     fn restore_snapshot(&self, snapshot: &Path, force: bool) -> Result<()>;
-    /// Makes later starts of the server use the flags in `settings`, except for flags that the machine sets itself.
+    /// Makes later starts of the server use the backup's server flags in `settings`, except for flags that the machine
+    /// sets itself.
     fn adopt(&self, settings: Settings) -> Result<()>;
     /// Starts the server, as `isopod up` does. Returns the name of the server's node, which may come from the snapshot.
     /// With `None`, the configured node name applies.
@@ -90,8 +94,8 @@ pub trait Machine {
 pub struct RestoreMarker {
     /// The name of the backup that is being restored.
     pub backup: String,
-    /// The nodes that the first attempt named with `--keep-node`. The nodes that later attempts name are in the journal
-    /// entry. Isopod 0.6.0 added them to this field instead.
+    /// The nodes that the first attempt named with `--keep-node`, which keep their files even if they do not answer.
+    /// The nodes that later attempts name are in the journal entry. Isopod 0.6.0 added them to this field instead.
     kept_nodes: Vec<String>,
     /// True if the machine was a server of this very cluster before the restore. Nodes that do not answer are then
     /// probably only stopped, so no node is treated as lost.
@@ -108,7 +112,8 @@ impl RestoreMarker {
     }
 }
 
-/// Reads the marker file. Returns `None` if no restore of a whole cluster is unfinished on this machine.
+/// Reads this machine's [`RestoreMarker`] file. Returns `None` if no restore of a whole cluster is unfinished on this
+/// machine.
 pub fn read_marker(config: &Config) -> Result<Option<RestoreMarker>> {
     let failed = || format!("read {}", config.restore_marker().display());
     match fs::read(config.restore_marker()) {
@@ -170,8 +175,9 @@ pub fn approve(
     request.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps).with_rule(rule))
 }
 
-/// Makes pods wait for the host paths that lack their files on this machine. This must precede the server's start,
-/// because the machine's pods start with the server, before a plan can tell the node to hold them back.
+/// Makes pods wait for the saved workloads' host paths that are missing on this machine, or empty although the backup
+/// has files. This must precede the server's start, because the machine's pods start with the server, before a plan can
+/// tell the node to hold them back.
 fn hold_unfilled_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
     let contents = survey::contents(source);
     let mut paths = host_paths::used_by(source.workloads()?.iter().filter_map(Workload::pod_with_files));
@@ -193,8 +199,8 @@ fn set_local_hold(config: &Config, path: &str, hold: awaited::Hold) -> Result<()
     awaited::set(&records, Path::new(path), hold).with_context(|| format!("write to {}", records.display()))
 }
 
-/// Lets pods use the marker's occupied paths again, except for paths that the `plan` leaves blocked or that a job has
-/// not finished writing.
+/// Lets pods use the paths in [`RestoreMarker::occupied_paths`] again, except for paths that the `plan` may leave with
+/// the wrong files, or whose write the journal shows as unfinished.
 fn release_occupied_paths(config: &Config, api: &Connection, plan: &Plan) -> Result<()> {
     let journal = Journal::load(api)?;
     for path in read_marker(config)?.into_iter().flat_map(|marker| marker.occupied_paths) {
@@ -206,8 +212,8 @@ fn release_occupied_paths(config: &Config, api: &Connection, plan: &Plan) -> Res
     Ok(())
 }
 
-/// Puts the backup's snapshot, settings and server files into the data directory, and writes the marker file. It does
-/// not start the server. Pods will wait for the `occupied_paths`, which have other files than the backup.
+/// Puts the backup's snapshot, settings and server files into the data directory, and writes the [`RestoreMarker`]. It
+/// does not start the server. Pods will wait for the `occupied_paths`, which have other files than the backup.
 pub fn restore_server(
     config: &Config,
     machine: &dyn Machine,
@@ -272,8 +278,8 @@ pub fn restore_server(
     outcome
 }
 
-/// Unpacks the server's files into `unpacked`, and checks that the saved volumes are readable and fit on the disk.
-/// Returns the saved settings.
+/// Unpacks the server's files into `unpacked`, and checks that the saved volumes that this machine may have to take
+/// over are readable and fit on the disk. Returns the saved settings.
 fn unpack_and_verify(
     machine: &dyn Machine,
     source: &Source<'_>,
@@ -389,7 +395,8 @@ pub fn start_and_finish(
     outcome
 }
 
-/// Reads the marker file. Fails if the file is gone, because another command has finished the restore.
+/// Reads this machine's [`RestoreMarker`] file. Fails if the file is gone, because another command has finished the
+/// restore.
 fn require_marker(config: &Config) -> Result<RestoreMarker> {
     read_marker(config)?.context("another command has finished the restore")
 }
@@ -444,9 +451,9 @@ fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
     Ok(())
 }
 
-/// Returns a sentence for each namespace with `saved` volumes that the plan has not written, with the command that
-/// restores their files. A volume that its node still has keeps its newer files, which surprises a user who wants
-/// yesterday's state.
+/// After a whole cluster's restore, returns a sentence for each namespace with `saved` local volumes that the plan has
+/// not given the backup's files, with the command that restores their files. A volume that its node still has keeps its
+/// newer files, which surprises a user who wants yesterday's state.
 fn advise_on_kept_volumes<'a>(
     backup: &str,
     saved: impl Iterator<Item = &'a Volume>,
@@ -519,8 +526,8 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     .map(drop)
 }
 
-/// Deletes the lost Nodes and their pods. Returns the saved `pods` that must be created again on other nodes.
-/// `earlier_pods` are the live pods from before this attempt's changes.
+/// Deletes the lost Nodes and their pods. Returns the saved `pods` that must be created again on other nodes, after
+/// running their init hooks. `earlier_pods` are the live pods from before this attempt's changes.
 fn give_up_lost_nodes<'a>(
     restore: &Restore<'_>,
     plan: &Plan,
@@ -553,8 +560,8 @@ fn give_up_lost_nodes<'a>(
     Ok(Arrivals { objects, pods: returning, ..Arrivals::default() })
 }
 
-/// Pins the live workloads that get the backup's files to the backup's image digests, where a tag has moved. Their pods
-/// are still waiting for the files. Returns the pins, for pods that are created later.
+/// Adds the backup's digest (a pin) to each image tag that has moved, in the live workloads that get the backup's
+/// files. Their pods are still waiting for the files. Returns the pins, for pods that are created later.
 fn pin_images(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
     let mut workloads = restore.source.workloads()?.to_vec();
     workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
@@ -566,7 +573,7 @@ fn pin_images(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
 }
 
 /// Records that the restore is complete: stores the cluster's new lineage (its identity in backups) and its backup
-/// status, and removes the marker file, so that backups can run again.
+/// status, and removes the [`RestoreMarker`] file, so that backups can run again.
 fn record_completion(restore: &Restore<'_>) -> Result<()> {
     let Restore { config, api, source, .. } = *restore;
 
@@ -590,8 +597,9 @@ fn shares_address(node: &Node, other: &Node) -> bool {
     node.internal_addresses().any(|address| other.internal_addresses().any(|theirs| theirs == address))
 }
 
-/// Divides the names of the other nodes into `(lost, kept)`. A lost node's machine is gone. A kept node keeps its
-/// files, which are newer than the backup.
+/// Divides the names of the other nodes into `(lost, kept)`. A node is lost if it does not answer or this machine has
+/// its address, unless `--keep-node` or [`RestoreMarker::keeps_all_nodes`] protects it. A kept node keeps its files,
+/// which are newer than the backup.
 fn find_lost_and_kept_nodes(
     config: &Config,
     api: &Connection,

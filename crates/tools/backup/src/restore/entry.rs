@@ -12,8 +12,8 @@ use super::request::Subject;
 use super::source::Restore;
 use crate::application_data::{read_applications, scopes_of};
 
-/// The subject by which the journal entry of a whole cluster's restore is recognized. A restore of lost volumes has the
-/// same subject, because only those volumes are left to restore once the restored cluster runs.
+/// The name in [`Job::subjects`] by which the journal entry of a whole cluster's restore is recognized. A restore of
+/// lost volumes has the same subject, because only those volumes are left to restore once the restored cluster runs.
 pub const CLUSTER: &str = "the cluster";
 
 /// The part of the cluster that a restore changes, as its journal entry records it.
@@ -28,7 +28,8 @@ pub struct Extent {
 }
 
 impl Restore<'_> {
-    /// The extent of everything that the request names: the cluster, a namespace, or some Secrets and ConfigMaps.
+    /// The [`Extent`] (what the journal entry names and locks) of everything that the request names: the cluster, a
+    /// namespace, or some Secrets and ConfigMaps. `has_work` is false if the plan has nothing to do.
     pub fn extent(&self, has_work: bool) -> Extent {
         let Some(namespace) = self.request.scope() else {
             return Extent { subjects: [CLUSTER.into()].into(), scopes: [Scope::Cluster].into(), has_work };
@@ -41,7 +42,8 @@ impl Restore<'_> {
         Extent { subjects, scopes: [Scope::Namespace(namespace.into())].into(), has_work }
     }
 
-    /// The extent of a restore that changes only these volumes and host paths, and the applications that use them.
+    /// The [`Extent`] (what the journal entry names and locks) of a restore that changes only the volumes and host
+    /// paths in `roots`, and the applications that use them. `has_work` is false if the plan has nothing to do.
     pub fn extent_of_roots<'r>(
         &self,
         roots: impl Iterator<Item = &'r Root>,
@@ -63,10 +65,12 @@ impl Restore<'_> {
         ["backup", "restore"].map(str::to_owned).into_iter().chain(arguments).collect()
     }
 
-    /// Runs `work` with the restore's journal entry open, and closes the entry afterwards. An interrupted entry whose
-    /// subjects `extent` covers is continued. In a nested call, `work` is a part of the outer call's entry.
+    /// Runs `work` with the restore's journal entry (its record as unfinished work) open, and closes the entry
+    /// afterwards. An interrupted entry whose subjects `extent` covers is continued. In a nested call, `work` is a part
+    /// of the outer call's entry.
     ///
-    /// If `work` fails after a change, the entry stays open.
+    /// If `work` fails after a change, the entry stays open. If `extent` has no work and continues nothing, `work` runs
+    /// without an entry.
     pub fn in_entry<T>(&self, extent: Extent, work: impl FnOnce() -> Result<T>) -> Result<T> {
         if self.entry_id().is_some() {
             return work();
@@ -104,13 +108,15 @@ impl Restore<'_> {
         }
     }
 
-    /// The ID of the open journal entry, of which the executor's jobs are steps. `None` if no entry is open.
+    /// The ID of the journal's open record of this whole restore (its entry). The records of single writes name it in
+    /// `part_of`. `None` if no entry is open.
     pub fn entry_id(&self) -> Option<String> {
         self.entry.borrow().as_ref().map(|entry| entry.job().id.clone())
     }
 
-    /// Verifies the lock, and records in the journal entry that the restore has begun to change things. The entry
-    /// cannot be cancelled afterwards. Call this before any change that the executor does not record itself.
+    /// Verifies that this command still has its lock, and records in the journal entry that the restore has begun to
+    /// change things. The entry cannot be cancelled afterwards. Call this before any change that the executor does not
+    /// record itself.
     pub fn begin_changes(&self) -> Result<()> {
         self.lock.verify()?;
         match self.entry.borrow_mut().as_mut() {
@@ -167,13 +173,14 @@ impl Restore<'_> {
     }
 }
 
-/// The `jobs` of the journal that are steps of `entry`.
+/// The journal's records among `jobs` that are parts of `entry`, the record of a whole restore.
 fn steps<'a>(jobs: &'a [Job], entry: &'a Job) -> impl Iterator<Item = &'a Job> {
     jobs.iter().filter(|job| job.part_of.as_ref() == Some(&entry.id))
 }
 
-/// The unfinished journal entries that a restore of `subjects` completes, whatever its backup and flags. These are the
-/// entries of restores whose subjects are all among `subjects`. The oldest entry is first.
+/// The unfinished journal entries that a restore of `subjects` (names such as `the namespace shop`) completes, whatever
+/// its backup and flags. These are the entries of restores whose subjects are all among `subjects`. The oldest entry is
+/// first.
 pub fn interrupted<'a>(
     jobs: &'a [Job],
     subjects: &'a BTreeSet<String>,

@@ -83,13 +83,14 @@ pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
 }
 
-/// The saved files that the volume of `transfer` gets. `None` if the volume's files do not come from a backup.
+/// The backup's copy of the files for the volume that `transfer` sets up on a node. `None` if the volume's files do not
+/// come from a backup.
 pub fn copy_for<'a>(restore: &Restore<'a>, transfer: &Transfer) -> Option<&'a VolumeCopy<'a>> {
     restore.source.copy_of(transfer.saved()?.place.name())
 }
 
-/// Reads all saved files that the `plan` writes, and fails if any is damaged, unless `--partial` is set. A restore
-/// calls this if it changes something else before it carries out the plan.
+/// Reads the saved files of the `plan`'s new volumes, lost volumes and host paths, and fails if any is damaged, unless
+/// `--partial` is set. A restore calls this if it changes something else before it carries out the plan.
 pub fn verify(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     let Restore { source, request, .. } = *restore;
     let transfers = plan.new_volumes.iter().chain(&plan.lost_volumes);

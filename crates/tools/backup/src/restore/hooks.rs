@@ -45,7 +45,8 @@ fn command(pod: &Pod, phase: &str) -> Option<Vec<String>> {
         .map(|text| serde_json::from_str(text).unwrap_or_else(|_| vec![text.to_owned()]))
 }
 
-/// The duration in a hook's annotation, limited to [`TIMEOUT_MAX`]. `None` if it is missing, invalid or zero.
+/// The duration in the annotation `key` of the pod's hook for `phase` (`init` or `post`), limited to [`TIMEOUT_MAX`].
+/// `None` if it is missing, invalid or zero.
 fn timeout(pod: &Pod, phase: &str, key: &str) -> Option<Duration> {
     let limit = annotation(pod, phase, key).and_then(apimachinery::duration::parse)?;
     (!limit.is_zero()).then_some(limit.min(TIMEOUT_MAX))
@@ -55,8 +56,9 @@ fn init_timeout(pod: &Pod) -> Duration {
     timeout(pod, "init", "timeout").unwrap_or(WAIT_TIMEOUT)
 }
 
-/// Selects the saved `pods` whose hooks must run: pods that use a `restored` volume, and pods without claims for which
-/// `returns` is true because the restore recreates them.
+/// Selects the saved `pods` whose restore hooks, if they have any, must run: pods that use a `restored` volume, and
+/// pods without claims for which `returns` is true because the restore recreates them. Mirror pods, ended pods, and
+/// terminating pods that have a successor are left out.
 pub fn due<'a>(pods: &'a [Pod], restored: &[Volume], returns: impl Fn(&Pod) -> bool) -> Vec<&'a Pod> {
     let is_due = |pod: &&Pod| {
         let is_restored = restored.iter().any(|volume| volume.is_used_by(pod));
@@ -93,7 +95,8 @@ fn deployment(pod: &Pod) -> Option<&str> {
     pod.controller()?.name.strip_suffix(hash)?.strip_suffix('-')
 }
 
-/// Builds the pod that runs the init hook of the `stored` pod. Returns `None` if that pod has no init hook.
+/// Builds the pod that runs the init hook of the `stored` pod from the backup: the container that its Velero
+/// annotations ask to run before it is restored. Returns `None` if that pod has no init hook.
 ///
 /// The hook gets a separate pod, because controllers make the restored pods from their templates. Like Velero's init
 /// container, the pod mounts no volumes.
@@ -154,7 +157,8 @@ fn inherit_labels(pod: &mut Pod, stored: &Pod, owner: &Namespace) {
     });
 }
 
-/// Runs the init hooks of stored pods on a node, one after the other.
+/// Runs the init hooks (from Velero's annotations) of these saved `pods` on `node`, one after the other, each in a pod
+/// of its own. A failed hook fails the command only at its end, and not with `--partial`.
 pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Pod]) {
     for stored in pods {
         let Some(mut pod) = init_pod(stored) else { continue };
@@ -205,9 +209,9 @@ fn run_to_end(api: &Connection, pod: &Pod, limit: Duration) -> Result<()> {
 /// that a hook must not overwrite.
 #[derive(Default)]
 pub struct Before {
-    /// The pods that existed. No post hook runs in a container that these pods had already.
+    /// The pods that existed when the restore began. No post hook runs in a container that these pods had already.
     pub pods: Vec<Pod>,
-    /// The claims that existed.
+    /// The claims that existed when the restore began.
     claims: Vec<Claim>,
     /// The volumes of claims that had been created again since the backup, and whose files the restore has replaced.
     pub recreated: Vec<Volume>,
@@ -248,8 +252,9 @@ impl Before {
     }
 }
 
-/// Runs the post hook of each saved pod in the live pod that succeeds it. Skips a hook, with a warning, if the pod has
-/// storage that was not `restored`, because the hook could overwrite newer files.
+/// Runs the post hook (a command from Velero's annotations) of each saved pod in the live pod that succeeds it. Skips a
+/// hook, with a warning, if the pod has storage that may have had files `before` and was not `restored`, because the
+/// hook could overwrite newer files.
 pub fn run_post(restore: &Restore<'_>, pods: &[&Pod], restored: &[Volume], before: &Before) {
     let api = restore.api;
     let mut served = Vec::new();
@@ -291,7 +296,8 @@ pub fn run_post(restore: &Restore<'_>, pods: &[&Pod], restored: &[Volume], befor
     }
 }
 
-/// Warns, for each of the `pods` with a post hook, that the hook was not run and is left to the user.
+/// Warns, for each of the `pods` with a post hook, that the hook was not run and is left to the user. A restore calls
+/// this when it fails before it reaches the hooks.
 pub fn warn_of_skipped(pods: &[&Pod]) {
     for pod in pods.iter().filter(|pod| command(pod, "post").is_some()) {
         say!(

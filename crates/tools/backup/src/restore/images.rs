@@ -27,8 +27,8 @@ pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterat
     }
 }
 
-/// Imports into each ready node the saved images that its pending pods need. Pods without volumes go wherever the
-/// scheduler puts them, so their nodes are not known in advance.
+/// Imports into each ready node the saved images that its pending pods in the restored namespaces need. Pods without
+/// volumes go wherever the scheduler puts them, so their nodes are not known in advance.
 pub fn restore_for_pending(context: &Restore<'_>) -> Result<()> {
     let mut pods = context.api.list_all::<Pod>().wait()?;
     pods.retain(|pod| pod.phase() == "Pending" && context.request.covers(pod.namespace()));

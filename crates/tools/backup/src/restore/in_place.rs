@@ -32,8 +32,8 @@ pub struct Target<'a> {
     pub files: Files<'a>,
     /// The volume or host path that gets the files.
     pub root: Root,
-    /// The identity of the directory or file that is at `root` now, and must be moved aside before the write. `None` if
-    /// nothing has to be moved.
+    /// The identity (a value that tells it from a later one at the same path) of the directory or file that is at
+    /// `root` now, and must be moved aside before the write. `None` if nothing has to be moved.
     pub occupant: Option<String>,
 }
 
@@ -43,7 +43,8 @@ pub fn everything() -> Selection {
 }
 
 impl Target<'_> {
-    /// This target as a destination on its node. `keeping` says where the files go that a write replaces.
+    /// The target's volume or host path, as a destination that is compared or written through its node. `keeping` says
+    /// where the files go that a write replaces.
     pub fn destination<'a>(&'a self, restore: &Restore<'a>, keeping: Keeping) -> Destination<'a> {
         Destination::Node(restore.api, &self.root, keeping)
     }
@@ -132,7 +133,8 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Has the node move the target's occupant aside, if it has one, and records the new name in the journal's `place`.
+    /// Has the node move aside the directory or file that is in the target's way (`occupant`), if there is one, and
+    /// records the new name in the journal's `place`.
     fn move_aside(&self, restore: &Restore<'_>, place: &mut Place) -> Result<()> {
         let Target { files, root, occupant: Some(identity) } = self else { return Ok(()) };
         let connection = restore.api.connect(root.node())?;
@@ -185,8 +187,8 @@ impl Target<'_> {
     }
 }
 
-/// Builds the executor's job that writes the `targets`. The job also lists the Secrets and ConfigMaps whose values the
-/// restore has replaced so far.
+/// Builds the executor's job (a journal record, with the pods to `stop`) for writing the `targets`. It does not run the
+/// job. The job also lists the Secrets and ConfigMaps whose values the restore has replaced so far.
 pub fn work<'a>(
     restore: &Restore<'_>,
     targets: &'a [Target<'_>],
@@ -288,7 +290,8 @@ pub fn report(
     Ok(())
 }
 
-/// Lets pods use a host path that keeps its present files, although an interrupted restore meant to move them aside.
+/// Lets pods use a host path that the plan leaves with its present files, and drops an interrupted restore of it from
+/// the journal. Pods go on waiting if that restore has half overwritten the files.
 pub fn release_kept(api: &Connection, host: &HostPath) -> Result<()> {
     let mut journal = Journal::load(api)?;
     for path in abandon(&mut journal, host) {
@@ -298,7 +301,8 @@ pub fn release_kept(api: &Connection, host: &HostPath) -> Result<()> {
 }
 
 /// Drops the unfinished restore of `host` from the `journal`, unless that restore was overwriting existing files, which
-/// are half written by now. Returns the paths that no unfinished job makes pods wait for any longer.
+/// are half written by now. Returns the paths to release: `host`'s path and those that the dropped restore made pods
+/// wait for, unless an unfinished job still needs them closed.
 fn abandon(journal: &mut Journal, host: &HostPath) -> BTreeSet<String> {
     let abandoned = journal.abandon(|_, place| place.key == host.key() && place.was_empty);
     let held = abandoned.into_iter().flat_map(|place| place.held).chain([host.path.clone()]);

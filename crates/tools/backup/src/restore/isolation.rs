@@ -111,7 +111,8 @@ pub fn allow_api_servers(objects: &mut [Value], slices: &[EndpointSlice]) {
     }
 }
 
-/// Says why an isolated copy of a namespace must not have this object. `None` if the object can be copied.
+/// Says why an isolated copy of a namespace (`--into`, cut off from the original) must not have this object, such as an
+/// Ingress. `None` if the object can be copied.
 pub fn reason_to_omit(object: &Value) -> Option<&'static str> {
     match kind(object) {
         ("networking.k8s.io", "Ingress")

@@ -17,8 +17,8 @@ use crate::status::Status;
 
 impl Restore<'_> {
     /// Decides where the files go that this restore replaces: nowhere with `--overwrite`, and otherwise into a backup
-    /// or onto their node. A backup is chosen only within a namespace, and only if the repository is intact and is the
-    /// one that the servers use, because an undo looks there.
+    /// or onto their node. A backup is chosen only for a restore of one namespace or less, and only if the repository
+    /// is intact and is the one that the servers use, because an undo looks there.
     pub fn keeping(&self) -> Result<Keeping> {
         if self.request.overwrite {
             return Ok(Keeping::Nowhere);
@@ -69,6 +69,7 @@ impl<'a> Displaced<'a> {
     }
 
     /// Saves the present files in the backup, and records that backup in `job`. Runs once the pods have stopped.
+    /// `found` says whether an interrupted attempt has half written the files. If so, `job` does not record the backup.
     /// Returns where the replaced files are kept, which tells the nodes whether they still have to keep them.
     pub fn save(mut self, job: &mut Job, found: Found) -> Result<Keeping> {
         let Restore { source, request, .. } = *self.restore;

@@ -32,9 +32,10 @@ use crate::members::Members;
 /// The saved objects of an application, and of the applications that only it uses, compared with the live cluster.
 #[derive(Default)]
 pub struct SavedObjects {
-    /// All saved objects that can be created, including the Namespace. Empty if the backup lacks the application.
+    /// All of the application's saved objects that can be created, whether or not they exist now, including the
+    /// Namespace. Empty if the backup lacks the application.
     pub all: Vec<Value>,
-    /// The saved objects that the cluster has.
+    /// The saved objects that the cluster has now, except for those that an interrupted restore has left unfinished.
     pub existing: BTreeSet<Id>,
     /// The saved objects that the restore creates, or completes after an interruption.
     pub returning: Vec<Value>,
@@ -126,8 +127,8 @@ impl SavedObjects {
         Ok(())
     }
 
-    /// The names of the saved claims that have no files now: the restore creates them, they are pending, or their
-    /// volume is lost. Such a claim first needs a volume or a directory, and so cannot be restored in place.
+    /// The names of the application's saved claims that have no files now: the restore creates them, they are pending,
+    /// or their volume is lost. Such a claim first needs a volume or a directory, and so cannot be restored in place.
     pub fn claims_without_files(&self, api: &Connection) -> Result<BTreeSet<String>> {
         let mut claims = BTreeSet::new();
         for saved in Claim::among(&self.all)? {
@@ -178,7 +179,7 @@ enum Treatment {
     Keep,
 }
 
-/// The facts about a saved host path that decide its [`Treatment`].
+/// The facts about an application's saved host path that decide whether it is restored in place, created or kept.
 #[derive(Clone, Copy, Default)]
 struct PathFacts {
     /// True if the application writes to the path, and no other application does.
@@ -206,7 +207,8 @@ impl PathFacts {
     }
 }
 
-/// Whether a host path lacks its files, or has only some of them because an interrupted restore was filling it.
+/// Whether a host path, in the state `found`, is missing, is empty although the backup has files, or has only some of
+/// its files because an interrupted restore was filling it.
 fn is_vacant(source: &Source<'_>, journal: &Journal, host: &HostPath, found: &HostPathState) -> bool {
     let tree = source.copy_at(host).ok().and_then(|copy| copy.saved.content.tree.as_ref());
     let had_files = tree.is_none_or(|tree| tree.files > 0);
@@ -239,11 +241,12 @@ pub struct Storage<'a> {
 }
 
 impl SavedPaths {
-    /// Decides the [`Treatment`] of each of the application's saved host paths, and returns the paths that are restored
-    /// in place.
+    /// Decides whether each of the application's saved host paths is restored in place, created or kept, and returns
+    /// the paths that are restored in place.
     ///
-    /// Also adds every path to `share`, which must have its claims already, as a path to create or as a settled path.
-    /// Lets the `request` write to each path whose node answers.
+    /// Also adds every path to `share` (the application's part of the namespace's storage), as a path that the later
+    /// plan creates or leaves alone. `share` must have its claims already. Lets the `request` write to each path whose
+    /// node answers.
     pub fn read(
         config: &crate::Config,
         api: &Connection,
@@ -299,7 +302,8 @@ impl SavedPaths {
         Ok(paths)
     }
 
-    /// Records the `treatment` of one host path, in these lists and in `share`.
+    /// Records the `treatment` of one host path, in these lists and in `share`. `is_own_data` is true if only this
+    /// application writes to the path.
     fn add(&mut self, host: &HostPath, treatment: Treatment, is_own_data: bool, share: &mut Share) {
         let list = if treatment == Treatment::Create { &mut share.paths } else { &mut share.settled_paths };
         list.insert(host.path.clone());

@@ -17,8 +17,8 @@ use crate::catalog::{Backup, Catalog, LATEST};
 use crate::lineage::Lineage;
 use crate::restic::Restic;
 
-/// Opens the backup that the request names, and announces it to the user. `own` is the running cluster's lineage, if
-/// known.
+/// Opens the backup that the request names, and announces it to the user. `own` is the running cluster's lineage (its
+/// identity in backups), if known.
 ///
 /// For `latest` with a namespace, this is the newest backup for which `has_all` is true. If there is none, it is the
 /// newest backup of the whole cluster, and the restore then says what that backup lacks.
@@ -82,8 +82,8 @@ fn check_skipped_backups(newer: &[&Backup], chosen: &Backup) -> Result<Option<St
     Ok(Some(text))
 }
 
-/// Whether the backup has the files, values or namespace that the `request` asks for. This is for requests that name no
-/// application.
+/// Whether the backup has the files, values or namespace that the `request` asks for. It decides which backup `latest`
+/// means, for requests that name no application.
 pub fn has_requested(source: &Source<'_>, api: &Connection, request: &Request) -> Result<bool> {
     let scope = request.namespace.as_deref().unwrap_or_default();
     match &request.subject {
@@ -129,7 +129,8 @@ fn has_all_needed_files(
     Ok(paths.all(|host| source.copy_at(host).is_ok() || !whole.volumes().contains_key(&*host.key())))
 }
 
-/// The name of the newest backup that has the files of all these `claims`. `None` if no backup has them all.
+/// The name of the newest backup that has the files of all these `claims`, among those that `latest` can mean for the
+/// cluster whose lineage is `own`. `None` if no backup has them all.
 pub fn with_claims(catalog: &Catalog, own: &Lineage, namespace: &str, claims: &[&str]) -> Option<String> {
     let has_all = |backup: &&Backup| {
         let saved = backup.claims_in(namespace);

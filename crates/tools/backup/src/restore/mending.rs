@@ -18,8 +18,9 @@ use super::plan::{self, Origin, Plan, Transfer};
 use super::source::Restore;
 use super::{execute, hooks, images};
 
-/// Gives each existing claim in the `plan` a volume with files again. Returns the volumes that have got the backup's
-/// files.
+/// Carries out the `plan`'s steps for PersistentVolumes that exist: points static volumes to new nodes, frees retained
+/// volumes for their restored claims, and gives each volume whose directory is lost a directory again. Returns the
+/// volumes that have got the backup's files.
 ///
 /// `stored_pods` are the pods in the backup. They are needed because a pod without a controller is deleted with its
 /// Node.
@@ -55,8 +56,9 @@ pub fn run(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Ve
     Ok(restored)
 }
 
-/// Gives one lost volume its files from the origin that `transfer` names, and points its PersistentVolume to the new
-/// directory if that has changed. Adds the volume to `restored` if it has got the backup's files.
+/// Gives one lost volume (its node is deleted or lacks its directory) its files from the origin that `transfer` names,
+/// and points its PersistentVolume to the new directory if that has changed. Adds the volume to `restored` if it has
+/// got the backup's files.
 fn mend(
     restore: &Restore<'_>,
     transfer: &Transfer,

@@ -150,7 +150,8 @@ fn whole_cluster(
     cluster::start_and_finish(config, machine, &source, request)
 }
 
-/// The name of the newest backup that has the files of all these `claims`. `None` if no backup has them all.
+/// The name of the newest backup that has the files of all these `claims`, among those that `latest` can mean for this
+/// cluster. `None` if no backup has them all.
 pub fn find_backup_of_claims(
     config: &Config,
     api: &Connection,

@@ -44,7 +44,7 @@ struct PendingWrite<'a> {
 }
 
 /// Checks in advance that the restore can write the CSI and NFS volumes for which it will make pods wait, and fails if
-/// not. It changes nothing.
+/// not. With `--partial` it only warns, except for claims of `--new-volume`. It changes nothing.
 pub fn check(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> {
     for claim in claims.iter().filter(|claim| claim.is_held) {
         let outcome = check_claim(restore.api, claim);
@@ -89,9 +89,11 @@ fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
 }
 
 /// Mounts the CSI and NFS volumes of the `claims`, and writes the saved files into the volumes that lack them. Adds the
-/// written volumes to `restored`, for the hooks of the `stored_pods`.
+/// written volumes to `restored`, for the hooks of the `stored_pods`. Volumes that are written only after a further
+/// question to the user are also added to `before.recreated`.
 ///
-/// One volume's failure does not stop the others. It is recorded in the source's `unwritten_mounts`.
+/// One volume's failure does not stop the others. It is recorded in `restore.source.unwritten_mounts`, and reported at
+/// the end.
 pub fn restore(
     restore: &Restore<'_>,
     cluster: &str,
@@ -198,8 +200,9 @@ fn start_holder<'a>(
         .map_err(|error| anyhow::anyhow!("{error:#}{}", claim.release_advice()))
 }
 
-/// Recreates the claims that `--new-volume` names, so that their StorageClasses give them new volumes. All claims are
-/// replaced at once, so that a pod with several claims is free to change its node.
+/// Recreates the claims that `--new-volume` names and that still have their saved volume, so that their StorageClasses
+/// give them new volumes. All claims are replaced at once, so that a pod with several claims is free to change its
+/// node.
 fn replace_claims(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> {
     let Restore { api, lock, .. } = *restore;
     let mut new_claims = Vec::new();

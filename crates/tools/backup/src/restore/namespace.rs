@@ -111,8 +111,8 @@ impl<'a> Creation<'a> {
         Ok(Creation { plan, stored, refills })
     }
 
-    /// Carries out the plan, which the user has approved. Returns the numbers of changed objects, and whether the
-    /// restore is complete (true) or only partial (false).
+    /// Carries out the plan, which the user has approved. Returns the numbers of created and changed objects, and
+    /// whether the restore is complete (true) or only partial (false).
     pub fn carry_out(&self, restore: &Restore<'_>, cluster: &str) -> Result<(Counts, bool)> {
         let Creation { plan, stored, refills } = self;
         refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
@@ -290,7 +290,8 @@ fn create_volumes(restore: &Restore<'_>, plan: &Plan, pods: &[Pod]) -> Result<Ve
     Ok(placed)
 }
 
-/// Whether the controller of a saved pod exists in the cluster. If so, the restore does not recreate that pod.
+/// Whether a saved pod has a controller of the API group `apps` or `batch` that exists in the cluster. If so, the
+/// restore does not recreate that pod.
 fn has_controller(api: &Connection, pod: &Pod) -> Result<bool> {
     let Some(owner) = pod.controller() else { return Ok(false) };
     let Some((group @ ("apps" | "batch"), "v1")) = owner.api_version.split_once('/') else {
@@ -301,7 +302,9 @@ fn has_controller(api: &Connection, pod: &Pod) -> Result<bool> {
     Ok(api.find(&resource.object_path(Some(pod.namespace()), &owner.name)?).wait()?.is_some())
 }
 
-/// Imports the images of the workloads, and runs the init hooks of the `returning` pods.
+/// Imports the images of the workloads among `objects`, and runs the init hooks of the `returning` pods, which are
+/// saved pods that are about to start again. The images go to the nodes of `new_volumes`, or to all ready nodes if
+/// there are none or a returning pod has no claim.
 fn prepare_workloads(
     restore: &Restore<'_>,
     objects: &[Value],
@@ -343,8 +346,9 @@ fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &
     Ok(created)
 }
 
-/// Creates the Namespace, accounts, roles, Secrets and NetworkPolicies among `objects`. A pod that runs before the
-/// workloads, for a hook or an image pull, needs them. Returns how many objects were created.
+/// Creates the Namespace, ServiceAccounts, Roles, RoleBindings, Secrets and NetworkPolicies among `objects`, except for
+/// those with an owner. A pod that runs before the workloads, for a hook or an image pull, needs them. Returns how many
+/// objects were created.
 fn create_credentials(restore: &Restore<'_>, objects: &[Value]) -> Result<usize> {
     let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
     let needed = objects

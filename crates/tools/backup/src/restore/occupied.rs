@@ -22,8 +22,8 @@ use crate::files::{Destination, Keeping, Selection};
 /// receipts themselves. It is only read now.
 const RECEIPTS: &str = "isopod-restored-paths";
 
-/// Has the node store a receipt that the directory at `host` has got the files of `copy`. Later restores then recognize
-/// that directory as the successor of the saved directory.
+/// Has the node store a receipt: a note that the directory at `host` has got the files of `copy`. Later restores then
+/// recognize that directory as the successor of the saved directory.
 pub fn store_receipt(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
     if let Some(present) = survey::host_path_state(api, host)?.identity {
         let receipt = occupant::path_receipt(copy.identity.as_deref(), &present);
@@ -32,8 +32,9 @@ pub fn store_receipt(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> 
     Ok(())
 }
 
-/// Adds to `facts` what a plan must know about host paths that have files: their receipts, which of them equal the
-/// backup, and which cannot be moved aside. `facts.paths` must be filled already.
+/// Adds to `facts` what a plan must know about host paths that have files: the receipts that the cluster keeps (notes
+/// of which saved directory a path has got), which paths equal the backup, and which cannot be moved aside.
+/// `facts.paths` must be filled already.
 pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) -> Result<()> {
     let Restore { api, source, request, .. } = *restore;
     facts.receipts =
@@ -77,10 +78,11 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
     Ok(())
 }
 
-/// The host paths on this machine that have other files than the backup.
+/// The saved host paths that a whole cluster's restore would write on this machine, and finds occupied by other files
+/// than the backup's.
 #[derive(Default)]
 pub struct Paths {
-    /// Every host path on this machine that has other files than the backup.
+    /// Every saved host path that the restore would write on this machine, and that has other files than the backup.
     pub all: Vec<String>,
     /// The paths in `all` whose files can be moved aside. Any other path fails the restore, unless `--partial` is set.
     pub movable: Vec<String>,
@@ -92,8 +94,9 @@ fn predecessor<'a>(nodes: &'a [String], own_node: &str) -> Option<&'a String> {
     nodes.iter().find(|node| *node == own_node).or(nodes.first())
 }
 
-/// Finds the saved host paths that have other files on this machine, before a whole cluster's restore. It needs no
-/// server. The paths of other nodes are judged later, when it is known whether those nodes are lost.
+/// Finds the saved host paths that have other files on this machine, before a whole cluster's restore. Only the paths
+/// of the node that this machine replaces count, and only if the request allows them and does not keep them. It needs
+/// no server. The paths of other nodes are judged later, when it is known whether those nodes are lost.
 pub fn on_this_machine(source: &Source<'_>, config: &Config, request: &Request) -> Result<Paths> {
     let own_node = config.node_name.as_str();
     let records = aside::Records::beside(&config.data_dir.join(awaited::RECORDS));

@@ -65,15 +65,15 @@ struct Mismatch {
     container: String,
     live_digest: String,
     saved_digest: String,
-    /// A clause that names the workload and both images.
+    /// A clause for the user that names the workload, its live image and the backup's image.
     finding: String,
     /// The command that gives the container the backup's image.
     remedy: String,
 }
 
 impl Mismatch {
-    /// Whether the live image is known to be older than the backup's image. `earlier` has the states in earlier
-    /// backups, the newest first.
+    /// Whether the live image is known to be older than the backup's image. `updates` are the image changes in the
+    /// journal, and `earlier` has the namespace's pods in earlier backups, the newest first.
     ///
     /// An undo lets an older image run after a newer image. So the direction of an update between the two decides.
     /// Without such an update, the image that ran first is the older image.
@@ -109,7 +109,8 @@ fn has_update(updates: &[ImageChange], old: &str, new: &str) -> bool {
 }
 
 /// Compares the images that run now with the backup's, for an in-place restore that restarts the `stopped` pods, each
-/// written as `namespace/name`. Returns a warning for each container whose image differs.
+/// written as `namespace/name`. Returns a warning for each container whose image differs. All workloads of those pods'
+/// applications are compared.
 ///
 /// Fails if the restore `replaces_all_files` of a volume or host path, and an image that is known to be older would
 /// start on those files.

@@ -22,12 +22,13 @@ use serde_json::Value;
 use super::source::Restore;
 use super::versions::{Key, Versions, digests_of, key};
 
-/// The ID of the pods that pull images for a restore, by which they are deleted afterwards.
+/// The ID that all pods share that pull images for a restore, and by which they are deleted afterwards.
 const PULLER_ID: &str = "restore";
 /// The most images that are pulled at the same time. Each pull needs a pod, which counts towards its node's pod limit.
 const PULLS_AT_ONCE: usize = 16;
 
-/// A container in the backup that names its image only by a tag, and so may need a pin.
+/// A container in the backup that names its image only by a tag, and so may need a pin: the backup's digest added to
+/// that tag.
 struct Candidate<'a> {
     pod: &'a Pod,
     container: &'a Container,
@@ -40,8 +41,9 @@ struct Candidate<'a> {
 #[derive(Default)]
 pub struct Pins(BTreeMap<Key, String>);
 
-/// Finds the containers of the `workloads` that could be pinned: their image is only a tag, and the `saved` pods show
-/// its digest. A container whose replicas ran different images is left out, so that the user chooses.
+/// Finds the containers of the `workloads` that could be pinned to the backup's digest: their image is only a tag, and
+/// the `saved` pods show its digest. A container whose replicas ran different images is left out, so that the user
+/// chooses.
 fn candidates<'a>(saved: &'a [Pod], workloads: &[Workload]) -> BTreeMap<Key, Candidate<'a>> {
     let mut wanted = BTreeSet::new();
     for Workload { pod, .. } in
@@ -65,8 +67,9 @@ fn candidates<'a>(saved: &'a [Pod], workloads: &[Workload]) -> BTreeMap<Key, Can
     found
 }
 
-/// Whether the workload `object` is defined by a user, or is a ReplicaSet of such a Deployment among `all`. Only these
-/// workloads get pins: an operator would overwrite a pin, and a Job cannot take one.
+/// Whether the workload `object` is defined by a user, or is a ReplicaSet of such a Deployment among `all`. False for
+/// Jobs, custom resources and any other object with a controller. Those get no pins (the backup's image digests): an
+/// operator would overwrite a pin, and a Job cannot take one.
 fn is_user_defined(object: &Value, all: &[Workload]) -> bool {
     let Some(owner) = controller(object) else { return !is_custom(object) && kind(object).1 != "Job" };
 
@@ -77,13 +80,15 @@ fn is_user_defined(object: &Value, all: &[Workload]) -> bool {
 }
 
 impl Pins {
-    /// Whether any container of the `workloads` could need a pin, judging by the `saved` pods. It pulls no image.
+    /// Whether any container of the `workloads` could need a pin (the backup's digest added to its tag), judging by the
+    /// `saved` pods. It pulls no image.
     pub fn are_possible(saved: &[Pod], workloads: &[Workload]) -> bool {
         !candidates(saved, workloads).is_empty()
     }
 
     /// Finds the containers of the `workloads` whose tag no longer leads to the image of the `saved` pods, and returns
-    /// their pins. The workloads' namespaces and credentials must exist.
+    /// their pins (the tag with the saved digest). A tag that cannot be checked is pinned too. Nothing is pulled on the
+    /// `lost_nodes`. The workloads' namespaces and credentials must exist.
     ///
     /// It has the nodes pull the tags, because only a node knows which image it would run, given its mirrors and the
     /// images that it has.
@@ -129,8 +134,9 @@ impl Pins {
         Ok(Pins(pins))
     }
 
-    /// Writes the pins into `objects` that are about to be created, except for Jobs and objects that an operator
-    /// manages. `workloads` is searched for the Deployments of ReplicaSets.
+    /// Writes the pinned images (tags with the backup's digests) into `objects` that are about to be created, except
+    /// for Jobs, custom resources, and objects with a controller other than a Deployment's ReplicaSets. `workloads` is
+    /// searched for the Deployments of ReplicaSets.
     pub fn apply(&self, objects: &mut [Value], workloads: &[Workload]) {
         objects
             .iter_mut()
@@ -138,7 +144,7 @@ impl Pins {
             .for_each(|object| self.write(object));
     }
 
-    /// Replaces the image of each container in `object` that has a pin.
+    /// Adds the backup's digest to the image of each container in `object` that these pins list.
     fn write(&self, object: &mut Value) {
         let scope = namespace(object).to_owned();
         for spec in POD_SPECS {
@@ -155,14 +161,15 @@ impl Pins {
         }
     }
 
-    /// The pinned image for a container. `None` if the container has no pin, or `image` has a digest already.
+    /// The pinned image (the tag with the backup's digest) for a container. `None` if the container has no pin, or
+    /// `image` has a digest already.
     fn pinned_image(&self, namespace: &str, container: &str, image: &str) -> Option<&str> {
         self.0.get(&key(namespace, container, image)).filter(|_| !image.contains('@')).map(String::as_str)
     }
 
-    /// Writes the pins into `workloads` that exist in the cluster. Returns once no pod with an unpinned tag can start
-    /// on `node`, which gets the files. Pods on other nodes are left to the rollout, because a lost node would never
-    /// end them.
+    /// Writes the pinned images (tags with the backup's digests) into `workloads` that exist in the cluster. Returns
+    /// once no pod with an unpinned tag can start on `node`, which gets the files. Pods on other nodes are left to the
+    /// rollout, because a lost node would never end them.
     pub async fn apply_to_live(&self, api: &Connection, workloads: &[Workload], node: &str) -> Result<()> {
         for Workload { object, .. } in workloads {
             let mut pinned = object.clone();
@@ -193,8 +200,8 @@ impl Pins {
         Ok(())
     }
 
-    /// Writes the pins into the live version of the `saved` workload. The image field keeps its field manager, so that
-    /// Helm's next upgrade has no conflict.
+    /// Writes the pinned images (tags with the backup's digests) into the live version of the `saved` workload. The
+    /// image field keeps its field manager, so that Helm's next upgrade has no conflict.
     async fn update(&self, api: &Connection, saved: &Value) -> Result<()> {
         let Some(live) = api.live(saved).await? else { return Ok(()) };
         let pin = |live: &mut Value| {

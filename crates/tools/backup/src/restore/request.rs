@@ -43,10 +43,11 @@ pub enum Subject {
     Values(Vec<String>),
     /// The objects and files that a namespace lacks, or a copy of the namespace.
     Namespace,
-    /// The volumes that a running cluster has lost.
+    /// The volumes and host paths whose files a running cluster has lost, as when their node was deleted.
     #[default]
     LostVolumes,
-    /// Everything, on a machine whose server is stopped. `force` moves aside the cluster that is there.
+    /// Everything, on a machine whose server is stopped, or on which such a restore is unfinished. `force` moves aside
+    /// the cluster that is there.
     WholeCluster { force: bool },
 }
 
@@ -225,7 +226,9 @@ impl Request {
         controls_accounts(path) || self.data_dirs.iter().any(overlaps)
     }
 
-    /// Whether the restore may write to this host path. Only the user can allow a system directory.
+    /// Whether the restore may write to this host path. That takes `--host-paths`, except for the named application's
+    /// own paths and in a whole cluster's restore without that flag. A system directory, or a path that can give
+    /// control of the machine, must always be named itself.
     pub fn allows(&self, path: &str) -> bool {
         let is_plain = path != "/" && !Path::new(path).components().any(|part| part == Component::ParentDir);
 

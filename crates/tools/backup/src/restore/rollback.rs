@@ -47,7 +47,8 @@ pub struct Plan {
     deletes_extra_files: bool,
     /// True if replaced and deleted files are kept. False with `--overwrite`.
     keeps_replaced_files: bool,
-    /// True if the plan is for `--to-dir`. Replaced files are then moved aside, because a local directory has no trash.
+    /// True if the plan is for `--to-dir`. Replaced files that are kept are then moved aside, because a local directory
+    /// has no trash.
     #[serde(skip)]
     is_extraction: bool,
     /// True if the pods are stopped and the restore runs even if no file differs, as when an interrupted restore has
@@ -318,7 +319,8 @@ pub struct Handover<'a> {
     pub command: Vec<String>,
     /// The ID of the caller's open entry in the journal, if it has one. The restore's jobs are steps of that entry.
     pub part_of: Option<String>,
-    /// Called once the pods that use the files have ended. No new pods start until the files are restored.
+    /// The caller's own change, such as exchanging images. It is called once the pods that use the files have ended,
+    /// before the first write. No new pods start until the files are restored.
     pub while_stopped: &'a dyn Fn() -> Result<()>,
     /// True if `while_stopped` has run in an earlier attempt. If that attempt has also finished writing the files and
     /// let pods use them, the files are not restored again.
@@ -332,7 +334,8 @@ pub enum Purpose<'a> {
     Restore,
     /// The restore is a part of an update or undo.
     Handover(&'a Handover<'a>),
-    /// The restore undoes this job of the journal, from the backup of the files that the job has replaced.
+    /// The restore undoes an earlier restore, whose journal record this is, from the backup of the files that it has
+    /// replaced.
     Undo(&'a Job),
 }
 
@@ -370,8 +373,8 @@ pub struct Prepared<'a> {
 }
 
 impl<'a> Prepared<'a> {
-    /// Compares the `chosen` claims and host paths with the backup, and plans their restore. Returns `None` if an
-    /// earlier attempt of a [`Handover`] has done all the work.
+    /// Compares the `chosen` claims and host paths with the backup, and plans their restore. Returns `None` if this is
+    /// a part of an update or undo ([`Handover`]), and an earlier attempt has done all the work.
     ///
     /// `besides` lists the claims and host paths that get saved files from another part of the same restore. Their
     /// Secrets are planned here too.
@@ -477,7 +480,7 @@ impl<'a> Prepared<'a> {
 }
 
 /// Runs `work` within a journal entry for the `targets`. If the restore is a part of another command, `work` runs
-/// without an entry of its own.
+/// without an entry of its own. With `has_work` false, no new entry is opened, and only an interrupted one is closed.
 fn in_own_entry(
     restore: &Restore<'_>,
     targets: &[Target<'_>],
@@ -704,7 +707,8 @@ fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>
     Ok(targets)
 }
 
-/// Whether the backup has all that `--claim`, `--bind-mount` and `--path` select.
+/// Whether the backup has every claim and host path that `--claim` and `--bind-mount` select, with the paths of
+/// `--path` in each. It decides which backup `latest` means.
 pub fn has_selected_files(source: &Source<'_>, request: &Request, chosen: &ChosenFiles) -> Result<bool> {
     // Damage must not pass for absence, and so lead to an older backup.
     source.objects_of(request.namespace.as_deref().unwrap_or_default())?;

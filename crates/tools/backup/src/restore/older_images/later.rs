@@ -14,7 +14,7 @@ use crate::catalog::Backup;
 use crate::restore::source::{Restore, Source, read_objects};
 use crate::restore::versions::{Versions, key};
 
-/// Which images have run on a saved workload's files since its backup.
+/// Whether another image than the backup's is known to have run on a saved workload's files since the backup.
 #[derive(Debug, PartialEq)]
 pub enum Use {
     /// The newest known state of the workload has the same images as the backup.
@@ -29,8 +29,9 @@ pub enum Use {
 pub enum Evidence {
     /// A workload as it was after the restored backup. `when` is a phrase for messages, such as `when it was deleted`.
     Workload { workload: Box<Workload>, when: String },
-    /// An update of `application`, known from the `backup` that the update made first. `keys` identifies the volumes
-    /// and host paths in that backup. The backup does not say which images the update has installed.
+    /// An update of `application` since the restored backup, known from the `backup` that the update made first. `keys`
+    /// identifies the volumes and host paths in that backup. The backup does not say which images the update has
+    /// installed.
     Update { backup: String, namespace: String, application: String, keys: BTreeSet<String> },
 }
 

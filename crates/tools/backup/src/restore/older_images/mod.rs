@@ -90,7 +90,9 @@ pub fn settle_cluster(
     Ok(())
 }
 
-/// Stops the live workloads that [`settle_cluster`] has chosen. Returns once none of their pods can start on this node.
+/// Scales to zero or suspends the live workloads in `plan.stopped`, which [`settle_cluster`] has chosen because their
+/// saved images would start on files that another image has used. Returns once none of their pods can start on this
+/// node.
 pub fn stop_live(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     let Restore { api, config, source, .. } = *restore;
     for Workload { object: saved, .. } in source.workloads()? {
@@ -128,14 +130,16 @@ pub fn stop_live(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
 /// server runs.
 #[derive(Default)]
 pub struct Outlook {
-    /// The paths on this machine for which pods must wait until [`stop_live`] has run.
+    /// The volume directories and host paths on this machine whose files a newer image may have used. Pods must wait
+    /// for them until [`stop_live`] has stopped the workloads with the older images.
     pub held_paths: Vec<String>,
-    /// A sentence for the plan about each workload that may be left stopped.
+    /// A sentence for the plan about each workload that may be left stopped, because a newer image may have used its
+    /// files.
     pub steps: Vec<String>,
 }
 
 /// Finds, from the backups and this machine's files alone, the workloads that a whole cluster's restore may have to
-/// leave stopped, and the paths that their pods must wait for.
+/// leave stopped because a newer image may have used their files, and the paths that their pods must wait for.
 pub fn look_ahead(source: &Source<'_>, own_node: &str) -> Result<Outlook> {
     let mut outlook = Outlook::default();
     let has_files = |path: &str| {
@@ -205,7 +209,8 @@ fn restore_command(restore: &Restore<'_>) -> impl Fn(&str) -> CommandLine {
     }
 }
 
-/// Decides for each of the `workloads` whether it starts on the backup's files, and whether it must stay stopped. Sets
+/// Decides for each of the `workloads` whether it starts on the backup's files, and whether it must stay stopped.
+/// `places` pairs each volume and host path with whether it has the backup's files after the plan. Sets
 /// `on_saved_files` and `stopped` of the `plan`, and adds warnings. It does no I/O.
 fn decide(
     workloads: &[Workload],
@@ -292,7 +297,8 @@ fn stop_field(object: &Value) -> Option<(&'static str, Value)> {
 }
 
 /// Whether the restore can keep this workload or bare pod from running. False if the object has a controller, because
-/// an operator would start its workloads again.
+/// an operator would start its workloads again. Also false for a kind that cannot be scaled or suspended, such as a
+/// DaemonSet.
 fn can_stay_stopped(object: &Value) -> bool {
     controller(object).is_none() && (stop_field(object).is_some() || kind(object) == POD)
 }

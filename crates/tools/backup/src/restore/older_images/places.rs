@@ -80,7 +80,8 @@ impl SavedStorage {
         }
     }
 
-    /// Whether the workload's pods mount this place's claim, or can write to the place through a host path.
+    /// Whether the workload's pods mount the claim of this volume or host path, even read-only, or have a writable host
+    /// mount that reaches this host path.
     pub fn is_written_by(&self, workload: &Workload) -> bool {
         let has_claim = self.claim.as_ref().is_some_and(|(namespace, name)| {
             claims_of(&workload.pod).any(|claim| claim == (namespace, name))
@@ -101,7 +102,7 @@ fn is_made_from_template(claim: &str, workload: &Workload) -> bool {
     })
 }
 
-/// The `--claim` and `--bind-mount` flags that select these places for a restore of their files.
+/// The `--claim` and `--bind-mount` flags that select these volumes and host paths for a restore of their files.
 pub fn flags(places: &[&SavedStorage]) -> CommandLine {
     let claims = places.iter().filter_map(|place| Some(place.claim.as_ref()?.1.as_str()));
     let paths = places.iter().filter(|place| place.claim.is_none()).map(|place| place.path.as_str());
@@ -167,7 +168,8 @@ pub fn survey(
     states
 }
 
-/// The inputs from which the [`State`] of each volume and host path is determined.
+/// The inputs that determine whether each volume and host path has the backup's files once a restore's plan has been
+/// carried out.
 struct Survey<'a> {
     restore: &'a Restore<'a>,
     contents: &'a Contents,
@@ -176,8 +178,8 @@ struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    /// The state of a `saved` host path after the plan. `None` if the path must not affect which images its workloads
-    /// get.
+    /// Whether a `saved` host path has the backup's files after the plan. `None` if the path must not affect which
+    /// images its workloads get, as when it is neither written nor kept, or an earlier attempt has filled it.
     fn state_of_path(&self, saved: &Saved<HostPath>) -> Option<State> {
         let Survey { restore, contents, facts, plan } = *self;
         let is_rolled_back =
@@ -257,11 +259,11 @@ impl<'a> Survey<'a> {
         Some((saved, self.judge(&root, compare())?))
     }
 
-    /// Turns the result of comparing `root`, which keeps its files, with the backup into a state. A failed comparison
-    /// counts as changed.
+    /// Turns the result of comparing `root`, a volume or host path that keeps its files, with the backup into a state.
+    /// A failed comparison counts as changed.
     ///
-    /// In a whole cluster's restore, unchanged files give `None`: their pods may be starting already, and a pin would
-    /// then run the older image after the newer image.
+    /// In a whole cluster's restore, unchanged files give `None`: their pods may be starting already, and setting the
+    /// backup's image digest would then run the older image after the newer image.
     fn judge(&self, root: &Root, is_unchanged: Result<bool>) -> Option<State> {
         match is_unchanged {
             Ok(true) => (!self.restore.request.is_whole_cluster()).then_some(State::Saved),

@@ -115,8 +115,8 @@ fn is_named_by_workloads(application: &Application, object: &Value) -> bool {
     }
 }
 
-/// Whether `object` belongs to an application because `part` does: `part` needs or owns `object`, or is generated from
-/// it.
+/// Whether `object` belongs to an application because its object `part` does: `part` needs or owns `object`, or is
+/// generated from it.
 fn is_attached(object: &Value, part: &Value, saved: &[Value]) -> bool {
     let is_owner_of =
         |owner: &Value, owned: &Value| owners(owned).iter().any(|named| named["uid"] == uid(owner));
@@ -173,8 +173,8 @@ impl Present<'_> {
     }
 }
 
-/// Whether `compose up` or `compose down` has run since the backup. After `down --volumes`, this is false, because
-/// the project then counts as deleted.
+/// Whether `compose up` or `compose down` has run since the backup, by an annotation of the Namespace among the `saved`
+/// and the `live` objects. After `down --volumes`, this is false, because the project then counts as deleted.
 fn has_later_compose_command(saved: &[Value], live: &[Value]) -> bool {
     let [Some(saved), Some(live)] =
         [saved, live].map(|objects| objects.iter().find(|object| kind(object) == NAMESPACE))

@@ -119,7 +119,8 @@ impl Plan {
         steps
     }
 
-    /// Whether the plan gives any application files or a volume.
+    /// Whether the plan writes a host path, or fills, moves or rebinds a volume. The CSI and NFS claims in `mounted` do
+    /// not count.
     pub fn restores_storage(&self) -> bool {
         !(self.paths.is_empty()
             && self.new_volumes.is_empty()
@@ -129,7 +130,7 @@ impl Plan {
             && self.reservations.is_empty())
     }
 
-    /// A sentence for each volume or host path whose files the plan does not restore.
+    /// A sentence for each volume or host path that needs files, and that the plan cannot or may not restore.
     pub fn gaps(&self) -> Vec<String> {
         self.unresolved.iter().cloned().chain(self.withheld.iter().map(|path| withheld(path))).collect()
     }

@@ -22,14 +22,16 @@ use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::inventory::inner_disks::is_below;
 use crate::inventory::{Objects, State, is_excluded};
 
-/// The host paths in which these pods and templates expect their files. Node agents, such as a DaemonSet's pods, are
-/// left out.
+/// The host paths in which these pods and templates expect their files. A DaemonSet's pods and an operator's pods that
+/// mount `/` are left out, because they serve the machine. So are machine interfaces such as `/dev`.
 pub fn used_by<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
     let mounts = pods.into_iter().filter(|pod| !pod.is_node_agent()).flat_map(host_mounts);
     mounts.map(|mount| mount.path).filter(|path| !is_interface(path)).collect()
 }
 
-/// The host paths that pods need after the restore, directly or through static volumes.
+/// The host paths that pods need after the restore, directly or through static volumes. These are the pods of the
+/// restored namespace `stored`, or with `None` those of the `live` cluster. Paths that an application's restore handles
+/// outside this plan are left out.
 pub fn expected(contents: &Contents, live: &Objects, stored: Option<&Stored>) -> BTreeSet<String> {
     let (mut paths, claims) = match stored {
         Some(stored) => {
@@ -44,8 +46,9 @@ pub fn expected(contents: &Contents, live: &Objects, stored: Option<&Stored>) ->
     paths
 }
 
-/// The hold that makes pods wait for a host path that no restore is writing to. `None` if they need not wait: the path
-/// exists, and either has files or had none in the backup.
+/// Returns until when pods must wait for a host path that is in the state `found`, and that no restore is writing to:
+/// until it has files, or until it exists. `None` if they need not wait: the path exists, and either has files or had
+/// none in the backup.
 pub fn hold_for(contents: &Contents, path: &str, found: &HostPathState) -> Option<Hold> {
     let had_files = contents.paths.iter().any(|saved| saved.place.path == path && saved.bytes > 0);
     match had_files {
@@ -166,7 +169,8 @@ impl Planner<'_> {
     }
 
     /// Plans whether one saved host path is written, kept or reported. `pinned` is the node of the path's Compose
-    /// project, and `is_needed` is true if pods need the path.
+    /// project, and `is_needed` is true if pods mount the path after the restore. A path that may not be written is
+    /// then a failure, and otherwise only a note.
     fn add_saved_path(
         &mut self,
         saved: &Saved<HostPath>,
@@ -229,7 +233,8 @@ impl Planner<'_> {
     }
 
     /// Plans to move aside the other files at `target` and to write the saved files, or reports why that cannot be
-    /// done.
+    /// done. `is_needed` is true if pods mount the path after the restore. If they do not, and `--host-paths` does not
+    /// allow the path, the report is only a note and does not fail the restore.
     fn displace(
         &mut self,
         saved: &Saved<HostPath>,
@@ -256,8 +261,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Records that a host path is left with other files than the backup's. In the restore of a whole cluster, the path
-    /// is also held, because the cluster must not start its applications on those files.
+    /// Records that a host path is left with other files than the backup's. In the restore of a whole cluster, pods
+    /// also wait for the path if the request allows writing it, because the cluster must not start its applications on
+    /// those files.
     fn block(&mut self, host: HostPath) {
         if self.request.is_whole_cluster() && self.request.allows(&host.path) {
             self.plan.holds.push((host.clone(), Hold::UntilReleased));
@@ -320,8 +326,9 @@ impl Planner<'_> {
     }
 
     /// Plans holds (marks that make pods wait) for `path` on each node that lacks it, because a pod may start on any
-    /// node. `is_settled` is true if the plan already writes, keeps or reports the path. Otherwise, this also reports
-    /// the path.
+    /// node. Does nothing if a running pod writes to the path already. `is_settled` is true if the plan already writes,
+    /// keeps or reports the path. Otherwise, this also reports the path. `stored` is the restored namespace, if there
+    /// is one.
     fn add_holds(&mut self, path: &str, is_settled: bool, stored: Option<&Stored>) {
         let Planner { contents, facts, .. } = *self;
         let states = || facts.paths.iter().filter(|(host, _)| host.path == path);

@@ -33,8 +33,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Adds a note to the plan for each directory that another volume has left for a claim of the same name. The
-    /// `wanted` volume does not get those files.
+    /// Adds a note to the plan for each directory on a node that is named after the claim of the lost volume `wanted`,
+    /// but belongs to another volume. `wanted` does not get those files.
     fn note_namesakes(&mut self, wanted: &Volume) {
         for (node, listing) in &self.facts.listings {
             for path in listing.volumes.iter().map(|listed| listed.path.as_str()) {

@@ -66,8 +66,9 @@ pub struct Contents {
     pub missing: Vec<String>,
     pub static_volumes: Vec<Volume>,
     pub inventory: Vec<Entry>,
-    /// The host paths that the restored namespace asks for, and that [`Contents::narrow`] denies it. Each path maps to
-    /// a namespace for which it was saved.
+    /// The saved host paths that the restored namespace's workloads name, but that it may not get, because the backup
+    /// does not show that they were its own. See [`Contents::narrow`]. Each path maps to a namespace for which it was
+    /// saved.
     pub denied: BTreeMap<String, String>,
     /// The part of the namespace's storage to restore, if the plan is for one application. Otherwise `None`.
     pub share: Option<Share>,
@@ -78,14 +79,15 @@ pub struct Contents {
 pub struct Share {
     /// The names of the application's claims that lack their volumes or their files.
     pub claims: BTreeSet<String>,
-    /// The saved host paths that the plan is to restore.
+    /// The application's saved host paths that the plan is to write before it creates their workloads.
     pub paths: BTreeSet<String>,
-    /// The application's saved host paths that the plan leaves alone. They get the saved files in an earlier step, or
-    /// stay as they are.
+    /// The application's saved host paths that the plan leaves alone. They are restored in place before the plan is
+    /// carried out, or stay as they are.
     pub settled_paths: BTreeSet<String>,
-    /// The claims that an earlier step gives the saved files, before the plan is carried out.
+    /// The names of the application's existing claims that are restored in place, before the plan creates its missing
+    /// objects.
     pub rolled_back_claims: Vec<String>,
-    /// The host paths that an earlier step gives the saved files, before the plan is carried out.
+    /// The application's host paths that are restored in place, before the plan creates its missing objects.
     pub rolled_back_paths: Vec<HostPath>,
 }
 
@@ -132,7 +134,8 @@ pub struct Facts {
     pub live: Objects,
     pub classes: Vec<Lossless<StorageClass>>,
     pub removed_nodes: Vec<String>,
-    /// The names of the nodes that keep the files that they have. It is no failure if these nodes do not answer.
+    /// The names of the other nodes that a whole cluster's restore does not treat as lost, and that keep their files.
+    /// It is no failure if these nodes do not answer.
     pub kept_nodes: Vec<String>,
     /// The volume directories and the trash of each node that answers, by node name.
     pub listings: BTreeMap<String, LocalVolumes>,
@@ -149,13 +152,14 @@ pub struct Facts {
     pub receipts: BTreeMap<String, String>,
     /// The keys of the volumes and host paths that a restore has begun to write to, and has not finished.
     pub unfinished: BTreeSet<String>,
-    /// Pairs of a saved host path and a present host path that has the same content.
+    /// Pairs of a saved host path and a present host path that is another directory or file, but has the same content.
     pub equal: BTreeSet<(HostPath, HostPath)>,
     /// The host paths whose present files cannot be moved aside, each with the reason.
     pub immovable: BTreeMap<HostPath, String>,
     /// The objects of the restored namespace that are in the backup and also exist in the cluster.
     pub existing: BTreeSet<Id>,
-    /// The workloads among `existing` whose containers now differ from the saved containers.
+    /// The restored namespace's workloads that exist in the cluster, and whose containers now differ from the saved
+    /// containers.
     pub changed: BTreeSet<Id>,
 }
 
@@ -182,7 +186,8 @@ impl Facts {
         self.live.volumes.iter().find(|volume| volume.name() == wanted)
     }
 
-    /// The origin of a volume's files, if a restore or a move has put them there. `None` if the files are its own.
+    /// The origin of a volume's files, as the text that a restore or a move has recorded when it put them there. `None`
+    /// if the files are its own.
     fn receipt<'a>(&'a self, volume: &'a Volume) -> Option<&'a str> {
         let listed = self.listings.get(volume.node()).and_then(|listing| listing.find(volume.directory()));
         listed.and_then(|listed| listed.receipt.as_deref()).or(volume.annotation(super::RESTORED_FROM))
@@ -201,9 +206,9 @@ impl Facts {
 #[derive(Clone, Debug)]
 pub enum Origin {
     Backup(Saved<Volume>),
-    /// The volume's own directory, which is in its node's trash.
+    /// The volume's own deleted directory, which is taken out of its node's trash.
     Trash,
-    /// An existing directory at this path on the node.
+    /// An unused directory at this path on the node, which has newer files of the volume than the backup.
     Directory(String),
     /// The volume starts empty, because its owner has excluded it from backups.
     Empty,
@@ -236,8 +241,8 @@ pub struct Stopped {
     pub advice: String,
 }
 
-/// Everything that a restore will do. Only the steps in `displaced` and `refills` take files away from an application,
-/// and the node keeps those files unless `overwrites` is true.
+/// Everything that a restore will do. The steps in `displaced` and `refills` take files away from an application, as a
+/// write to a volume in `mounted` may. Those files are kept, except that `overwrites` erases those of volumes.
 #[derive(Default)]
 pub struct Plan {
     /// The host paths on which no pod may start, each with the condition that ends the wait.
@@ -252,17 +257,18 @@ pub struct Plan {
     /// The saved host paths that keep their present files, each with the result of comparing those files with the
     /// backup.
     pub kept: Vec<(HostPath, Verdict)>,
-    /// The host paths in `kept` for which pods have been waiting. The restore lets those pods start.
+    /// The host paths that keep their present files (`kept`), and for which pods have been waiting. The restore lets
+    /// those pods start.
     pub released: Vec<HostPath>,
     /// The host paths that the restore may leave with the wrong files. Pods that wait for such a path must go on
     /// waiting.
     pub blocked: BTreeSet<HostPath>,
-    /// Pairs of a saved host path and a kept host path with the same content. The kept path counts as restored from now
-    /// on.
+    /// Pairs of a saved host path and a kept host path with the same content. Its node records the kept path as
+    /// restored from the saved one, so that later restores recognize it.
     pub adopted: Vec<(HostPath, HostPath)>,
     /// The new volumes for claims that the restore creates, or that exist without a volume.
     pub new_volumes: Vec<Transfer>,
-    /// The claims among `objects` that already exist without a volume, and get one of `new_volumes`.
+    /// The restored claims that already exist without a volume, and get one of `new_volumes`.
     pub waiting_claims: Vec<Claim>,
     /// The existing volumes of recreated claims whose files are replaced, as pairs of the saved volume and the present
     /// volume that gets its files.
@@ -292,16 +298,16 @@ pub struct Plan {
     pub reservations: Vec<PersistentVolume>,
     /// The saved objects to restore. Objects that already exist stay as they are, except for the changes in `values`.
     pub objects: Vec<Value>,
-    /// The `objects` that do not exist yet.
+    /// The saved `objects` that do not exist yet, and that the restore will create.
     pub created: Vec<Id>,
     /// The workloads that start on the files of the backup, and so need the images that they had in the backup.
     pub on_saved_files: BTreeSet<Id>,
     pub stopped: Vec<Stopped>,
     pub values: recovery::values::Values,
-    /// The claims among `objects` that must be bound afterwards.
+    /// The restored claims that must be `Bound` at the end, for the restore to count as complete.
     pub claims: Vec<Claim>,
-    /// The namespace of a Compose project that has lost its settings, and the saved settings. `None` if no settings
-    /// need restoring.
+    /// The namespace of a Compose project whose Namespace no longer has its settings, as after `compose down
+    /// --volumes`, and the saved settings. `None` if no settings need restoring.
     pub project_settings: Option<(String, String)>,
     /// The namespaces of Compose projects whose node is lost, each with its new node.
     pub moved_projects: Vec<(String, String)>,

@@ -29,9 +29,10 @@ pub struct MountedClaim {
     pub namespace: String,
     pub name: String,
     pub saved: Saved<Volume>,
-    /// True if the claim's pods must wait from the start of the restore.
+    /// True if the claim is marked at the start of the restore, so that its pods do not start until the restore has
+    /// examined its volume and, if necessary, filled it.
     pub is_held: bool,
-    /// True if the claim exists, and gives up its volume for a new volume.
+    /// True if the claim exists, and gives up its saved volume for a new one, because `--new-volume` names it.
     pub is_replaced: bool,
 }
 
@@ -44,8 +45,8 @@ pub enum Action {
     Fill,
     /// Moves the volume's present files to the trash, and then writes the saved files.
     Displace,
-    /// Compares the volume's content with the backup, and keeps the files only if they are equal. The volume looks like
-    /// the saved share, but so would a rebuilt share.
+    /// Compares the volume's content with the backup, and reports a failure if it differs. Nothing is written either
+    /// way. The volume has the address of the saved file share, but so would a rebuilt share.
     Compare,
 }
 
@@ -154,7 +155,8 @@ impl Planner<'_> {
     }
 
     /// Whether the files of the `saved` CSI or NFS volume are restored to a `local-path` volume instead. One reason is
-    /// that a copy of a namespace must not get the original's share.
+    /// that a copy of a namespace must not get the original's share. `claim` is the saved claim, and `live` is the
+    /// existing claim of that name.
     pub(super) fn becomes_local(&self, claim: &Claim, live: Option<&Claim>, saved: &Volume) -> bool {
         if let Some(bound) = live.and_then(|live| self.facts.volume(live.volume_name())) {
             return bound.local_path_node().is_some();
@@ -183,7 +185,7 @@ impl Planner<'_> {
     }
 
     /// Plans the volume for a claim of the restored namespace whose `saved` volume is a CSI or NFS file system, and
-    /// edits the claim accordingly.
+    /// edits the claim accordingly. `live` is the existing claim of that name, if there is one.
     pub(super) fn add_mounted_claim(
         &mut self,
         claim: &mut Claim,

@@ -24,7 +24,8 @@ pub struct Stored {
     pub name: String,
     /// The namespace's objects that can be created again, in the order of their creation.
     pub objects: Vec<Value>,
-    /// The namespace's saved pods, including the pods that controllers create. The pods have the restore hooks.
+    /// The namespace's saved pods, including the pods that controllers create. Their annotations define the restore
+    /// hooks.
     pub pods: Vec<Pod>,
     /// The workloads among `objects`.
     pub(super) workloads: Vec<Workload>,
@@ -148,7 +149,7 @@ impl Planner<'_> {
         self.plan.objects.push(object);
     }
 
-    /// Plans the volume of a stored claim, and edits the claim so that it binds to that volume.
+    /// Plans the volume of a claim from the backup, and edits the claim so that it binds to that volume.
     fn add_claim(&mut self, claim: &mut Claim) -> Result<()> {
         let facts = self.facts;
         let label = format!("{}/{}", claim.namespace(), claim.name());
@@ -182,8 +183,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Plans for a claim that exists with a volume. The claim keeps its volume. The volume keeps its files only if they
-    /// are the files of the `saved` volume, and is refilled from the backup otherwise.
+    /// Plans for a restored claim that already exists, as `live`, with a volume. `label` is its `namespace/name`. The
+    /// claim keeps its volume. The volume keeps its files only if they are the files of the `saved` volume, and is
+    /// refilled from the backup otherwise.
     fn add_existing_claim(&mut self, live: &Claim, saved: &Saved<Volume>, label: &str) -> Result<()> {
         let facts = self.facts;
         let bound = live.volume_name();
@@ -231,7 +233,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Plans for a stored claim whose volume has no files in the backup.
+    /// Plans the volume of a saved claim for which the backup has no copy of a volume: a retained or static volume, or
+    /// an empty one if the claim opts out of backups. Otherwise reports the claim. `live` is the existing claim of that
+    /// name, and `label` is its `namespace/name`.
     fn add_claim_without_copy(&mut self, claim: &mut Claim, live: Option<&Claim>, label: &str) -> Result<()> {
         let original = claim.volume_name().to_owned();
         if let Some(live) = live {
@@ -274,8 +278,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Makes a name for a claim's new PersistentVolume. The name is the same at each attempt, until a claim has used
-    /// it.
+    /// Makes a name for the new PersistentVolume of `claim` (`namespace/name`), from a hash of it and of `origin`,
+    /// which names the backup and the saved volume. The name is the same at each attempt, until a claim has used it.
     fn unused_name(&self, origin: &str, claim: &str) -> String {
         let is_used = |candidate: &str| match self.facts.volume(candidate) {
             Some(volume) => !volume.claim_uid().is_empty() || Volume::stored(volume).to_string() != claim,

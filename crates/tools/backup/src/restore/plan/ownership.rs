@@ -18,8 +18,8 @@ use crate::restore::request::Request;
 const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
 impl Contents {
-    /// Removes all volumes and host paths that do not belong to `namespace`. `objects` are all objects that the backup
-    /// has of that namespace.
+    /// Limits these contents to the volumes and host paths that `namespace`, or its copy, may get. No files are
+    /// touched. `objects` are all objects that the backup has of that namespace.
     pub fn narrow(&mut self, namespace: &str, objects: &[Value], request: &Request) -> Result<()> {
         let pods = Pod::among(objects)?;
         let scope = Namespace::among(objects)?.pop().unwrap_or_default();

@@ -87,8 +87,9 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Plans to give `present` the values of another object, `saved`. Fails if the shared keys already have equal
-    /// values while `saved` has keys that `present` lacks, because the password may be under one of those keys.
+    /// Plans to give `present` the values of another object, `saved`. Unless an earlier command has replaced its
+    /// values, fails if the shared keys already have equal values while `saved` has keys that `present` lacks, because
+    /// the password may be under one of those keys.
     fn copy_values(&mut self, saved: &Value, present: &Value, live: &Live) -> Result<()> {
         self.values.replace(&with_values_of(saved, present)?, present, live);
         let uncopied = uncopied_keys(saved, present);
@@ -128,8 +129,8 @@ impl Plan {
         }
     }
 
-    /// Returns advice with the command that restores a Compose project's own files, such as `.env`, if the plan keeps
-    /// some that may have other values than the saved files. Otherwise `None`.
+    /// Returns advice with the command that restores a Compose project's own files, such as `.env`, if the plan leaves
+    /// such files in place that may have other values than the saved files. Otherwise `None`.
     fn advise_on_project_files(&self, backup: &str, request: &Request) -> Option<String> {
         let kept = self.kept.iter().filter(|(_, verdict)| *verdict != Verdict::Equivalent);
         let staying = kept.map(|(host, _)| host).chain(&self.blocked);
@@ -143,8 +144,9 @@ impl Plan {
         ))
     }
 
-    /// Makes a further plan that restores the Secrets and ConfigMaps for `claims`, which have turned out to need the
-    /// saved files. The further plan repeats no warning of this plan.
+    /// Makes a further plan that restores the Secrets and ConfigMaps for `claims` (namespace and name), whose CSI or
+    /// NFS volumes have turned out to need the saved files once they were mounted. The further plan repeats no warning
+    /// of this plan.
     pub fn for_values_of_claims(&self, claims: &[(&str, &str)], pods: &[Pod], live: &Live) -> Plan {
         let saved = self
             .objects
@@ -159,7 +161,8 @@ impl Plan {
         addition
     }
 
-    /// The claims and host paths that this plan gives the saved files.
+    /// The claims and host paths that this plan gives the saved files, so that their Secrets can be restored with them.
+    /// The claims of `lost_volumes` are not included.
     pub fn returning(&self) -> Returning {
         let created = self.new_volumes.iter().map(|transfer| transfer.volume.claim());
         let refilled = self.refills.iter().map(|(_, volume)| volume.claim());
