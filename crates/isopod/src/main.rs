@@ -56,7 +56,8 @@ static ALLOCATOR: allocator::Heap = allocator::Heap;
 const WORKERS_MIN: usize = 2;
 /// The greatest number of tokio worker threads, so that the process stays small on a large machine.
 const WORKERS_MAX: usize = 8;
-/// How long the exit waits for blocking work. A thread that has called into a dead mount never returns.
+/// How long the exiting process waits for tokio's blocking threads. A thread that has called into a dead mount never
+/// returns.
 const THREADS_END_WITHIN: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
@@ -130,8 +131,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Resets the descriptors, umask, locale and resource limits that a node, its runtime and its containers would inherit
-/// from the caller. Must be called while there is a single thread.
+/// For a command that starts a node: resets the descriptors, umask and locale that the node, its runtime and its
+/// containers would inherit from the caller. Also raises the resource limits, unless a service manager has set them.
+/// Must be called while there is a single thread.
 fn detach_from_caller() {
     host::descriptors::keep_from_children();
 

@@ -63,13 +63,17 @@ pub struct Clients {
     /// The Ingress proxy's access to the API. `None` if this node serves no Ingresses: that requires reading all
     /// Secrets, which agents may not do.
     pub ingress: Option<Access>,
-    /// The client with which a server replaces the pods of dead nodes. `None` on an agent.
+    /// The client with which a server creates stand-in pods for the pods of nodes that have stopped answering their
+    /// peers. `None` on an agent.
     pub failover: Option<Client>,
-    /// The servers to which an agent opens tunnels; `None` on a server.
+    /// The current API servers, to each of which an agent opens a tunnel, so that they can reach this node. `None` on a
+    /// server.
     pub tunnels: Option<watch::Receiver<tunnel::Servers>>,
 }
 
-/// Reports startup as complete once the node is Ready or only lacks a user-installed network plugin.
+/// Tells `isopod up` and the service manager, from a background task, that startup is complete once the node `name` is
+/// Ready. If flannel is disabled and no other network plugin is configured, the kubelet's first status report is
+/// enough. `ready` is the value that [`start`] returns.
 pub fn report_ready(settings: &Config, mut ready: watch::Receiver<bool>, name: String) {
     let configured = |mut files: std::fs::ReadDir| files.next().is_some();
     if !settings.has(Part::Flannel) && !std::fs::read_dir(CNI_CONF_DIR).is_ok_and(configured) {
@@ -85,8 +89,9 @@ pub fn report_ready(settings: &Config, mut ready: watch::Receiver<bool>, name: S
     });
 }
 
-/// Reports startup as complete, with `step` as its last step, once the kubelet has reported any status. Its runtime
-/// answers by then. This is for a node that needs another program to become Ready.
+/// Tells `isopod up` and the service manager, from a background task, that startup is complete once the kubelet has
+/// reported any status on `ready`. Its runtime answers by then. This is for a node that needs another program to become
+/// Ready. `step` is the last line of progress that the user sees.
 pub fn report_started(mut ready: watch::Receiver<bool>, step: String) {
     erased::spawn(async move {
         if ready.changed().await.is_ok() {
@@ -111,7 +116,8 @@ pub fn kubelet_certificate(pki: &Pki, node_name: &str, node_ips: &[IpAddr]) -> R
     pki.leaf("kubelet", &subject).map(drop)
 }
 
-/// Points flannel at the CNI directories that an external runtime searches.
+/// Asks the external container runtime at `endpoint` where it looks for CNI plugins and their configuration, and sets
+/// those directories in flannel's `config`.
 pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> Result<()> {
     let directories = cri::Cri::new(endpoint).cni_directories().await;
     let directories = directories.context("find the container runtime's CNI plugin directory")?;

@@ -44,8 +44,9 @@ pub enum Command {
     Delete(backup::DeleteOptions),
 }
 
-/// Runs a backup command. Creating and listing backups are sent to a server's API if the cluster is not on this
-/// machine. Everything else runs in this process.
+/// Runs a backup command. `list`, and `create` with the options that a request can carry, are sent to a server's API if
+/// this process cannot do them itself, as on an agent, for a remote cluster, or without the right to read the server's
+/// files. Everything else runs in this process.
 pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     if matches!(command, Command::Create(_)) {
         installation.announce();
@@ -133,7 +134,8 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
     erased::spawn_blocking(work).await?
 }
 
-/// Carries out a move that the user has approved.
+/// Moves volumes to another node in this process, for an `isopod volume move` that the user has approved. Fails on an
+/// agent.
 pub async fn move_here(installation: &Installation, options: MoveOptions) -> Result<()> {
     host::on_trial::refuse("the record of a move")?;
     let server = ThisServer::find(installation)?;
@@ -142,7 +144,8 @@ pub async fn move_here(installation: &Installation, options: MoveOptions) -> Res
     erased::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
 }
 
-/// Cleans up after the moves and restores whose commands no longer run.
+/// Cleans up, in this process, after the volume moves and restores that were interrupted and whose commands no longer
+/// run.
 pub async fn complete_interrupted(installation: &Installation) -> Result<()> {
     let server = ThisServer::find(installation)?;
     check_live(&server.paths.data_dir)?;
@@ -182,7 +185,8 @@ pub fn check_live(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// This machine's server, as the crate `backup` sees it. The server need not be running.
+/// This machine's Isopod server: gives the crate `backup` the server's settings and snapshots, and starts it after a
+/// restore. The server need not be running.
 struct ThisServer {
     installation: Installation,
     /// The configuration of the server's parts, with the directories and names that the running server has.
@@ -231,13 +235,14 @@ impl ThisServer {
         Ok(ThisServer { parts, agent_flags: Some(flags), ..self })
     }
 
-    /// The options for restoring a snapshot on this machine. On an agent `force` is implied, because an agent has only
-    /// keys to move aside.
+    /// The options for restoring a snapshot on this machine. `force` allows the restore to move existing state aside.
+    /// On an agent it is implied, because an agent has only keys to move aside.
     fn restore_options(&self, force: bool) -> snapshots::RestoreOptions {
         snapshots::RestoreOptions { force: force || self.is_agent(), rehearse: false }
     }
 
-    /// The flags that `up` has saved, and those of the configuration files.
+    /// The flags that this machine has configured already: those that `isopod up` has saved, and those of the
+    /// configuration files. A restore does not replace them with the backup's flags.
     fn configured(&self) -> Result<Settings> {
         let saved = configuration::read(&self.paths.data_dir.join(data_dir::UP_FLAGS), false)?;
         let files = configuration::read(self.parts.config_file().unwrap_or(Path::new(CONFIG)), false)?;

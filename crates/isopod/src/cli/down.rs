@@ -19,8 +19,8 @@ use crate::settings::ClusterPaths;
 
 /// How long a server or an agent gets to exit after it was asked to stop.
 pub const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
-/// How long `down` waits to learn which applications it will stop, when it is in a hurry: with `--force`, or when there
-/// is no other server, which could be dead and delay the answer.
+/// How long `down` waits to learn which applications it will stop, when it is in a hurry: with `--force`, or when this
+/// is the only server, which could be dead and delay the answer. A dry run always waits longer.
 const BRIEF_READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// The flags of `down` alone. Only the command line sets them.
@@ -37,7 +37,8 @@ pub struct Options {
     pub consent: Consent,
 }
 
-/// Runs `isopod down`: shows what will stop or be deleted, asks for consent unless that is harmless, and acts.
+/// Runs `isopod down`: shows what will stop or be deleted, asks for consent, and acts. It does not ask if there is no
+/// process, node or data to lose.
 pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let local = installation.local()?;
     if options.purge
@@ -137,9 +138,9 @@ async fn read_impact(local: &Local, own_node: &node::Config, options: Options) -
     })
 }
 
-/// Handles `isopod down` when its cluster was not found: `--purge` of a cluster that does not exist only warns, and
-/// everything else fails with `outage`. Scripts purge a name before they start its cluster and again when they clean
-/// up.
+/// Handles `isopod down` when its cluster was not found, for the reason `outage`. `--purge` of a cluster that does not
+/// exist only warns, unless it is a dry run. Everything else fails with `outage`. Scripts purge a name before they
+/// start its cluster and again when they clean up.
 pub fn without_cluster(outage: Outage, options: Options) -> Result<()> {
     if outage.cause != "no-cluster" || !options.purge || options.consent.dry_run {
         return Err(outage.into());
@@ -198,8 +199,9 @@ async fn end_machine(
     Ok(())
 }
 
-/// The names that this machine has in its cluster. After a reboot, or without a node, there is no `node` record, and
-/// the names come from the machine's certificates.
+/// The names that this machine has in its cluster. `node` is the running node as the run directory records it. It is
+/// `None` after a reboot or on a server without a node, and the names then come from the machine's certificates. Empty
+/// if there are none either.
 fn own_names(node: Option<&NodeRecord>, data_dir: &Path) -> Vec<String> {
     if let Some(node) = node {
         return vec![node.name.clone()];
@@ -209,8 +211,8 @@ fn own_names(node: Option<&NodeRecord>, data_dir: &Path) -> Vec<String> {
     certificate.map(|text| pki::certificate::dns_names(&text)).unwrap_or_default()
 }
 
-/// Fails if `--node-name` is given and is none of this machine's `own` names. `down` takes the flags of `up`, among
-/// which `--node-name` looks like a way to choose a node.
+/// Fails if the user's flags (`given`) have a `--node-name` that is none of this machine's `own` names. Any name passes
+/// if `own` is empty. `down` takes the flags of `up`, among which `--node-name` looks like a way to choose a node.
 fn check_node_name(given: &BTreeMap<String, Vec<String>>, own: &[String]) -> Result<()> {
     let Some(name) = given.get("node-name").and_then(|values| values.last()) else { return Ok(()) };
     ensure!(
@@ -236,9 +238,10 @@ fn release_host_paths(paths: &UsualPaths, purge: bool) {
     }
 }
 
-/// Builds a record for a node that wrote none, as with standalone components and early builds of Isopod 0.1.0. Such a
-/// node is recognized by a running server, or by a containerd that belongs to both the data directory and the run
-/// directory. Returns `None` if there is neither.
+/// Reconstructs the run directory's record of what `down` must tear down, for a node that wrote none, as with
+/// standalone components and early builds of Isopod 0.1.0. Such a node is recognized by a running server, or by a
+/// containerd that belongs to both the data directory and the run directory. Returns `None` if there is neither.
+/// `has_node` is false for a server that runs only the control plane.
 fn infer_record(paths: &ClusterPaths, own_node: &node::Config, has_node: bool) -> Result<Option<Record>> {
     let runtime = purge::runtime_state(&paths.data_dir);
     let own_runtime =
@@ -274,8 +277,8 @@ fn print_drain_progress(progress: Progress) {
     }
 }
 
-/// Stops a node's pods, and its containerd unless the runtime is external. Then removes the node's network, mounts and
-/// cgroups. With `force`, the pods get no grace period.
+/// Stops a node's pods, and its containerd unless the runtime is external. Then removes the node's mounts and cgroups,
+/// and its network unless another Isopod node runs on this machine. With `force`, the pods get no grace period.
 async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: bool) -> Result<()> {
     let config = kubelet::Config::new(&node.name, data_dir, run_dir);
     let warn_ungraceful =

@@ -236,7 +236,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether the command starts a kubelet, in this process or in another.
+    /// Whether the command is of a kind that may start a kubelet, in this process or in another: `up`, `server`,
+    /// `agent` or `kubelet`. Flags and subcommands are not looked at.
     pub fn starts_node(&self) -> bool {
         matches!(
             self,
@@ -268,8 +269,8 @@ pub struct Invocation {
     pub cli: Cli,
     /// The values of the command's flags, which `/flagz` reports.
     flag_values: FlagValues,
-    /// The settings from flags, environment variables and files. `None` for a command that has nothing to do with an
-    /// installation.
+    /// The settings from flags, environment variables and files. `None` for a command that reads no cluster's settings,
+    /// such as `version` or a standalone component.
     settings: Option<Settings>,
     /// The access to a cluster that the command needs.
     need: Need,
@@ -382,7 +383,8 @@ pub fn completions(shell: clap_complete::Shell) {
     terminal::write(format_args!("{}", String::from_utf8_lossy(&script)));
 }
 
-/// Appends "Use sudo" to `error` if its cause is a denied permission and the user is not root.
+/// Appends "Use sudo" to `error` if its root cause is an I/O error of denied permission, the user is not root, and the
+/// message does not mention sudo yet.
 pub fn suggest_sudo(error: anyhow::Error) -> anyhow::Error {
     let cause = error.root_cause().downcast_ref::<std::io::Error>();
     let is_denied = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied);
@@ -401,8 +403,9 @@ pub fn manual(directory: &std::path::Path) -> anyhow::Result<()> {
     Ok(clap_mangen::generate_to(definition(), directory)?)
 }
 
-/// Runs the parsed command, and adds the installation's explanation to a failure. Also fails if the command's output
-/// could not be written.
+/// Runs the parsed command. If a command that works on this machine's files fails, the error is completed or replaced
+/// with a likely cause, such as missing root rights or being run on an agent. Also fails if the command's output could
+/// not be written.
 pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
     let need = invocation.need;
     let subject = invocation.works_on.and_then(|works_on| Some((works_on, invocation.settings.clone()?)));

@@ -30,7 +30,9 @@ const SHOW_WARNING_AFTER: Duration = Duration::from_secs(3);
 /// crashed server can delay such a change.
 const SHARED_WITHIN: Duration = Duration::from_secs(20);
 
-/// Starts `isopod server`: as the installed unit if there is one, otherwise as a background process.
+/// Runs `isopod up` for a server: starts `isopod server` as the installed systemd unit if there is one, otherwise as a
+/// background process, and waits until it works. A server that runs already is only awaited. With `--nodes`, starts a
+/// cluster of several nodes on this machine instead.
 pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let given = &settings.given();
     let local = Installation::to_start(settings)?;
@@ -133,7 +135,8 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     finish(&with_cluster_flags(flags, settings)?, settings).await
 }
 
-/// Refuses flags that `isopod server` would take, but that must not be saved.
+/// Checks the flags that the user has `given` to `isopod up`, before they are saved for later starts. Refuses
+/// `--cluster-reset`, and an unusable backup configuration if any backup flag is among them.
 pub fn check_given(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
     if flags.cluster_reset {
         // The unit would keep the flag, and never start again.
@@ -156,8 +159,9 @@ fn with_cluster_flags(flags: &ServerFlags, settings: &Settings) -> Result<Server
     Ok(settings.reload().with_last_cluster_flags().typed()?.0)
 }
 
-/// Waits until this server's edits of the shared settings have reached the other servers, and prints the state of the
-/// settings. After a timeout, the output says that the edits have not arrived.
+/// Waits until this server's edits of the settings that all servers share (such as those for backups) have reached the
+/// other servers, and until the servers that restart for them are back. Then prints the state of the settings. After a
+/// timeout, the output says that the edits have not arrived.
 async fn print_shared_settings(data_dir: &Path) {
     let published = async {
         while cluster_settings::Report::read(data_dir).is_pending {
@@ -189,8 +193,9 @@ pub fn warn(warnings: impl IntoIterator<Item = String>) {
     }
 }
 
-/// Warns of overridden settings as the systemd unit's server will see them. That server gets the saved flags and the
-/// unit's variables, and nothing directly from this process.
+/// Warns of the settings whose value another source (a flag, a variable or a file) overrides, as the systemd unit's
+/// server will see them. That server gets the saved flags and the unit's variables, and nothing directly from this
+/// process.
 fn warn_about_unit(settings: &Settings) {
     match Settings::load(Input::default(), settings.reader).with_unit() {
         Ok(of_unit) => warn(of_unit.overridden()),
@@ -230,7 +235,8 @@ async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<
     }
 }
 
-/// The names of the given flags that the file `saved` lacks, or has with other values.
+/// The `given` flags, as `--name`, that the file of saved flags at `saved` lacks or has with other values. `--publish`
+/// and the flags that are never saved do not count.
 fn new_flags(given: &BTreeMap<String, Vec<String>>, saved: &Path) -> Vec<String> {
     let saved = crate::settings::configuration::read(saved, true).unwrap_or_default();
 
@@ -264,8 +270,8 @@ fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String
     given.clone().into_iter().filter(|(flag, _)| !NOT_SAVED.contains(&flag.as_str())).collect()
 }
 
-/// Starts a server or an agent in the background, with its output in the log file. Returns its PID, and where its log
-/// begins.
+/// Starts `command`, a server or an agent, in the background with its output appended to the log file. Returns its PID,
+/// and the offset in that file at which its output begins.
 pub fn spawn(mut command: Command, flags: &ServerFlags) -> Result<(i32, Log)> {
     let log_path = flags.log_file();
     std::fs::create_dir_all(&flags.data_dir)
@@ -365,7 +371,8 @@ fn not_ready(noun: &str, warning: &str) -> String {
     format!("not ready after {seconds} s; the {noun} is still running. Its latest warning: {warning}. {next}")
 }
 
-/// Waits until an already running server reports the node as Ready, and then calls [`finish`].
+/// Waits until the already running server `pid` answers and its node is Ready, if the node is expected to become Ready.
+/// Then calls [`finish`].
 async fn wait_for_running_server(flags: &ServerFlags, settings: &Settings, pid: i32) -> Result<()> {
     let deadline = Instant::now() + READY_WITHIN;
     loop {
@@ -404,7 +411,8 @@ async fn readiness_problem(flags: &ServerFlags) -> Result<Option<String>> {
     Ok((!node.as_ref().is_some_and(is_ready)).then(|| format!("node {name} is not Ready")))
 }
 
-/// Checks with a test pod that the node works, and prints the warnings and how to reach the cluster.
+/// Ends `up` once the server has started: checks that its node works, with a test pod where that is possible (as root,
+/// with flannel), and prints the warnings and how to reach the cluster. Fails if the node does not work.
 async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let assumed = machine::Assumptions::load(&flags.machine_file())?.unwrap_or_default();
     for outage in &assumed.outages {

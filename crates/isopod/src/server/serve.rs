@@ -123,7 +123,8 @@ struct Server<'a> {
     keyring: Arc<Keyring>,
     /// Saves snapshots of the store. `None` with an external datastore.
     saver: Option<Arc<Saver>>,
-    /// A signal that is cancelled once the API server answers.
+    /// A one-time signal that the API server has become ready: the token is cancelled at that moment. It stops nothing
+    /// but the watch over a slow start.
     api_ready: CancellationToken,
 }
 
@@ -133,7 +134,7 @@ struct ApiServer {
     task: JoinHandle<Result<()>>,
     shutdown: CancellationToken,
     history: Recording,
-    /// Keeps the earlier values of Secrets, for `isopod undo`.
+    /// Keeps the values that Secrets had before they were changed or deleted, for `isopod undo`.
     earlier_secrets: Keeper,
     /// True if Isopod manages the keys that encrypt Secrets. False if the user has an encryption configuration of their
     /// own.
@@ -358,8 +359,9 @@ impl Server<'_> {
         Ok(components)
     }
 
-    /// Starts the tasks that renew, rotate and reload this server's keys. Must be called before any component that
-    /// writes a Secret starts, because it turns on the encryption of Secrets.
+    /// Starts the tasks that renew, rotate and reload this server's keys. `loaded` describes the keys that the API
+    /// server has started with. Must be called before any component that writes a Secret starts, because it turns on
+    /// the encryption of Secrets if `--secrets-encryption` asks for that.
     async fn start_credentials(
         &self,
         components: &mut Supervisor,
@@ -393,8 +395,9 @@ impl Server<'_> {
         Ok(reloader)
     }
 
-    /// Records two facts in the store for the other servers: the names in this server's certificate, so that no node or
-    /// Ingress gets a certificate for them, and its ACME directory, so that all servers order from the same directory.
+    /// Starts a task that records two facts in the store for the other servers: the names in this server's certificate,
+    /// so that no node or Ingress gets a certificate for them, and the URL of its ACME directory, so that all servers
+    /// order certificates from the same CA.
     fn claim_names(&self, components: &mut Supervisor, admin: &Client) {
         let admin = admin.clone();
         let has_ingress = self.config.node.has(crate::settings::Part::Ingress);
@@ -503,7 +506,8 @@ impl Server<'_> {
 }
 
 /// Starts the tasks that renew and change this server's keys: periodic maintenance, applying other servers' changes,
-/// and the socket for commands.
+/// and the local socket through which commands such as `isopod certificates` ask for a change. `running` gives those
+/// commands access to the running server.
 fn start_keys(
     components: &mut Supervisor,
     data_dir: &Path,

@@ -325,7 +325,7 @@ impl ServerFlags {
         self.tls_san.iter().cloned().chain(self.node.node_external_ip.iter().map(IpAddr::to_string)).collect()
     }
 
-    /// The address of the `kubernetes` service.
+    /// The cluster IP of the Service `kubernetes`: the first address of the first Service CIDR.
     pub fn api_service_ip(&self) -> Result<IpAddr> {
         nth_address(self.service_cidr.first().context("--service-cidr is empty")?, 1)
     }
@@ -345,12 +345,14 @@ impl ServerFlags {
         Ok(flags.map(|(name, value)| (name.to_owned(), value)).into())
     }
 
-    /// Whether the store is replicated across the cluster's servers.
+    /// Whether the servers replicate Isopod's own store among themselves, as with `--cluster-init` or `--server`. False
+    /// with an external datastore.
     pub fn is_replicated(&self) -> bool {
         self.datastore_endpoint.is_empty() && (self.cluster_init || self.server.is_some())
     }
 
-    /// Whether the cluster may have other servers.
+    /// Whether the cluster may have other servers, because its store is replicated or external. It need not have any
+    /// now.
     pub fn may_have_others(&self) -> bool {
         self.is_replicated() || !self.datastore_endpoint.is_empty()
     }
@@ -367,7 +369,8 @@ impl ServerFlags {
         self.data_dir.join("isopod.log")
     }
 
-    /// Where local clients reach the API server.
+    /// The URL at which clients on this machine reach the API server: at the advertised address, or else the bind
+    /// address, or 127.0.0.1 if that address is unspecified.
     pub fn local_url(&self) -> String {
         let host = match self.advertise_address.unwrap_or(self.bind_address) {
             address if address.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -377,13 +380,14 @@ impl ServerFlags {
     }
 }
 
-/// Formats a trash retention as a Go duration, such as `5h0m0s`. `None` if it is the default retention.
+/// Formats `retention`, the time for which deleted volumes are kept, as a Go duration such as `5h0m0s`. `None` if it is
+/// the default retention.
 pub fn changed_trash_retention(retention: std::time::Duration) -> Option<String> {
     (retention != kubelet::Config::TRASH_RETENTION).then(|| apimachinery::duration::format(retention))
 }
 
-/// Parses an octal file mode. YAML turns an unquoted 0644 into 420, so a number that would deny the owner write access
-/// is read as decimal.
+/// Parses the octal file mode of a kubeconfig, which must let the owner read and write, and nobody execute. YAML turns
+/// an unquoted 0644 into 420, so a number that is no such mode in octal is read as decimal.
 fn file_mode(text: &str) -> Result<u32, String> {
     let usable = |mode: &u32| mode & !0o666 == 0 && mode & 0o600 == 0o600;
     let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().filter(usable);

@@ -193,7 +193,8 @@ fn shared(config: &Config, index: Arc<RwLock<Index>>) -> anyhow::Result<Shared> 
     })
 }
 
-/// Binds the same port for UDP and TCP. Returns the bound address and both sockets.
+/// Binds the address `wanted` for both UDP and TCP. Port 0 means any port that is free for both. Returns the bound
+/// address and both sockets.
 async fn bind(wanted: SocketAddr) -> anyhow::Result<(SocketAddr, udp::Socket, TcpListener)> {
     // The port that the kernel chooses for UDP may be in use for TCP.
     let mut retries = if wanted.port() == 0 { 20 } else { 0 };

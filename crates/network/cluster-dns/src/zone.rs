@@ -37,12 +37,13 @@ pub enum Lookup {
     Foreign,
 }
 
-/// Selects the endpoints that a reverse lookup may return.
+/// Selects the Service endpoints whose names a reverse (PTR) lookup of an address may return.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Endpoints {
     /// Only the endpoints that have a hostname, or belong to a headless Service.
     Named,
-    /// All endpoints. This is for an address that has no better name, such as a node's.
+    /// Any ready endpoint with the address. This is the last resort, after the hosts entries and the nodes' names have
+    /// given no name for it.
     All,
 }
 
@@ -70,14 +71,16 @@ impl Zone {
         self.origin.zone_of(name)
     }
 
-    /// The fully qualified name for the labels `below` in this zone. `None` if that is not a valid DNS name.
+    /// The fully qualified name that results from putting `below`, such as `web.shop.svc`, before the zone's domain.
+    /// `None` if that is not a valid DNS name.
     fn name(&self, below: &str) -> Option<Name> {
         let mut name = Name::from_ascii(format!("{below}.{}", self.text)).ok()?;
         name.set_fqdn(true);
         Some(name)
     }
 
-    /// The zone's SOA record, which is sent with every negative answer.
+    /// The zone's SOA record, which is sent with the negative answers for names in the zone. `None` if the domain is
+    /// too long to form the names in it.
     pub fn soa(&self, serial: u32) -> Option<Record> {
         let (ns, mailbox) = (self.name("ns.dns")?, self.name("hostmaster")?);
         let soa = SOA::new(ns, mailbox, serial, 7200, 1800, 86400, TTL_S);
@@ -236,8 +239,8 @@ impl Zone {
         if answer.records.is_empty() { Lookup::NoData } else { Lookup::Found(answer) }
     }
 
-    /// Answers a reverse (PTR) query for a cluster IP or an endpoint's address. Most clients take only the first name,
-    /// so a pod's own hostname comes first.
+    /// Answers a reverse (PTR) query for a cluster IP, or for the address of one of the selected `endpoints`. Any other
+    /// name is `Foreign`. Most clients take only the first name, so a pod's own hostname comes first.
     pub fn reverse(&self, index: &Index, name: &Name, kind: RecordType, endpoints: Endpoints) -> Lookup {
         let Some(ip) = reverse_address(name) else { return Lookup::Foreign };
 
@@ -276,8 +279,9 @@ impl Zone {
     }
 }
 
-/// Resolves a name that is an alias of a Service to that Service. `labels` are the name's labels below the zone, last
-/// first. An alias never hides another Service's own name.
+/// Finds the Service that has the queried name as an alias, in its annotation `isopod.io/dns-aliases`. `labels` are the
+/// name's labels below the zone, last first. `None` if there is no such Service, or if another Service has that name as
+/// its own.
 fn alias<'a>(index: &'a Index, labels: &[&'a str]) -> Option<ServiceName<'a>> {
     let ["svc", namespace, ref rest @ ..] = *labels else { return None };
     let alias = rest.iter().rev().copied().collect::<Vec<_>>().join(".");
@@ -333,7 +337,8 @@ fn pod_record(name: &Name, pod: &str, kind: RecordType) -> Lookup {
     }
 }
 
-/// Answers a query for an ExternalName Service with a CNAME record for `target`.
+/// Answers a query for an ExternalName Service with a CNAME record for `target`, the Service's `externalName`. A target
+/// that is an IP address gives `NoData`.
 fn external(name: &Name, target: &str, kind: RecordType) -> Lookup {
     // An IP address is not a valid CNAME target, so such a Service resolves to nothing.
     if target.parse::<IpAddr>().is_ok() {

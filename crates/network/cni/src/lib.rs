@@ -32,9 +32,10 @@ pub const PLUGINS: &[&str] = &["flannel", "bridge", "host-local", "portmap", "ba
 /// The first argument that this program gets when a plugin's launcher script starts it. The second argument is the
 /// plugin's path.
 pub const LAUNCHER_FLAG: &str = "--cni-plugin";
-/// The path, within the CNI plugin directory, of a symbolic link to the `dataDir` of the plugin `flannel`.
+/// The path, within the CNI plugin directory, of a symbolic link to the `dataDir` of the plugin `flannel`. The plugin
+/// finds a pod's state through it if a request has no `dataDir`, as with a DEL from Multus.
 pub const STATE_LINK: &str = ".isopod/state";
-/// The name of the pod network.
+/// The name of the pod network in its CNI configuration. It is not the name of an interface.
 pub const NETWORK: &str = "cbr0";
 /// The bridge the plugins attach pods to.
 pub const BRIDGE: &str = "cni0";

@@ -76,17 +76,20 @@ pub use privileged::stale_reports::clear_stale_reports;
 pub use privileged::status::{run as run_status, run_with as run_status_with};
 pub use standalone::run;
 
-/// The name of the IngressClass whose Ingresses this proxy serves.
+/// The name of the IngressClass and the GatewayClass that Isopod creates for this proxy. The proxy also serves any
+/// other class that names [`CONTROLLER`].
 pub const CLASS: &str = "isopod";
 /// The controller name of this proxy, as in an IngressClass' `spec.controller`.
 pub const CONTROLLER: &str = "isopod.local/ingress";
-/// The label of the per-node EndpointSlices that list the proxies.
+/// The key of the label that marks the EndpointSlices in which each node announces its running Ingress proxy.
 const PROXY_LABEL: &str = "isopod.local/ingress-proxy";
 /// The name of the Service that has the proxies as its endpoints, if the administrator creates it.
 const PROXY_SERVICE: &str = "isopod-ingress";
 /// The namespace of the EndpointSlices that list the proxies.
 const NAMESPACE: &str = "kube-system";
-/// The proxies' port for HTTP. A Gateway without an address of its own must use it for its HTTP listeners.
+/// The port at which the Ingress proxies serve HTTP. A Gateway without an address of its own must use it for its HTTP
+/// listeners.
 const HTTP_PORT: u16 = 80;
-/// The proxies' port for HTTPS. A Gateway without an address of its own must use it for its HTTPS listeners.
+/// The port at which the Ingress proxies serve HTTPS. A Gateway without an address of its own must use it for its HTTPS
+/// listeners.
 const HTTPS_PORT: u16 = 443;

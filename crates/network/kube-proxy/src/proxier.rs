@@ -83,7 +83,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
 }
 
 /// Like [`run`], but avoids the endpoints on `silent` nodes (nodes that have stopped answering their peers), unless a
-/// Service has no other endpoints.
+/// Service's port has no other usable endpoint.
 pub async fn run_avoiding(
     config: Config,
     silent: SilentNodes,
@@ -177,8 +177,8 @@ pub async fn run_avoiding(
     Ok(())
 }
 
-/// Applies the configured conntrack table size and timeouts. The sysctls exist only after rules have loaded the
-/// kernel module.
+/// Raises the conntrack table's size to the configured one if it is smaller, and applies the configured timeouts. The
+/// sysctls exist only after rules have loaded the kernel module.
 fn configure_connection_tracking(config: &Config) {
     let cpus = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
     let wanted = config.conntrack_min.max(config.conntrack_max_per_core.saturating_mul(cpus));
@@ -228,7 +228,7 @@ struct Proxier {
     context: Context,
     /// The live set of nodes that have stopped answering their peers.
     silent: SilentNodes,
-    /// The silent nodes at the last sync, whose endpoints the current tables avoid.
+    /// The nodes that had stopped answering their peers at the last sync, and whose endpoints the current tables avoid.
     avoided: Names,
     /// The desired nftables table of each IP family that is in use.
     tables: Vec<(Family, Table)>,
@@ -350,7 +350,8 @@ impl Proxier {
         keys.iter().map(decode).collect()
     }
 
-    /// Applies changes to a family's desired table and appends the resulting kernel updates to `script`.
+    /// Applies `changes` to the desired table of `base`'s IP family, in memory. Appends the nftables commands for them
+    /// to `script`, unless the kernel's table is going to be replaced as a whole. `begin` is when this sync began.
     fn stage_changes(&mut self, base: &Base, changes: &[Change], begin: Instant, script: &mut String) {
         let family = base.family;
         let at = match self.tables.iter().position(|(f, _)| *f == family) {
@@ -391,7 +392,9 @@ impl Proxier {
         }
     }
 
-    /// Syncs a family's rules in the kernel with its desired table. Returns whether that succeeded.
+    /// Syncs a family's rules in the kernel with its desired table: by `script`, the commands for this sync's changes,
+    /// or else by replacing the table. Services whose rules nftables refuses are left out. Returns whether the sync
+    /// succeeded, which it does too if the family has no table. `begin` is when this sync began, for the metrics.
     async fn apply(&mut self, family: Family, script: &str, begin: Instant) -> bool {
         let Some((_, table)) = self.tables.iter_mut().find(|(f, _)| *f == family) else { return true };
         let mut outcome = self.driver.sync_keeping_addresses(family.name(), script, table.rules()).await;
@@ -430,8 +433,9 @@ impl Proxier {
         }
     }
 
-    /// Deletes the stale UDP conntrack flows of the frontends in `self.unchecked`, in each IP family whose rules are in
-    /// effect.
+    /// Deletes the conntrack entries of UDP flows that the current rules no longer allow, such as those to a removed
+    /// endpoint. Looks at the Service addresses and node ports in `self.unchecked`, in each IP family whose rules are
+    /// in effect.
     async fn forget_stale_flows(&mut self) {
         let failed_before = std::mem::take(&mut self.conntrack_fails);
         for (family, table) in &self.tables {
@@ -470,8 +474,9 @@ impl Proxier {
         }
     }
 
-    /// Updates the rules' context and the health check from this node's Node object. Returns whether anything that the
-    /// rules depend on has changed.
+    /// Reads this node's zone and addresses from its Node object into `self.context`, and tells the health check
+    /// whether the node is being deleted. Returns whether the context has changed, so that all Services' rules must be
+    /// computed again.
     fn sync_node(&mut self) -> bool {
         let node = self.nodes.get_typed("", &self.config.node_name);
         let mut place = Place { node: self.config.node_name.clone(), zone: String::new() };

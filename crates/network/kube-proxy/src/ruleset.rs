@@ -16,18 +16,19 @@ use crate::model::{Endpoint, Family, Protocol, Service, ServicePort, Slice, endp
 pub const CLUSTER_IPS: &str = "cluster-ips";
 /// The name of the map from a Service's address, protocol and port to the chain that handles it.
 pub const SERVICE_IPS: &str = "service-ips";
-/// The name of the map from a cluster IP to the chain that forwards its undeclared ports.
+/// The name of the map from a cluster IP to the chain that forwards the ports that its Service does not declare. Only
+/// Services with a port of the `appProtocol` `isopod.io/all-ports` are in it.
 pub const ALL_PORT_IPS: &str = "all-port-ips";
 /// The name of the map from a protocol and node port to the chain that handles it.
 pub const NODE_PORTS: &str = "service-nodeports";
 /// The name of the map from a Service address without usable endpoints to its verdict, drop or reject.
 pub const NO_ENDPOINT_IPS: &str = "no-endpoint-services";
-/// Like [`NO_ENDPOINT_IPS`], for node ports.
+/// The name of the map from a protocol and node port without usable endpoints to its nftables verdict, drop or reject.
 pub const NO_ENDPOINT_NODE_PORTS: &str = "no-endpoint-nodeports";
 /// The name of the map from a load balancer's address to the chain that enforces `loadBalancerSourceRanges`.
 pub const FIREWALL_IPS: &str = "firewall-ips";
-/// The names of the maps that lead from a Service address to its first, second, … endpoint. Simple Services with at
-/// most this many endpoints use these shared maps instead of chains of their own.
+/// The names of the maps that lead from a Service address to its first, second, … endpoint. A Service port with at most
+/// this many endpoints, no external access and no session affinity uses these shared maps instead of chains of its own.
 pub const ENDPOINTS: [&str; 16] = [
     "endpoints-0",
     "endpoints-1",
@@ -56,14 +57,14 @@ const NAME_MAX: usize = 255;
 /// How the rules recognize traffic that comes from this cluster's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LocalTraffic {
-    /// Pod traffic is not recognized.
+    /// The rules have no way to tell pod traffic from other traffic.
     #[default]
     Unknown,
-    /// By a source address in these ranges.
+    /// Traffic comes from a pod if its source address is in one of these ranges.
     Cidrs(Vec<IpNet>),
-    /// By arriving on the bridge with this name.
+    /// Traffic comes from a pod if it arrives on the bridge with this name.
     Bridge(String),
-    /// By arriving on an interface whose name has this prefix.
+    /// Traffic comes from a pod if it arrives on an interface whose name has this prefix.
     InterfacePrefix(String),
 }
 
@@ -80,7 +81,7 @@ impl LocalTraffic {
     }
 
     /// Whether a packet with this source address may come from a pod. This is always true if pods are recognized by
-    /// their interface, which says nothing about addresses.
+    /// their interface, which says nothing about addresses, and always false for `Unknown`.
     pub(crate) fn may_include(&self, source: IpAddr) -> bool {
         match self {
             LocalTraffic::Unknown => false,
@@ -106,7 +107,8 @@ impl LocalTraffic {
     }
 }
 
-/// Node-wide inputs to the rules.
+/// The facts about this node on which the rules of all Services depend: its name and zone, its addresses, and how to
+/// recognize pod traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Context {
     pub place: Place,
@@ -119,7 +121,8 @@ pub struct Context {
 pub struct ServiceRules {
     /// The Service's chains, sets and elements in the nftables table.
     pub part: Part,
-    /// The Service's UDP frontends with their allowed endpoints, which are used to find stale conntrack flows.
+    /// The Service's UDP addresses and node ports, each with the endpoints that existing flows may stay with. They are
+    /// used to find stale conntrack flows.
     pub udp: BTreeSet<UdpService>,
     /// The number of ready endpoints on this node, for the load balancer's health check.
     pub local_ready: usize,
@@ -131,9 +134,11 @@ pub struct ServiceRules {
 /// Counts the ports of a Service that have endpoints, but none on this node although the traffic policy is Local.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NoLocal {
-    /// The number of such ports under `internalTrafficPolicy: Local`.
+    /// The number of the Service's ports that have endpoints only on other nodes, although its `internalTrafficPolicy`
+    /// is `Local`.
     pub internal: u32,
-    /// The number of such ports under `externalTrafficPolicy: Local`.
+    /// The number of the Service's externally accessible ports that have endpoints only on other nodes, although its
+    /// `externalTrafficPolicy` is `Local`.
     pub external: u32,
 }
 
@@ -141,12 +146,14 @@ pub struct NoLocal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Frontend {
     Address(IpAddr, u16),
-    /// A cluster IP's ports that the Service does not declare. They are forwarded to the same ports of an endpoint.
+    /// A cluster IP's ports that the Service does not declare. They are forwarded to the same ports of an endpoint, if
+    /// one of the Service's ports has the `appProtocol` `isopod.io/all-ports`.
     AllPorts(IpAddr),
     NodePort(u16),
 }
 
-/// A UDP frontend of a Service, and the endpoints that existing flows to it may stay with.
+/// An address or node port at which a Service takes UDP, and the endpoints that existing conntrack flows to it may stay
+/// with.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UdpService {
     pub frontend: Frontend,
@@ -337,8 +344,8 @@ impl Port<'_> {
     }
 
     /// Records the endpoints that the port's existing UDP flows may stay with: those that the traffic policy allows,
-    /// and that are `chosen` for new flows or still serve. So a terminating pod keeps its flows, as it does its TCP
-    /// connections.
+    /// and that are `chosen` for new flows or still serve on a node that answers. So a terminating pod keeps its flows,
+    /// as it does its TCP connections. `external_ips` includes the load balancer's addresses.
     fn record_udp(&mut self, chosen: &[&Endpoint], external_ips: &[IpAddr]) {
         let serving = self.endpoints.iter().filter(|e| (e.ready || e.serving) && !e.silent && !e.unconfirmed);
         let usable = serving.chain(chosen.iter().copied());
@@ -359,7 +366,8 @@ impl Port<'_> {
         }
     }
 
-    /// Forwards traffic to the cluster IP that matches no declared port to the same port of the first endpoint.
+    /// For a port with the `appProtocol` `isopod.io/all-ports`: adds the rules that forward traffic for the cluster
+    /// IP's undeclared ports to the same port of the first chosen endpoint. Does nothing without an endpoint.
     fn forward_all_ports(&mut self) {
         let chosen = if self.service.internal_local { &self.choice.local } else { &self.choice.cluster };
         let Some(ip) = chosen.first().map(|endpoint| endpoint.ip) else { return };
@@ -407,7 +415,8 @@ impl Port<'_> {
         rules
     }
 
-    /// Adds a chain that drops traffic to the load balancer addresses `vips` from outside `loadBalancerSourceRanges`.
+    /// Adds a chain, named `chain`, that drops traffic to the load balancer addresses `vips` from outside
+    /// `loadBalancerSourceRanges`. Does nothing if the Service has no such ranges or addresses.
     fn firewall(&mut self, vips: &[IpAddr], chain: String) {
         if vips.is_empty() || self.service.source_ranges.is_empty() {
             return;

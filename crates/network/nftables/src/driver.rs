@@ -19,7 +19,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(
 /// The delays before a table that another program has changed is restored. They grow, so that two programs that both
 /// claim a table do not rewrite it as fast as they can.
 const RESTORE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-/// How long a table must stay undamaged for the [`RESTORE`] delay to return to its minimum.
+/// How long no other program may change a restored table, for the [`RESTORE`] delay to return to its minimum.
 const QUIET: Duration = Duration::from_secs(60);
 
 /// What a sync sent to the kernel.
@@ -81,7 +81,8 @@ impl Driver {
         self.failures
     }
 
-    /// Brings a family's table in the kernel up to date, with the script `difference` if possible. Otherwise `whole` is
+    /// Brings a family's table in the kernel up to date. `difference` has the nft commands for the changes since the
+    /// last sync, and is used if the kernel still has the rules of that sync. Otherwise, or if it fails, `whole` is
     /// called for the transactions that replace the table; they are joined into one if the table exists already. After
     /// an error, sync again when [`Driver::due`] returns.
     pub async fn sync(
@@ -116,7 +117,8 @@ impl Driver {
         outcome
     }
 
-    /// Like [`Driver::sync`] with [`Table::full`], but a replaced table keeps the addresses in its dynamic sets.
+    /// Like [`Driver::sync`] with [`Table::full`], but a replaced table keeps the addresses that packets have added to
+    /// its dynamic sets, such as the clients with session affinity. If that fails, the table is replaced without them.
     pub async fn sync_keeping_addresses(
         &mut self,
         family: &'static str,
@@ -185,7 +187,8 @@ impl Driver {
         false
     }
 
-    /// Processes the kernel's pending change events, and marks the tables that another program has changed.
+    /// Processes the kernel's pending change events. Marks the tables that another program has changed as out of sync,
+    /// and schedules their replacement.
     fn catch_up(&mut self) {
         let changes = self.watch.pending();
         self.note(&changes);

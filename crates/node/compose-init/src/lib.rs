@@ -38,8 +38,9 @@ use nix::unistd::Pid;
 /// The name of the image that contains this program. Nodes import the image only if they lack this name, so a change of
 /// the program needs a new tag.
 pub const IMAGE: &str = "isopod.local/compose-init:1";
-/// The name of the first image whose program has the step `gate`. The pods of Compose services keep [`IMAGE`], because
-/// another image name would restart them.
+/// The name of this program's image for the pods that need the step `gate`, which waits for a client to attach; an
+/// image under the older name may lack that step. The pods of Compose services keep [`IMAGE`], because another image
+/// name would restart them.
 pub const GATE_IMAGE: &str = "isopod.local/compose-init:2";
 /// The directory in [`IMAGE`] that holds [`PROGRAM`], [`LOADER`] and the libraries.
 pub const DIRECTORY: &str = "/helper";
@@ -51,7 +52,8 @@ pub const LOADER: &str = "ld.so";
 /// How long the step `gate` waits for a client to attach and send its first byte.
 const GATE_TIMEOUT_MILLISECONDS: u16 = 60_000;
 
-/// Returns the command line that runs this program with `steps`. `directory` is [`DIRECTORY`] or a copy of it.
+/// Returns the command line that runs this program through its own loader. `steps` are the program's arguments, such as
+/// `["seed", FROM, VOLUME]`. `directory` is [`DIRECTORY`] or a copy of it.
 pub fn command(directory: &str, steps: &[&str]) -> Vec<String> {
     let start =
         [&format!("{directory}/{LOADER}"), "--library-path", directory, &format!("{directory}/{PROGRAM}")];
@@ -81,7 +83,8 @@ pub fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs the first step in `steps`, and returns the remaining arguments.
+/// Runs the first step in `steps`, which is a command word such as `seed` with its arguments. Returns the remaining
+/// arguments.
 fn run_step<'a>(steps: &'a [&'a str]) -> io::Result<&'a [&'a str]> {
     let number = |text: &str| text.parse::<u32>().map_err(io::Error::other);
     match steps {
@@ -106,7 +109,8 @@ fn run_step<'a>(steps: &'a [&'a str]) -> io::Result<&'a [&'a str]> {
     }
 }
 
-/// Waits for one byte on standard input, by which a client shows that it has attached.
+/// Waits for one byte on standard input, by which a client shows that it has attached to the container. Fails after a
+/// timeout, or if the input ends.
 fn wait_for_client() -> io::Result<()> {
     let input = io::stdin();
     let is_readable =

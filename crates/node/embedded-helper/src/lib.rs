@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-/// The bytes of the `pod-helper` executable. Like Isopod, it needs the C library of the host.
+/// The bytes of the `pod-helper` executable, which is containerd's shim and the CNI plugins in one program. Like
+/// Isopod, it needs the C library of the host.
 pub static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pod-helper"));
 const MODE: u32 = 0o755;
 /// How long to retry running a newly written file while that fails with "text file busy".

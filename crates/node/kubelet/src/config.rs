@@ -72,10 +72,11 @@ pub struct Config {
     pub root_dir: PathBuf,
     /// The directory that holds the persistent volumes of the StorageClass `local-path`.
     pub local_volumes_dir: PathBuf,
-    /// The directory in which a restore records the host paths that it has yet to fill. The kubelet must not create
-    /// those paths empty, and starts no pod on them.
+    /// The directory in which the node lists the host paths whose files a restore has yet to copy back. The kubelet
+    /// must not create those paths empty, and starts no pod on them.
     pub awaited_paths_dir: PathBuf,
-    /// The directory with the records of the host paths that backups may read and write.
+    /// The directory in which the node lists the host paths, besides its volumes, that a server may read for a backup
+    /// and write for a restore.
     pub admitted_paths_dir: PathBuf,
     /// How long a deleted `local-path` volume stays in the trash; zero erases it at once.
     pub trash_retention: Duration,
@@ -92,7 +93,8 @@ pub struct Config {
     /// The addresses of the cluster's DNS servers, for the pods' `resolv.conf`.
     pub cluster_dns: Vec<IpAddr>,
     pub cluster_domain: String,
-    /// The resolver configuration that pods inherit from the node.
+    /// The `resolv.conf` file whose settings pods inherit from the node, as far as their DNS policy says so. With an
+    /// empty path, they inherit nothing from the host.
     pub resolv_conf: PathBuf,
     pub max_pods: u32,
     /// True for the cgroup driver `systemd`, false for `cgroupfs`.
@@ -136,9 +138,9 @@ pub struct Config {
     /// How long the result of a TokenReview is cached.
     pub authentication_ttl: Duration,
     pub authorization: Authorization,
-    /// Whether the kubelet API serves exec, attach, port-forward, run and containers' logs.
+    /// Whether the kubelet API serves exec, attach, port-forward, run, logs and its other debugging endpoints.
     pub enable_debugging_handlers: bool,
-    /// Whether the kubelet API serves the files in the host's `/var/log`.
+    /// Whether the kubelet API serves the files in the host's `/var/log`. It also needs `enable_debugging_handlers`.
     pub enable_system_log_handler: bool,
     /// Whether the kubelet API serves the logs of the host's services, at `/logs/?query=`.
     pub enable_system_log_query: bool,
@@ -166,8 +168,8 @@ pub struct Config {
     pub alignment: crate::resources::alignment::Settings,
     pub max_parallel_image_pulls: u32,
     pub node_lease_duration_seconds: u32,
-    /// The duration of the node's Lease while `alone` is true, in place of `node_lease_duration_seconds`. `None` if the
-    /// user has set the duration, which then always applies.
+    /// The duration of the node's Lease while this is the cluster's only node and only server (see `alone`), in place
+    /// of `node_lease_duration_seconds`. `None` if the user has set the duration, which then always applies.
     pub lone_node_lease_duration_seconds: Option<u32>,
     /// Whether this is the cluster's only node and its only server, so that nothing could act on a missed heartbeat.
     pub alone: client::Alone,
@@ -200,13 +202,14 @@ pub struct Config {
     pub image_minimum_gc_age: Duration,
     /// How long an image may stay unused before it is removed regardless of disk usage. `None` for no limit.
     pub image_maximum_gc_age: Option<Duration>,
-    /// If true, an image that has been unused for long is removed once enough newer images of its repository are unused
-    /// too, even if the disk has room.
+    /// If true, an image that has been unused for two weeks is removed once two newer images of its repository have
+    /// been unused for as long, even if the disk has room. This is meant for machines with little memory.
     pub removes_superseded_images: bool,
     /// The timeout of each request to the runtime, except for pulls and streams.
     pub runtime_request_timeout: Duration,
     pub serialize_image_pulls: bool,
-    /// The policy that says for which images a pod needs credentials, although they are already on the node.
+    /// The policy that says which of the images that are already on the node a pod may use only if it has the
+    /// credentials to pull them.
     pub image_access: image_sources::access::Policy,
     /// The configuration file or directory of the credential provider plugins, and the directory of their programs.
     /// `None` for no plugins.
@@ -218,7 +221,8 @@ pub struct Config {
     /// Pairs of a minimum pod priority and its grace period at a shutdown of the machine, in ascending order of
     /// priority. If not empty, it replaces `shutdown_grace_period` and `shutdown_grace_period_critical_pods`.
     pub shutdown_grace_period_by_priority: Vec<(i32, Duration)>,
-    /// Whether the kubelet's client certificate is renewed before it expires.
+    /// Whether the kubelet's client certificate is renewed before it expires. The program that runs the kubelet does
+    /// the renewing.
     pub rotate_certificates: bool,
     /// Whether the kubelet's serving certificate is requested from the cluster.
     pub server_tls_bootstrap: bool,
@@ -241,8 +245,8 @@ pub struct Config {
     pub on_runtime_ready: Option<RuntimeReady>,
     /// Metrics of the node's other components, which `/metrics` includes.
     pub node_metrics: ::metrics::Families,
-    /// Provides images that are in no registry, and is asked before any pull. With `None`, each pod's pull policy alone
-    /// applies.
+    /// Provides images that are in no registry, such as those of `isopod images load`, and is asked before any pull.
+    /// With `None`, each pod's pull policy alone applies.
     pub image_source: Option<std::sync::Arc<dyn image_sources::ImageSource>>,
     /// The recorder that keeps failed containers' last log lines and past resource usage. With `None`, they are not
     /// kept.
@@ -394,8 +398,8 @@ impl Config {
 }
 
 impl Config {
-    /// Checks that all settings can be honoured on this machine, and otherwise fails with the name of the setting.
-    /// Changes nothing.
+    /// Checks the settings that may be impossible to honour on this machine: cipher suites, sysctls, certificate files,
+    /// reserved resources and kernel requirements. Fails with the name of the setting. Changes nothing.
     pub fn check(&self) -> Result<()> {
         transport::tls::provider(&self.tls_cipher_suites).context("tlsCipherSuites")?;
         if let Some(pattern) = crate::model::sysctls::not_namespaced(&self.allowed_unsafe_sysctls) {
@@ -562,8 +566,9 @@ accepted_flags! {
 }
 
 impl Flags {
-    /// Reads the configuration file and merges the drop-in files into it. Returns the text, and a description of where
-    /// it came from, for messages.
+    /// Reads the configuration file, or takes an empty one without `--config`, and merges the drop-in files into it.
+    /// With `--config`, `defaults` supplies the default hard eviction thresholds for that merge. Returns the text, and
+    /// a description of where it came from, for messages.
     fn file(&self, defaults: &Config) -> Result<(Vec<u8>, String)> {
         let (text, origin) = match &self.config {
             Some(path) => (

@@ -364,9 +364,9 @@ async fn run_with(
     Ok(())
 }
 
-/// Finds an existing directory on the disk where the runtime keeps its images, for measuring that disk. If the
-/// directory did not exist, pods would be evicted before any image is removed, and regardless of the size of their
-/// layers.
+/// Finds an existing directory on the disk where the runtime keeps its images, for measuring that disk. If the runtime
+/// names none, this is the managed containerd's root, or else the kubelet's own directory. If the directory did not
+/// exist, pods would be evicted before any image is removed, and regardless of the size of their layers.
 async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
     let mut answer = cri.image_fs_info().await;
     for _ in 0..4 {
@@ -438,7 +438,8 @@ async fn open_images(config: &Config, cri: &cri::Cri, events: &client::EventReco
     Ok(Images::new(cri.clone(), events.clone(), plugins, access, pulls_max))
 }
 
-/// Deletes the secret volumes that are on the disk, except for pods with a running container. A failure is only logged.
+/// At the kubelet's start, deletes the secret volumes that Isopod 0.1.0 wrote to the disk below `root`, except for pods
+/// with a running container. A failure is only logged.
 async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) {
     let removed = async {
         let containers = cri.list_containers(None).await?;

@@ -28,7 +28,7 @@ struct Conf {
     hairpin: bool,
     promiscuous: bool,
     isolated: bool,
-    /// True if the pod's interface is left down and without addresses.
+    /// True if the pod's interface is left down and without addresses (`disableContainerInterface`).
     disable_interface: bool,
     /// The MTU of the bridge and the veth pair; 0 if it is not configured.
     mtu: u32,
@@ -99,7 +99,8 @@ impl Supernet for IpNet {
     }
 }
 
-/// Completes the IPAM result with gateways, and with the default route if the bridge is the default gateway.
+/// Completes the IPAM result `success`. If the bridge is the gateway, an address without a gateway gets the first
+/// address of its network as one. If it is the default gateway, the missing default routes are added too.
 fn complete(conf: &Conf, success: &mut Success) {
     for ip in &mut success.ips {
         // The pod's interface is the third in the result, after the bridge and the host's end of the veth pair.
@@ -121,7 +122,8 @@ fn complete(conf: &Conf, success: &mut Success) {
     }
 }
 
-/// Returns the configured bridge, after creating it if it is missing and setting it up.
+/// Returns the configured bridge, after creating it if it is missing and setting it up. `gateway` is the address that
+/// the bridge is going to get, from which a new bridge's MAC address is derived; `None` if it is no gateway.
 fn ensure_bridge(netlink: &mut Netlink, conf: &Conf, gateway: Option<IpAddr>) -> Result<Link, Error> {
     let name = &conf.bridge;
     let find = |netlink: &mut Netlink| netlink.link(name).doing(|| format!("failed to find bridge {name:?}"));
@@ -226,8 +228,9 @@ fn ensure_gateway(netlink: &mut Netlink, conf: &Conf, bridge: &Link, ip: &Addres
     netlink.add_address(bridge.index, wanted).doing(|| format!("could not add IP address to {name:?}"))
 }
 
-/// Configures the interface inside the pod's network namespace: adds its addresses, sets it up, and adds its routes. If
-/// `up` is false, the interface is left as it is. Returns the interface's link.
+/// Configures the interface inside the pod's network namespace `ns`: adds the addresses from the IPAM result `success`,
+/// sets the interface up, and adds the routes. If `up` is false, the interface is left as it is. Returns the
+/// interface's link.
 fn configure_pod(request: &Request, ns: &File, success: &Success, up: bool) -> Result<Link, Error> {
     let ifname = &request.ifname;
     netns::within(ns, &request.netns, |netlink| {
@@ -270,8 +273,8 @@ fn configure_pod(request: &Request, ns: &File, success: &Success, up: bool) -> R
     })
 }
 
-/// Connects a new pod to the node's bridge, and gives it addresses and routes. A failure leaves neither a link nor an
-/// address behind.
+/// The CNI command ADD: connects a new pod to the configured bridge, and gives it addresses and routes if an IPAM
+/// plugin is configured. After a failure, it tries to remove the pod's link and release the addresses.
 pub fn add(request: &Request) -> Result<Success, Error> {
     let conf = read_conf(request)?;
     let layer3 = request.config["ipam"]["type"].as_str().is_some_and(|t| !t.is_empty());
@@ -369,8 +372,8 @@ fn attach(request: &Request, conf: &Conf, ns: &File, mut success: Success) -> Re
     Ok(success)
 }
 
-/// Creates the veth pair between the bridge and the pod, and returns the host's end. That end gets `preferred_name` if
-/// the name is free, and otherwise a random name.
+/// Creates the veth pair between the bridge and the pod's network namespace `ns`, and returns the host's end. That end
+/// gets `preferred_name` if the name is free, and otherwise a random name. `mac` is for the pod's end.
 fn create_pair(
     netlink: &mut Netlink,
     request: &Request,
@@ -407,7 +410,7 @@ fn create_pair(
     Err(Error::generic("failed to find a unique veth name"))
 }
 
-/// The label that identifies the masquerading rules of this attachment: `network/container/interface`.
+/// The label of the masquerading rules for the pod interface that `request` is about: `network/container/interface`.
 fn owner_of(request: &Request) -> String {
     let id: String = request.container_id.chars().take(64).collect();
     let network: String = request.network().chars().take(40).collect();
@@ -519,7 +522,8 @@ pub fn check(request: &Request) -> Result<(), Error> {
     })
 }
 
-/// The CNI command GC: releases the addresses and masquerading rules of attachments that are no longer valid.
+/// The CNI command GC: releases the addresses and masquerading rules of this network's pod interfaces that the runtime
+/// does not list in the request as still valid.
 pub fn gc(request: &Request) -> Result<(), Error> {
     ipam(Command::Gc, request)?;
     if !masquerade::wanted(&request.config) {

@@ -29,8 +29,9 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
     tokio::join!(collect_images(&deps), watch_logs(&deps));
 }
 
-/// Periodically removes unused images: when the image file system is too full, and when they are too old or superseded.
-/// Also cleans up stale log links and exit records.
+/// Periodically removes unused images: when the image file system is too full, and, if so configured, when they are too
+/// old or newer images of their repository have replaced them. Also cleans up stale log links, and the shim's files
+/// with containers' exit codes.
 async fn collect_images(deps: &ReclaimDependencies) {
     let started_at = Instant::now();
     while deps.tasks.pause(IMAGE_PERIOD).await {
@@ -86,15 +87,16 @@ fn bytes_to_free(deps: &ReclaimDependencies) -> u64 {
     })
 }
 
-/// Removes images that no container uses, the longest unused first, until the low threshold is reached. With `all`, it
-/// goes on until no removable image is left. Returns the bytes freed.
+/// Removes the [`removable`] images (unused, and pulled by the kubelet), the longest unused first, until the disk usage
+/// is down to the low threshold of image garbage collection. With `all`, it goes on until no removable image is left.
+/// Returns the bytes freed.
 pub async fn free_images(deps: &ReclaimDependencies, all: bool) -> u64 {
     let unused = unused_images(deps, Age::Requested(deps.config.image_minimum_gc_age)).await;
     remove_images(deps, unused, if all { u64::MAX } else { bytes_to_free(deps) }).await
 }
 
-/// Removes the exited containers that have large writable layers, and that no pod's status depends on. Returns the
-/// bytes freed.
+/// Frees disk space by removing the exited containers that have large writable layers, if a later run of the same
+/// container has started or the pod has finished. Returns the bytes freed.
 pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
     // The bytes or inodes above which a layer is worth removing. Removing a container with a smaller layer would cost
     // its logs and gain little.
@@ -124,8 +126,8 @@ pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
     freed
 }
 
-/// Removes all containers of finished pods, because even a small container keeps its image and its logs on the disk.
-/// Returns whether it removed any.
+/// Frees disk space by removing the exited containers of pods in the phase `Succeeded` or `Failed`, because even a
+/// small container keeps its image and its logs on the disk. Returns whether it removed any.
 pub async fn free_finished_pods(deps: &ReclaimDependencies) -> bool {
     let mut has_removed = false;
     for handle in deps.pods.list().into_iter().filter(|handle| has_finished(handle)) {
@@ -185,9 +187,10 @@ async fn unused_images(deps: &ReclaimDependencies, age: Age) -> Vec<Image> {
     removable(deps, images, &containers, age)
 }
 
-/// Selects the `images` that may be removed, least recently used first: they are unused, older than `age`, and were
-/// pulled by the kubelet. Imported images stay, because no registry may have them. Also records which images are in use
-/// now.
+/// Selects the `images` that may be removed, least recently used first: they were pulled by the kubelet, are older than
+/// `age`, and are used neither by any of the `containers` (running or not) nor as a volume. Pinned images and the
+/// sandbox image stay. So do imported and loaded images, because no registry may have them. Also records which images
+/// are in use now.
 pub(super) fn removable(
     deps: &ReclaimDependencies,
     images: Vec<Image>,

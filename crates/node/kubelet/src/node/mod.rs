@@ -28,7 +28,8 @@ use crate::runtime::containerd::UpdateWatch;
 
 /// How often the node's status is checked while the node is not ready, or its status could not be sent.
 const RECHECK: Duration = Duration::from_millis(250);
-/// Replaces [`RECHECK`] as the interval after many such checks in a row.
+/// How often the node's status is checked once the node has been not ready, or its status could not be sent, for many
+/// checks in a row. It then replaces the shorter [`RECHECK`].
 const RECHECK_LATER: Duration = Duration::from_secs(2);
 /// How many status checks in a row must find the node not ready before a warning is logged. Every start has a few such
 /// checks.
@@ -38,7 +39,8 @@ const RUNTIME_CHECK: Duration = Duration::from_secs(10);
 /// The timeout of the API requests for this node's Node and Lease. It is needed because a connection can die silently.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Registers the node, and then renews its lease and updates its status until the kubelet stops.
+/// Registers the node unless `register_node` is off, and renews its lease and updates its status until the kubelet
+/// stops.
 pub async fn run(deps: Arc<StatusDependencies>) {
     deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
     let mut is_registered = !deps.config.register_node || registration::register(&deps).await;
@@ -78,8 +80,8 @@ async fn answered<T>(
     }
 }
 
-/// Keeps the Node's status and labels up to date until the kubelet stops. Also restarts the managed containerd when it
-/// has exited or is outdated.
+/// Keeps the Node's status and labels up to date until the kubelet stops. Also restarts the containerd that the kubelet
+/// has started itself, when it has exited or its program on disk was replaced.
 async fn keep_status(deps: &Arc<StatusDependencies>) {
     let nodes = deps.client.all::<Node>();
     // The Node may be deleted, or marked Unknown after it was unreachable.
@@ -234,7 +236,8 @@ async fn label_runtimes(deps: &StatusDependencies, node: &Node) {
     }
 }
 
-/// Starts the managed containerd again if it does not answer. The new process adopts the running shims.
+/// Starts the kubelet's own containerd again if it does not answer. The new process adopts the running shims. Does
+/// nothing for an external container runtime.
 async fn revive_runtime(deps: &StatusDependencies) {
     if deps.config.container_runtime_endpoint.is_some() || deps.cri.version().await.is_ok() {
         return;
@@ -242,7 +245,7 @@ async fn revive_runtime(deps: &StatusDependencies) {
     restart_runtime(deps).await;
 }
 
-/// Starts the managed containerd, replacing a process that has exited or is outdated.
+/// Starts the kubelet's own containerd, replacing a process that has exited or is outdated. A failure is only logged.
 async fn restart_runtime(deps: &StatusDependencies) {
     eviction::make_room(&deps.config.root_dir);
     if let Err(error) = deps.config.containerd.ensure().await {
@@ -256,7 +259,8 @@ async fn restart_runtime(deps: &StatusDependencies) {
     }
 }
 
-/// Whether the managed containerd is due for a restart, because its program on disk was replaced.
+/// Whether the kubelet's own containerd is due for a restart, because its program on disk was replaced a while ago.
+/// `updates` remembers the new program, and when to try it. Always false for an external container runtime.
 fn is_update_due(deps: &StatusDependencies, updates: &mut UpdateWatch) -> bool {
     if deps.config.container_runtime_endpoint.is_none() {
         updates.look(&deps.config.containerd);
@@ -321,9 +325,9 @@ async fn send_status(
     }
 }
 
-/// Builds the patch for the Node's `capacity` or `allocatable`. As `old` may be behind the API, the patch has every
-/// resource that the kubelet or a device plugin reports. Extended resources of other writers are included only if they
-/// change.
+/// Builds the patch for the Node's `capacity` or `allocatable`, from `old` to `new`. As `old` may be behind the API,
+/// the patch has every resource that the kubelet or a device plugin reports; `has_plugin` says whether a device plugin
+/// reports the named resource. Extended resources of other writers are included only if they change.
 fn amounts_patch(old: &Value, new: &Value, has_plugin: impl Fn(&str) -> bool) -> Value {
     let mut patch = new.as_object().cloned().unwrap_or_default();
     patch.retain(|name, amount| !name.contains('/') || has_plugin(name) || old.get(name) != Some(&*amount));
@@ -335,8 +339,9 @@ fn amounts_patch(old: &Value, new: &Value, has_plugin: impl Fn(&str) -> bool) ->
     Value::Object(patch)
 }
 
-/// Records events for a reboot and for the node conditions that differ between `old` and `new`. While `announced` is
-/// false, as on the first call, every condition gets an event.
+/// Records events for the Ready and pressure conditions that differ between `old` and `new`. `announced` is false until
+/// the first call, which records an event for each of these conditions, and one for a reboot if the boot ID has
+/// changed.
 fn announce(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus, announced: &mut bool) {
     let get = |s: &NodeStatus, kind: &str| {
         s.conditions.iter().flatten().find(|c| c.type_ == kind).map(|c| c.status.clone()).unwrap_or_default()
