@@ -39,7 +39,8 @@ pub use value::{Error, List, Map, Opaque, Text, Value, fail};
 
 /// The CEL cost limit for one evaluation of one expression (upstream's PerCallLimit).
 pub const CALL_COST_MAX: u64 = 1_000_000;
-/// The CEL cost limit for all evaluations for one object or one policy binding, taken together.
+/// The CEL cost limit for all evaluations for one object's CRD validation rules or one admission policy binding, taken
+/// together.
 pub const TOTAL_COST_MAX: u64 = 10_000_000;
 /// The CEL cost limit for all match conditions of one webhook or policy, taken together.
 pub const CONDITIONS_COST_MAX: u64 = 2_500_000;
@@ -60,7 +61,7 @@ impl Environment {
         self
     }
 
-    /// Allows the message literals used in mutations: `Object{…}` and `JSONPatch{…}`.
+    /// Allows the message literals used in the mutations of a MutatingAdmissionPolicy: `Object{…}` and `JSONPatch{…}`.
     pub fn open_messages(mut self) -> Environment {
         self.open_messages = true;
         self

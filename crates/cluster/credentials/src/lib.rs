@@ -20,14 +20,16 @@ pub use crate::rotation::Key;
 /// What a command asks the server on its machine to do.
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// Reissues this server's certificates that are missing.
+    /// Reissues this server's certificates that are missing or due for renewal, and makes the server use the keys on
+    /// its disk.
     Reload,
     /// Replaces these keys with new keys on all servers.
     Rotate {
         keys: Vec<Key>,
     },
-    /// Ends the trust in the earlier versions of these keys. With `force`, it does not check first that all nodes have
-    /// certificates from the present CA.
+    /// Ends the trust in the earlier versions of the cluster CA or service account key; any other of these keys is
+    /// revoked by replacing it. `force` skips the check, made for the cluster CA only, that all nodes have certificates
+    /// from the present CA.
     Revoke {
         keys: Vec<Key>,
         force: bool,
@@ -36,15 +38,15 @@ pub enum Request {
     RotateToken {
         new: Option<String>,
     },
-    /// Issues a kubeconfig for a colleague.
+    /// Issues a kubeconfig for a colleague: a named user with limited, revocable access.
     AddUser(users::Wanted),
     /// Issues an administrator's kubeconfig for the server at `url`. The list of users shows it under `label`.
     Export {
         label: String,
         url: String,
     },
-    /// Asks whether this user could become root on a node. The answer is JSON: a [`node_access::NodeAccess`] with the
-    /// reason, or null.
+    /// Asks whether the access that `AddUser` would grant lets its user become root on a node. The answer is JSON: a
+    /// [`node_access::NodeAccess`] with the reason, or null.
     NodeAccess(users::Wanted),
     ListUsers,
     RevokeUser {
@@ -54,7 +56,8 @@ pub enum Request {
     Secrets(secrets_encryption::Command),
     /// Asks for the state of the Secrets' encryption, as JSON.
     SecretsState,
-    /// Asks whether the server would refuse the enclosed change of keys, and fails if so. Changes nothing.
+    /// Asks whether the server would refuse the enclosed request, and fails if so. Changes nothing. Only `Rotate`,
+    /// `Revoke`, `RotateToken` and `Secrets` can be checked; any other request fails.
     Check(Box<Request>),
 }
 
@@ -85,7 +88,8 @@ impl Operator {
         }
     }
 
-    /// Fails if `request` would be refused, without performing it.
+    /// Fails if the change of keys or token in `request` would be refused, without performing it. Always fails for
+    /// other kinds of request.
     async fn check(&self, request: &Request) -> Result<()> {
         match request {
             Request::Rotate { keys } => rotation::begin(self, keys).await.map(drop),

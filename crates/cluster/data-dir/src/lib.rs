@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// The name of the marker file, which identifies a data directory and holds a [`Marker`]: among other things, the flags
-/// that are immutable after the first start and the server's life-cycle stage.
+/// The name of the marker file, `isopod.json`, which identifies a data directory and holds a [`Marker`]: among other
+/// things, the flags that are immutable after the first start and the server's life-cycle stage.
 pub const MARKER: &str = "isopod.json";
-/// The file that is locked while the marker is being updated.
+/// The file that is locked while the marker file (`isopod.json`) is being updated.
 const MARKER_LOCK: &str = "marker.lock";
-/// The subdirectory in which a snapshot is unpacked and verified before it replaces anything.
+/// The subdirectory in which a restore unpacks and verifies a cluster snapshot before the snapshot replaces anything.
 pub const RESTORING: &str = "restoring";
 /// The name prefix of the directories that keep the state that a restore has replaced.
 pub const BEFORE_RESTORE: &str = "before-restore";
@@ -29,7 +29,8 @@ pub const HISTORY: &str = "history";
 /// The subdirectory with the lock and cache of `isopod backup`, and with the configuration files that it has restored.
 pub const BACKUP_STATE: &str = "backup-state";
 
-/// The file with the ID that the external datastore had when the server first used it.
+/// The file with the ID that the external datastore had when the server first used it. The server refuses a datastore
+/// that no longer has this ID, because that datastore has lost its data.
 pub const DATASTORE_ID: &str = "datastore-id";
 
 /// The file that records what the server or agent assumes of its machine, such as its addresses and host name.
@@ -40,11 +41,12 @@ pub const UP_FLAGS: &str = "up.yaml";
 /// The archive with the container images of a restored backup, which the node imports.
 pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
 
-/// The subdirectory in which a server remembers its own settings, and keeps its copies of the files that other servers
-/// share.
+/// The subdirectory in which a server remembers its own values of the cluster-wide settings (flags), and keeps its
+/// copies of the files that those settings name and that other servers share.
 pub const CLUSTER_SETTINGS: &str = "cluster-settings";
 
-/// The names of the files and directories that Isopod writes at the top of a data directory.
+/// The names of the files and directories that Isopod writes at the top of a data directory, and that a purge deletes.
+/// [`SET_ASIDE`] and [`USER_DIRECTORIES`] have the other names.
 pub const ENTRIES: &[&str] = &[
     UP_FLAGS,
     MACHINE,
@@ -71,10 +73,11 @@ pub const ENTRIES: &[&str] = &[
 ];
 /// The name prefixes of files and directories that get a number or date as a suffix when they are rotated or set aside.
 pub const SET_ASIDE: &[&str] = &["isopod.log", BEFORE_RESTORE, BEFORE_REJOIN];
-/// Directories that Isopod creates for the user's files, which it never deletes.
+/// The subdirectories of a data directory that hold the user's files. A purge deletes them only if they are empty.
 pub const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
 
-/// The contents of the marker file ([`MARKER`]): the state that a server keeps outside its store.
+/// The contents of the marker file (`isopod.json` in the data directory): the state that a server keeps outside its
+/// store.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Marker {
@@ -93,7 +96,7 @@ pub struct Marker {
     /// servers that have the same name. `None` until an ID is first needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_id: Option<String>,
-    /// Why the latest snapshot was not saved or uploaded; `None` if there is no such failure.
+    /// Why this server's latest cluster snapshot was not saved or uploaded; `None` if there is no such failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_failure: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -123,10 +126,11 @@ pub struct SnapshotRecords {
     /// When the last scheduled snapshot was attempted, or else when the schedule began, in Unix seconds.
     #[serde(skip_serializing_if = "is_default")]
     pub scheduled_until: Option<i64>,
-    /// The latest scheduled snapshots, oldest first.
+    /// The latest scheduled snapshots, oldest first. A new snapshot's object count is compared with theirs, to notice a
+    /// mass deletion; the list then starts anew.
     pub recent: Vec<ScheduledSnapshot>,
-    /// The snapshots that were taken just before most of the cluster's objects were deleted, oldest first. Retention
-    /// does not delete them.
+    /// The last few snapshots that were kept because most of the cluster's objects were deleted after them, oldest
+    /// first. Retention does not delete a snapshot while it is listed here.
     pub held: Vec<String>,
     /// Maps the file name of each snapshot in `held` to the namespaces that lost most of their objects after that
     /// snapshot.
@@ -138,9 +142,10 @@ pub struct SnapshotRecords {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ScheduledSnapshot {
     pub file: String,
-    /// How many of the users' objects the snapshot contains.
+    /// How many objects that make up applications (namespaces, workloads, Services, claims, ConfigMaps and Secrets) the
+    /// snapshot contains. Pods, Jobs and the objects of an empty cluster are not counted.
     pub objects: usize,
-    /// The number of users' objects by namespace, for the largest namespaces only.
+    /// The count in `objects` by namespace, for the largest namespaces only.
     #[serde(default, skip_serializing_if = "is_default")]
     pub namespaces: BTreeMap<String, usize>,
 }
@@ -158,15 +163,17 @@ pub enum Stage {
     /// The server must ask the server at the URL `server` for a new membership. Its old store stays in place until the
     /// membership is granted.
     Rejoining { server: String },
-    /// The old state is being moved to the subdirectory `aside`. If `restore` is true, the state of a snapshot is moved
-    /// in afterwards, and `cleared` becomes true once the old state is out of the way. Otherwise only the store is
-    /// moved, and the server then joins a cluster.
+    /// A restore or rejoin is moving the server's old state to `aside`, a subdirectory of the data directory. If
+    /// `restore` is true, the state of a snapshot is moved in afterwards, and `cleared` becomes true once the old state
+    /// is out of the way. Otherwise only the store is moved, and the server then joins a cluster.
     Replacing { aside: String, restore: bool, cleared: bool },
-    /// The server's store was restored from a snapshot. The server joins no other server, whatever its flags say.
+    /// The server's store was restored from a snapshot, and the server has not completed a start since. In this stage
+    /// it joins no other server, whatever its flags say.
     Restored,
 }
 
-/// The error for a marker file that cannot be parsed.
+/// The error for a data directory's marker file, `isopod.json` (the server's immutable flags and life-cycle stage),
+/// that is not valid JSON of a [`Marker`].
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{} is damaged ({why}). On one of several servers, run isopod server rejoin --server URL. Otherwise delete the file, and \
@@ -179,7 +186,7 @@ pub struct DamagedMarker {
 }
 
 impl Marker {
-    /// Reads the marker file of `data_dir`; `None` if there is no such file.
+    /// Reads the marker file (`isopod.json`) of `data_dir`; `None` if there is no such file.
     pub fn read(data_dir: &Path) -> Result<Option<Marker>> {
         let path = data_dir.join(MARKER);
         match std::fs::read(&path) {
@@ -189,15 +196,15 @@ impl Marker {
         }
     }
 
-    /// Writes the marker file of `data_dir`, atomically and durably.
+    /// Writes the marker file (`isopod.json`) of `data_dir`, atomically and durably.
     pub fn write(&self, data_dir: &Path) -> Result<()> {
         let path = data_dir.join(MARKER);
         atomic_file::write(&path, serde_json::to_vec_pretty(self)?, 0o644)
             .with_context(|| format!("write {}", path.display()))
     }
 
-    /// Applies `change` to the marker file, and creates the file if necessary. Takes a lock, so a server and a command
-    /// may call this at the same time.
+    /// Applies `change` to the marker file (`isopod.json`) of `data_dir`, and creates the file if necessary. Takes a
+    /// lock, so a server and a command may call this at the same time.
     pub fn update(data_dir: &Path, change: impl FnOnce(&mut Marker)) -> Result<()> {
         // Lock a private file and not the directory itself, which every user could lock.
         let lock = File::options().append(true).create(true).mode(0o600).open(data_dir.join(MARKER_LOCK));
@@ -214,7 +221,9 @@ impl Marker {
     }
 }
 
-/// Initializes a data directory, or checks that its immutable flags match `flags`.
+/// Creates the data directory and its marker file (`isopod.json`) if necessary, at a start. `flags` maps the names of
+/// the immutable flags to their values. Fails if the file has another value for one of them, and otherwise adds the
+/// flags that the file lacks.
 pub fn claim(data_dir: &Path, flags: &BTreeMap<String, String>) -> Result<()> {
     std::fs::create_dir_all(data_dir).with_context(|| format!("create {}", data_dir.display()))?;
     let stored = Marker::read(data_dir)?.unwrap_or_default();
@@ -250,14 +259,15 @@ pub fn unused_name(data_dir: &Path, prefix: &str) -> String {
     names.into_iter().find(|name| !data_dir.join(name).exists()).unwrap_or_default()
 }
 
-/// Whether a directory entry must stay in place when state is moved. `LOCK` and `lost+found` belong to their directory
-/// or disk, and not to the state in it.
+/// Whether [`move_contents`] must leave the entry `name` where it is: true only for `LOCK` and `lost+found`, which
+/// belong to their directory or disk, and not to the state in it.
 pub fn must_stay_in_place(name: &OsStr) -> bool {
     name == "LOCK" || name == "lost+found"
 }
 
-/// Durably moves a file, or all files below a directory, from `from` to `to`. Does nothing if `from` is missing. The
-/// directory itself stays, because it may be a mount point or a link to another disk.
+/// Durably moves a file, or all files below a directory, from `from` to `to`. Leaves `LOCK` and `lost+found` behind,
+/// and does nothing if `from` is missing. The directory itself stays, because it may be a mount point or a link to
+/// another disk.
 pub fn move_contents(from: &Path, to: &Path) -> Result<()> {
     let failed = || format!("move {} to {}", from.display(), to.display());
     if from.is_dir() {

@@ -55,7 +55,8 @@ const WORKERS: usize = 2;
 /// applied together.
 const DEBOUNCE: Duration = Duration::from_secs(1);
 
-/// Reconciles charts until `shutdown`. While the cluster lacks the CRD of `HelmChart`, only waits for that CRD.
+/// Installs, upgrades and uninstalls the Helm releases that `HelmChart` objects describe, until `shutdown`. While the
+/// cluster lacks the CRD of `HelmChart`, only waits for that CRD.
 pub async fn run(config: Config, admin: Client, shutdown: CancellationToken) -> Result<()> {
     let definition = Watch::start(
         &admin,
@@ -86,8 +87,8 @@ pub async fn run(config: Config, admin: Client, shutdown: CancellationToken) -> 
     shutdown.run_until_cancelled(follow).await.unwrap_or(Ok(()))
 }
 
-/// Sets up the CRDs and the admission policy, then watches and reconciles charts until `shutdown`. First waits until
-/// the cluster has no other Helm controller.
+/// Sets up the CRDs and the admission policy that reserves HelmCharts for administrators, then watches and reconciles
+/// charts until `shutdown`. First waits until the cluster has no other Helm controller.
 async fn reconcile_charts(config: &Config, admin: &Client, shutdown: &CancellationToken) -> Result<()> {
     other_controller::wait_until_absent(admin).await?;
 

@@ -32,13 +32,16 @@ use crate::directory::{Wanted, read, read_manifest, watch};
 use crate::record::{Applied, RECORD, read_record};
 use crate::sync::{apply_all, claim};
 
-/// The delays before a failed pass is repeated, and between attempts to read unreadable files.
+/// The delays before a failed pass (one application of all manifest files) is repeated, and between attempts to read
+/// unreadable files.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
-/// Debounce delay: editors save in several steps, and files arrive in batches.
+/// The delay between a change in the manifests directory and reading it: editors save in several steps, and files
+/// arrive in batches.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// Syncs the cluster with the files in `<data_dir>/manifests` until `shutdown`. Through `claims`, the servers tell each
-/// other which objects their files have. Each pass reports its failures to `task`.
+/// other which objects their files have. Each pass over the files reports its failures to `task`. `has_helm_controller`
+/// is false if helm-controller is disabled; a HelmChart in a file then causes a warning.
 pub async fn run(
     data_dir: PathBuf,
     admin: Client,
@@ -136,14 +139,15 @@ async fn until_errors_change(directory: &Path, errors: &[String]) {
     }
 }
 
-/// Whether a HelmChart in a manifest may enable Helm charts automatically: true unless the record already has a Helm
-/// object. Charts that an earlier start has seen were enabled then, or else were installed in another way, and their
-/// files may be out of date.
+/// Whether a HelmChart in a manifest may make the server install the Helm CRDs: true unless `recorded`, the objects
+/// that earlier starts took from manifests, has a HelmChart or HelmChartConfig. Charts that an earlier start has seen
+/// were enabled then, or else were installed in another way, and their files may be out of date.
 fn may_enable_charts(recorded: &[Applied]) -> bool {
     !recorded.iter().any(Applied::is_for_helm)
 }
 
-/// Adds the kinds of Helm charts to the cluster when a manifest needs them.
+/// Installs the Helm CRDs if the manifests (`wanted`) have a HelmChart or HelmChartConfig and `may_enable`, the result
+/// of [`may_enable_charts`], is true. Only warns if helm-controller is disabled or the installation fails.
 async fn prepare_charts(admin: &Client, wanted: &Wanted, has_helm_controller: bool, may_enable: bool) {
     let mut objects = wanted.objects.iter().map(|(object, _)| object);
     let Some(chart) = objects.find(|object| object.is_for_helm()) else {

@@ -126,7 +126,8 @@ async fn carry_out(
     }
 }
 
-/// If `csr` is a node's request to join, records its key as the holder of the node's name.
+/// If `csr` is a node's request to join, records its key as the holder of the node's name, so that the API server
+/// refuses that node's earlier certificates.
 ///
 /// Must be called before the approval, so that two machines never hold a name at once. The record has the time of the
 /// request, so that the late approval of an abandoned request does not refuse the certificate of a later request.
@@ -199,8 +200,9 @@ async fn is_stale(client: &Client, node: &str, started: Timestamp) -> kube::Resu
     Ok(renewed.is_some_and(|time| time.0 < started.max(Timestamp::now() - HEARD_WITHIN)))
 }
 
-/// Adds the other servers' names and addresses to `reserved`. They come from the servers' own records in the store. A
-/// server may have no record yet, so the endpoints of the Service `kubernetes` and the store's members are added too.
+/// Adds the other servers' names and addresses to `reserved`, so that no node gets a certificate for them. They come
+/// from the servers' own records in the store. A server may have no record yet, so the endpoints of the Service
+/// `kubernetes` and the store's members are added too.
 async fn add_servers(client: &Client, claims: &Claims, reserved: &mut Reserved) -> kube::Result<()> {
     let claimed =
         claims.of_others(Subject::Names).await.map_err(|error| kube::Error::Service(error.into()))?;
@@ -232,7 +234,8 @@ fn add_member(server: &members::Server, reserved: &mut Reserved) {
     server.about.names.iter().for_each(|name| reserved.add_server(name));
 }
 
-/// The index of nodes by their names and addresses.
+/// The name of the informer index of nodes by their names and addresses. It finds another node that already has a name
+/// or address for which a serving certificate is requested.
 const CLAIMED: &str = "names and addresses";
 
 /// A node's keys in the index [`CLAIMED`]: its addresses in canonical form, and its name.

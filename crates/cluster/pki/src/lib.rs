@@ -46,7 +46,8 @@ pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 pub struct Pki {
     directory: PathBuf,
     ca: Pair,
-    /// The certificate of a cluster CA that servers already trust, and that does not sign yet. Empty if there is none.
+    /// During a CA rotation, the certificate of the new cluster CA, which servers already trust, and which does not
+    /// sign yet. Empty if there is none.
     next_ca: String,
     /// Further CAs that API servers trust only for client certificates, such as k3s' client CA. Empty if there are
     /// none.
@@ -133,7 +134,8 @@ impl Pki {
         self.service_account_public.as_deref()
     }
 
-    /// The record of who holds a certificate that can be revoked.
+    /// The record of the revocable client certificates: the users that were issued one, and the ID that administrators'
+    /// certificates must carry.
     pub fn holders(&self) -> &Holders {
         &self.holders
     }
@@ -155,7 +157,8 @@ impl Pki {
         self.master("apiserver-kubelet-client", holders::KUBELET_CLIENT, &self.vouched)
     }
 
-    /// The client certificate `name` in the group `system:masters`, with `chain` appended when it is issued.
+    /// Returns the client certificate in the files `NAME.crt` and `NAME.key`, for the user `common_name` in the group
+    /// `system:masters`. Issues it if it is missing or unusable, and then appends `chain` (PEM certificates).
     fn master(&self, name: &str, common_name: &str, chain: &str) -> Result<Pair> {
         let credential = self.holders.admin.as_deref().map(holders::group);
         let groups: Vec<&str> = [SYSTEM_MASTERS].into_iter().chain(credential.as_deref()).collect();
@@ -167,7 +170,8 @@ impl Pki {
         )
     }
 
-    /// Issues a client certificate for a colleague or for an exported kubeconfig. The server keeps no copy.
+    /// Issues a client certificate for a colleague (a named user with limited access) or, with administrator's rights,
+    /// for an exported kubeconfig. The server keeps no copy.
     pub fn user(&self, user: &holders::User) -> Result<Pair> {
         let group = holders::group(&user.credential);
         let (common_name, groups) = match user.export_label() {
@@ -246,8 +250,8 @@ pub fn shared(directory: &Path) -> Result<BTreeMap<String, String>> {
     Ok(files.into_iter().filter_map(|(name, text)| Some((name, text?))).collect())
 }
 
-/// Whether no server has run with this PKI directory yet. The node token lies outside the directory, so it reveals an
-/// earlier run even if the whole directory is lost.
+/// Whether no server has run with this PKI directory yet. The file with the nodes' join token lies outside the
+/// directory, so it reveals an earlier run even if the whole directory is lost.
 fn is_new(directory: &Path) -> Result<bool> {
     let traces =
         ["apiserver.key", "admin.key", "etcd-peer.key", generation::FILE].map(|name| directory.join(name));
@@ -260,7 +264,7 @@ fn is_new(directory: &Path) -> Result<bool> {
 }
 
 /// The path at which a server keeps the token with which nodes join: `token` in the data directory, or `node-token` if
-/// the user has put a file of their own at `token`.
+/// that file exists or the user has put a file of their own at `token`.
 pub fn node_token_file(data_dir: &Path) -> PathBuf {
     let usual = data_dir.join("token");
     let other = data_dir.join("node-token");
@@ -300,7 +304,8 @@ fn sign(ca: &Pair, mut params: rcgen::CertificateParams) -> Result<Pair> {
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// A kubeconfig for one user with an embedded client certificate.
+/// Returns the YAML of a kubeconfig for `user`, with the client certificate and key `pair` embedded. `server` is the
+/// API server's URL, and `ca` is the PEM of the CAs to trust.
 pub fn kubeconfig(server: &str, ca: &str, user: &str, pair: &Pair) -> String {
     use base64::Engine;
     let encode = |s: &str| base64::engine::general_purpose::STANDARD.encode(s);

@@ -26,8 +26,8 @@ use keys::{Key, Keys};
 /// The name of the file with the encryption keys, in the directory `pki`.
 pub const FILE: &str = pki::SECRETS_ENCRYPTION;
 /// The name of a marker file in this server's keyring directory. It holds the name of the key after whose rotation the
-/// store's files were last rewritten. The marker `secrets-erased` of Isopod before 0.4.0 is not trusted, because that
-/// rewrite could miss data that a snapshot was reading.
+/// store's files were last defragmented, to erase earlier versions of Secrets. The marker `secrets-erased` of Isopod
+/// before 0.4.0 is not trusted, because that rewrite could miss data that a snapshot was reading.
 const ERASED: &str = "secrets-erased-2";
 /// The prefix of the Secrets' keys in the store.
 const SECRETS: &str = "/registry/secrets/";
@@ -51,19 +51,20 @@ fn read_keys(data_dir: &Path) -> Result<Keys> {
     Keys::parse(files::read(&path)?.as_deref()).with_context(|| format!("read {}", path.display()))
 }
 
-/// The text of [`FILE`] for a store that is written with encrypted secrets from the start.
+/// Generates an encryption key, and returns the text of a [`FILE`] with only that key. `isopod adopt` uses it to write
+/// a new store with encrypted Secrets from the start.
 pub fn file_with_new_key() -> String {
     Keys::only(&Key::generate()).text()
 }
 
-/// Whether Secrets are encrypted with a managed key, and no rotation is under way.
+/// Whether Secrets are encrypted with a key that Isopod manages (in [`FILE`]), and no rotation is under way.
 pub fn has_settled_key(data_dir: &Path) -> Result<bool> {
     let keys = read_keys(data_dir)?;
     Ok(keys.active().is_some() && !keys.is_rotating())
 }
 
-/// The API server's encryption configuration with the managed keys, for use when the user has no configuration of their
-/// own. While there is no key, it stores Secrets unencrypted.
+/// The API server's encryption configuration with the keys that Isopod manages, for use when the user has no
+/// configuration of their own. While there is no key, it stores Secrets unencrypted.
 pub fn config(data_dir: &Path) -> Result<encryption::Config> {
     Ok(encryption::Config { text: read_keys(data_dir)?.text().into_bytes(), follow: None })
 }
@@ -90,9 +91,9 @@ pub struct Secrets {
     engine: Option<Engine>,
     /// True if Isopod manages the keys. False if the user has an `--encryption-provider-config`.
     is_managed: bool,
-    /// The keys that the API server is using.
+    /// The keys from [`FILE`] that were last given to the API server.
     applied: tokio::sync::Mutex<Keys>,
-    /// A lock that lets only one task at a time rewrite the store's files.
+    /// A lock that lets only one task at a time defragment the store's files, to erase earlier versions of Secrets.
     erasing: tokio::sync::Mutex<()>,
 }
 

@@ -220,7 +220,8 @@ impl Handle {
         renewable.context("the server was started without this certificate")?.renew(chain, key)
     }
 
-    /// Replaces all the certificates that SNI selects, for new connections.
+    /// Replaces the whole set of extra serving certificates that are chosen by the client's SNI name, for new
+    /// connections. The default serving certificate stays.
     pub fn renew_named(&self, named: Vec<NamedCertificate>) {
         let certificates = Arc::new(ByName { named, others: self.serving.clone() });
         self.admitting
@@ -285,8 +286,8 @@ impl Handle {
             .send_modify(|admitting| Arc::make_mut(&mut admitting.tls).alpn_protocols.push(name.into()));
     }
 
-    /// Returns a client that calls this server as the holder of a client certificate. `certificates` must be a chain
-    /// that [`server::Asked::identifying_certificates`] has returned.
+    /// Returns a client that calls this server as the holder of a client certificate. The client's requests have that
+    /// holder's rights. `certificates` must be a chain that [`server::Asked::identifying_certificates`] has returned.
     pub fn delegate(&self, certificates: Arc<[Vec<u8>]>) -> Delegate {
         Delegate::new(self.server.clone(), certificates)
     }
@@ -313,8 +314,8 @@ impl Handle {
         self.server.metric_sources.write().push(source);
     }
 
-    /// Allows a POST to `path` only with the server's own token for `user`. Everybody else is refused, whatever the
-    /// authorizers allow.
+    /// Allows a POST to `path` only with the static bearer token that this server has for `user`. Everybody else is
+    /// refused, whatever the authorizers allow.
     pub fn reserve(&self, path: &'static str, user: &'static str) {
         self.server.reserved.write().insert(path, user);
     }
@@ -343,7 +344,8 @@ pub struct Prepared {
     tls: watch::Receiver<Admitting>,
     bootstrap: bootstrap::Bootstrap,
     live_servers: LiveServers,
-    /// How long a shutdown waits for each of open requests, streams to kubelets and audit events.
+    /// How long a shutdown waits for open requests; it then waits as long again for streams to kubelets, and again for
+    /// audit events to be written.
     grace: Duration,
     /// How long the server goes on serving after its shutdown has begun and its readiness check fails.
     delay: Duration,

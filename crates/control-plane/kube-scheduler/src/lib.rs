@@ -129,8 +129,8 @@ pub async fn run_configured(
         .await
 }
 
-/// Returns the body of `/configz`: the configuration without the extenders' private keys. Takes the file out of
-/// `configuration`.
+/// Returns the body of `/configz`: the configuration without the extenders' private keys. Moves `configuration.file`,
+/// the configuration file's JSON, into the result. `leader_elect` is whether leader election is on.
 fn configz(configuration: &mut Configuration, leader_elect: bool) -> Value {
     let profiles: Value = configuration.profiles.iter().map(|p| json!({"SchedulerName": p.name})).collect();
     let summary = json!({"LeaderElection": {"LeaderElect": leader_elect}, "Profiles": profiles});

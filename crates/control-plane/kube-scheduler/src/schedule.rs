@@ -34,8 +34,8 @@ pub struct Unschedulable {
     pub nodes: usize,
     /// The rejected nodes, each as its slot (its index in the snapshot) and the reason.
     pub rejections: Vec<(usize, Arc<Rejection>)>,
-    /// Rejections that are only counted, each with the number of nodes that it applies to. These nodes are not in
-    /// `rejections`, and preemption need not visit them.
+    /// Rejections for which the nodes are not listed, each with the number of nodes that it applies to. These nodes are
+    /// not in `rejections`, and preemption need not visit them.
     pub counted: Vec<(Arc<Rejection>, usize)>,
     /// The rejection of the pod as a whole, before any node was filtered, such as for a missing claim.
     pub others: Option<Arc<Rejection>>,
@@ -102,7 +102,7 @@ impl Unschedulable {
         shared
     }
 
-    /// Counts `rejection` for all nodes that have not been rejected yet.
+    /// Counts `rejection` as the reason for all nodes that have not been rejected yet, without listing these nodes.
     pub(crate) fn reject_remaining(&mut self, rejection: Rejection) {
         let rejected = self.rejections.len() + self.counted.iter().map(|(_, n)| n).sum::<usize>();
         self.counted.push((Arc::new(rejection), self.nodes.saturating_sub(rejected)));
@@ -114,7 +114,7 @@ impl Unschedulable {
         Feasible { scores: Vec::new(), refused: self }
     }
 
-    /// The plugins that rejected the pod.
+    /// The names of the plugins that rejected the pod on some node, or as a whole.
     pub fn plugins(&self) -> BTreeSet<&'static str> {
         let shared = self.shared().into_iter().map(|(r, _)| r);
         shared.chain(self.counted.iter().map(|(r, _)| r)).chain(&self.others).map(|r| r.plugin).collect()
@@ -158,7 +158,8 @@ impl Context {
         self.devices = None;
     }
 
-    /// Simulates adding `other` to `node` (`sign` 1) or removing it (-1).
+    /// Updates the filter state of `pod`, the pod being scheduled, as if `other` were added to `node` (`sign` 1) or
+    /// removed from it (-1). Changes neither `node` nor `snapshot`.
     pub fn move_pod(&mut self, pod: &Pod, other: &Pod, node: &Node, sign: i64, snapshot: &Snapshot) {
         if let Some(relations) = &mut self.relations {
             relations.count(other, node.slot, sign, snapshot);
@@ -170,7 +171,7 @@ impl Context {
     }
 
     /// Runs the filters for `pod` on `node`, and returns the rejection if it does not fit. `node` may differ from the
-    /// snapshot's, as in a simulation. Nominated pods are ignored.
+    /// snapshot's, as in a simulation. Pods that are only nominated to the node are not counted; [`fits`] counts them.
     pub fn filter(
         &self,
         profile: &Profile,
@@ -261,7 +262,8 @@ pub struct Feasible {
     pub refused: Unschedulable,
 }
 
-/// Schedules one pod with the default profile and no caching.
+/// Schedules one pod with the default profile and no caching: returns its node, or why none fits, and binds nothing.
+/// `tie` breaks ties between equally good nodes.
 pub fn schedule(pod: &Pod, snapshot: &Snapshot, tie: u64) -> Decision {
     let pod = Pod::complete(Arc::new(pod.clone()));
     decide(&Profile::default(), &pod, snapshot, &mut Memory::default(), tie)
@@ -299,9 +301,10 @@ pub fn decide(
     }
 }
 
-/// Chooses a node from cached results alone, and returns its slot. This fast path for [`choose`] collects no
-/// rejections, and visits only the nodes that can win if the cached ranking has the final scores. Returns `None` if the
-/// pod needs a filter that is not cached, or no node is feasible.
+/// Chooses a node from cached results alone, and returns its slot (its index in the snapshot). This fast path for
+/// [`choose`] collects no rejections, and visits only the nodes that can win if the cached ranking has the final
+/// scores. Returns `None` if the pod needs a filter that is not cached or names its nodes, if any pod is nominated to a
+/// node, or if no node is feasible.
 fn choose_from_caches(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -370,8 +373,8 @@ pub fn reject_early(
     })
 }
 
-/// Returns the slot of a node with the highest score, from pairs of slot and score. `tie` selects among equal nodes.
-/// `None` if `scores` is empty.
+/// Returns the slot (index in the snapshot) of a node with the highest score, from pairs of slot and score. `tie`
+/// selects among equal nodes. `None` if `scores` is empty.
 pub fn choose(scores: &[(usize, i64)], tie: u64) -> Option<usize> {
     let best = scores.iter().map(|(_, score)| *score).max()?;
     let ties = scores.iter().filter(|(_, score)| *score == best);
@@ -491,7 +494,8 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
     Feasible { scores, refused }
 }
 
-/// Adds the weighted VolumeBinding score to each node's total. `totals` has pairs of slot and score.
+/// Adds the weighted VolumeBinding score to each node's total. `totals` has pairs of slot (the node's index in the
+/// snapshot) and score.
 fn add_storage_scores(
     profile: &Profile,
     totals: &mut [(usize, i64)],
@@ -505,7 +509,8 @@ fn add_storage_scores(
     }
 }
 
-/// Adds the weighted DynamicResources score to each node's total, normalized so that the best node has 100.
+/// Adds the weighted DynamicResources score to each node's total, normalized so that the best node has 100. `totals`
+/// and `scores`, the raw device scores, are by slot (the node's index in the snapshot).
 fn add_device_scores(profile: &Profile, totals: &mut [(usize, i64)], scores: &BTreeMap<usize, i64>) {
     let weight = profile.weight(Plugin::DynamicResources);
     let greatest = totals.iter().filter_map(|(slot, _)| scores.get(slot)).max().copied().unwrap_or(0);
@@ -549,7 +554,8 @@ fn cached_totals(
     totals(profile, slots, |slot| &rows.rows[slot], image_score, relations)
 }
 
-/// The weighted total score of each feasible node in `slots`, as pairs of slot and score.
+/// The weighted total score of each feasible node in `slots` (indices in the snapshot), as pairs of slot and score,
+/// without the volume and device scores. `row` gives a node's own scores, and `relations` the inter-pod scores.
 fn totals<'a>(
     profile: &Profile,
     slots: &[usize],

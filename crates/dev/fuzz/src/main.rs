@@ -27,7 +27,7 @@ use targets::{TARGETS, Target};
 
 /// The address space limit of the child process that runs the inputs, in bytes.
 const MEMORY_MAX: u64 = 4 << 30;
-/// An input that takes longer than this is a finding.
+/// An input that takes longer than this to run is reported as a bug (a finding).
 const INPUT_TIME_MAX: Duration = Duration::from_secs(if cfg!(debug_assertions) { 10 } else { 2 });
 /// The child process counts as hung, and is killed, if it begins no new input for this long.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,8 +90,8 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Runs mutated inputs in the child process until `time` is up. At the first finding, prints it to standard error and
-/// exits with 1. Each input is written to the file `record` before it runs.
+/// Runs mutated inputs in the child process until `time` is up. At the first finding (an input that fails or is too
+/// slow), prints it to standard error and exits with 1. Each input is written to the file `record` before it runs.
 fn run_inputs(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()> {
     setrlimit(Resource::RLIMIT_AS, MEMORY_MAX, MEMORY_MAX)?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
@@ -143,7 +143,8 @@ fn run_inputs(target: &Target, seed: u64, time: Duration, record: &Path) -> Resu
     Ok(())
 }
 
-/// Hashes an outcome without the details of its input (quoted text and digits), so that similar outcomes get one hash.
+/// Hashes an outcome (a target's text about how an input was handled) without the details of its input (quoted text and
+/// digits), so that similar outcomes get one hash.
 fn outcome_class(outcome: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     let mut quoted = false;
@@ -171,8 +172,8 @@ fn recorded_input(record: &Path) -> Result<Vec<u8>> {
     Ok(rest.get(..u32::from_le_bytes(*len) as usize).unwrap_or_default().to_vec())
 }
 
-/// Runs a target in a child process, restarting it after each finding until the deadline. Returns the number of
-/// findings.
+/// Fuzzes `target` in a child process for `time`, restarting it after each finding (an input that fails, crashes or
+/// hangs it), and stopping early at 20 findings. Saves these inputs in `out`, and returns their number.
 fn supervise(target: &Target, seed: u64, time: Duration, out: &Path) -> Result<u32> {
     let (since, mut found) = (Instant::now(), 0);
     let record = out.join(format!(".{}", target.name));

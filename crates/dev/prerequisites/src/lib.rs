@@ -60,7 +60,8 @@ fn is_privileged(status: &str) -> bool {
         .is_some_and(|mask| mask & needed == needed)
 }
 
-/// Whether the program `name` is installed. If not, also reports the test as skipped, as [`missing`] does.
+/// Whether the program `name` is in `PATH`, `/usr/sbin` or `/sbin`. If not, also reports the test as skipped, as
+/// [`missing`] does.
 #[must_use]
 #[track_caller]
 pub fn program(name: &str) -> bool {

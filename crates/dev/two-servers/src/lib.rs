@@ -22,7 +22,8 @@ pub struct TwoServers {
     pub admin: Client,
     /// Creates clients for other users.
     pub local: Local,
-    /// The records that each server shares with the other, first for `a` and then for `b`.
+    /// Each server's access to the records that servers publish in the store for each other, such as their names and
+    /// their manifests' objects: first for `a` and then for `b`.
     pub claims: [Claims; 2],
     directory: tempfile::TempDir,
     _stop: DropGuard,

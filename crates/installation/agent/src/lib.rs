@@ -53,7 +53,8 @@ pub use crate::cluster::{Cluster, has_joined};
 
 /// The delays between attempts to join or rejoin the cluster.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
-/// How long a joined agent waits for a server before starting from its saved state.
+/// How long one request for the cluster's settings may take. If no server answers, an agent that has joined before
+/// starts from its saved settings.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The configuration of an agent: a node of a cluster whose servers run on other machines.
@@ -63,9 +64,9 @@ pub struct Config {
     pub server: String,
     pub token: Option<String>,
     pub token_file: Option<PathBuf>,
-    /// Hashes of the cluster CA's public key, for a token that pins none.
+    /// Hashes of the cluster CA's public key, by which the server is verified if the join token contains no CA hash.
     pub ca_hashes: Vec<String>,
-    /// How long this node keeps deleted volumes. `None` uses the cluster's setting.
+    /// How long this node keeps the files of deleted volumes in its trash. `None` uses the cluster's setting.
     pub trash_retention: Option<Duration>,
     /// The node's settings. The agent replaces their cluster-wide part with the settings that the servers publish.
     pub node: node::Config,
@@ -207,7 +208,8 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
 
 /// Waits for a server to answer, and rejoins with a new `token` if the cluster no longer trusts the node. Then it
 /// cancels `end`, which restarts the components. A node that has started without a server does not know yet whether it
-/// needs its new token.
+/// needs its new token. Returns at once unless `token` is new: another than the last one with which the node reached
+/// the cluster.
 async fn rejoin_if_needed(member: Arc<Member>, token: Token, end: CancellationToken) {
     let (certificates, mut delays) = (&member.certificates, RETRY.delays());
     while rejoin::is_new(&token, certificates) {
@@ -260,7 +262,8 @@ async fn join(
     }
 }
 
-/// Makes one attempt of [`join`]. If no server answers, a node that has joined before uses its saved settings.
+/// Makes one attempt of [`join`]. If no server answers, a node that has joined before uses its saved settings. `server`
+/// is the URL of `--server`, and `choice` remembers between attempts which server to use.
 async fn try_join(
     config: &Config,
     server: &str,

@@ -43,7 +43,8 @@ const DNS_RELAY: &str = "dns-relay";
 const SWITCH: &str = "switch";
 /// How long [`up`] waits for the agents' nodes to become Ready.
 const READY_WITHIN: Duration = Duration::from_secs(180);
-/// How long an agent gets to start. If it is not running after this time, it is taken to have exited.
+/// How long after `up` begins to wait for the agents' nodes a missing agent process is tolerated. After this time, the
+/// agent is taken to have exited, and `up` fails.
 const RUNS_AFTER: Duration = Duration::from_secs(5);
 
 /// The flags of `up` that are not passed on to the server as given, because each machine gets its own value or because
@@ -81,7 +82,7 @@ pub struct Config {
     /// Where the server writes the administrator's kubeconfig.
     pub kubeconfig: PathBuf,
     pub api_port: u16,
-    /// The ports of the host that lead to the first node, from `--publish`.
+    /// The ports of the host that are forwarded to the first node, from `--publish`.
     pub publish: Vec<publish::PortOrNone>,
     /// The function that adds flags to the command that starts the server. It must keep secret values out of the
     /// command's arguments.
@@ -97,14 +98,16 @@ pub struct DownOptions {
     pub force: bool,
 }
 
-/// The machines of a cluster and their layout on this host.
+/// The machines of a cluster of `isopod up --nodes`, and their names, addresses and directories on this host. A machine
+/// is the set of Linux namespaces in which one node runs. The plan is stored in `nodes.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Plan {
     nodes: u8,
-    /// The prefix of node names.
+    /// The prefix of node names, which are `PREFIX-1`, `PREFIX-2` and so on.
     pub prefix: String,
-    /// Distinguishes this cluster's resources from those of other clusters on the host.
+    /// Six hex digits that distinguish this cluster's network interface, nftables tables and cgroup from those of other
+    /// clusters on the host.
     id: String,
     /// The first three octets of the machines' addresses.
     subnet: [u8; 3],
@@ -272,8 +275,8 @@ impl Plan {
     }
 }
 
-/// The first three octets of a /24 subnet in the benchmarking range (RFC 2544) that this host has no route to. `hash`
-/// chooses where the search begins.
+/// The first three octets of a /24 subnet in the benchmarking range (RFC 2544) for which this host has no route of
+/// exactly that prefix. `hash` chooses where the search begins.
 fn free_subnet(hash: u64) -> Result<[u8; 3]> {
     for i in 0..512u64 {
         let n = (hash >> 24).wrapping_add(i) % 512;
@@ -302,13 +305,14 @@ fn run(mut command: Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The flags of `up` without the per-machine ones.
+/// The user's flags of `up` that are passed on to the server as given: all but [`OWN_FLAGS`].
 fn common_flags(given: &Flags) -> Flags {
     given.clone().into_iter().filter(|(flag, _)| !OWN_FLAGS.contains(&flag.as_str())).collect()
 }
 
 /// Refuses new agents if the server has no controller manager, which signs `cluster-info` and the agents' certificates.
-/// `existing` and `wanted` are numbers of nodes, including the server's own node.
+/// `existing` (`None` for a new cluster) and `wanted` (`None` without `--nodes`) are numbers of nodes, including the
+/// server's own node.
 fn check_joins(has_controller_manager: bool, existing: Option<u8>, wanted: Option<u8>) -> Result<()> {
     let adds_agents = wanted.is_some_and(|wanted| wanted > existing.unwrap_or(1));
     if adds_agents && !has_controller_manager {
@@ -448,7 +452,8 @@ fn machine(plan: &Plan, number: u8) -> Result<Machine> {
     plan.namespace_dir().find(&plan.name(number)).with_context(|| format!("{} is gone", plan.name(number)))
 }
 
-/// Starts an agent in the background on each machine but the first, unless an agent already runs there.
+/// Starts an agent in the background on each machine but the first, unless an agent already runs there. `program` is
+/// the `isopod` executable, and `token` is the file with the join token.
 fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> Result<()> {
     let server = membership::url(plan.server_address(), config.api_port);
     for number in plan.numbers().skip(1) {
@@ -522,7 +527,7 @@ async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> R
     Ok(())
 }
 
-/// Creates any missing machines and the network between them.
+/// Creates any missing machines (the Linux namespaces in which one node runs) and the network between them.
 fn make_machines(plan: &Plan, node: &node::Config) -> Result<()> {
     let namespace_dir = plan.namespace_dir();
     namespace_dir.prepare()?;
@@ -553,7 +558,8 @@ fn run_ip_on(machine: &Machine, arguments: &[&str]) -> Result<String> {
     run(command)
 }
 
-/// Connects the switch to the host, for traffic to and from the machines.
+/// Creates the bridge in `switch`, the network namespace that connects all machines, and links it to the host. Also
+/// routes `service_ranges` through the first machine, and turns on masquerading and forwarding on the host.
 fn connect_host(plan: &Plan, service_ranges: &[IpNet], switch: &Machine) -> Result<()> {
     let (link, range) = (plan.host_link(), plan.range());
     let switch_path = switch.network.display().to_string();
@@ -620,7 +626,8 @@ fn publish(plan: &Plan, ports: &[publish::Port]) -> Result<()> {
     Ok(route_localnet("1")?)
 }
 
-/// The commands that delete this host's table for the machines, whether or not it exists.
+/// The nft commands that delete the host's nftables table that masquerades the machines' traffic, whether or not it
+/// exists. `family` is `ip` or `ip6`.
 fn delete_table(plan: &Plan, family: &str) -> String {
     format!("add table {family} isopod-{0}\ndelete table {family} isopod-{0}\n", plan.id)
 }
@@ -640,7 +647,7 @@ fn nft(rules: &str) -> Result<()> {
     written.context("pass the rules to nft")
 }
 
-/// Connects machine `number` to the switch, and gives it its addresses and default routes.
+/// Connects machine `number` to the bridge in the namespace `switch`, and gives it its addresses and default routes.
 fn connect(plan: &Plan, number: u8, switch: &Machine, machine: &Machine) -> Result<()> {
     let (port, network) = (format!("node{number}"), machine.network.display().to_string());
     let (address, gateway) = (format!("{}/24", plan.address(number)), plan.address(0).to_string());
@@ -682,7 +689,8 @@ fn overlays(plan: &Plan, node: &node::Config, number: u8) -> Result<Vec<Overlay>
     Ok(overlays)
 }
 
-/// Stops the cluster and removes its machines and their network; with `purge` its state too.
+/// Stops the cluster and removes its machines and their network; with `purge` also its state and the file `kubeconfig`,
+/// but not the user's manifests, images and snapshots.
 pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Result<()> {
     if !options.force {
         print_line!("stopping the nodes; pods get their grace periods (--force does not wait)");

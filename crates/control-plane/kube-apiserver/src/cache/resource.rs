@@ -24,7 +24,8 @@ use super::subscribers::{Subscriber, Subscribers};
 
 /// The estimated time that it takes to wake one watcher and send it its pending events.
 const WATCHER_TURN: Duration = Duration::from_micros(8);
-/// The resolution of Tokio's timers. Events are not held back for a shorter time than this.
+/// The resolution of Tokio's timers. Events are held back for batching only if the watchers are estimated to be busy
+/// for longer than this.
 const TICK: Duration = Duration::from_millis(1);
 /// The minimum number of stored objects that each thread decodes when a listing is split among threads.
 const OBJECTS_PER_THREAD_MIN: usize = 2048;
@@ -33,7 +34,8 @@ const OBJECTS_PER_THREAD_MIN: usize = 2048;
 /// the object enters the cache.
 pub type FieldsOf = Arc<dyn Fn(&Value) -> Vec<(&'static str, String)> + Send + Sync>;
 
-/// Converts stored values, in any encoding and API version and from any release, into the JSON that this server caches.
+/// Converts stored values, in any encoding and API version and from any release of Isopod or Kubernetes, into the JSON
+/// that this server caches.
 pub trait Decoder: Send + Sync {
     /// Whether the stored value has the encoding and API version that this server writes.
     fn is_native(&self, stored: &[u8]) -> bool;
@@ -81,8 +83,9 @@ pub enum Start {
     After(u64),
 }
 
-/// An error with the store key of an object that cannot be decrypted or parsed. Reads that would include the object
-/// fail, because a client that took it for absent might skip a policy, or delete the object's dependents.
+/// An error with the store key of an object that cannot be decrypted or parsed. A get of the object fails, and so do
+/// lists and new watches that cover its namespace, whatever their selectors, because a client that took it for absent
+/// might skip a policy, or delete the object's dependents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unreadable(pub String);
 
@@ -98,7 +101,8 @@ pub enum Unwatchable {
     /// The cache's ring of recent events no longer reaches back to the requested revision. `oldest` is the oldest
     /// revision from which the watch could resume.
     TooOld { oldest: u64 },
-    /// The watch would include an object that cannot be read.
+    /// An object in the watched namespace (or anywhere, for a watch of all namespaces) cannot be decrypted or parsed,
+    /// whether or not the watch's selectors match it.
     Unreadable(Unreadable),
 }
 
@@ -166,13 +170,14 @@ impl ResourceCache {
         &self.kind.prefix
     }
 
-    /// Returns the cached object with this key. `None` may also mean that the object exists but is unreadable;
-    /// [`ResourceCache::try_get`] tells the two cases apart.
+    /// Returns the cached object with this key. The key is `namespace/name` or `name`. `None` may also mean that the
+    /// object exists but cannot be decrypted or parsed; [`ResourceCache::try_get`] tells the two cases apart.
     pub fn get(&self, key: &str) -> Option<Arc<Encoded>> {
         self.state.read().objects.get(key).cloned()
     }
 
-    /// Returns the cached object with this key, `None` if there is no such object, or an error if it is unreadable.
+    /// Returns the cached object with this key, `None` if there is no such object, or an error if its stored value
+    /// cannot be decrypted or parsed.
     pub fn try_get(&self, key: &str) -> Result<Option<Arc<Encoded>>, Unreadable> {
         let state = self.state.read();
         match state.unreadable.contains(key) {
@@ -181,18 +186,19 @@ impl ResourceCache {
         }
     }
 
-    /// Returns the objects that `filter` selects, silently skipping unreadable ones.
+    /// Returns the objects that `filter` selects, silently skipping those that cannot be decrypted or parsed.
     pub fn readable(&self, filter: Filter<'_>) -> Vec<Arc<Encoded>> {
         self.state.read().objects.select(filter).cloned().collect()
     }
 
-    /// The attributes of the objects that changed after `revision`; `None` if the cache no longer knows all of them.
+    /// The object's attributes (name, labels, selectable fields and the like) in each event after `revision`, newest
+    /// first; `None` if the cache no longer knows all these events.
     pub fn changed_since(&self, revision: u64) -> Option<Vec<Arc<Attributes>>> {
         self.state.read().ring.changed_since(revision)
     }
 
-    /// Returns one of the unreadable objects, or `None` if all are readable. Successive values of `turn` cycle through
-    /// them.
+    /// Returns the store key of one of the objects that cannot be decrypted or parsed, or `None` if all are readable.
+    /// Successive values of `turn` cycle through them.
     pub(super) fn some_unreadable(&self, turn: usize) -> Option<Unreadable> {
         let state = self.state.read();
         state.unreadable.iter().nth(turn.checked_rem(state.unreadable.len())?).map(|key| self.unreadable(key))
@@ -226,7 +232,8 @@ impl ResourceCache {
         self.state.read().objects.values().fold(false, |any, object| object.message.grow_older() | any)
     }
 
-    /// Frees the objects of the recent events up to `revision`.
+    /// Frees the object bodies in the remembered events up to `revision`. A watch that would need one of these events
+    /// can no longer resume.
     pub(super) fn expire_history(&self, revision: u64) {
         self.state.write().ring.expire(revision);
     }
@@ -242,7 +249,8 @@ impl ResourceCache {
         *self.changes.borrow()
     }
 
-    /// The objects whose key begins with `prefix` (empty, or `namespace/`) and that `matches` accepts.
+    /// The objects whose key begins with `prefix` (empty, or `namespace/`) and that `matches` accepts. Fails if any
+    /// object under `prefix` cannot be decrypted or parsed.
     pub fn snapshot(
         &self,
         prefix: &str,
@@ -344,7 +352,7 @@ impl ResourceCache {
     }
 
     /// Replaces the cache's content with a listing at `revision`. All watches end, because the events that they missed
-    /// are unknown.
+    /// are unknown. `past` summarizes the store's history shortly before the listing.
     pub(super) fn reset(&self, kvs: Vec<Arc<KeyValue>>, revision: u64, past: LaterPast) {
         let decoded = self.decode_listing(&kvs);
         let unreadable =
@@ -405,7 +413,8 @@ impl ResourceCache {
 
     /// Applies changes of the store to the cached objects, and notifies the watchers once for all of them.
     ///
-    /// If the watchers are still busy, it returns the time at which the caller must call [`ResourceCache::notify`].
+    /// If the watchers are still busy, the events are held back, and it returns the time at which the caller must call
+    /// [`ResourceCache::notify`]. `None` if nothing is held back, or an earlier call has returned that time already.
     pub(super) fn apply(&self, changes: impl IntoIterator<Item = Incoming>) -> Option<Instant> {
         let decoded: Vec<_> = changes.into_iter().filter_map(|change| self.ready(change)).collect();
 
@@ -576,7 +585,8 @@ enum Change {
 
 impl State {
     /// Returns a later revision up to which the objects that `filter` selects are known to be the same as at
-    /// `revision`, so that a watch can resume from there instead. `None` if no such revision is known.
+    /// `revision`, so that a watch can resume from there instead. `None` if no such revision is known. `resource` is
+    /// the resource's key prefix, such as `pods/`.
     fn unchanged_until(&self, resource: &str, filter: Filter<'_>, revision: u64) -> Option<u64> {
         let past = self.past.get().filter(|past| revision >= past.after)?;
 
@@ -643,8 +653,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Waits for the next event. `None` means that the watch has ended: the watcher was cut off, or the cache was
-    /// rebuilt.
+    /// Waits for the next event. `None` means that the watch has ended: the watcher was cut off (as for falling too far
+    /// behind), or the cache was rebuilt or closed.
     pub async fn next(&mut self) -> Option<Next<'_>> {
         if self.unseen() == 0 {
             // Free the finished batch, so that a sleeping watcher keeps no events in memory.
@@ -686,7 +696,7 @@ impl Watcher {
     }
 
     /// Returns a revision up to which this watcher has seen every event, provided that [`Watcher::ready`] returns
-    /// `None` after this call. Returns 0 if the watcher was cut off.
+    /// `None` after this call. Returns 0 if the cache has ended this watch, as for falling too far behind.
     pub fn progress(&self) -> u64 {
         let progress = self.cached();
         self.cache.notify();

@@ -32,7 +32,8 @@ use crate::registry::handler;
 use crate::security::failure;
 use crate::server::{Asked, Impersonation, Server};
 
-/// How long a request may queue when the server is at its concurrency limit.
+/// How long a request may queue at the server's concurrency limit, before it gets a 429. Applies only while API
+/// Priority and Fairness is off.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// How long a request waits for a starting server to load the stored objects, before it gets a 503.
@@ -398,7 +399,8 @@ async fn answer(
     }
 }
 
-/// Refuses a request to a reserved path, unless it has the static token of the user for whom the path is reserved.
+/// Refuses a POST to a path that `Handle::reserve` has reserved for one user, unless the request has that user's static
+/// token. Any other path passes.
 fn check_reserved(server: &Server, policy: &Policy, call: &Call) -> Result<(), Status> {
     match server.reserved.read().get(call.info.path.as_str()) {
         Some(owner) if !policy.authenticator.has_own_token(&call.headers, owner) => {
@@ -408,7 +410,8 @@ fn check_reserved(server: &Server, policy: &Policy, call: &Call) -> Result<(), S
     }
 }
 
-/// The request's timeout: its `timeout` query parameter, capped at `max`.
+/// The request's timeout: its `timeout` query parameter, capped at `max`. It is `max` if the parameter is missing or
+/// not positive, or the request is long-running.
 fn time_limit(call: &Call, max: Duration) -> Result<Duration, Status> {
     let Some(text) = call.query.non_empty("timeout").filter(|_| !is_long(&call.info)) else {
         return Ok(max);
@@ -477,7 +480,8 @@ fn internal_error(call: &Call, why: &str) -> Response<Body> {
     respond::text(http::StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
-/// Hands an authorized request to the part of the server that serves its path.
+/// Hands an authorized request to the part of the server that serves its path. `impersonation` has the real caller and
+/// the impersonation headers of an impersonated non-resource request.
 async fn dispatch(
     server: &Arc<Server>,
     call: &mut Call,

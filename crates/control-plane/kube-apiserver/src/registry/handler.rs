@@ -83,8 +83,8 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
     }
 }
 
-/// The 404 for a resource that this server does not serve: a plain page if the whole API group is unknown, and
-/// otherwise a Status.
+/// The 404 for a resource that this server does not serve: `Ok` with a plain page if the whole API group is unknown,
+/// and otherwise `Err` with a Status.
 fn not_served(server: &Server, info: &RequestInfo) -> Result<Response<Body>, Status> {
     let registry = &server.registry;
     if !info.group.is_empty() && !registry.table.load().groups().any(|(known, _)| known == info.group) {
@@ -93,7 +93,7 @@ fn not_served(server: &Server, info: &RequestInfo) -> Result<Response<Body>, Sta
     Err(Status::no_such_resource())
 }
 
-/// Checks that the resource has the request's verb, and calls the function for that verb.
+/// Checks that the resource `entry` has the request's verb, and calls the function for that verb.
 async fn serve_entry(
     server: &Arc<Server>,
     entry: &Arc<Entry>,

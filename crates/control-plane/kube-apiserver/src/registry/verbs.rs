@@ -32,7 +32,7 @@ impl Call {
     }
 
     /// Creates the [`Write`] with which this request changes an object of the resource `entry`, or its subresource
-    /// `sub`.
+    /// `sub` (empty for none).
     pub fn write<'a>(
         &self,
         registry: &'a Registry,
@@ -170,7 +170,8 @@ pub async fn read_one(
     Ok(object)
 }
 
-/// Fails if the object has a namespace that differs from the namespace in the request's path.
+/// Fails with a 400 if the object has a namespace that differs from the namespace in the request's path. An object
+/// without a namespace passes.
 pub fn check_namespace(info: &RequestInfo, object: &Value) -> Result<(), Status> {
     let namespace = meta::text(object, "namespace");
     if namespace.is_empty() || namespace == info.namespace {
@@ -258,7 +259,8 @@ pub async fn update(
     show.response(if created { StatusCode::CREATED } else { StatusCode::OK }, &object)
 }
 
-/// Applies `change` to the stored object that the request names, and adds the write's warnings to the request.
+/// Applies `change` to the stored object that the request names, through its subresource `sub` (empty for none), and
+/// adds the write's warnings to the request.
 pub async fn change_stored(
     registry: &Registry,
     entry: &Entry,
@@ -392,8 +394,8 @@ async fn delete_options(call: &mut Call) -> Result<(DeleteOptions, Value), Statu
     Ok((DeleteOptions::from_value(&value)?, value))
 }
 
-/// Whether a successful DELETE of this resource returns the deleted object rather than a Status. Some resources do,
-/// although their OpenAPI documents promise a Status.
+/// Whether a DELETE that has removed an object of this resource returns the deleted object rather than a Status. Some
+/// resources do, although their OpenAPI documents promise a Status.
 fn answers_object(entry: &Entry) -> bool {
     entry.rules.returns_deleted || deletes_to_object(&entry.group, &entry.resource)
 }

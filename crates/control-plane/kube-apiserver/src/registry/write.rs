@@ -29,8 +29,8 @@ use crate::interfaces::{
 use crate::resource::Findings;
 use crate::security::failure;
 
-/// How many times an update tries to create a missing object whose name is then reported as taken. The limit is needed
-/// because admission may report that for ever.
+/// How many times a PUT or server-side apply tries to create a missing object whose name is then reported as taken. The
+/// limit is needed because admission may report that for ever.
 const CREATIONS_MAX: usize = 8;
 /// How many random names are tried for an object with `generateName` before the request fails with a conflict.
 const NAMES_MAX: usize = 8;
@@ -151,13 +151,14 @@ impl OwnedWrite {
 }
 
 impl Write<'_> {
-    /// The field manager to which this write's fields are attributed in the managed fields.
+    /// The field manager to which this write's fields are attributed in the managed fields, with the subresource and
+    /// the current time.
     pub fn owner(&self) -> Owner<'_> {
         let now = self.registry.clock.now_rfc3339();
         Owner { entry: self.entry, subresource: self.subresource, manager: &self.manager, now }
     }
 
-    /// Whether a webhook or policy may match this write, and so read and change the object.
+    /// Whether an admission webhook or CEL admission policy may match this write, and so read and change the object.
     pub(super) fn has_external_admission(&self, operation: Operation) -> bool {
         let target = AdmissionTarget {
             versions: &VersionsOf::new(self.entry),
@@ -170,8 +171,9 @@ impl Write<'_> {
         self.policy.as_ref().is_some_and(|p| p.admission.shows_objects(&target))
     }
 
-    /// Decodes a stored object into its working form. If no webhook, policy or conversion can read the managed fields,
-    /// which are about half of the object, they are left out and returned separately as JSON text.
+    /// Decodes a stored object into its working form, the API version in which the resource's rules are written. If no
+    /// webhook, policy or conversion can read the managed fields, which are about half of the object, they are left out
+    /// and returned separately as JSON text.
     pub(super) fn decode_stored(
         &self,
         operation: Operation,
@@ -236,8 +238,9 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// Before an RBAC object is admitted, waits until the cached roles are up to date. A grant outlasts the permissions
-    /// of its author, so the check against privilege escalation must not use outdated roles.
+    /// Before an RBAC object is admitted, waits until the cached roles are up to date, unless the user is in
+    /// `system:masters`. Fails with a 503 if the cache does not catch up. A grant outlasts the permissions of its
+    /// author, so the check against privilege escalation must not use outdated roles.
     async fn wait_for_roles(&self) -> Result<(), Status> {
         if self.entry.group != "rbac.authorization.k8s.io" || self.user.in_group(SYSTEM_MASTERS) {
             return Ok(());
@@ -248,7 +251,8 @@ impl Write<'_> {
         }
     }
 
-    /// Runs one phase of admission on exactly `object`. Does nothing for the server's own writes.
+    /// Runs one phase of admission on `object` itself, never on a Scale derived from it. Does nothing for the server's
+    /// own writes.
     async fn admit_as_given(
         &mut self,
         operation: Operation,
@@ -313,7 +317,8 @@ impl Write<'_> {
         }
     }
 
-    /// Stores a new object, given in its [working form](crate::resource::Resource).
+    /// Stores a new object, given in its [working form](crate::resource::Resource) (the API version in which the
+    /// resource's rules are written), after defaults, admission and validation. A dry run stores nothing.
     pub async fn create(&mut self, namespace: &str, mut object: Value) -> Result<Written, Status> {
         let entry = self.entry;
         meta::wipe_system_fields(meta::metadata(&mut object));
@@ -394,7 +399,8 @@ impl Write<'_> {
     }
 
     /// Prepares, validates and stores a new object that has passed mutating admission. `namespace_seen` is the
-    /// namespace that admission is told, which for a Namespace is its own name.
+    /// namespace that admission is told, which for a Namespace is its own name. `managed` has the managed fields as
+    /// JSON, unless they are in the object.
     async fn insert(
         &mut self,
         namespace: &str,
@@ -502,7 +508,8 @@ impl Write<'_> {
         self.registry.policy.load_full().map(|policy| policy.allocators.clone())
     }
 
-    /// Gives a Service its cluster IPs and node ports, and returns their reservation. A dry run reserves nothing.
+    /// Gives a Service its cluster IPs and node ports, and returns their reservation. `old` is the stored Service, for
+    /// an update. A dry run reserves nothing. Does nothing for other resources, or for a subresource.
     async fn allocate(&self, object: &mut Value, old: Option<&Value>) -> Result<Allocation, Status> {
         match self.allocators().filter(|_| self.subresource.is_empty()) {
             None => Ok(Allocation::default()),
@@ -514,7 +521,9 @@ impl Write<'_> {
     }
 
     /// Applies `change` to a stored object. If another write comes first, the update is repeated on the newer object,
-    /// unless the request specifies a resource version. Only the request's timeout limits the repetitions.
+    /// unless the request specifies a resource version. Only the request's timeout limits the repetitions. A
+    /// server-side apply creates a missing object, and so does a PUT if the resource allows that. An update that
+    /// releases a terminating object from its last finalizer may delete it.
     pub async fn update(
         &mut self,
         namespace: &str,
@@ -673,8 +682,9 @@ impl Write<'_> {
         Ok(Status::conflict(&entry.resource, &entry.group, name, why))
     }
 
-    /// Merges a server-side apply's `config` into `old`, and returns the result. Fails if the result has another name
-    /// than `name`, for which the request was authorized.
+    /// Merges a server-side apply's `config` into `old` (`None` for a new object), and returns the result. `force`
+    /// takes over fields of other managers. Fails if the result has another name than `name`, for which the request was
+    /// authorized.
     fn applied(&self, name: &str, old: Option<&Value>, config: &Value, force: bool) -> Result<Value, Status> {
         let new = ownership::applied(&self.owner(), old, config, force)?;
         match meta::text(&new, "name") {
@@ -913,8 +923,9 @@ pub fn should_remove(entry: &Entry, new: &Value, old: &Value) -> bool {
 }
 
 /// Refuses an object that is too large or too deeply nested, with its defaults and managed fields, for a client to send
-/// back in a request. `decoded` is the value that `new` was encoded from. That value may lack the managed fields, and
-/// the parts that were copied from `stored`, the previous version.
+/// back in a request. An object that was over a limit already passes if it does not grow. `decoded` is the value that
+/// `new` was encoded from. That value may lack the managed fields, and the parts that were copied from `stored`, the
+/// previous version.
 pub(super) fn check_limits(new: &Encoded, decoded: &Value, stored: Option<&Encoded>) -> Result<(), Status> {
     // Only an object near a limit is worth measuring exactly.
     if new.body.len() <= BYTES_MAX && !limits::is_deeper(decoded, DEPTH_MAX - MANAGED_FIELDS_LEVELS) {

@@ -142,7 +142,8 @@ impl Controller {
 
     /// Takes one Deployment a step towards its spec, by creating, scaling and deleting its ReplicaSets.
     ///
-    /// Returns the delay after which the Deployment must be synced again even if nothing changes.
+    /// Returns the delay after which the Deployment must be synced again even if nothing changes; `None` if only a
+    /// change calls for another sync.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(object) = self.deployments.get_key(key) else { return Ok(None) };
 
@@ -449,7 +450,8 @@ impl Controller {
         Ok(true)
     }
 
-    /// Deletes the oldest ReplicaSets beyond the Deployment's `revisionHistoryLimit`, if they have no pods.
+    /// Deletes the old ReplicaSets with the lowest revisions beyond the Deployment's `revisionHistoryLimit`, if they
+    /// are scaled to zero and have no pods. Called when the rollout is complete or paused.
     async fn clean_up(&self, deployment: &Deployment, sets: &mut Sets) -> anyhow::Result<()> {
         let limit = deployment.spec.revision_history_limit.unwrap_or(10);
         if limit == i32::MAX {
@@ -474,8 +476,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Records that a Deployment was paused or resumed, so that the pause does not count towards the progress
-    /// deadline.
+    /// Records in the `Progressing` condition that a Deployment was paused or resumed, so that the pause does not count
+    /// towards the progress deadline. Does nothing if there is no deadline, or it has been exceeded.
     async fn record_pause(&self, deployment: &mut Deployment) -> anyhow::Result<()> {
         if progress::deadline(deployment).is_none() {
             return Ok(());
@@ -541,7 +543,8 @@ impl Controller {
         Ok(again)
     }
 
-    /// Writes the replica counts to the Deployment's status, without evaluating the rollout's progress.
+    /// Writes the replica counts to the Deployment's status, without evaluating the rollout's progress, for a
+    /// Deployment that is paused or being scaled. Returns `None`: no timed sync is needed.
     async fn write_counts(&self, deployment: Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
         let status = progress::counts(&deployment, &sets.all(), sets.new.as_ref(), self.ctx.clock.now());
         self.write(deployment, status).await?;
@@ -596,7 +599,8 @@ impl Sets {
     }
 }
 
-/// Whether two statuses are equal, if absent counts are taken as zero and absent conditions as empty.
+/// Whether two statuses are equal, if absent counts are taken as zero and absent conditions as empty. False if `old` is
+/// `None`.
 fn same_status(old: Option<&DeploymentStatus>, new: &DeploymentStatus) -> bool {
     let filled = |s: &DeploymentStatus| DeploymentStatus {
         replicas: Some(s.replicas.unwrap_or(0)),

@@ -132,7 +132,9 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 }
 
 impl Controller {
-    /// Makes the EndpointSlices of one Service list the pods that it selects, with their addresses and readiness.
+    /// Makes the EndpointSlices of one Service list the pods that it selects, with their addresses and readiness. Skips
+    /// a Service without a selector. Returns a delay for another sync if the cache does not show this controller's last
+    /// writes yet.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(service) = find_service(&self.services, key) else { return Ok(None) };
         let Some(selector) = service.spec.as_ref().and_then(selector) else { return Ok(None) };
@@ -227,7 +229,7 @@ struct Written {
     by_service: Mutex<HashMap<String, Writes>>,
 }
 
-/// The unobserved writes to the slices of one Service.
+/// This controller's writes to the slices of one Service that the informer's cache may not show yet.
 #[derive(Default)]
 struct Writes {
     /// The resource version and time of the last write to each slice, by slice name.
@@ -253,8 +255,8 @@ impl Written {
         self.by_service.lock().remove(service);
     }
 
-    /// Whether the Service's cached `slices` reflect all of this controller's creations and updates. Also removes from
-    /// `slices` the ones that this controller has deleted.
+    /// Whether the Service's cached `slices` reflect all of this controller's creations and updates of the last 5
+    /// seconds. Also removes from `slices` the ones that this controller has deleted.
     fn observed(&self, service: &str, slices: &mut Vec<Arc<Encoded>>) -> bool {
         let mut all = self.by_service.lock();
         let Some(writes) = all.get_mut(service) else { return true };

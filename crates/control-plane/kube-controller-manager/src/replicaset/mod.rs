@@ -49,7 +49,7 @@ struct Controller<K> {
     queue: WorkQueue<String>,
     /// The pod creations and deletions that the cache does not show yet, for each set.
     expectations: Expectations,
-    /// Delays new pods for the sets whose pods kubelets have rejected.
+    /// The back-off that delays replacement pods for each set whose pods a kubelet has refused to start.
     rejections: Rejections,
     /// This controller's last status write to each set.
     statuses: OwnWrites,
@@ -131,7 +131,8 @@ impl<K: Replicated> Controller<K> {
     /// Syncs one ReplicaSet or ReplicationController: creates or deletes pods to match its replicas, and writes its
     /// status.
     ///
-    /// Returns the delay after which the set must be synced again even if nothing changes.
+    /// Returns the delay after which the set must be synced again even if nothing changes; `None` if only a change
+    /// calls for another sync.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(set) = self.sets.get_key(key).and_then(|set| self.sets.decode_without_managed_fields(&set))
         else {
@@ -200,8 +201,9 @@ impl<K: Replicated> Controller<K> {
         Ok(soon.chain((!self.expectations.satisfied(key, self.pods.revision())).then_some(RECHECK)).min())
     }
 
-    /// Creates or deletes the pods that `plan::replicas` asks for. `owned` has the set's cached pod objects, and `pods`
-    /// is the plan's view of them.
+    /// Creates or deletes the pods that `plan::replicas` asks for: replicas, and spares (stand-ins for pods on nodes
+    /// that have stopped answering). `key` is the set's `namespace/name`, and `owner` is the set as its pods' owner.
+    /// `owned` has the set's cached pod objects, and `pods` is the plan's view of them.
     async fn manage(
         &self,
         key: &str,
@@ -281,7 +283,7 @@ impl<K: Replicated> Controller<K> {
     }
 
     /// Deletes `pods` concurrently. If `required_version` returns a resource version for a pod, the pod is deleted only
-    /// if it still has that version.
+    /// if it still has that version. A pod that has changed or is gone is no error.
     async fn delete(
         &self,
         key: &str,

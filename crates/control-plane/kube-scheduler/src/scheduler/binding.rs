@@ -53,7 +53,8 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    /// Creates a placement. If the pod needs PreBind, also registers the token that can interrupt it.
+    /// Creates a placement. If the pod needs PreBind (it has volumes to bind or devices to allocate), also registers
+    /// the token that can interrupt it.
     pub(super) fn new(
         shared: &Shared,
         pod: Arc<Pod>,
@@ -108,7 +109,9 @@ impl Placement {
 }
 
 impl Reporter {
-    /// Binds the pod to its chosen node, once its volumes and devices are ready. A failure gives up the reservation.
+    /// Binds the pod to its chosen node, once its volumes and devices are ready. A failure releases what was reserved
+    /// for the pod, and queues it again. `began` is the start of the scheduling attempt. `permit` limits how many pods
+    /// have writes in flight, and is released before a wait for volumes or devices.
     ///
     /// The steps are boxed, because a task is as large as its largest step.
     pub(super) async fn bind(self, placement: Placement, began: Instant, permit: OwnedSemaphorePermit) {
@@ -207,8 +210,8 @@ impl Reporter {
         report.send().await;
     }
 
-    /// Drops the volumes and devices that were assumed for a placement, and requeues the pods that may be waiting for
-    /// them.
+    /// Once a binding has succeeded or failed, drops the scheduler's in-memory reservations of the placement's volumes
+    /// and devices, and requeues the pods that may be waiting for them.
     fn forget_claims(&self, Placement { volumes, devices, .. }: &Placement) {
         if volumes.is_empty() && devices.is_empty() {
             return;
