@@ -33,13 +33,15 @@ pub struct Reference<'a> {
     pub is_read_once: bool,
 }
 
-/// The ConfigMaps, Secrets and service accounts without which a workload's pods cannot start.
+/// The ConfigMaps, Secrets and service accounts without which a workload's pods cannot start. It omits the same objects
+/// as [`references`].
 pub fn required(workload: &Value) -> BTreeSet<Id> {
     references(workload).into_iter().filter(|used| !used.is_optional).map(|used| used.id).collect()
 }
 
 /// Lists each use of a ConfigMap, Secret or service account by a workload's pods. It leaves out image pull Secrets, and
-/// the objects that a controller puts into each namespace.
+/// the objects that a controller puts into each namespace. Empty for a custom resource, a finished Job and a
+/// Deployment's ReplicaSet.
 pub fn references<'a>(workload: &'a Value) -> Vec<Reference<'a>> {
     let mut references = Vec::new();
     if is_custom(workload) {

@@ -55,8 +55,9 @@ impl Return {
         Return::new(api, name, Root::Volume(volume))
     }
 
-    /// Plans to restore `directory`, which has a deleted volume's files or replaced files, to a claim in the namespace
-    /// `scope`. `None` unless the claim is bound to a `local-path` volume that `directory` was not made for.
+    /// Plans to restore `directory` of `node`, which has a deleted volume's files or replaced files, to `claim` in the
+    /// namespace `scope`. `None` unless the claim is bound to a `local-path` volume that `directory` was not made for.
+    /// Fails if that volume is on another node.
     pub fn to_claim(
         api: &Connection,
         node: &str,
@@ -78,7 +79,8 @@ impl Return {
         Return::new(api, directory, Root::Volume(volume)).map(Some)
     }
 
-    /// Plans to restore all files that `job` has replaced, and that their nodes keep in the trash.
+    /// Plans the undo of the journal's `job`: one restore for each volume or host path whose replaced files a node
+    /// keeps in its trash. Files that the job has saved in a backup are not covered.
     pub fn of_job(api: &Connection, job: &Job) -> Result<Vec<Return>> {
         let mut returns = Vec::new();
         for Place { key, label, node, path, claim, kept, .. } in &job.places {
@@ -116,7 +118,7 @@ impl Return {
         Ok(Return { files: check_fit(api, &root, &request)?, root, request })
     }
 
-    /// Forbids a restore that would mix two states: old files from the trash, and other files that were written since.
+    /// Makes this restore refuse to mix two states: old files from the trash, and other files that were written since.
     /// Fails if that would happen now, and makes the node test it again once the pods have stopped.
     pub fn refuse_mix(&mut self, api: &Connection) -> Result<()> {
         self.request.refuses_mix = true;
@@ -134,7 +136,8 @@ impl Return {
     }
 }
 
-/// Fails unless the requested files can be restored to `root` now. Returns the node's record of the files.
+/// Fails unless the requested files can be restored to `root` now. Returns the node's description of those files in its
+/// trash.
 fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Replaced> {
     if let Root::Volume(volume) = root
         && root.mounted().is_none()
@@ -166,7 +169,8 @@ fn find_kept(api: &Connection, place: &Place) -> Result<Option<String>> {
     Ok(listing.replaced_in(place).find(|name| !before.contains(name)))
 }
 
-/// Returns a copy of an interrupted job, completed with the names under which its nodes keep the replaced files.
+/// Returns a copy of `job`, the journal's record of an interrupted restore, in which each unfinished volume or host
+/// path has the trash name of the files replaced so far. The nodes are asked for names that the job lacks.
 pub fn with_kept_files(api: &Connection, job: &Job) -> Result<Job> {
     let mut job = job.clone();
     for place in job.places.iter_mut().filter(|place| !place.is_finished) {
@@ -194,8 +198,8 @@ fn find_volume(api: &Connection, node: &str, volume: &str) -> Result<Option<Volu
     Ok(live.map(|live| Volume::stored(&live).mounted_on(Some(node))))
 }
 
-/// Mounts each volume on the node that has the record of its replaced files. The mounts last until the returned holders
-/// are dropped.
+/// Mounts each CSI or NFS volume on its [`Volume::node`], which is the node that lists its replaced files. The mounts
+/// last until the returned holders are dropped.
 fn mount_all<'a, 'v>(
     api: &'a Connection,
     volumes: impl IntoIterator<Item = &'v Volume>,
@@ -241,18 +245,19 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
     Ok(steps)
 }
 
-/// The larger command that a restore from the trash is a part of. That command does more than restore files, so the
-/// restore's job cannot be undone alone.
+/// The command, such as `isopod undo`, of which a restore from the trash is only a part. That command does more than
+/// restore files, so the restore cannot be undone alone.
 #[derive(Clone, Copy)]
 pub struct LargerCommand<'a> {
-    /// The ID of the larger command's open journal entry. `None` if it has no entry.
+    /// The ID of the journal's record of the whole larger command. `None` if the command has no such record.
     pub entry: Option<&'a str>,
-    /// True if the larger command has already changed something that the present files no longer fit. The restore's job
-    /// then cannot be cancelled.
+    /// True if the larger command has already changed something that the present files no longer fit. The restore then
+    /// cannot be cancelled.
     pub has_changed: bool,
 }
 
-/// Carries out restores from the trash: stops the pods, and has the nodes move the files. Returns the stopped pods.
+/// Carries out restores from the trash: stops the pods that use the target volumes and host paths, and has the nodes
+/// move the files. `part_of` is `None` if the restore is a command of its own. Returns the stopped pods.
 pub fn run(
     api: &Connection,
     check: &Check,
@@ -310,7 +315,7 @@ pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Resu
 }
 
 /// Has the nodes move the files from the trash into their volumes and host paths, and records the displaced files in
-/// `job`. Each node releases the paths that it has filled, so that a lost answer leaves no pod waiting.
+/// `job`. Each node itself lets pods use the paths that it has filled, so that a lost response leaves no pod waiting.
 fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()> {
     for (position, Return { root, request, files }) in returns.iter().enumerate() {
         let later = job.places[position + 1..].iter().filter(|later| later.node == root.node());
@@ -331,8 +336,9 @@ fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()>
     Ok(())
 }
 
-/// Records in `place` the name of the first `displaced` files, which an undo restores. If `place` has such a name
-/// already, the files are from between two attempts, and the user only gets a note.
+/// Records in `place`, the journal's record of a volume or host path, the trash name of the first `displaced` files,
+/// which an undo restores. Files that come after the first recorded name were written between two attempts at the
+/// restore, and the user only gets a note about them.
 pub fn note_displaced(place: &mut Place, displaced: &[Replaced]) {
     for files in displaced {
         if place.kept.is_none() {

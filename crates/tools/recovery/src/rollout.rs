@@ -17,16 +17,18 @@ use crate::recreate::outcome::spared_pods;
 use crate::typed::Pod;
 use crate::writes::UNDO_MANAGER;
 
-/// How long to wait for a controller to notice a change to its workload.
+/// How long [`replace_stuck_pods`] waits for the controller to notice a change to a StatefulSet. After that it deletes
+/// no pod, and does not fail.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a deletion may take beyond its pods' grace period.
+/// How long [`remove`] waits for a deleted object to disappear, beyond its pods' grace period, before it fails.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the pods of a replaced version may take to end during an undo.
 const VERSION_END_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Deletes a StatefulSet's unready pods that are of another revision than its template. The controller would wait for
-/// those pods to become ready before it replaces them. Does nothing for other kinds of workloads.
+/// those pods to become ready before it replaces them. Does nothing for other kinds of workloads, or if the update
+/// strategy is `OnDelete` or has a partition.
 pub async fn replace_stuck_pods(api: &JsonApi, workload: &Id) -> Result<(), ApiError> {
     if (workload.group.as_str(), workload.kind.as_str()) != STATEFUL_SET {
         return Ok(());
@@ -68,8 +70,8 @@ fn is_stuck(pod: &Pod, set: &StatefulSet) -> bool {
         && !pod.is_ready()
 }
 
-/// Ends the pods of a version whose deployment is being undone. `is_outgoing` gets one of the `workloads` and the spec
-/// of one of its pods, and returns true if the pod is of that version.
+/// Ends the pods of a version whose deployment is being undone. The `workloads` must be in one namespace. `is_outgoing`
+/// gets one of the `workloads` and the spec of one of its pods, and returns true if the pod is of that version.
 ///
 /// Returns once those pods are gone, and nothing is left that would create more of them. A rollout alone would keep
 /// them until the old version's pods are ready, and the old version's pods wait for their data.
@@ -167,7 +169,8 @@ async fn have_controllers_followed(api: &JsonApi, workloads: &[ObjectRef]) -> Re
     Ok(true)
 }
 
-/// Deletes exactly these objects, by their UIDs, and waits until they and their pods are gone.
+/// Deletes exactly these objects for an undo, by their UIDs, and waits until they are gone. For an object with a
+/// `spec.template`, that includes its pods.
 pub async fn remove(api: &JsonApi, objects: &[&Value]) -> Result<(), Failure> {
     for object in objects {
         let policy = if object.has("spec.template") { "Foreground" } else { "Background" };

@@ -66,14 +66,14 @@ impl Root {
         }
     }
 
-    /// The root's volume, if that is a CSI or NFS volume, which has no path of its own and must be mounted. Otherwise
-    /// `None`.
+    /// The volume, if this is a CSI or NFS volume, which has no path of its own and must be mounted. `None` for other
+    /// volumes and for host paths.
     pub fn mounted(&self) -> Option<&Volume> {
         self.volume().filter(|volume| volume.needs_mount())
     }
 
-    /// The key that identifies the root in a backup's inventory and in the journal: the PersistentVolume's name, or the
-    /// [`HostPath::key`].
+    /// The key that identifies this volume or host path in a backup's inventory and in the journal: the
+    /// PersistentVolume's name, or the [`HostPath::key`].
     pub fn key(&self) -> String {
         match self {
             Root::Volume(volume) => volume.name().to_owned(),
@@ -81,12 +81,13 @@ impl Root {
         }
     }
 
-    /// The node and the path at which the root's files are, whether the root is a volume or a host path.
+    /// The node and the path at which the files of this volume or host path are. The path is empty for a CSI or NFS
+    /// volume.
     pub fn location(&self) -> HostPath {
         HostPath { node: self.node().to_owned(), path: self.path().to_owned() }
     }
 
-    /// The root in the form in which requests to its node name it.
+    /// This volume or host path, in the form in which requests to its node's kubelet name it.
     pub fn place(&self) -> DataLocation {
         match self {
             Root::Volume(volume) if volume.needs_mount() => DataLocation::Mounted(volume.name().into()),
@@ -95,7 +96,8 @@ impl Root {
         }
     }
 
-    /// The root as a place, the form in which a job of the journal records it.
+    /// This volume or host path, in the form in which the journal (the cluster's record of restores and moves) stores
+    /// it.
     pub fn in_journal(&self) -> jobs::Place {
         jobs::Place {
             key: self.key(),
@@ -110,7 +112,7 @@ impl Root {
         }
     }
 
-    /// The name of the root's top directory in the backup repository.
+    /// The name of the top directory under which the backup repository stores this volume or host path.
     pub fn stored_name(&self) -> String {
         match self {
             Root::Volume(volume) => volume.file().trim_end_matches(".tar").to_owned(),
@@ -118,8 +120,8 @@ impl Root {
         }
     }
 
-    /// If the root is a host path on this server, allows the server's kubelet to serve that path although no pod mounts
-    /// it. Whoever can write this permission can read the path anyway.
+    /// If this is a host path on this server, allows the server's kubelet to read and write that path for backups and
+    /// restores, although no pod mounts it. Whoever can write this permission can read the path anyway.
     pub fn admit_if_local(&self, server: LocalServer<'_>) -> Result<()> {
         if matches!(self, Root::Host(host) if host.node == server.node_name) {
             host_paths::allow(Path::new(self.path()), &server.data_dir.join(host_paths::RECORDS))

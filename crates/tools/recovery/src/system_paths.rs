@@ -45,8 +45,8 @@ pub fn controls_accounts(path: &str) -> bool {
     }
 }
 
-/// Whether a user who has named `chosen` has asked for `path`: it is the same path, or lies within `chosen` and is no
-/// system path.
+/// Whether a user who has named `chosen` has asked for `path`: it is the same path, or lies within `chosen` and does
+/// not belong to the machine (see [`is_system`]).
 pub fn is_chosen_by(path: &str, chosen: &Path) -> bool {
     Path::new(path) == chosen
         || chosen.is_absolute() && Path::new(path).starts_with(chosen) && !is_system(path)

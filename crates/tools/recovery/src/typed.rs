@@ -69,7 +69,8 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Lossless<K> {
         &self.json
     }
 
-    /// Changes the object through its type. The fields that the type does not know stay.
+    /// Applies `change` to the typed object, and carries the differences over to its JSON. The fields that the type
+    /// does not know stay, except inside a list that has changed.
     pub fn edit(&mut self, change: impl FnOnce(&mut K)) {
         let before = json!(self.typed);
         change(&mut self.typed);
@@ -126,7 +127,8 @@ impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Lossless<K> {
     }
 }
 
-/// Applies to `whole` the differences between `before` and `after`. Fields that only `whole` has are kept.
+/// Applies to `whole` the differences between `before` and `after`. `whole` is an object's complete JSON, and the other
+/// two are its typed form around an edit. Fields that only `whole` has are kept, except inside a list that has changed.
 fn apply_differences(before: &Value, after: &Value, whole: &mut Value) {
     match (before, after, whole) {
         _ if before == after => {}

@@ -73,7 +73,8 @@ impl Volume {
     }
 }
 
-/// Prints the volumes of all nodes, or only the volumes on the node `only`.
+/// Prints all PersistentVolumes, or only the `local-path` volumes on the node `only`. `find_down` names the nodes that
+/// are known to be down.
 pub async fn run(api: &JsonApi, only: Option<&str>, output: Output, find_down: FindDownNodes) -> Result<()> {
     let objects = api.list("/api/v1/persistentvolumes").await.context("list the volumes")?;
     let mut volumes: Vec<Volume> = objects.iter().map(Volume::of).collect::<Result<_>>()?;

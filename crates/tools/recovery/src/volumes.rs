@@ -53,8 +53,8 @@ impl Volume {
         Ok(Volume::of(&PersistentVolume::new(object.clone())?))
     }
 
-    /// Makes a `local-path` volume that takes the files of a host path, or of a CSI or NFS volume. The new volume
-    /// has no path and no claim yet.
+    /// Builds the object of a `local-path` volume into which a restore puts the files of a host path, or of a CSI or
+    /// NFS volume. It is not sent to the server, and has no path and no claim yet.
     pub fn for_copy(name: &str, node: &str) -> Volume {
         let annotations = [(PROVISIONED_BY, LOCAL_PATH), (VOLUME_NODE, node)];
         let metadata = ObjectMeta {
@@ -209,8 +209,8 @@ impl fmt::Display for Volume {
     }
 }
 
-/// Decides from its name whether a node's `directory` has the files of the `wanted` volume, or another volume's files.
-/// The directory need not be at the volume's path.
+/// Decides from its name alone whether a node's `directory` was made for the `wanted` volume ([`Verdict::Same`]), or
+/// for another volume. The directory need not be at the volume's path.
 pub fn judge_directory(wanted: &Volume, directory: &str) -> Verdict {
     // Another provisioner may not have named the directory after its volume.
     if directory.rsplit('/').next() == Some(wanted.directory()) {
@@ -234,12 +234,14 @@ pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Whether a claim or a PersistentVolume with this metadata asks to be included in backups.
+/// Whether a claim or a PersistentVolume with this metadata asks to be included in backups, with the label or
+/// annotation `isopod.io/backup=true`.
 pub fn has_opted_in(owner: &ObjectMeta) -> bool {
     [label(owner, BACKUP), annotation(owner, BACKUP)].contains(&Some("true"))
 }
 
-/// Whether an object with this metadata asks to be left out of backups, with Isopod's marker or Velero's label.
+/// Whether an object with this metadata asks to be left out of backups, with the label or annotation
+/// `isopod.io/backup=false`, or the label `velero.io/exclude-from-backup=true`.
 pub fn has_opted_out(owner: &ObjectMeta) -> bool {
     [label(owner, BACKUP), annotation(owner, BACKUP)].contains(&Some("false"))
         || label(owner, VELERO_EXCLUDE) == Some("true")
@@ -290,7 +292,8 @@ pub fn host_mounts(pod: &Pod) -> Vec<HostMount> {
 }
 
 /// The network volumes that a pod's spec names directly, without a claim, and mounts for writing. Each item has the
-/// kind (`share`, `nfs` or `iscsi`), and the remote path or else the volume's name.
+/// kind (`nfs`, `iscsi`, or `share` for Isopod's FlexVolume mount driver), and the remote path or, for iSCSI, the
+/// volume's name.
 pub fn writable_on_network(pod: &Pod) -> impl Iterator<Item = (&'static str, &str)> {
     pod.volumes().iter().filter(|volume| is_written(pod, volume)).filter_map(|volume| {
         let (kind, path, read_only) = match (&volume.flex_volume, &volume.nfs, &volume.iscsi) {
@@ -309,8 +312,8 @@ pub fn writable_on_network(pod: &Pod) -> impl Iterator<Item = (&'static str, &st
     })
 }
 
-/// Describes the persistent storage that a pod's spec names directly, without a claim, and mounts for writing. An
-/// example is `hostPath /srv`.
+/// Describes the host paths and network volumes that a pod's spec names directly, without a claim, and mounts for
+/// writing. An example is `hostPath /srv`.
 pub fn writable_without_claim(pod: &Pod) -> Vec<String> {
     let on_host = host_mounts(pod).into_iter().filter(|mount| mount.is_writable);
     let on_network = writable_on_network(pod).map(|(kind, path)| format!("{kind} {path}"));

@@ -11,7 +11,8 @@ use tokio::runtime::Handle;
 pub const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long an interrupted command waits for the answers to the requests that it has sent.
+/// How long a command that has got a signal waits for its other threads' requests in flight, before it cleans up
+/// regardless.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 static IS_FROZEN: AtomicBool = AtomicBool::new(false);
@@ -22,7 +23,8 @@ thread_local! {
 
 /// Lets blocking code wait for a future.
 pub trait Wait: Future + Sized {
-    /// Blocks until the future has its output.
+    /// Blocks until the future has its output. If another thread has begun to clean up after a signal, this never
+    /// returns.
     fn wait(self) -> Self::Output {
         unless_frozen(|| Handle::current().block_on(self))
     }

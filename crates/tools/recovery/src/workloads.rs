@@ -63,8 +63,9 @@ impl Workload {
         kind(&self.object) == ("", "Pod")
     }
 
-    /// The workload's pod or template, if its host paths can have an application's files. `None` for a DaemonSet or
-    /// another node agent, which is made to start on new machines, and for a Deployment's ReplicaSet.
+    /// The workload's pod or template, if its host paths can have an application's files. `None` for a DaemonSet, its
+    /// pods, and an operator's pod that mounts `/`, which all serve the machine. Also `None` for a Deployment's
+    /// ReplicaSet, whose Deployment counts instead.
     pub fn pod_with_files(&self) -> Option<&Pod> {
         let owner = object::controller(&self.object).map(|owner| kind(owner).1);
         (kind(&self.object).1 != "DaemonSet" && owner != Some("Deployment") && !self.pod.is_node_agent())

@@ -19,7 +19,8 @@ pub async fn create(api: &JsonApi, object: &Value, manager: &str) -> Result<Valu
 
 /// Applies `edit` to the object `live` and writes the result, unless the edit changes nothing. Returns the object as it
 /// is afterwards. After a conflict, `edit` gets the newer state of the same object. `subresource` is empty or begins
-/// with a slash.
+/// with a slash. `manager` is the field manager. Fails with [`Failure::Changed`] if a conflict shows that the object
+/// was deleted or replaced, or if the conflicts do not end.
 pub async fn update(
     api: &JsonApi,
     mut live: Value,

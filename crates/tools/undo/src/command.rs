@@ -28,7 +28,8 @@ use crate::target::Target;
 use crate::timeline::local;
 use crate::{Config, data, entry, images};
 
-/// How long to wait for a deletion that is under way. By default, pods have 30 seconds to stop.
+/// How long the planning of an undo waits for an object's deletion that is under way, before it fails. By default, pods
+/// have 30 seconds to stop.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long to watch whether a deploying controller overwrites an object that the undo has changed. Argo CD heals
 /// within five seconds.
@@ -75,7 +76,8 @@ struct Proposal<'a> {
     #[serde(skip)]
     lines: Vec<String>,
     losses: &'a [String],
-    /// The command that restores lost files from a backup. `None` if no files are lost, or with `--partial`.
+    /// The command to suggest for claims whose files the undo cannot recover, which restores them from a backup. `None`
+    /// if no files are lost, or with `--partial`.
     #[serde(skip)]
     restore: Option<String>,
     #[serde(skip)]
@@ -242,8 +244,9 @@ impl Arguments {
         data::restore_replaced(config, jobs, self.consent, self.wait_timeout)
     }
 
-    /// Closes the journal entry of an interrupted undo of the change that `--change` names, if there is one. An undo
-    /// that later changes have overtaken must not count as unfinished work for ever.
+    /// Called when `undo --change ID` is refused or has nothing to do: closes as failed the journal entry that an
+    /// interrupted undo of the same change has left open, if there is one. A dry run closes nothing. An undo that later
+    /// changes have overtaken must not count as unfinished work for ever.
     async fn give_up_earlier_attempt(
         &self,
         config: &Config,
@@ -260,8 +263,8 @@ impl Arguments {
         self.consent.approve(&config.cluster, &Steps::new("Undo it?", Vec::new())).map(drop)
     }
 
-    /// Prints the `reason` why there is nothing to undo, and then checks the application. Even an undo that changes
-    /// nothing fails unless the application answers.
+    /// Prints the `reason` why there is nothing to undo, and then checks the application's health, except in a dry run.
+    /// Even an undo that changes nothing fails if the application is unhealthy.
     async fn check_only(
         &self,
         config: &Config,
@@ -282,7 +285,7 @@ impl Arguments {
     }
 
     /// Plans an undo of objects, asks the user, carries the plan out, and checks the applications. `changes` is the
-    /// target's list of changes, if the target is an application that exists.
+    /// target's list of changes, if the target is an application that exists. `jobs` are the journal's records.
     async fn revert(
         &self,
         kube: &kube::Client,
@@ -387,8 +390,9 @@ impl Arguments {
         Ok(())
     }
 
-    /// Verifies that the undo's writes are still in place, and prints the last line. That line says "Done" only if
-    /// nothing was overwritten, and the applications answer.
+    /// Ends an undo: fails if a recovered claim has lost its volume again, or if replaced values or edits were
+    /// overwritten. Otherwise prints the last line, which says "Done" only if the undo is complete and `all_answer` is
+    /// true, that is, all applications have passed the health check.
     async fn conclude(&self, api: &JsonApi, plan: &Plan, all_answer: bool) -> Result<(), Error> {
         // A controller that deploys from Git may have pruned a claim during the wait.
         for claim in &plan.claims {
@@ -464,7 +468,8 @@ fn choose_backup(plan: &mut Plan, target: &Target, changes: Option<&Changes>) ->
 }
 
 /// Returns the last line that the undo prints. After the undo of a whole application, `application` has all its
-/// objects. Fails if they include no workload, unless the user has chosen the time with `--to`.
+/// objects. Fails if they include no workload, unless the user has chosen the time with `--to`. `is_complete` is true
+/// if nothing was unrecoverable, and `all_answer` if all applications have passed the health check.
 fn closing_line(
     application: Option<&[Value]>,
     is_time_chosen: bool,
@@ -486,15 +491,16 @@ fn closing_line(
     })
 }
 
-/// Returns the command that restores the plan's lost claims from a backup. `None` if no claim has lost its files.
+/// Returns the command that restores from a backup the claims whose files the undo cannot recover. `None` if no claim
+/// has lost its files.
 fn advise_on_lost_files(config: &Config, namespace: &str, plan: &Plan) -> Option<String> {
     let claims: Vec<&str> = plan.lost_claims.iter().map(String::as_str).collect();
     let restore = || command!("backup restore", data::backup_of(config, namespace, &claims), "-n", namespace);
     (!claims.is_empty()).then(|| advice::isopod(restore()))
 }
 
-/// Extends `check` to the namespaces, applications and resources that the undo concerns, and gives it the advice to
-/// print if they do not answer. `restore` is the command that restores the data from before an update.
+/// Extends the health `check` to the namespaces, applications and resources that the undo concerns, and gives it the
+/// advice to print if they fail. `restore` is the command that restores the data from before an update.
 async fn prepare_check(
     check: &Check,
     target: &Target,
@@ -528,7 +534,7 @@ async fn prepare_check(
 }
 
 /// Gives `check` the command that undoes this undo, to be printed if the applications fail. The command names the
-/// undo's journal entry, or else the present time.
+/// undo's journal entry, or else the present time. Does nothing unless the plan edits or removes objects.
 fn offer_undo_command(check: &Check, target: &Target, plan: &Plan, entry: Option<&Job>) {
     if plan.reverts.is_empty() && plan.removals.is_empty() {
         return;
@@ -576,7 +582,8 @@ async fn carry_out(
     Ok(())
 }
 
-/// Fails if somebody has deleted an object that the undo has changed in place, or has overwritten the undo's change.
+/// Fails if somebody has deleted an object that the undo has changed in place, or has set all its changed fields back
+/// to their values from before the undo.
 async fn check_reverts(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
     for planned in &plan.reverts {
         let id = Id::of(&planned.live);

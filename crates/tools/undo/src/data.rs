@@ -23,7 +23,8 @@ use crate::images::{self, UPDATE_BACKUP};
 use crate::plan::volumes::Refill;
 use crate::plan::{Plan, Revert};
 
-/// Restores the files and values that the journal's `jobs` have replaced, one job after another.
+/// Undoes the restores or undos that the journal has recorded as `jobs`, one after another: restores the files, and the
+/// values of Secrets and ConfigMaps, that they have replaced. Only the last one waits for the applications.
 pub fn restore_replaced(
     config: &Config,
     jobs: &[Job],
@@ -46,7 +47,8 @@ pub fn restore_replaced(
     Ok(())
 }
 
-/// Moves files from the trash into the claims that were created again.
+/// Carries out `plan.refills`: moves the files of deleted claims into the new claims that have their names now. `entry`
+/// is the journal's record of the whole undo, if it has one.
 pub fn refill(config: &Config, check: &Check, plan: &Plan, entry: Option<&Job>) -> Result<()> {
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
@@ -73,8 +75,9 @@ pub fn backup_of(config: &Config, namespace: &str, claims: &[&str]) -> String {
     found.unwrap_or_else(|| "latest".to_owned())
 }
 
-/// Returns the name of the backup from before the update that `reverts` undo, if there is one. The workloads' backup
-/// annotation supplies the name only if the list of changes cannot, because anybody who may edit a workload can set it.
+/// Returns the name of the backup from before the update that `reverts` undo, if there is one. `reversal` is the change
+/// that was chosen from the list of changes, if any. The workloads' backup annotation supplies the name only if the
+/// list of changes cannot, because anybody who may edit a workload can set it.
 pub fn backup_before(reverts: &[Revert], reversal: Option<&Reversal>) -> Option<String> {
     let mut names = reverts.iter().map(|Revert { earlier, live }| {
         (annotation(earlier, UPDATE_BACKUP), annotation(live, UPDATE_BACKUP))
@@ -87,7 +90,7 @@ pub fn backup_before(reverts: &[Revert], reversal: Option<&Reversal>) -> Option<
     }
 }
 
-/// Whether the `reverts` give some workload other images.
+/// Whether the `reverts`, an undo's edits of existing objects, give some workload other container images.
 pub fn exchanges_images(reverts: &[Revert]) -> bool {
     reverts.iter().any(|Revert { earlier, live }| images::images(earlier) != images::images(live))
 }
@@ -107,7 +110,8 @@ pub fn asks_for_data(terminal: &impl Terminal, consent: Consent, backup: &str) -
 }
 
 /// Undoes an update together with its data, as a failed update does itself. It restores `backup`, and calls `revert` to
-/// set the old images while the pods are stopped, so that neither version sees the other's data.
+/// set the old images while the pods are stopped, so that neither version sees the other's data. Fails without access
+/// to the backup repository, or without `entry`, the journal's record of the undo.
 pub fn roll_back_update(
     config: &Config,
     check: &Check,
@@ -134,7 +138,8 @@ pub fn roll_back_update(
     })
 }
 
-/// Ends the pods that still run an image which the plan has removed from their workload, and waits until they are gone.
+/// For the undo of an update with its data: ends the pods that still run an image which the plan has removed from their
+/// workload, and waits until they are gone.
 pub fn end_new_pods(api: &JsonApi, plan: &Plan) -> Result<()> {
     let mut outgoing = Vec::new();
     for revert in &plan.reverts {

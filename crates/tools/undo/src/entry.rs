@@ -14,8 +14,9 @@ use crate::Config;
 use crate::target::Target;
 
 /// Builds the journal entry for the undo of an application or a namespace, without opening it. `takes_back` is the ID
-/// of the change to undo. If `jobs` has the open entry of an interrupted attempt at the same undo, the result continues
-/// that entry. Returns `None` for the undo of a single object, which has no entry.
+/// of the change to undo, and `is_partial` stands for `--partial`. If `jobs` has the open entry of an interrupted
+/// attempt at the same undo, the result continues that entry. Returns `None` for the undo of a single object, which has
+/// no entry.
 pub fn plan(target: &Target, takes_back: Option<&str>, is_partial: bool, jobs: &[Job]) -> Option<Job> {
     let (scope, mut command) = match &target.application {
         Some(own) => {
@@ -58,7 +59,8 @@ pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Ent
     block_in_place(|| Entry::open(&Connection::new(config.kube.clone())?, job).map(Some))
 }
 
-/// Closes the undo's journal entry, but leaves it open while pods still wait for one of its steps.
+/// Closes the undo's journal entry, but leaves it open while one of its steps (a restore of files) is unfinished,
+/// because pods may wait for that step.
 ///
 /// After any other failure the entry is closed, because the user has been told what is missing, and may never be able
 /// to complete the undo. The entry then records the failure, so that the change that was to be undone still counts as

@@ -20,7 +20,8 @@ use crate::plan::volumes::Directory;
 use crate::plan::{Plan, Revert};
 
 /// Recovers the plan's volumes, deletes, recreates and edits its objects, and restarts pods. Returns the report on the
-/// recreated objects, and stops early if one of them has failed. `check` must cover the namespaces of the plan.
+/// recreated objects, and stops early, with `Ok`, if one of them has failed. `check` must cover the namespaces of the
+/// plan.
 pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Report, Error> {
     for (claim, directory) in &plan.directories {
         recover(api, directory, &mut plan.objects)

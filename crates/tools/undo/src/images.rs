@@ -34,8 +34,8 @@ pub fn restore_command(backup: &str, namespace: &str, application: &str) -> Stri
 }
 
 /// Returns the state to which an undo returns `live`: `earlier`, with its tags pinned to the digests that an update has
-/// replaced since. The undone images are recorded in the annotation of failed images. Without an update between the two
-/// states, the result equals `earlier`.
+/// replaced since. An undone digest of a tag that returns is added to [`FAILED_IMAGES`], so that the next update skips
+/// it. Without an update between the two states, the result has the images of `earlier`.
 pub(crate) fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
     let mut state = pinned(earlier, live);
     let (returning, present) = (images(&state), images(live));
@@ -66,7 +66,7 @@ pub(crate) fn images(workload: &Value) -> BTreeSet<String> {
     containers.filter_map(|container| container["image"].as_str().map(str::to_owned)).collect()
 }
 
-/// The name before an image's digest, if it has one.
+/// The part of an image reference before its digest, such as `app:1`. `None` if the reference has no digest.
 fn tag(image: &str) -> Option<&str> {
     image.split_once('@').map(|(tag, _)| tag)
 }

@@ -49,7 +49,8 @@ impl Records {
     }
 
     /// Returns all history entries that match `query`, oldest first, each with the object as it was before the write.
-    /// Fails if the query is for Secrets and the user may not read their earlier values.
+    /// Fails if the query is for Secrets and the user may not read their earlier values. For a query of all kinds, such
+    /// a user gets Secrets with [`WITHHELD`] as their data.
     pub async fn read(&mut self, query: Query) -> Result<Vec<Entry>, Error> {
         let is_required = names_secrets(&query.kind);
         self.read_all(query, is_required).await

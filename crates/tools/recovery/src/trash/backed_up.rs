@@ -22,7 +22,8 @@ pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
     Ok(all.iter().filter(|job| job.is_undone_by_id() && !job.is_undone_in(&all)).cloned().collect())
 }
 
-/// Describes the files that the restore `job` has replaced, in the form in which a node lists a deleted directory.
+/// Describes the files that the restore `job` has replaced, in the form in which a node lists a deleted directory. The
+/// directory's name is the job's ID.
 pub fn directory(job: &Job) -> DeletedDirectory {
     DeletedDirectory {
         name: job.id.clone(),

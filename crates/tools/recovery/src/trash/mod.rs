@@ -39,7 +39,8 @@ pub trait Cluster {
     /// The cluster's name, to show above a plan that the user confirms.
     fn name_for_plan(&self) -> String;
 
-    /// Undoes the restore `job`, whose replaced files may be in a backup.
+    /// Undoes the restore `job`, whose replaced files may be in a backup. `wait_timeout` is how long to wait for the
+    /// applications to respond afterwards; `None` for the default.
     fn undo_restore(
         &self,
         job: &Job,
@@ -51,7 +52,8 @@ pub trait Cluster {
 /// What the user wants to do with the trash.
 pub enum Request {
     List(Output),
-    /// Erases the volumes with these names, or all volumes if there are no names.
+    /// Erases the items of the trash (deleted volumes or replaced files) with these names, or all items if there are no
+    /// names.
     Delete {
         volumes: Vec<String>,
         consent: Consent,
@@ -61,13 +63,15 @@ pub enum Request {
 
 /// Which volumes to restore from the trash, and how.
 pub struct RestoreOptions {
-    /// The volumes' names, as the list of the trash shows them.
+    /// The names of the items to restore, as `isopod trash list` shows them. The ID of a restore undoes that restore.
     pub volumes: Vec<String>,
-    /// If true, each directory only leaves the trash, and its claim is left alone.
+    /// If true, each deleted volume's directory is only moved out of the trash on its node, and no claim gets its
+    /// files.
     pub directory_only: bool,
-    /// If true, a part of a volume is restored even if the rest of the volume has changed since.
+    /// If true, replaced files that are only a part of a volume or host path are restored even if its other files have
+    /// changed since.
     pub allow_mixed: bool,
-    /// How long to wait for the applications to answer; `None` for the default.
+    /// How long to wait after the restore for the applications to pass their health check; `None` for the default.
     pub wait_timeout: Option<Duration>,
     pub consent: Consent,
 }
@@ -101,7 +105,7 @@ impl DeletedVolume {
         }
     }
 
-    /// The item for the files that the restore `job` has replaced.
+    /// The item of the trash for the files that the restore `job` has replaced.
     fn of_job(job: &Job) -> DeletedVolume {
         let claims =
             job.places.iter().filter(|place| place.claim.is_some()).map(|place| place.label.as_str());
@@ -120,14 +124,14 @@ impl DeletedVolume {
         self.directory.name == name || self.volume == name
     }
 
-    /// The host path, or the name of the CSI or NFS volume, that keeps these replaced files. `None` for a `local-path`
-    /// volume.
+    /// The host path, or the name of the CSI or NFS volume, that keeps these replaced files. `None` if the item is from
+    /// a `local-path` volume.
     fn place(&self) -> Option<&String> {
         self.directory.host_path.as_ref().or(self.directory.persistent_volume.as_ref())
     }
 
     /// For the replaced files of a CSI or NFS volume, sets `claim` from that volume among `persistent_volumes`. Returns
-    /// false if the volume no longer exists, so that the files are gone too.
+    /// false if the volume no longer exists, so that the files are gone too, and true for all other items.
     fn find_claim(&mut self, persistent_volumes: &[Value]) -> bool {
         let Some(name) = &self.directory.persistent_volume else { return true };
         let Some(live) = persistent_volumes.iter().find(|live| live["metadata"]["name"] == *name) else {
@@ -215,13 +219,14 @@ impl DeletedVolume {
 #[derive(Default)]
 struct Contents {
     volumes: Vec<DeletedVolume>,
-    /// The nodes whose trash is not known, each with the reason.
+    /// The names of the nodes whose trash could not be listed, each with the request's error.
     failures: Vec<(String, ApiError)>,
     /// The nodes that have no trash, because they run upstream's kubelet, or Isopod 0.2.0 or earlier.
     without_trash: Vec<String>,
 }
 
-/// Carries out `request` on the trash of all nodes, or only on the trash of the node `only`.
+/// Carries out `request` on the trash of all nodes, or only on the trash of the node `only`. `find_down` names the
+/// nodes that are known to be down.
 pub async fn run(
     cluster: &impl Cluster,
     client: kube::Client,
@@ -299,7 +304,7 @@ async fn undo_restores(cluster: &impl Cluster, api: &JsonApi, options: &mut Rest
     Ok(())
 }
 
-/// The [`summary`] of a trash without volumes.
+/// The text that [`summary`] returns for `isopod status` if every node has listed its trash, and all are empty.
 pub const NOTHING: &str = "empty";
 
 /// The line about the trash in `isopod status`. `None` for a caller who may not ask the nodes.
@@ -327,6 +332,7 @@ pub async fn summary(client: &kube::Client, find_down: FindDownNodes) -> Option<
 }
 
 /// Reads the trash of all nodes or of the node `only`, with the replaced files in backups. The oldest item is first.
+/// `timeout` limits each request.
 async fn read(
     api: &JsonApi,
     only: Option<&str>,
@@ -368,7 +374,8 @@ async fn read(
     Ok(contents)
 }
 
-/// The volumes with these names, all of which must be in the trash.
+/// Returns the items among `volumes`, the contents of the trash, that have one of these names. Fails if a name matches
+/// none.
 fn select(mut volumes: Vec<DeletedVolume>, names: &[String]) -> Result<Vec<DeletedVolume>> {
     for name in names {
         ensure!(volumes.iter().any(|volume| volume.is_called(name)), "found no volume {name} in the trash");
@@ -486,7 +493,8 @@ fn count_gone(volumes: &[DeletedVolume], names: &[String]) -> usize {
     names.iter().position(|name| volumes.iter().any(|volume| volume.is_called(name))).unwrap_or(0)
 }
 
-/// The last deleted volume of each name, in the order of the names.
+/// Returns for each of the `names`, in their order, the most recently deleted item among `volumes` (oldest first).
+/// Fails if a name is missing, repeated, or in the trash of several nodes.
 fn latest(volumes: &[DeletedVolume], names: &[String]) -> Result<Vec<DeletedVolume>> {
     let mut chosen: Vec<DeletedVolume> = Vec::new();
     for name in names {
@@ -551,7 +559,7 @@ impl Restoration {
 }
 
 /// Finishes an interrupted `isopod trash restore` whose files have already left the trash. Returns true if there was
-/// such a command.
+/// such a command. A dry run returns false.
 async fn conclude_interrupted(cluster: &impl Cluster, options: &RestoreOptions) -> Result<bool> {
     let Some(name) = options.volumes.last().filter(|_| !options.consent.dry_run) else { return Ok(false) };
     let api = Connection::new(cluster.kube_config().await?)?;

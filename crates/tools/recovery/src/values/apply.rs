@@ -51,8 +51,9 @@ async fn list(api: &JsonApi, kind: &str, scope: &str) -> Result<Option<Vec<Value
 }
 
 impl Values {
-    /// Keeps a copy of each planned Secret or ConfigMap, and then replaces its values. Call this before restoring the
-    /// files: once the files are restored, a repeated command has no reason to replace a Secret.
+    /// Carries out the planned replacements: saves the present values of each Secret or ConfigMap in a new object of
+    /// the same kind, and then overwrites them. Call this before restoring the files: once the files are restored, a
+    /// repeated command has no reason to replace a Secret.
     pub async fn write(&self, api: &JsonApi) -> Result<(), Error> {
         for replacement in &self.replacements {
             let id = Id::of(&replacement.live);
@@ -70,8 +71,8 @@ impl Values {
     }
 
     /// Restarts the pods that have read replaced values. It deletes one pod of each workload at a time, and waits for
-    /// the workload to be ready before it deletes a ready pod. The `check` must have covered their namespaces before
-    /// the values changed.
+    /// the workload to be ready before it deletes a ready pod. The `check` must have recorded the health of their
+    /// namespaces before the values changed.
     pub async fn restart(&self, api: &JsonApi, check: &Check) -> Result<(), Error> {
         let mut pods = self.stale_pods.clone();
 
@@ -103,7 +104,8 @@ impl Values {
         Ok(())
     }
 
-    /// Fails if somebody has overwritten or deleted a Secret or ConfigMap since its values were restored.
+    /// Fails if somebody has deleted one of this plan's Secrets or ConfigMaps, or changed its values, since
+    /// [`Values::write`] restored them.
     pub async fn check(&self, api: &JsonApi) -> Result<(), Error> {
         for Replacement { saved, live } in &self.replacements {
             let id = Id::of(live);
@@ -175,8 +177,9 @@ fn owner_of(object: &Value) -> Value {
     json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"], "metadata": metadata})
 }
 
-/// Deletes a workload's `pods` one after another. A ready pod is deleted only while the whole workload is ready, so
-/// that bad values cannot take down every replica.
+/// Restarts a workload's `pods` by deleting them one after another. Before it deletes a ready pod of a Deployment,
+/// StatefulSet or DaemonSet, it waits up to `timeout` for the whole workload to be ready, so that bad values cannot
+/// take down every replica.
 async fn restart_in_turn(
     api: &JsonApi,
     workload: &Value,

@@ -61,9 +61,9 @@ impl Live {
         })
     }
 
-    /// Returns hints for `workloads` that have got files from the trash, since those files may need earlier values.
-    /// There is a sentence for each copy of replaced values that differs from a Secret or ConfigMap that the workloads
-    /// read.
+    /// Returns hints to print after `workloads` have got files from the trash, since those files may need an earlier
+    /// password or setting. There is a sentence for each kept copy of a Secret's or ConfigMap's former values, if the
+    /// workloads read that object and its present values differ.
     pub fn other_values(&self, workloads: &[Value]) -> Vec<String> {
         let describe = |copy: &Value| {
             let id = Id::new(kind(copy), namespace(copy), annotation(copy, COPY_OF)?);
@@ -81,7 +81,8 @@ impl Live {
     }
 }
 
-/// The claims and host paths that get earlier files, in place of the files of a new installation.
+/// The claims and host paths to which a restore or an undo gives earlier files, in place of the files of a new
+/// installation.
 #[derive(Default)]
 pub struct Returning {
     pub claims: BTreeSet<Id>,
@@ -99,8 +100,8 @@ impl Returning {
     }
 
     /// Whether a Secret that the workloads `readers` read must be restored together with these files. That is so if a
-    /// reader mounts the files, or if no reader has any claim. A database's client has no files of its own, whereas
-    /// another database needs the password of the files that it keeps.
+    /// reader mounts the files, or if there are such files and no reader has any claim. A database's client has no
+    /// files of its own, whereas another database needs the password of the files that it keeps.
     fn includes(&self, readers: &[&Value]) -> bool {
         let has_files = !self.claims.is_empty() || !self.host_paths.is_empty();
         readers.iter().any(|reader| self.is_mounted_by(reader))
@@ -139,7 +140,8 @@ pub struct Values {
     pub warnings: Vec<String>,
 }
 
-/// The placeholder in the `data` field of a Secret whose values are unknown. No API server would accept it as data.
+/// The placeholder in the `data` field of a Secret that was read from the history, which stores no values of Secrets.
+/// No API server would accept it as data.
 pub const WITHHELD: &str = "withheld";
 
 /// Whether the object is a Secret with [`WITHHELD`] in place of its values, because only the history knows of it.
@@ -203,7 +205,8 @@ fn can_restart(pod: &Pod) -> bool {
     pod.controller().is_some_and(|owner| owner.kind != "Job" || owner.api_version != "batch/v1")
 }
 
-/// Whether the pod started with the replaced values that `copy` keeps.
+/// Whether `copy`, the Secret or ConfigMap that keeps another object's replaced values, lists the pod as having started
+/// with those values.
 fn started_with(pod: &Pod, copy: &Value) -> bool {
     annotation(copy, READERS).is_some_and(|readers| readers.split(',').any(|reader| reader == pod.uid()))
 }
@@ -227,6 +230,7 @@ fn helm_warning(replaced: &Value) -> Option<String> {
 }
 
 /// Why the `live` object keeps its values although the `saved` values differ. `None` if it gets the saved values.
+/// `goes_with_files` is true if the restored files need the saved values (see [`Returning::includes`]).
 fn reason_to_keep(saved: &Value, live: &Value, goes_with_files: bool) -> Option<&'static str> {
     if kind(live) != SECRET {
         Some("it may hold newer settings")
@@ -244,9 +248,11 @@ fn reason_to_keep(saved: &Value, live: &Value, goes_with_files: bool) -> Option<
 }
 
 impl Values {
-    /// Compares the saved Secrets and ConfigMaps with the live objects, and plans for each to replace its values or to
-    /// warn. Only objects that exist and that a workload among `saved` reads are considered. `remedy` returns the
-    /// command that restores the saved values of an object.
+    /// Compares the Secrets and ConfigMaps among `saved`, the objects from a backup or the history, with the live ones.
+    /// Plans to give a Secret its saved values if it was created anew and the restored `files` need them, and warns
+    /// about other differences. Objects that are missing, that no workload among `saved` reads, or that have one of the
+    /// types for TLS, registries and tokens are skipped. `remedy` returns the command that restores the saved values of
+    /// an object.
     pub fn compare(
         &mut self,
         saved: &[Value],
@@ -285,8 +291,8 @@ impl Values {
         }
     }
 
-    /// Plans to give `present` the values of `saved`, and to restart the pods that read it. If `present` has those
-    /// values already, this plans only the restarts that an interrupted command has left undone.
+    /// Plans to give the Secret or ConfigMap `present` the values of `saved`, and to restart the pods that read it. If
+    /// `present` has those values already, this plans only the restarts that an interrupted command has left undone.
     pub fn replace(&mut self, saved: &Value, present: &Value, live: &Live) {
         let id = Id::of(present);
         if self.replaces(&id) {
@@ -311,8 +317,9 @@ impl Values {
         }
     }
 
-    /// Plans to restart the pods that would not notice the write of the Secret or ConfigMap `written`. `before` is the
-    /// object's earlier state, or `None` if the object is created.
+    /// Plans to restart the pods that would not notice the write of the Secret or ConfigMap `written`, because they
+    /// take changed values from it through environment variables or `subPath` mounts. `before` is the object before the
+    /// write. With `None`, as for a creation, all values count as changed.
     pub fn refresh(&mut self, written: &Value, before: Option<&Value>, live: &Live) {
         if !has_values(written) {
             return;
@@ -391,7 +398,9 @@ impl Values {
         self.copies.iter().map(describe).collect()
     }
 
-    /// Makes the plan that undoes a job's replacements of values, from the copies that the job has kept.
+    /// Makes the plan that undoes an earlier command's replacements of values. `replaced` is the journal's list of the
+    /// Secrets and ConfigMaps, each with the copy that keeps its former values. A missing object or copy causes a
+    /// warning.
     pub fn taking_back(replaced: &[ReplacedValues], live: &Live) -> Values {
         let mut values = Values::default();
         // If an object was replaced twice, its first copy has the values from before the job.

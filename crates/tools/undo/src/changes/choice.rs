@@ -20,10 +20,10 @@ pub enum Choice {
     /// Return objects to their state before a change. With `None`, the list has chosen no change: the history of the
     /// objects is then searched for the last change, and explains it if there is none.
     Objects(Option<Reversal>),
-    /// Restore the files and values that these journal `jobs` have replaced, in this order. `notes` are printed for the
-    /// user.
+    /// Restore the files, and the values of Secrets and ConfigMaps, that the restores or undos recorded in `jobs` have
+    /// replaced, in this order. `notes` are printed for the user.
     Files { jobs: Vec<Job>, notes: Vec<String> },
-    /// Let the crate `update` undo the application's unfinished update.
+    /// Let the crate `update` undo the application's unfinished `isopod update`.
     UnfinishedUpdate,
     /// Change nothing and print this reason, which is no error.
     Nothing(String),
@@ -36,7 +36,8 @@ pub enum Choice {
 pub struct Reversal {
     /// The change's ID in the application's list of changes.
     pub id: String,
-    /// The revision of a write in the history. The objects return to their state just before that write.
+    /// The store revision of a write in the history, usually the change's first. The objects return to their state just
+    /// before that write.
     pub revision: u64,
     /// The only objects that the undo may touch, so that later changes to other objects stay. `None` means all objects
     /// of the application.
@@ -46,8 +47,8 @@ pub struct Reversal {
     pub may_overwrite_undo: bool,
     /// The backup with the data that suits the images from before the change, if the journal names one.
     pub backup: Option<String>,
-    /// True if the change is an update that has no journal entry, or has installed such an update again. Only an
-    /// annotation on the workloads then names the update's backup.
+    /// True if the change is an `isopod update` of which the journal has no record, or an undo that has installed such
+    /// an update again. Only an annotation on the workloads then names the update's backup.
     pub is_update_without_entry: bool,
 }
 
@@ -94,7 +95,8 @@ impl Changes {
         Some(Choice::Nothing(format!("The change {name} has already been undone, by {}.", undo.id)))
     }
 
-    /// Decides what an undo without `--change` has to do. Repeating such an undo never goes on to an earlier change.
+    /// Decides what an undo without `--change` has to do. It chooses an unfinished update or other unfinished work on
+    /// files, or else the last change. Repeating such an undo never goes on to an earlier change.
     pub fn choose_last(&self) -> Choice {
         // Unfinished work comes first, even if there are later changes, because pods may be waiting for it.
         let blocks_pods = |item: &Item| {
@@ -119,7 +121,8 @@ impl Changes {
     }
 
     /// Returns the name of the backup that an interrupted undo of an update has begun to restore, if there is such an
-    /// undo. An undo that names another change than `reversal` does not count.
+    /// undo. An undo that names a change counts only if `reversal`, the undo that is requested now, is of the same
+    /// change.
     pub fn interrupted_rollback(&self, reversal: Option<&Reversal>) -> Option<String> {
         let undos = self.items.iter().filter(|item| {
             let target = item.jobs.first().and_then(|entry| entry.takes_back.as_ref());
@@ -131,9 +134,9 @@ impl Changes {
         jobs.find(|job| job.has_changed && job.unfinished_places().next().is_some())?.source.clone()
     }
 
-    /// Finds the first update that wrote objects after `time`, and whose images the application has kept. Returns
-    /// `None` if there is none, or if it is also the last update and has no journal entry: an annotation on its
-    /// workloads then names its backup.
+    /// For `undo --to TIME`: finds the first update that wrote objects after `time`, and that is still in effect or was
+    /// the starting point of such an update. Returns `None` if there is none, or if it is also the last update and has
+    /// no journal entry: an annotation on its workloads then names its backup.
     pub fn first_update_after(&self, time: Timestamp) -> Option<FirstUpdate> {
         let updates = self.items.iter().filter(|item| item.change.kind == ChangeKind::Update);
 
@@ -226,8 +229,8 @@ impl Changes {
         }
     }
 
-    /// Plans the undo of the change at `index`, which has replaced files or values. Later changes only cause a warning,
-    /// because the present files go to the trash and are not lost.
+    /// Plans the undo of the change at `index`, which has replaced files, or values of Secrets and ConfigMaps. Later
+    /// changes only cause a warning, because the present files go to the trash and are not lost.
     fn choose_files(&self, index: usize) -> Choice {
         let item = &self.items[index];
         let mut jobs: Vec<Job> =
@@ -311,7 +314,7 @@ impl Changes {
         })
     }
 
-    /// Returns the index in `items` of the change that `undo` undoes.
+    /// Returns the index in `items` of the change that `undo` undoes. `None` if `undo` names no change in the list.
     fn target_of(&self, undo: &Item) -> Option<usize> {
         self.find(undo.change.takes_back.as_ref()?)
     }
@@ -403,7 +406,8 @@ impl Item {
         own.changes.iter().any(|change| earlier.changes.iter().any(|before| before.new == change.old))
     }
 
-    /// True if undoing this change would edit objects, and false if it would restore replaced files or values.
+    /// True if undoing this change could only edit objects, because it has no [`Item::reversible_jobs`]. False if the
+    /// undo would restore replaced files, or values of Secrets and ConfigMaps.
     fn is_of_objects(&self) -> bool {
         self.reversible_jobs().next().is_none()
     }

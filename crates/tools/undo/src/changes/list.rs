@@ -37,8 +37,8 @@ pub struct Changes {
 #[derive(Default)]
 pub(super) struct Item {
     pub change: Change,
-    /// The change's journal entry, followed by the entry's steps, the oldest first. Empty if only the history has the
-    /// change.
+    /// The journal's records of the change: first that of the whole command (its entry), then those of its steps, the
+    /// oldest first. Empty if only the history of objects has the change.
     pub jobs: Vec<Job>,
     /// The change's writes to objects, as indexes into [`Story::entries`].
     writes: Vec<usize>,
@@ -51,9 +51,9 @@ pub(super) struct Item {
     /// True if the application had no workload before the change. Such a change cannot be undone, because undo removes
     /// no application.
     pub is_creation: bool,
-    /// The objects that differ after the change.
+    /// The objects that the change has created, deleted or left different.
     pub objects: BTreeSet<Id>,
-    /// The IDs of the change's journal jobs that have been undone already.
+    /// The IDs among `jobs`, the journal's records of this change, whose work a later undo has reversed already.
     pub undone_jobs: BTreeSet<String>,
     /// The ID of the undo that has undone this change, or the change's own ID for an update that has undone itself.
     /// `None` if the change is not undone.
@@ -161,9 +161,9 @@ impl Item {
             || name.parse().is_ok_and(|revision: u64| self.change.revisions.contains(&revision))
     }
 
-    /// Returns the change's journal jobs whose replaced files and values an undo restores, the oldest first. The jobs
-    /// of an update or of an update's undo are left out, because the files that they replaced suit only the other
-    /// images.
+    /// Returns the change's jobs (records in the journal) that have replaced files, or values of Secrets and
+    /// ConfigMaps, which an undo restores. The oldest is first, and cancelled jobs do not count. The jobs of an update
+    /// or of an update's undo are left out, because the files that they replaced suit only the other images.
     pub fn reversible_jobs(&self) -> impl Iterator<Item = &Job> {
         let is_alone =
             matches!(&self.jobs[..], [job] if job.is_from_trash || self.change.kind == ChangeKind::Restore);
@@ -174,9 +174,9 @@ impl Item {
         })
     }
 
-    /// Whether an undo without `--change` skips this change when it looks for the last one. It skips a Compose `down`
-    /// and the `up` that recreated the same objects, and a journal job that is part of a command without a journal
-    /// entry.
+    /// Whether an undo without `--change` skips this change when it looks for the last one. It skips a removal that the
+    /// next command has reversed, such as a Compose `down` before an `up`, and that next command only if the two
+    /// together have changed nothing. It also skips a restore that was one step of a command which the journal lacks.
     pub fn is_passed_over(&self) -> bool {
         match self.jobs.first() {
             Some(entry) => entry.kind == Kind::Step && self.change.kind == ChangeKind::Restore,
@@ -201,7 +201,8 @@ impl Item {
             })
     }
 
-    /// Whether this change belongs in the application's list of changes.
+    /// Whether this change belongs in the application's list of changes. It does if it has written the application's
+    /// objects or files, and in some cases if it was only aimed at the application.
     fn concerns(&self, application: &Application) -> bool {
         if let Some(update) = self.update().filter(|_| self.writes.is_empty()) {
             return (&update.namespace, &update.application) == (&application.namespace, &application.name);
@@ -232,15 +233,16 @@ fn has_data(job: &Job) -> bool {
     !job.places.is_empty() || !job.values.is_empty()
 }
 
-/// Returns the name of the change that `job` undoes, if any. Isopod 0.6.0 did not store `takes_back`, so there the name
-/// is the last word of the job's command.
+/// Returns the ID of the change that the journal's `job` undoes, or `None` if it names none. Isopod 0.6.0 did not store
+/// `takes_back`, so there the ID is the last word of the job's command.
 fn target_of(job: &Job) -> Option<&str> {
     let named = job.command.last().filter(|word| job.kind == Kind::WayBack && word.starts_with("replaced-"));
     job.takes_back.as_ref().or(named).map(String::as_str)
 }
 
-/// Makes an item for each entry of the journal, together with the entry's steps. A step whose entry has expired counts
-/// as an entry itself.
+/// Makes a change for each entry of the journal (the record of a whole restore, update, move or undo), together with
+/// the entry's steps. A step whose entry has expired counts as an entry itself. The jobs of one restore by Isopod 0.6.0
+/// become one change.
 fn journal_items(jobs: &[Job]) -> Vec<Item> {
     let is_entry = |job: &&Job| jobs.iter().all(|other| Some(&other.id) != job.part_of.as_ref());
 
@@ -328,8 +330,9 @@ fn add_commands(items: &mut Vec<Item>, story: &Story) {
     }
 }
 
-/// Adds the writes of undos and restores to `items`, each to its journal entry or else to a new item. An undo has no
-/// entry if it was of a single object, if its user may not write the journal, or if Isopod 0.6.0 made it.
+/// Adds the writes of undos, and of restores that recreate objects, to `items`: each to the change of its journal
+/// entry, or else to a new change. Without an entry, an undo that has left no object different is dropped. An undo has
+/// no entry if it was of a single object, if its user may not write the journal, or if Isopod 0.6.0 made it.
 fn add_undos(items: &mut Vec<Item>, story: &Story) {
     let mut writes_by_item: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     let mut running: Option<(usize, Timestamp)> = None;

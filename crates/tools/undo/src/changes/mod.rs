@@ -35,13 +35,15 @@ pub fn of(kube: kube::Client, application: Application) -> BoxFuture<'static, Re
     reading.boxed()
 }
 
-/// Returns the change that `job` is part of, whichever applications it concerns. `jobs` are all jobs of the journal.
+/// Returns the restore, update, move or undo that `job` is part of, whichever applications it concerns. `jobs` are all
+/// records of the journal. `None` if `job` is not among them.
 pub fn of_job(jobs: &[Job], job: &Job) -> Option<Change> {
     let changes = Changes::of_journal(jobs);
     changes.shown().into_iter().nth(changes.find(&job.id)?)
 }
 
-/// Reads all jobs of the journal. Returns an empty list if the user may not read the journal.
+/// Reads all jobs of the journal, which are its records of restores, updates, moves and undos. Returns an empty list if
+/// the user may not read the journal.
 pub(crate) async fn read_journal(api: &JsonApi) -> Result<Vec<Job>, Error> {
     match jobs::read(api).await {
         Err(error) if error.code() == Some(403) => Ok(Vec::new()),

@@ -14,7 +14,8 @@ use crate::timeline;
 const NAMES_MAX: usize = 2;
 
 /// Returns the one-line summary of a change, such as `changed deployment/web (image)` or
-/// `restore of shop/db from backup 2026-05-01`.
+/// `restore of shop/db from backup 2026-05-01`. `writes` are the change's writes to objects, and `labels` has the
+/// version labels of images.
 pub(super) fn summarize(item: &Item, writes: &[&Entry], labels: &Labels) -> String {
     let change = &item.change;
     let objects = describe_objects(&item.objects, writes);

@@ -46,10 +46,12 @@ pub fn of_chart(chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value>
 /// The objects that an operator may have deleted together with a custom resource, by how certain the connection is.
 #[derive(Default)]
 pub struct Cleanup {
-    /// The claims, Secrets and ConfigMaps that bear the custom resource's name. They are recreated with the resource.
+    /// The claims, Secrets and ConfigMaps that have the custom resource's name in their own name or in a label, and are
+    /// in its namespace. Claims of any namespace count for a cluster-wide resource; Secrets and ConfigMaps count only
+    /// if an operator deleted them. They are recreated with the resource.
     pub related: Vec<Value>,
     /// The other claims that an operator deleted at that time, and that have some link to the custom resource, such as
-    /// its namespace. They are reported as losses.
+    /// its namespace. They are not recreated, and the undo needs `--partial` to go on without them.
     pub doubtful: Vec<Value>,
     /// The claims that an operator deleted at that time, but that have no other link to the custom resource. They only
     /// cause a warning.
@@ -133,6 +135,7 @@ fn is_annotated_with(object: &Value, wanted: &str) -> bool {
 }
 
 /// Whether a field such as `namespace` or `targetNamespaces`, at any depth, has the value `wanted`.
+/// `is_namespace_field` is true if `value` is within such a field already.
 fn names_namespace(value: &Value, is_namespace_field: bool, wanted: &str) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(key, field)| {

@@ -11,9 +11,10 @@ use super::Facts;
 use crate::timeline;
 
 impl Facts {
-    /// Adds a warning or a loss for each object that was created or changed after the time of `--to`, and that the undo
-    /// leaves deleted, leaves changed, or recreates without its later changes. `entries` are all writes in the
-    /// namespace since that time, and `returning` are the objects to recreate.
+    /// For the undo of a namespace or a deleted application: warns about the objects that were created or changed by a
+    /// user after the time to which the undo returns, and that it leaves deleted, leaves changed, or recreates without
+    /// their later changes. A claim that stays deleted goes to `losses` instead, so the undo needs `--partial`.
+    /// `entries` are the writes in the namespace since that time, and `returning` are the objects to recreate.
     pub fn note_later_writes(&mut self, entries: &[Entry], returning: &[Value]) {
         let returning: BTreeSet<Id> = returning.iter().map(Id::of).collect();
         let deletions: Vec<Entry> =

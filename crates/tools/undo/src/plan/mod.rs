@@ -34,7 +34,7 @@ use volumes::{Directory, Recovery, Refill, VolumeFacts};
 const NO_VALUES: &str =
     "its values are not available. Only a cluster administrator can undo this, within --trash-retention";
 
-/// Whether an object exists now under the name of a deleted object.
+/// What the cluster has now under the name of a deleted object that an undo is to recreate.
 #[derive(Clone, Debug)]
 pub enum Present {
     Absent,
@@ -76,21 +76,23 @@ pub struct Facts {
     pub volumes: BTreeMap<String, VolumeFacts>,
     /// The present Secrets, ConfigMaps and pods of the namespaces in which the undo writes values or claims.
     pub live: Live,
-    /// The present pods that use the claims in `deleted`, the pods that are their clients, and the deleted Secrets and
-    /// ConfigMaps whose names these pods use.
+    /// The objects that show which Secrets must be restored with the claims in `deleted`: the present pods that mount
+    /// those claims, their clients (pods with a Secret that contains the same changed password), and the deleted
+    /// predecessors of these pods' Secrets and ConfigMaps.
     pub related: Vec<Value>,
     /// For each deleted object, a time at which it still existed. Advice passes that time to `--to`.
     pub saved_at: BTreeMap<Id, Timestamp>,
-    /// For `--values-from`: the Secret or ConfigMap that has the values, and the object that gets them.
+    /// For `--values-from`: the Secret or ConfigMap to copy the values from, and the object that gets them.
     pub replacement: Option<(Value, Value)>,
     /// A description of each thing that the undo cannot recover.
     pub losses: Vec<String>,
-    /// The names of the claims that `losses` are about.
+    /// The names of the needed claims that the history lacks, so that only a backup can restore their files.
     pub lost_claims: Vec<String>,
     pub warnings: Vec<String>,
 }
 
-/// The steps of an undo of objects. They are carried out in the order of their fields, and pods restart last.
+/// The steps of an undo of objects. Values are replaced first, then files are recovered, then objects are recreated and
+/// edited, and then pods restart.
 #[derive(Debug, Default)]
 pub struct Plan {
     pub title: String,
@@ -111,7 +113,7 @@ pub struct Plan {
     /// All objects of the application as they are to be after the undo. `None` unless an existing application is undone
     /// as a whole.
     pub application: Option<Vec<Value>>,
-    /// A controller that will overwrite the undo.
+    /// A deploying controller, such as Argo CD, that will overwrite what the undo writes. `None` if there is none.
     pub deployer: Option<Deployer>,
     /// The names of the claims whose files are gone.
     pub lost_claims: Vec<String>,
@@ -234,8 +236,9 @@ impl Plan {
             })
     }
 
-    /// Whether the plan's first change is to the files of a claim. The undo can then still be cancelled while the
-    /// claim's pods stop.
+    /// Whether the plan's first change is to move a deleted claim's files into a new claim of the same name, with no
+    /// values of Secrets or ConfigMaps to replace before. The undo can then still be cancelled while the claim's pods
+    /// stop.
     pub fn begins_with_files(&self) -> bool {
         !self.refills.is_empty() && self.values.is_empty()
     }

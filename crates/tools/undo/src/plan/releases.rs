@@ -25,9 +25,10 @@ pub fn before_uninstall(record: &Value, entries: Vec<Entry>) -> Option<Value> {
 }
 
 impl Facts {
-    /// Returns the `deleted` objects outside the namespace `scope` that are recreated with its Helm releases: the
-    /// cluster-wide objects, and the objects in `kube-system`. Objects in other namespaces only get a warning, because
-    /// any tenant can put Helm's annotation on an object that an administrator then removes.
+    /// Returns the `deleted` objects outside the namespace `scope` that are recreated with its Helm releases: those
+    /// whose Helm annotation names `scope`, and that are cluster-wide or in `kube-system`. Objects in other namespaces
+    /// only get a warning, because any tenant can put Helm's annotation on an object that an administrator then
+    /// removes.
     pub fn release_parts_outside(&mut self, scope: &str, mut deleted: Vec<Value>) -> Vec<Value> {
         deleted.retain(|object| {
             annotation(object, HELM_NAMESPACE) == Some(scope)

@@ -63,8 +63,9 @@ impl Revert {
         desired
     }
 
-    /// Finds a policy field that must be `Retain`, because its earlier value would delete data. Returns the field's
-    /// JSON pointer, and a warning for the user.
+    /// Finds a policy field that the undo must set to `Retain`, because its earlier value would delete data: a
+    /// PersistentVolume's reclaim policy, or `whenScaled` of a StatefulSet that loses pods. Returns the field's JSON
+    /// pointer, and a warning for the user.
     pub fn safeguard(&self) -> Option<(&'static str, &'static str)> {
         let earlier = &self.earlier["spec"];
         let live = &self.live["spec"];

@@ -22,7 +22,8 @@ pub struct VolumeFacts {
     /// Where the node of a `local-path` volume has the volume's directory now: its path, or "the trash". `None` if the
     /// directory was not found.
     pub files: Option<String>,
-    /// True if the node has begun to move the volume's files into another volume, and has not finished.
+    /// True if the node has begun to move this volume's files into a later claim's volume, for an undo or a restore
+    /// from the trash, and has not finished.
     pub is_in_transit: bool,
     /// Why the node's volumes could not be listed, so that it is unknown whether the files exist. `None` if no listing
     /// failed.
@@ -79,15 +80,16 @@ pub enum Recovery {
     InPlace,
     /// This volume exists, and has to be reserved for the claim.
     Reserve(PersistentVolume),
-    /// The data exists, and this volume has to be created for it.
+    /// The files still exist, and this deleted PersistentVolume has to be created again for them.
     Recreate(PersistentVolume),
     /// A new claim of the same name has another volume, which is to get the files from this directory.
     Refill(Directory),
     /// A new claim of the same name has another volume, which has got the deleted volume's files already.
     Refilled,
-    /// The claim does not get its data. The text says why.
+    /// The undo cannot give the claim its files, because they are gone or cannot be moved to it. The text says why.
     Lost(String),
-    /// The claim has to wait for its data, which may still exist. The text says why.
+    /// The claim's files may still exist, but cannot be recovered now: their node cannot be asked, or a move of them
+    /// was interrupted. A later undo may succeed. The text says why.
     Postponed(String),
 }
 

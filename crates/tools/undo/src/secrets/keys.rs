@@ -10,10 +10,11 @@ use std::fmt;
 /// can have this name.
 pub const GAP: &str = "_gap";
 pub const FORMAT: &str = "v1/";
-/// The least size that a stored value counts toward the size limit. This bounds the number of keys.
+/// The least size that a stored earlier value of a Secret counts toward the size limit of all such values. This bounds
+/// the number of keys.
 const BYTES_MIN: usize = 2048;
 
-/// The parsed store key of one earlier value of a Secret, or of a gap marker.
+/// The parsed store key of one earlier value of a Secret, or of a marker that such values are missing (see [`GAP`]).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     /// The time of the write that replaced the value, in milliseconds since 1970.
@@ -57,15 +58,15 @@ impl fmt::Display for Key {
 /// The writes to the store that remove expired and surplus values.
 #[derive(Debug, Default)]
 pub struct Pruning {
-    /// The gap markers for the values that are deleted before they expire. They have to be written before the
-    /// deletions.
+    /// The gap markers to write: one key for each namespace that loses values before they expire, which says up to what
+    /// time its values are missing. They have to be written before the deletions.
     pub gaps: Vec<Key>,
     pub deletions: Vec<Key>,
 }
 
-/// Chooses the keys to delete: first all that are not newer than `expired` (milliseconds since 1970). Then, while the
-/// rest exceeds `bytes_max`, the namespace that takes most space loses its oldest value, so that a busy namespace does
-/// not push out the values of the others.
+/// Chooses which earlier values of Secrets to delete, by their `keys`: first all that are not newer than `expired`
+/// (milliseconds since 1970). Then, while the rest exceeds `bytes_max`, the namespace that takes most space loses its
+/// oldest value, so that a busy namespace does not push out the values of the others.
 pub fn prune(mut keys: Vec<Key>, expired: i64, bytes_max: usize) -> Pruning {
     #[derive(Default)]
     struct Share {

@@ -42,7 +42,8 @@ pub struct Config {
     /// The prefix of the store keys that hold the earlier values. The store must encrypt the values below it as it does
     /// Secrets.
     pub prefix: &'static str,
-    /// How long an earlier value is kept. With zero, no values are kept.
+    /// How long a Secret's earlier value is kept after its change or deletion, unless the size limit evicts it sooner.
+    /// With zero, no values are kept.
     pub retention: Duration,
 }
 
@@ -55,8 +56,8 @@ struct Queue {
     dropped: BTreeMap<String, i64>,
 }
 
-/// The encoded values that have left the queue, and are not in the store yet. They stay here until the store has them,
-/// also if a flush fails or is cancelled.
+/// The encoded earlier values of Secrets that have left the queue, and are not in the store yet. They stay here until
+/// the store has them, also if a flush fails or is cancelled.
 #[derive(Default)]
 struct Outbox {
     values: Vec<(Key, Vec<u8>)>,
@@ -156,9 +157,9 @@ impl EarlierSecrets {
         Ok(())
     }
 
-    /// Writes one earlier value to the store, or a gap marker if the store refuses the value as too large. An external
-    /// etcd can accept a Secret and refuse its larger history entry, and retrying that write would hold up all later
-    /// writes.
+    /// Writes one earlier value to the store, or, if the store refuses it as too large, a marker that its namespace
+    /// lacks a value. An external etcd can accept a Secret and refuse its larger history entry, and retrying that write
+    /// would hold up all later writes.
     async fn store_value(&self, store: &dyn Store, key: &Key, value: &[u8]) -> Result<(), storage::Error> {
         match store.write(self.put(key, value)).await {
             Err(storage::Error::Unavailable(why))
@@ -199,8 +200,8 @@ impl EarlierSecrets {
         Ok(())
     }
 
-    /// Returns the earlier values that match the query's namespace, name, `since` and `only`, all on one page. The
-    /// caller has to authorize the request.
+    /// Returns the earlier values of Secrets, as history entries with the newest first, that match the query's
+    /// namespace, name, `since` and `only`, all on one page. The caller has to authorize the request.
     pub async fn read(&self, store: &dyn Store, query: &Query) -> Result<Page, storage::Error> {
         self.flush(store).await?;
 
@@ -243,8 +244,8 @@ impl EarlierSecrets {
     }
 
     /// Updates the stored time since which the earlier values are complete: at first this server's start, and later
-    /// just after `last_expired`. The retention alone would promise too much after an upgrade, or after the retention
-    /// was raised.
+    /// just after `last_expired`, the time of the newest expired value in milliseconds since 1970. The retention alone
+    /// would promise too much after an upgrade, or after the retention was raised.
     async fn advance_since(
         &self,
         store: &dyn Store,

@@ -15,7 +15,8 @@ const SERVICE_LABEL: &str = "compose.isopod.io/service";
 pub type Additions = (Id, Vec<Addition>);
 
 /// Returns the `stored` state of an object, plus the fields that users have added to `live` since. Records these fields
-/// in `steps.kept`, and the added fields that `stored` would cut off in `steps.lost`.
+/// in `steps.kept`, and in `steps.lost` the added lists, such as an Ingress's rules, of which `stored` lacks an item. A
+/// field that `stored` has too gets its stored value.
 pub(super) fn keep(stored: &Value, live: &Value, steps: &mut Steps) -> Value {
     let (mut cut, kept): (Vec<_>, Vec<_>) =
         additions::of(live).into_iter().partition(|addition| addition.is_set_in(stored));

@@ -85,7 +85,8 @@ pub fn is_by_user(entry: &Entry) -> bool {
     }
 }
 
-/// Whether `next` belongs to the command that made `writes`.
+/// Whether the write `next` belongs to the same run of a user's command, such as one `kubectl apply`, as `writes`. This
+/// is guessed from the user, the client, the pause, and whether an object is written a second time.
 fn continues(writes: &[&Entry], next: &Entry) -> bool {
     let (Some(first), Some(last)) = (writes.first(), writes.last()) else { return false };
     if project::begins_command(next) || next.user != last.user {
@@ -131,7 +132,8 @@ fn sets(entry: &Entry, annotation: &str) -> bool {
     entry.changes.iter().any(|change| change.path.contains(annotation) && change.after.is_some())
 }
 
-/// Whether two states of an object differ by more than a restart, a stop, or the fields that the cluster assigns.
+/// Whether two states of an object differ by more than a restart, a stop, or the fields that the cluster assigns. Two
+/// claims differ only if their UIDs do, and a Secret with unknown values always differs.
 fn differ(one: &Value, other: &Value) -> bool {
     let is_recreated = uid(one) != uid(other);
     if kind(one) == CLAIM {
@@ -157,7 +159,8 @@ fn differ(one: &Value, other: &Value) -> bool {
         || !history::differences(comparable(one), comparable(other)).is_empty()
 }
 
-/// Whether `live` cannot be changed into `earlier`.
+/// Whether `live` must be deleted and created again to become `earlier`: a Job with another UID, or a Service that was
+/// or has become headless. False for all other kinds.
 fn must_be_replaced(earlier: &Value, live: &Value) -> bool {
     let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
     match kind(live) {
@@ -283,8 +286,9 @@ impl Story {
         self.entries.iter().map(timeline::id).chain(self.live.keys().cloned()).collect()
     }
 
-    /// Returns the commands that have changed something, oldest first. A restart is no change. If a command found the
-    /// application without workloads, its undo returns to before the command that removed the workloads.
+    /// Returns the users' commands that have changed the application's objects, oldest first. The writes of undos do
+    /// not count. A restart is no change. If a command found the application without workloads, its undo returns to
+    /// before the command that removed the workloads.
     pub fn changes(&self) -> Vec<Command> {
         let ids = self.ids();
         let mut commands = self.commands();
@@ -314,8 +318,8 @@ impl Story {
         changes
     }
 
-    /// Returns the index of the write just before which the undo of the last change returns. `None` if there is no
-    /// change to undo.
+    /// Returns an index into `entries`: undoing the last change returns the objects to their state just before that
+    /// write. `None` if there is no change to undo.
     pub fn last_change(&self) -> Option<usize> {
         self.changes().iter().rev().find_map(|command| command.returns_to)
     }

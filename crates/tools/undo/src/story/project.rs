@@ -33,7 +33,7 @@ pub fn is_by_compose(entry: &Entry) -> bool {
         || entry.is_by_console()
 }
 
-/// Whether this is the first write of an `up` or a `down`.
+/// Whether this is the first write of a Compose `up` or `down`, which is to the project's Namespace.
 pub(super) fn begins_command(entry: &Entry) -> bool {
     (&*entry.group, &*entry.kind) == NAMESPACE
         && (entry.client == FIELD_MANAGER
@@ -41,7 +41,7 @@ pub(super) fn begins_command(entry: &Entry) -> bool {
         && is_by_compose(entry)
 }
 
-/// Whether this is the first write of a `down`.
+/// Whether this is the first write of a Compose `down`.
 pub(super) fn begins_down(entry: &Entry) -> bool {
     begins_command(entry) && entry.client == COMPOSE_CLIENT
 }
@@ -110,7 +110,8 @@ pub(super) fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert>
     Some(Revert { earlier, live: live.clone() })
 }
 
-/// Whether a changed field only records other changes, and would not help the reader of a plan.
+/// Whether the field at `path` is an annotation in which Compose or `isopod update` keeps its own records. Plans and
+/// summaries leave out the changes of such fields.
 pub fn is_bookkeeping(path: &str) -> bool {
     let mut keys = [SETTINGS, REVISION, REVISION_IMAGE].into_iter().chain(UPDATE_RECORDS);
     keys.any(|key| path.ends_with(&format!("[{key}]")))
@@ -127,7 +128,8 @@ fn unpinned(image: &str) -> &str {
 }
 
 /// Returns a warning that the Compose file still has the undone edits, so the next `up` would apply them again. `None`
-/// if the next `up` would keep the result of `steps`. `position` is the index of the first write that `steps` undo.
+/// if no `up` is being undone, or if the next `up` would keep the result of `steps`. `position` is the index of the
+/// first write that `steps` undo.
 pub fn file_warning(story: &Story, position: usize, steps: &Steps) -> Option<String> {
     let is_up = |entry: &Entry| entry.client == FIELD_MANAGER && !entry.namespace.is_empty();
     story.entries[position..].iter().find(|entry| is_up(entry))?;

@@ -66,9 +66,9 @@ fn is_made_by(application: &Application, object: &Value) -> bool {
     })
 }
 
-/// Fails with advice if the application is a Helm release. Helm keeps revisions of its own, and its next upgrade would
-/// start from the revision that was undone. `deletions` are the deletions of the release's claims, and `records` are
-/// Helm's records of its revisions.
+/// Refuses the undo of a whole application, with advice, if it is a Helm release. Helm keeps revisions of its own, and
+/// its next upgrade would start from the revision that was undone. `deletions` are the deletions of the release's
+/// claims, and `records` are Helm's records of its revisions.
 fn refuse_release(application: &Application, deletions: &[Entry], records: &[Value]) -> Result<(), Error> {
     let Application { name, namespace, .. } = application;
     let Some(release) = application.deployer.as_ref() else { return Ok(()) };
@@ -119,8 +119,9 @@ fn require_complete(story: &Story) -> Result<(), Error> {
 }
 
 impl Survey<'_> {
-    /// Whether the undo of the Namespace `live` is to be treated as the undo of its Compose project. `entries` are the
-    /// writes of the Namespace object.
+    /// Whether the undo of the Namespace `live` is to be treated as the undo of its Compose project. It is not if the
+    /// Namespace was created anew or, without `--to`, if another tool made its last change. `entries` are the writes of
+    /// the Namespace object.
     pub(super) fn means_project(target: &Target, entries: &[Entry], live: &Value) -> bool {
         if kind(live) != NAMESPACE || !project::is_member(live) {
             return false;
@@ -252,8 +253,8 @@ impl Survey<'_> {
         self.api.list(&path).await.unwrap_or_default()
     }
 
-    /// Returns the last deletion of each claim of the application, as when it was uninstalled and installed again.
-    /// Empty unless the application is a Helm release.
+    /// Returns the history's last deletion of each of the application's claims that has one, as after an uninstall and
+    /// a new install. Empty unless the application is a Helm release.
     async fn deletions_of_released_claims(&mut self, application: &Application) -> Result<Vec<Entry>, Error> {
         let is_release =
             application.deployer.as_ref().is_some_and(|deployer| deployer.kind == DeployerKind::Helm);
@@ -379,7 +380,8 @@ impl Survey<'_> {
     }
 
     /// Sets `facts.deployer` if a deploying controller, such as Argo CD, will overwrite an edited object or prune one
-    /// of the `returning` objects. Only the first object with a deployer's marks is examined.
+    /// of the `returning` objects. `returning` are the objects to recreate. Only the first object whose labels or
+    /// annotations name such a controller is examined.
     pub(super) async fn read_deployer(&mut self, returning: &[Value]) {
         let prunes = |deployer: &Deployer| {
             matches!(

@@ -42,7 +42,7 @@ struct Survey<'a> {
     api: &'a JsonApi,
     records: Records,
     facts: Facts,
-    /// The time to which the undo returns.
+    /// The past time to whose state the undo returns the objects. `Timestamp::MAX` until that time is known.
     moment: Timestamp,
     /// For the undo of a namespace or a deleted application: the first deletion by a user that is undone.
     first_deletion: Option<Entry>,
@@ -364,7 +364,8 @@ impl Survey<'_> {
     }
 
     /// Returns the objects that existed in the namespace `scope` at `time` and were deleted since, with the parts of
-    /// their Helm releases outside it. Objects of the namespace for which `is_planned` returns true are left out.
+    /// their Helm releases that are cluster-wide or in `kube-system`. `is_planned` returns true for the objects of the
+    /// namespace to leave out, because the caller handles them or does not want them.
     async fn deleted_in_namespace_since(
         &mut self,
         scope: &str,
@@ -395,7 +396,8 @@ impl Survey<'_> {
     }
 
     /// Adds a warning if the values that Secrets had at `time` may be missing. Normally the history names the Secrets
-    /// that lack values. With encrypted Secrets it does not, and then any doubt is added as a loss instead.
+    /// that lack values. With encrypted Secrets it does not, and then any doubt goes to the plan's `losses` instead, so
+    /// that the undo needs `--partial`.
     fn check_secrets_reach(&mut self, time: Timestamp) {
         let mut reasons = std::mem::take(&mut self.records.secret_gaps);
         reasons.extend(match self.records.secrets_begin {

@@ -24,8 +24,8 @@ use crate::timeline::{self, COMMAND_DURATION};
 
 impl Survey<'_> {
     /// Adds to `deleted` the objects that controllers deleted together with the custom resources in it. A controller
-    /// would otherwise create these objects anew, without their data. Claims with a doubtful connection become losses
-    /// or warnings instead.
+    /// would otherwise create these objects anew, without their data. Claims with a doubtful connection are not added,
+    /// but reported as unrecoverable or in a warning.
     pub(super) async fn add_companions(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
         let resources: Vec<Value> = deleted.iter().filter(|object| is_custom(object)).cloned().collect();
         if resources.is_empty() {
@@ -167,9 +167,10 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Warns about each ConfigMap and Secret of `workload` that has changed after `since`, because the workload would
-    /// run with the newer values after the undo. For a Compose service this is a loss instead. The values are not
-    /// undone unasked, because changing a password is how access is revoked.
+    /// For the undo of one workload: warns about the ConfigMaps and Secrets that it requires and that have changed
+    /// after `since`, because it would run with the newer values. Optional references are skipped, as are objects whose
+    /// present or earlier values the user may not read. For a Compose service, the undo needs `--partial` instead. The
+    /// values are not undone unasked, because changing a password is how access is revoked.
     pub(super) async fn note_changed_configuration(
         &mut self,
         workload: &Value,
