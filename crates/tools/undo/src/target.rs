@@ -32,10 +32,10 @@ pub struct Target {
     pub namespace: String,
     pub name: String,
     pub application: Option<Application>,
-    /// Facts about the application's deletion. Set only if its workloads are gone, so that only the history knows the
-    /// application.
+    /// The other applications that were deleted together with `application`. Set only if the undo recreates a deleted
+    /// application, which only the history still knows.
     pub deletion: Option<Deletion>,
-    /// The time to whose state the target returns. `None` undoes one change instead.
+    /// The earlier time to whose state the undo returns the target. `None` undoes one change instead.
     pub to: Option<Timestamp>,
     /// The change of the application's objects that is to be undone, if one was chosen from its list of changes.
     pub reversal: Option<Reversal>,
@@ -47,7 +47,8 @@ pub struct Target {
 pub struct Deletion {
     /// The deleted applications that the target application uses, such as its database. They are recreated with it.
     pub needed: Vec<Application>,
-    /// The deleted applications that the target application does not use. They only cause a warning.
+    /// The applications that the same command has deleted, but that the target application does not use. They are not
+    /// recreated, and only cause a warning.
     pub others: Vec<Application>,
     /// The kinds of workloads that the user may not list, such as `statefulsets`. The history hides their deletions too.
     pub unlisted: Vec<String>,
@@ -94,8 +95,9 @@ impl Target {
         }
     }
 
-    /// Resolves a bare name to the application of that name, whether it exists or was deleted, or else to the deleted
-    /// namespace that had the name.
+    /// Resolves a name that the user has given without a kind to the application of that name, whether it exists or was
+    /// deleted. The result is instead a deleted Namespace if that had the name or held the application, or a single
+    /// deleted workload if the name is not that of a whole application. `None` for `namespace` searches all.
     pub async fn named(kube: &kube::Client, namespace: Option<&str>, name: &str) -> Result<Target, Error> {
         let found = match history::applications(kube, namespace).await.and_then(|all| all.find(name).cloned())
         {
@@ -182,9 +184,9 @@ impl Target {
     }
 }
 
-/// Returns the listing in `answer`, but fails if a request for the workloads of `scope` has failed, because running
-/// applications would then count as deleted. A kind of workload that the user is forbidden to list is no failure: a
-/// user may have access only to Deployments.
+/// Returns the listing in `answer`, the result of listing the applications in the namespace `scope`. Fails if a request
+/// for its workloads has failed, because running applications would then count as deleted. A kind of workload that the
+/// user is forbidden to list is no failure: a user may have access only to Deployments.
 fn require_workloads(answer: Result<Listing, ApiError>, scope: &str) -> Result<Listing, Error> {
     let listing = answer.map_err(cannot(format!("list the applications in {scope}")))?;
 
@@ -262,7 +264,8 @@ async fn last_deleted_workload(
 
 /// Reconstructs the deleted application `name` from the `deletions` in its namespace. `last` is the deletion of its
 /// last workload. Returns the application, the other applications that were deleted with it, and the time at which the
-/// deleting command began.
+/// deleting command began. `live` lists the applications that exist now. `None` if that workload was in no application
+/// called `name`.
 fn deleted_application(
     name: &str,
     last: &Entry,

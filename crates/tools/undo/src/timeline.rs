@@ -29,7 +29,7 @@ pub enum Goal<'a> {
     /// Nothing is to be done, because the last change is itself an undo. Undoing that undo would make a repeated
     /// command do the opposite of the first.
     AlreadyUndone,
-    /// The object has not been written since the requested time.
+    /// Nothing is to be done, because the object has not been written since the time given with `--to`.
     Unchanged,
 }
 
@@ -83,9 +83,10 @@ pub fn lasting_until(time: Timestamp, mut deletions: Vec<Entry>) -> Vec<Entry> {
     deletions
 }
 
-/// Returns the deleted claim or ConfigMap that a workload used at `moment`, as it was before its deletion. `deletions`
-/// are the deletions of all objects with that name, and `live` is the object that has the name now. Returns `None` if
-/// the workload used `live`, or if there are no deletions.
+/// Returns the deleted claim, ConfigMap or Secret that a workload used at `moment`, as it was before its deletion. If
+/// no object had the name at `moment`, that is the last one deleted before, or else the first one deleted afterwards.
+/// `deletions` are the deletions of all objects with that name, and `live` is the object that has the name now. Returns
+/// `None` if the workload used `live`, or if there are no deletions.
 pub fn in_use_at(moment: Timestamp, deletions: &[Entry], live: Option<&Value>) -> Option<Value> {
     let entry = match deletions.iter().find(|entry| entry.time >= moment) {
         Some(next) if existed(next, moment) => deletion(deletions, &next.uid),
@@ -115,7 +116,8 @@ pub fn is_users_change(entry: &Entry) -> bool {
         && !is_bookkeeping
 }
 
-/// Whether an undo created `live`.
+/// Whether an undo created `live`, the object that exists now, in place of a deleted one. `entries` are the history of
+/// the objects with its name.
 pub fn is_restored(entries: &[Entry], live: &Value) -> bool {
     has_manager(live, recreate::MANAGER)
         || entries.iter().any(|entry| entry.uid == uid(live) && entry.client == recreate::MANAGER)
@@ -167,9 +169,9 @@ pub fn goal<'a>(
     }
 }
 
-/// Returns the state in which a deleted object is recreated: normally its state before the write `first`. Claims,
-/// volumes, Jobs and pods get their state before `deletion` instead, so that they keep their binding or the record of
-/// their finished work.
+/// Returns the state in which a deleted object is recreated: normally its state before `first`, the earliest of its
+/// writes that are undone. Claims, volumes, Jobs and pods get their state before `deletion`, the write that began their
+/// deletion, so that they keep their binding or the status of their finished work.
 pub fn returning_state(first: &Entry, deletion: &Entry) -> Option<Value> {
     match (&*first.group, &*first.kind) {
         CLAIM | VOLUME | JOB | POD => deletion.before.clone(),
@@ -210,9 +212,9 @@ pub fn take_latest_runs(objects: &mut [Value], entries: &[Entry]) {
     }
 }
 
-/// Keeps only the `deletions` that the deletion of an owner can have caused. `end` is the last write of the owner's
-/// deletion. The garbage collector may come later than `end`, but it then deletes only objects that existed together
-/// with the owner.
+/// Keeps only the `deletions` that the deletion of an owner can have caused: all before `end`, the last write of the
+/// owner's deletion, and some later ones. A later deletion counts if a controller made it or it came within
+/// [`COMMAND_DURATION`], and if its object had an owner and existed at `end`.
 pub fn caused_by(end: &Entry, mut deletions: Vec<Entry>) -> Vec<Entry> {
     deletions.retain(|entry| {
         // An operator, or the same `kubectl delete -f`, may be quicker than the garbage collector.

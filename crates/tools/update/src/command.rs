@@ -100,8 +100,10 @@ impl Arguments {
         self.update(&context, application).await
     }
 
-    /// Runs `--all`: updates each application that has newer images, one after another. A failed update does not stop
-    /// the others. Skipping an image that a label holds back, or whose update was undone before, is no failure.
+    /// Runs `--all`: updates each application that has newer images or an unfinished update, one after another, except
+    /// those that another tool such as Helm deploys. It begins no update of a stopped application. A failed update does
+    /// not stop the others. Skipping an image that a Watchtower label excludes, or whose update was undone before, is
+    /// no failure.
     async fn update_all(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
         let survey = context.survey(self.namespace.as_deref()).await?.complete()?;
         let applications = &survey.listing.applications;

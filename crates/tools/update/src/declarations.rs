@@ -30,8 +30,8 @@ struct HealthCheck {
     test: Option<Vec<String>>,
 }
 
-/// Fails if the new image of a Compose service declares a new volume or changes the health check, which the service's
-/// pod would lack. Both images must be on the service's node.
+/// Fails if the new image of a Compose service declares a new volume, or changes or drops the old image's health check:
+/// only `compose up` can apply that to the service's pod. Both images must be on the service's node.
 pub async fn check(api: &JsonApi, changes: &[Change]) -> Result<()> {
     for change in changes {
         let Some(node) = change.nodes.first() else { continue };

@@ -20,8 +20,8 @@ use tokio::task::block_in_place;
 use crate::record::{Phase, Record};
 
 pub const ONLY_ADMINISTRATORS: &str = "only an administrator can update";
-/// The size limit for the records of all unfinished updates together. The journal's ConfigMap holds 1 MiB, and restores
-/// need room in it too.
+/// The size limit for the [`Record`]s (plan and progress, as JSON) of all unfinished updates together. They are stored
+/// in the journal's ConfigMap, which holds 1 MiB, and restores need room in it too.
 const RECORDS_BYTES_MAX: usize = 384 << 10;
 
 /// An update that its command has left unfinished.
@@ -65,8 +65,8 @@ impl Interrupted {
         Ok(Some(Interrupted { job: job.clone(), record, is_held }))
     }
 
-    /// Returns the age of the update's backup, such as `3 days old`, if restoring it needs the user's consent again.
-    /// See [`Record::outdated_backup`].
+    /// Returns the age of the update's backup, such as `3 days old`, if restoring it needs the user's consent again:
+    /// the backup is outdated (see [`Record::outdated_backup`]), and the pods have not been kept stopped since.
     pub fn outdated_backup(&self) -> Option<String> {
         self.record.outdated_backup(Timestamp::now()).filter(|_| !self.is_held)
     }
@@ -85,7 +85,9 @@ fn has_changed(jobs: &[Job], entry: &Job) -> bool {
     entry.has_changed || steps(jobs, entry).any(|step| step.has_changed)
 }
 
-/// The open journal entry of an update. Its methods block, so they need a runtime with several threads.
+/// A running update's entry in the journal (the ConfigMap that records restores and updates). The entry stores the
+/// update's [`Record`], and locks the application against other changes. Its methods block, so they need a runtime with
+/// several threads.
 pub struct UpdateEntry {
     api: Connection,
     entry: RefCell<Entry>,
@@ -153,8 +155,8 @@ impl UpdateEntry {
         block_in_place(|| self.entry.borrow().check())
     }
 
-    /// Whether the update or one of its steps has begun to change the application. While this is false, the update can
-    /// be cancelled without a trace.
+    /// Whether the journal says that the update, or one of its steps such as stopping the pods, has begun to change the
+    /// application. While this is false, the update can be cancelled with nothing to undo.
     pub async fn has_changed(&self) -> Result<bool> {
         let jobs = jobs::read(&self.api).await?;
         Ok(has_changed(&jobs, self.entry.borrow().job()))
@@ -170,7 +172,8 @@ impl UpdateEntry {
         Ok(own.any(|job| job.has_changed && job.unfinished_places().next().is_some()))
     }
 
-    /// Fails if the record has grown too large for the journal.
+    /// Fails if `record`, this update's plan and progress, and the records of the other unfinished updates would
+    /// together exceed their share of the journal's ConfigMap, [`RECORDS_BYTES_MAX`].
     pub async fn check_room(&self, record: &Record) -> Result<()> {
         check_room(&jobs::read(&self.api).await?, &self.id(), record)
     }
@@ -189,8 +192,8 @@ impl UpdateEntry {
         block_in_place(|| self.entry.borrow().release_steps())
     }
 
-    /// Closes the journal entry, and replaces its record by a summary. An `outcome` of `None` means that the update has
-    /// changed nothing.
+    /// Marks the update as ended in the journal, and replaces its stored `record` (plan and progress) by a summary. An
+    /// `outcome` of `None` means that the update has changed nothing.
     pub fn close(self, record: &Record, outcome: Option<UpdateOutcome>) -> Result<()> {
         let summary = json!(record.summary(outcome));
         let closing = || {

@@ -22,8 +22,8 @@ use crate::watch::{self, Outcome, Patience};
 use crate::workloads::{self, Ending, Version};
 use crate::{Config, jobs, notices};
 
-/// The longest wait, before the first Job runs, for the unchanged workloads to start again after the backup. A Job may
-/// need them without naming them as dependencies.
+/// The longest wait for the unchanged workloads to start again after an update's backup, before the update runs its
+/// first Job, such as a migration. A Job may need them without naming them as dependencies.
 const RESTART_PATIENCE: Duration = Duration::from_secs(60);
 
 /// An approved update that is being carried out, with its open journal entry and the user's options.
@@ -36,7 +36,8 @@ pub struct Update<'a> {
     /// True if a failure sets only the old images again, and does not restore the data.
     pub keeps_data: bool,
     /// The age of a continued update's backup, such as `3 days old`, if it is outdated (see
-    /// [`Record::outdated_backup`]). Neither `--yes` nor an earlier answer covers restoring such a backup.
+    /// [`Record::outdated_backup`]). Restoring such a backup needs the user's consent again, which `--yes` does not
+    /// give.
     pub outdated_backup: Option<String>,
     /// True if the user has asked to undo the update, whether or not the new images work.
     pub is_given_up: bool,
@@ -56,9 +57,11 @@ enum Ended {
     Superseded(String),
 }
 
-/// The result of a command that has worked on an update, and the notice to send about it.
+/// The result of a command that has run, continued or undone an update, and the words for the notification about it.
 pub struct Finished {
-    /// The command's result. It is a success only if the application answers on the images that the user has asked for.
+    /// The command's result. It is a success if the application ends up as the user has asked: updated and passing its
+    /// health check or, for `isopod undo`, on its old images and no worse than before. A failed update is an error even
+    /// if it was undone.
     pub result: Result<()>,
     /// The outcome for a notification, such as "is updated". It continues a sentence that begins with the application's
     /// name.
@@ -66,7 +69,9 @@ pub struct Finished {
 }
 
 impl Update<'_> {
-    /// Runs the remaining steps of a prepared update, and closes its journal entry.
+    /// Runs an update from the phase in `record` to its end: installs and watches the new images, and undoes the update
+    /// if they fail or the user has asked for that. Then closes its journal entry, unless an error leaves the update
+    /// unfinished.
     pub async fn finish(self, mut record: Record) -> Finished {
         let (api, timeout) = (self.api, Some(self.patience.wait_timeout));
         let mut notice = "";
@@ -286,7 +291,8 @@ impl Update<'_> {
         workloads::start_waiting(self.api, record).await
     }
 
-    /// Restores the data from the update's backup, and sets the old images while the restore keeps the pods stopped.
+    /// Undoes an update together with its data: restores the data from the update's backup, and sets the old images
+    /// while the restore keeps the pods stopped.
     fn restore(&self, check: &Check, record: &mut Record) -> Result<()> {
         let config = self.config.backups.as_ref().context("only root on a server can restore the data")?;
         let name = record.backup.as_deref().context("the record names no backup")?;
@@ -364,8 +370,9 @@ fn unfinished(record: &Record, error: &anyhow::Error) -> Finished {
     Finished { result, notice: UNFINISHED }
 }
 
-/// Asks the user whether to restore the data from `backup`, and returns the answer. `--yes` agrees without a question.
-/// If the backup is outdated, `age` is its age: then a person must answer, and `--yes` is an error.
+/// While an update is being undone, asks the user whether to restore the data from `backup` too, and returns true for
+/// yes. `--yes` agrees without a question. If the backup is outdated, `age` is its age: then a person must answer, and
+/// `--yes` or the lack of a terminal is an error.
 fn asks_for_data(
     terminal: &impl Terminal,
     consent: Consent,

@@ -16,8 +16,8 @@ use terminal::{CommandLine, command};
 use crate::record::Change;
 use crate::reference::Reference;
 
-/// The most bytes that are decompressed from Helm's record of a release. Whoever may write to the namespace can forge a
-/// record.
+/// The most bytes that are decompressed from the Secret in which Helm stores a release. Whoever may write to the
+/// namespace can forge such a Secret.
 const RECORD_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Default, Deserialize)]
@@ -124,8 +124,8 @@ fn tag_of(image: &str) -> &str {
     last.split_once(':').filter(|_| has_tag).map_or("", |(_, tag)| tag)
 }
 
-/// Returns the `KEY=VALUE` arguments for Helm that give the change's container its new image. Empty if `values` do not
-/// show which keys name the image.
+/// Returns the `KEY=VALUE` arguments for Helm that give the change's container its new image. `values` are the
+/// release's chart values by dotted key. Empty if they do not show which keys name the image.
 fn assignments_for(values: &BTreeMap<String, String>, change: &Change) -> Vec<String> {
     let Reference::Tag(image) = Reference::parse(&change.written) else { return Vec::new() };
     let new_tag = tag_of(&change.new);

@@ -57,9 +57,10 @@ pub fn stages(application: &Application, record: &Record) -> Vec<Record> {
     stages
 }
 
-/// Returns a copy of `record` for watching only the workloads that neither change nor depend on a changed workload, and
-/// their ports other than web pages. These workloads can run again right after the backup. A Job may need one of them
-/// without naming it, such as a database in another project.
+/// Returns a copy of the update's `record` for watching only the workloads that worked before and neither change nor
+/// depend on a changed workload, and their ports other than web pages. These workloads can run again right after the
+/// backup, and the update waits for them before its first Job. A Job may need one of them without naming it, such as a
+/// database in another project.
 pub fn unaffected(application: &Application, record: &Record) -> Record {
     let mut workloads = record.baseline.workloads.clone();
     for workload in &application.workloads {
@@ -80,8 +81,9 @@ pub fn unaffected(application: &Application, record: &Record) -> Record {
     }
 }
 
-/// Returns the changed workloads that must have no pods until the update's Jobs have run, such as `deployment/web`,
-/// each with its number of replicas. Empty if the update changes no Job.
+/// Returns the changed Deployments and StatefulSets that are to have no pods until the update's Jobs have run, such as
+/// `deployment/web`, each with its number of replicas. Leaves out those that are scaled to zero already. Empty if the
+/// update changes no Job.
 ///
 /// These workloads are scaled to zero, because blocking access to the data would block the Job too. Their old image
 /// must not run meanwhile, because a restore would drop its writes, and their new image needs the migrated data.
@@ -100,15 +102,16 @@ pub fn waiting_workloads(survey: &Survey, record: &Record) -> BTreeMap<String, i
         .collect()
 }
 
-/// Gives the new images to the Jobs that had not ended before the update. Such a Job may be a server, and would replace
-/// its stopped pod with another of the old image.
+/// Replaces the update's Jobs that had an active pod before the update by Jobs with the new images, while the pods are
+/// stopped for the backup. Such a Job may be a server, and would replace its stopped pod with another of the old image.
 pub async fn replace_running(api: &JsonApi, record: &Record) -> Result<()> {
     let mut running = record.clone();
     running.jobs.retain(|job| job.status.as_ref().and_then(|status| status.active) > Some(0));
     replace(api, &running, Version::New).await
 }
 
-/// Reads the Jobs that the record changes, as they are now. Fails if one of them was deleted.
+/// Reads the Kubernetes Jobs whose images the update in `record` changes, as they are now. Fails if one of them was
+/// deleted.
 pub async fn read(api: &JsonApi, record: &Record) -> Result<Vec<Job>> {
     let changes = record.changes.iter().filter(|change| change.is_of_job());
     let mut jobs = Vec::new();
@@ -119,8 +122,9 @@ pub async fn read(api: &JsonApi, record: &Record) -> Result<Vec<Job>> {
     Ok(jobs)
 }
 
-/// Replaces the record's Jobs by Jobs with the old or new images, unless they have these images already. Also completes
-/// an interrupted replacement.
+/// Replaces the Kubernetes Jobs that the update in `record` changes by Jobs with the old or new images, unless they
+/// have these images already. A Job with the new images runs; one with the old images runs only if it had not finished.
+/// Also completes an interrupted replacement.
 ///
 /// It leaves alone a Job that somebody else has replaced by a Job with another image.
 pub async fn replace(api: &JsonApi, record: &Record, version: Version) -> Result<()> {
@@ -159,8 +163,8 @@ pub async fn replace(api: &JsonApi, record: &Record, version: Version) -> Result
     Ok(())
 }
 
-/// Recreates, unchanged, each Job that an interrupted replacement has deleted, so that the Compose project is whole
-/// again.
+/// Recreates each Job of the update in `record` that is missing, because an interrupted command has deleted it and not
+/// created its replacement. The Job is as it was before the update, so that the Compose project is whole again.
 pub async fn complete_project(api: &JsonApi, record: &Record) -> Result<()> {
     for stored in &record.jobs {
         if api
@@ -186,7 +190,8 @@ fn with_images(job: &Job, changes: &[&Change], version: Version) -> Job {
     job
 }
 
-/// Returns a copy of the `stored` Job with the new images, and without the fields that the cluster has assigned.
+/// Returns the Job that is to replace `stored`, a Job as it was before the update: a copy with the new images, and
+/// without the fields that the cluster has assigned.
 fn successor(stored: &Job, changes: &[&Change]) -> Job {
     let Job { metadata, spec, .. } = with_images(stored, changes, Version::New);
     let mut spec = JobSpec { selector: None, ..spec.unwrap_or_default() };
@@ -228,8 +233,8 @@ async fn run(api: &JsonApi, job: &Job) -> Result<()> {
     Ok(())
 }
 
-/// Recreates the `stored` Job with the old images. It runs only if it had not finished. The new images of `changes` are
-/// recorded on it as failed.
+/// Recreates `stored`, a Job as it was before the update, with the old images. It runs only if it had not finished. The
+/// new images of `changes` are recorded on it as failed.
 async fn recreate_old(api: &JsonApi, stored: &Job, changes: &[&Change]) -> Result<()> {
     let mut job = with_images(stored, changes, Version::Old);
     if !changes.is_empty() {

@@ -20,8 +20,8 @@ pub fn version_in(labels: &Value, image: &str) -> Option<String> {
     is_version.then(|| version.escape_debug().take(VERSION_LENGTH_MAX).collect())
 }
 
-/// Reads the version label of an image on a node. Fails if the node lacks the image, or the user may not read the
-/// node's images.
+/// Reads the version label of an image on a node; `None` if the image declares no usable version. Fails if the node
+/// lacks the image, or the user may not read the node's images.
 pub async fn read_on_node(api: &JsonApi, node: &str, image: &str) -> anyhow::Result<Option<String>> {
     let configuration: Value = image_transfer::read_configuration(api, node, image).await?;
     Ok(version_in(&configuration["config"]["Labels"], image))

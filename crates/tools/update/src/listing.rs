@@ -12,7 +12,8 @@ use crate::registry::Answers;
 use crate::survey::{ImageUse, State, Survey};
 use crate::tag_advice;
 
-/// One application in the list, with the state of each of its images.
+/// One application in the list that `isopod update` prints if no application is named, with the state of each of its
+/// images.
 #[derive(Serialize)]
 pub struct Item<'a> {
     namespace: &'a str,
@@ -40,7 +41,8 @@ struct Image<'a> {
     new_version: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     newer_tags: Vec<NewerTag>,
-    /// Why newer tags may be missing.
+    /// Why the repository's tags could not all be listed, so that `newer_tags` may be incomplete. `None` if nothing has
+    /// failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     tags_problem: Option<String>,
     /// The text for `state` in the table. `None` if the image is current.
@@ -48,8 +50,8 @@ struct Image<'a> {
     state_text: Option<String>,
 }
 
-/// Returns an item for each application that has images. `answers` and `checks` must come from the same check for
-/// updates.
+/// Returns the entries of the list that `isopod update` prints, one for each application that has images. `answers`
+/// (the registries' replies) and `checks` (the results by namespace) must come from the same check for updates.
 pub fn items<'a>(survey: &'a Survey, answers: &Answers, checks: &Checks) -> Vec<Item<'a>> {
     let unchecked = StoredCheck::default();
     let item = |application: &'a Application| {

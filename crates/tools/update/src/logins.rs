@@ -13,8 +13,9 @@ use crate::reference::Tag;
 use crate::registry::{Query, add_logins};
 use crate::survey::Survey;
 
-/// Returns a query for each tag that the applications use and that is worth asking a registry about. Its logins come
-/// from the workloads' pull Secrets, and for Compose projects also from `user`.
+/// Returns a registry query for each tag of the applications' images that has a running digest to compare, or that
+/// names a version. Its logins come from the workloads' pull Secrets, and for Compose projects also from `user`.
+/// `checks`, the results of earlier checks, tell which version labels need no download.
 pub async fn queries(
     api: &JsonApi,
     user: &impl UserLogins,

@@ -36,8 +36,9 @@ pub async fn post(api: &JsonApi, subject: &str, text: &str) {
     }
 }
 
-/// Sends a notification about new versions, and returns whether the notifier has accepted it. Only administrators may
-/// send notifications, so a refusal for lack of rights prints no warning.
+/// Sends a notification about new versions of images, and returns whether the notifier has accepted it. Sends nothing,
+/// and returns false, if notifications are off. Only administrators may send notifications, so a refusal for lack of
+/// rights prints no warning.
 pub async fn post_news(api: &JsonApi, text: &str) -> bool {
     // The message would expire unsent, and its versions would count as announced once notifications are on.
     if notify::is_off(api).await {

@@ -177,8 +177,10 @@ impl Plan {
         !self.changes.is_empty() && self.refusal.is_none()
     }
 
-    /// Adds `data` to the plan if it can be backed up, and otherwise a warning or a refusal. `left_out` has a sentence
-    /// for each volume or host path of the application that is not in `data`, which becomes a warning.
+    /// Adds `data`, the claims and host paths to back up, to the plan if the backup repository is within reach.
+    /// Otherwise, unless `data` is empty, refuses the plan if the repository is out of reach, and warns if there is
+    /// none or the user has declined the backup. `left_out` has a sentence for each volume or host path of the
+    /// application that is not in `data`, which becomes a warning.
     pub fn add_data(&mut self, backups: Backups, data: ApplicationData, left_out: Vec<String>) {
         self.warnings.extend(left_out.into_iter().map(|place| format!("this data cannot return: {place}")));
         let reason = match backups {
@@ -377,8 +379,9 @@ fn change(survey: &Survey, application: &Application, image: &ImageUse<'_>, from
     }
 }
 
-/// Returns the message that refuses the update, if changing the pod template would not bring the new image to all pods
-/// of the workload. `None` if nothing is in the way.
+/// Returns the message that refuses the update of `image`, if its workload is a bare pod, is paused, has an update
+/// strategy that spares pods, or is a Compose Job that must run again and depends on a stopped service. `None`
+/// otherwise.
 fn obstacle(survey: &Survey, application: &Application, image: &ImageUse<'_>) -> Option<String> {
     let object = &image.workload.object;
     let stopped_prerequisite =

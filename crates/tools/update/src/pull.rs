@@ -15,12 +15,13 @@ use crate::survey::{Survey, find_container};
 /// The pause before a failed pull with the user's login is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(15);
 
-/// Which images of each change the nodes are to pull.
+/// Which images the nodes are to pull for each container that an update changes.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Wanted {
     /// The old and the new image, each by its digest.
     OldAndNew,
-    /// The new image under its bare tag, for the changes that have [`Change::moves_tag`] set.
+    /// The new image under its tag without a digest, after a successful update, so that the tag means the new image on
+    /// the node. Only for the changes that have [`Change::moves_tag`] set.
     Tags,
 }
 
@@ -71,7 +72,8 @@ pub async fn provide(api: &JsonApi, survey: &Survey, record: &Record, wanted: Wa
     Ok(())
 }
 
-/// Pulls an image onto `node` with the user's own registry login, which no pod has. Retries after a failure.
+/// Pulls an image onto `node` with the user's own registry login, which no pod has. Does nothing without a login, or if
+/// the node is another machine. Retries a failed pull for about a minute.
 pub async fn as_user(user: &impl UserLogins, node: &str, image: &str) -> Result<()> {
     let pull = async || match user.pull(node, image).await {
         Ok(()) => Ok(Progress::Pulled),

@@ -15,7 +15,8 @@ use sha2::{Digest as _, Sha256};
 /// The field manager of an update's writes. By this name, `isopod undo` knows that the changes of several workloads
 /// belong together.
 pub const MANAGER: &str = "isopod-update";
-/// For how many minutes after the backup the user's consent to an update also covers restoring that backup.
+/// For how many minutes after an update's backup a command that continues the interrupted update may restore that
+/// backup without asking for consent again.
 const FRESH_MINUTES: i64 = 30;
 
 /// The replacement of one container's image by an update. `kind` and `name` are those of the container's workload.
@@ -37,7 +38,7 @@ pub struct Change {
     pub moves_tag: bool,
 }
 
-/// The workloads and ports that worked before the update. They must work after it too.
+/// The workloads and ports that worked before the update. If one of them fails on the new images, the update is undone.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Baseline {
     /// The workloads that were ready and the Jobs that must succeed, each as `KIND/NAME`, such as `deployment/web`.
@@ -95,11 +96,12 @@ pub struct Record {
     /// The name of the backup from before the update. `None` until the backup is complete, or if the update makes none.
     pub backup: Option<String>,
     pub baseline: Baseline,
-    /// The Jobs among the changes, as they were before the update.
+    /// The Kubernetes Jobs whose images the update changes, as they were before it. Undoing the update recreates them
+    /// from these copies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<Job>,
-    /// The workloads that are scaled to zero until the Jobs before them have run. Each key is a workload such as
-    /// `deployment/web`, and the value is its usual number of replicas.
+    /// The changed workloads that the update scales to zero at its backup, until its Jobs, such as migrations, have
+    /// run. Each key is a workload such as `deployment/web`, and the value is its usual number of replicas.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub waiting: BTreeMap<String, i32>,
 }
@@ -140,7 +142,8 @@ impl Record {
         self.changes.iter().any(|change| change.is_of(workload))
     }
 
-    /// Returns the summary that replaces this record in the journal once the update has ended.
+    /// Returns the summary that replaces this record in the journal once the update has ended. `outcome` is `None` if
+    /// the update has changed nothing.
     pub fn summary(&self, outcome: Option<UpdateOutcome>) -> UpdateSummary {
         let changes = self.changes.iter().filter(|change| !change.is_internal()).cloned();
         UpdateSummary {
@@ -162,8 +165,8 @@ impl Record {
     /// Returns the age of the update's backup, such as `3 days old`, if it is at least [`FRESH_MINUTES`] old and the
     /// application may have been in use since. A command that continues the update then asks again before restoring it.
     ///
-    /// Returns `None` once the restore has stopped the pods, because they then write nothing that the restore could
-    /// remove.
+    /// Returns `None` if only the images are being undone. It also does once the restore has stopped the pods, because
+    /// they then write nothing that the restore could remove.
     pub fn outdated_backup(&self, now: Timestamp) -> Option<String> {
         let backup = self
             .backup

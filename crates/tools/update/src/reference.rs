@@ -40,7 +40,8 @@ pub enum Reference {
     Tag(Tag),
     /// The name is fixed by a digest and follows no tag, so the image gets no updates.
     DigestOnly,
-    /// The image is in no registry: its name begins with `isopod.local`.
+    /// The image is in no registry: its name begins with `isopod.local`. For a workload's container, it also counts as
+    /// local if its pull policy is `Never`, or if its pod reports no registry digest.
     Local,
     /// The text is not a valid name of an image.
     Invalid,

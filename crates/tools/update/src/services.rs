@@ -36,8 +36,8 @@ pub fn is_awaited(application: &Application, job: &Workload) -> bool {
     })
 }
 
-/// Whether an update fails unless `job` succeeds: it has completed before, or another service waits for it. Any other
-/// Job has never ended, and may be a server.
+/// Whether `job` is the Job of a Compose service that must succeed if an update runs it again: it is not stopped, and
+/// has completed before or another service waits for its completion. Any other Job may be a server that never ends.
 pub fn must_succeed(application: &Application, job: &Workload) -> bool {
     runs_once(job)
         && job.readiness != Readiness::Stopped

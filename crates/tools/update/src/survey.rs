@@ -39,12 +39,15 @@ pub struct ImageUse<'a> {
     pub workload: &'a Workload,
     pub container: &'a ContainerImage,
     pub reference: Reference,
-    /// The digests that the workload's pods run for this container, the oldest pod first.
+    /// The digests that the workload's pods run for this container, the oldest pod first. If no pod shows one, this has
+    /// the digest in the template's image name, or else the digests that the application's other containers run under
+    /// the same name.
     pub running: Vec<Running>,
     /// True if the container is in a Job, and a long-running service of the application has the same tag. The Job then
     /// gets the new image only together with that service.
     pub follows_others: bool,
-    /// The images that a failed update or an undo has removed from the workload.
+    /// The images, each named with its digest, that the workload was updated to before, and that a failed update or an
+    /// undo has removed. They are installed again only with `--retry`.
     failed: Vec<String>,
 }
 
@@ -204,8 +207,8 @@ impl ImageUse<'_> {
         self.failed.iter().any(|image| digest_in(image) == Some(digest))
     }
 
-    /// Returns the key of the Watchtower label that holds the workload back, if it has one. Such a workload is updated
-    /// only if the user names it. Compose's labels are annotations of the pod template.
+    /// Returns the key of the Watchtower label that excludes the workload from updates, if it has one. Such a workload
+    /// is updated only if the user names it. Compose's labels are annotations of the pod template.
     pub fn hold(&self) -> Option<&'static str> {
         let metadata = self.workload.template.metadata.as_ref()?;
         HOLD_LABELS
@@ -241,8 +244,9 @@ impl ImageUse<'_> {
         }
     }
 
-    /// Whether the image could not be checked, so that an update may have been missed. False if a label holds the image
-    /// back, or if there is nothing to compare because the workload is not meant to have a pod.
+    /// Whether the registries' `answers` leave it unknown if the image is current, so that an update may have been
+    /// missed. False if a Watchtower label excludes the workload from updates, or if there is nothing to compare
+    /// because the workload is not meant to have a pod.
     pub fn is_unchecked(&self, answers: &Answers) -> bool {
         let is_idle = self.running.is_empty() && self.workload.readiness >= Readiness::Ready;
         matches!(self.state(answers), State::Unknown { .. }) && self.hold().is_none() && !is_idle

@@ -23,7 +23,8 @@ use crate::workloads::{self, Ending};
 use crate::{UserLogins, declarations, jobs, watch};
 
 impl Update<'_> {
-    /// Pulls the images, and stores in the record which workloads and ports work now. It changes nothing that runs.
+    /// Takes the first step of an approved update: pulls the old and new images, and stores in the update's `record`
+    /// which workloads and ports work now, and copies of the Jobs that it will replace. It changes nothing that runs.
     pub async fn prepare(&self, user: &impl UserLogins, record: &mut Record) -> Result<()> {
         let survey = self.survey_unchanged(record).await?;
         let members = self.members(&survey, record)?;
@@ -63,8 +64,9 @@ impl Update<'_> {
         Ok(())
     }
 
-    /// Moves a prepared update into the phase [`Phase::Updating`]. If the update has data to save, this backs it up and
-    /// sets the new images while the pods are stopped.
+    /// Moves an update whose images are pulled into the phase [`Phase::Updating`]. If the update has data to save, this
+    /// backs it up, unless an earlier attempt has, and sets the new images while the pods are stopped. Otherwise it
+    /// only records the phase.
     pub async fn switch(&self, check: &Check, record: &mut Record) -> Result<()> {
         if record.backup.is_some() {
             self.exchange_images(record).await?;
@@ -133,8 +135,8 @@ impl Update<'_> {
         self.entry.store(&Record { phase: Phase::Updating, ..record.clone() })
     }
 
-    /// Returns a survey of all namespaces. Fails if a container no longer has the image from which the user has agreed
-    /// to update.
+    /// Reads the applications of all namespaces. Fails if a container that the update in `record` changes no longer has
+    /// the image from which the user has agreed to update.
     async fn survey_unchanged(&self, record: &Record) -> Result<Survey> {
         let own = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
         for change in &record.changes {

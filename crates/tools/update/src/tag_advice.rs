@@ -34,7 +34,8 @@ pub async fn lines(api: &JsonApi, application: &Application, versions: &Versions
     lines
 }
 
-/// The changes that would give each container of the image the newer tag.
+/// The changes that would give the `newer` tag to each of the application's containers that uses `image`. They serve
+/// only to build the advised Helm command, so only `written` and `new` are set.
 fn changes(application: &Application, image: &ImageVersion, newer: &NewerTag) -> Vec<Change> {
     let containers = application.workloads.iter().flat_map(|workload| &workload.images);
     let own = containers.filter(|container| without_digest(&container.image) == image.image);

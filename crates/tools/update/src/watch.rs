@@ -31,7 +31,8 @@ pub struct Patience {
 
 /// The result of watching an application on the old or new images.
 pub enum Outcome {
-    /// Nothing is worse than before the update. The strings describe the faults that the application had before too.
+    /// The application passes: nothing is worse than before the update. The strings describe its problems that do not
+    /// count, because they are in workloads or ports that did not work before either.
     Holds(Vec<String>),
     /// The application does not work on these images. Each string is a line that describes a problem.
     Fails(Vec<String>),
@@ -68,8 +69,9 @@ pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baselin
     Ok(Baseline { ports, ..baseline })
 }
 
-/// Watches the application on the images of `version`, until it has answered for `patience.watch`, or has failed or run
-/// out of time. Returns which of these happened, or that somebody else has changed an image.
+/// Watches the health of the application that `record` updates, on its old or new images, until it has stayed healthy
+/// for `patience.watch`, or has failed or run out of time. Only the workloads and ports that worked before count and,
+/// on the new images, the changed workloads. Also ends if somebody else has changed an image.
 pub async fn watch(api: &JsonApi, record: &Record, version: Version, patience: Patience) -> Result<Outcome> {
     let mut watch = Watch::new(patience.wait_timeout, patience.watch);
 
@@ -95,8 +97,10 @@ pub async fn watch(api: &JsonApi, record: &Record, version: Version, patience: P
     }
 }
 
-/// Observes the record's namespace once. Returns its survey, a sample with the faults that count against `version`, and
-/// the texts of the application's other faults, which do not count.
+/// Checks the health of the updated application's namespace once. Returns the namespace's applications, a sample with
+/// the faults (observed problems) that count against the images of `version`, and the texts of the application's other
+/// faults. A fault counts if its port or workload worked before the update or, on the new images, if its workload was
+/// changed.
 async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<(Survey, Sample, Vec<String>)> {
     let scope = Scope::new(Some(&record.namespace), Depth::Ports);
     let now = Observation::make_again(api, &scope, &record.baseline.ports).await?;
@@ -147,8 +151,9 @@ fn is_watched(workload: &Workload, record: &Record, version: Version) -> bool {
     workload.desired_pods > 0 && (has_worked || is_updated)
 }
 
-/// Returns a fault if the workload looks ready without having tried the images of `version`: a migration still runs, or
-/// the update strategy has spared old pods.
+/// Returns a problem that keeps the update waiting, if the workload looks ready without having tried the images of
+/// `version`: a Job has not finished, or the update strategy has spared pods with other images. `changes` are those of
+/// this workload.
 fn pending_change(
     survey: &Survey,
     workload: &Workload,
@@ -173,8 +178,9 @@ fn runs(pod: &Pod, change: &Change, version: Version) -> bool {
     container.and_then(|container| digest_in(container.image.as_deref()?)) == digest_in(version.image(change))
 }
 
-/// Returns the texts of the faults, followed by the diagnosis of `isopod why` for the failing workloads. It has to run
-/// while their pods still exist.
+/// Returns the lines that tell the user why the application fails on its images: the texts of `faults`, the problems
+/// that the health check has observed, followed by the diagnosis of `isopod why` for the failing workloads. It has to
+/// run while their pods still exist.
 async fn explain(api: &JsonApi, faults: Vec<Fault>) -> Vec<String> {
     let mut lines: Vec<String> = faults.iter().map(|fault| fault.text.clone()).collect();
     lines.extend(why::explain(api.clone(), faults).await);

@@ -23,7 +23,7 @@ use crate::survey::{Survey, find_container, pull_policy};
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Which image of a change is meant: the one from before the update, or the one that it installs.
+/// Which image of an updated container is meant: the one from before the update, or the one that the update installs.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Version {
     Old,
@@ -47,7 +47,8 @@ pub fn present_image<'a>(survey: &'a Survey, change: &Change) -> Option<&'a str>
     Some(&container.image)
 }
 
-/// Whether somebody else has given the container another image, or has removed it.
+/// Whether somebody else has removed the container that an update's `change` is about, or has given it an image that is
+/// neither the update's old nor its new one.
 pub fn is_superseded(survey: &Survey, change: &Change) -> bool {
     let is_known =
         |image: &str| [&change.written, &change.old, &change.new].iter().any(|known| *known == image);
@@ -77,8 +78,9 @@ pub async fn record_tags(
     Ok(())
 }
 
-/// Points a Compose project's tags on its nodes at the new images, as a pull would. Otherwise a service that `up`
-/// creates anew would run the old image on the new image's data. A tag that other workloads use too stays.
+/// After a successful update of a Compose project, points its tags at the new images, as a pull would, on those of its
+/// nodes that are this machine. Otherwise a service that `up` creates anew would run the old image on the new image's
+/// data. A tag that other workloads use too stays.
 pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, record: &Record) -> Result<()> {
     let survey = Survey::read(api, None).await?.complete()?;
     let is_updated = |workload: &Workload| {
@@ -103,13 +105,14 @@ pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, record: &Record) -
     record_tags(api, user, &Vec::from_iter(updated.into_iter().cloned()), &changes).await
 }
 
-/// Sets the old or new images in the workloads that the record changes. Skips Jobs, and containers to which somebody
-/// else has given another image. `survey` must be of the record's namespace.
+/// Sets the old or new images in the workloads that the update in `record` changes. Skips Jobs, and containers to which
+/// somebody else has given another image. `survey` must be of the update's namespace.
 pub async fn set_images(api: &JsonApi, survey: &Survey, record: &Record, version: Version) -> Result<()> {
     send_all(api, patches(survey, record, version)).await
 }
 
-/// Sets the new images. In the same request, it scales to zero the workloads that have to wait for a Job
+/// Sets the new images in the update's workloads other than Jobs, while the pods are stopped for the backup. In the
+/// same request, it scales to zero the workloads that have to wait for a Job, such as a migration
 /// ([`Record::waiting`]).
 pub async fn switch(api: &JsonApi, survey: &Survey, record: &Record) -> Result<()> {
     send_all(api, switch_patches(survey, record)).await
@@ -158,7 +161,8 @@ fn pin_patches<'a>(application: &'a Application, record: &Record) -> Vec<(&'a Wo
     patches
 }
 
-/// Scales the record's changed workloads that [`switch`] has scaled to zero up to their earlier number of replicas.
+/// Scales the changed workloads in `record` that [`switch`] has scaled to zero, to wait for the update's Jobs, back up
+/// to their earlier number of replicas. Leaves alone a workload that is no longer at zero.
 pub async fn start_waiting(api: &JsonApi, record: &Record) -> Result<()> {
     if record.waiting.is_empty() {
         return Ok(());
@@ -290,8 +294,8 @@ impl Ending {
     }
 }
 
-/// Ends the pods of the record's workloads that `ending` selects. Returns once they are gone, and nothing is left that
-/// would create more such pods.
+/// Ends the pods that `ending` selects by their image, among the workloads that the update in `record` changes. Returns
+/// once they are gone, and nothing is left that would create more such pods.
 pub async fn end_pods(api: &JsonApi, record: &Record, ending: Ending) -> Result<()> {
     let workload = |change: &Change| ObjectRef::new(&change.kind, &record.namespace, &change.name);
     let workloads: Vec<ObjectRef> = record.changes.iter().map(workload).collect();

@@ -122,7 +122,8 @@ async fn upgrade(
 }
 
 /// Returns the problems that the cluster has before the upgrade, and adds them to the plan's notes. These problems do
-/// not stop the upgrade.
+/// not stop the upgrade. `ignored` has the values of `--ignore`. Checks nothing if the plan is empty or refused, and
+/// fails if the cluster cannot be checked.
 async fn record_problems(session: &Session, plan: &mut Plan, ignored: &[String]) -> Result<KnownProblems> {
     if plan.is_empty() || plan.refusal().is_some() {
         return Ok(KnownProblems::default());

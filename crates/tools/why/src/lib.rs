@@ -99,7 +99,8 @@ async fn answer(client: &kube::Client, question: &Question, mut facts: Facts) ->
     Ok(answer)
 }
 
-/// Runs the checks for `question` on the facts fetched so far. Returns `None` if more facts must be fetched first.
+/// Runs the checks for `question` on `facts`, the API responses fetched so far. Returns `None` if more must be fetched
+/// first. `survey` keeps the progress of checking a whole namespace between these calls.
 fn follow(
     facts: &Facts,
     question: &Question,
@@ -142,7 +143,8 @@ fn follow(
     }
 }
 
-/// Checks every object, application and namespace that one name may mean, and merges the results into `chain`.
+/// Checks `meanings`, the objects, applications and namespaces that a name which the user has given without a kind may
+/// stand for, and merges the findings into `chain`.
 fn follow_all(chain: &mut Chain<'_>, meanings: &Meanings<'_>, survey: &mut overview::Survey) -> Flow {
     let mut ask = |chain: &mut Chain<'_>, question: &Question| -> Flow {
         let answer = follow(chain.facts, question, survey).map_err(|error| Stop::Error(Box::new(error)))?;
@@ -199,7 +201,8 @@ impl Cluster {
     }
 
     /// Like [`broken`] for the whole cluster. Problems that follow from the loss of a machine are listed under that
-    /// machine. `turns` remembers which healthy-looking objects are checked closely next.
+    /// machine. `turns` remembers which healthy-looking objects are checked closely next. `depth` says whether the
+    /// checks also read logs, and connect to pods.
     pub async fn overview(
         &mut self,
         client: &kube::Client,
@@ -212,8 +215,9 @@ impl Cluster {
     }
 }
 
-/// Makes the overview of `namespace`, or with `None` of the whole cluster, and adds the suspected changes to its
-/// problems.
+/// Finds everything that is broken in `namespace`, or with `None` in the whole cluster, and adds to these problems the
+/// changes that are suspected of causing them. `turns` remembers which healthy-looking objects are checked closely
+/// next.
 async fn survey(
     client: &kube::Client,
     namespace: Option<&str>,

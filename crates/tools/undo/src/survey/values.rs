@@ -18,8 +18,8 @@ use crate::records::names_secrets;
 use crate::timeline;
 
 impl Survey<'_> {
-    /// Gathers the facts for `--values-from`: the Secret or ConfigMap named `copy`, and the target that gets its
-    /// values. This needs no history.
+    /// Gathers the facts for `--values-from`: reads the Secret or ConfigMap named `copy`, and `target`, which is to get
+    /// the values of `copy`. Both must exist, with the same kind and namespace. This needs no history.
     pub(super) async fn read_copy(&mut self, target: &Target, copy: &str) -> Result<(), Error> {
         let kind = match target.kind.to_lowercase().as_str() {
             "cm" | "configmap" | "configmaps" => "ConfigMap",
@@ -61,8 +61,9 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Adds to `facts.related` the pods that use the `deleted` claims, their clients, and the earlier Secrets and
-    /// ConfigMaps of both.
+    /// Adds to `facts.related` the existing pods that use the `deleted` claims, their clients (other pods whose Secrets
+    /// have changed in step with the Secrets of these pods), and the deleted predecessors of the Secrets and ConfigMaps
+    /// of both.
     ///
     /// A claim may be recreated without its workload. Its present pods then show which Secrets go with its data, and
     /// these Secrets show which other pods are its clients.
@@ -100,8 +101,9 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Returns the deleted predecessors of the Secrets and ConfigMaps that `pods` use now, each with the time of its
-    /// deletion. Skips the objects in `known`, and adds the others to it.
+    /// For each existing Secret or ConfigMap that `pods` use, returns its deleted predecessor of the same name that was
+    /// in use at `self.moment`, if any, with the time of its deletion. Skips the objects in `known`, which were handled
+    /// already, and adds the others to `known`.
     async fn earlier_values(
         &mut self,
         pods: &[&Value],

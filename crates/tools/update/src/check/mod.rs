@@ -32,7 +32,7 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(15);
 /// The most images that one notification about new versions lists.
 const NEWS_LINES_MAX: usize = 20;
 
-/// What to ask the registries.
+/// How much a check for updates asks the registries: only where the tags in use point, or also which other tags exist.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Extent {
     /// Ask only for the digests to which the present tags point. An update installs nothing else.
@@ -44,15 +44,16 @@ pub enum Extent {
 /// The results of one check for newer images.
 pub struct Findings {
     pub answers: Answers,
-    /// The stored results, with the new ones merged in.
+    /// The results of earlier checks for updates, as each namespace's ConfigMap stores them, with this check's results
+    /// merged in.
     pub checks: Checks,
     /// The new results, by namespace.
     results: BTreeMap<String, Results>,
 }
 
 impl Findings {
-    /// Asks the registries and nodes about the images of `applications`, which must be from `survey`. It stores
-    /// nothing.
+    /// Checks `applications`, which must be from `survey`, for newer images: asks the registries about their tags, and
+    /// the nodes for the version labels of their running images. It stores nothing.
     pub async fn gather(
         api: &JsonApi,
         user: &impl UserLogins,
@@ -100,7 +101,8 @@ impl Findings {
         store::edit_all(api, edits, "isopod applications and the console will not show this result").await
     }
 
-    /// Stores the results, and sends a notification about the available versions that have not been announced before.
+    /// Stores the results in each namespace's ConfigMap, and sends one notification about the available versions of
+    /// `applications` that have not been announced before. Leaves out the namespaces in which storing has failed.
     pub async fn store_and_announce(&self, api: &JsonApi, applications: &[Application]) {
         // Without a record of what was announced, every check would announce it again.
         let stored = self.store(api).await;
@@ -126,8 +128,9 @@ impl Findings {
     }
 }
 
-/// Reads from the nodes the version labels of the running images that no check has seen. Returns each label with the
-/// namespace that runs the image. The nodes are asked because Docker Hub would count each such request as a pull.
+/// Reads from the nodes the version labels of the running images that are missing in `checks`, the stored results of
+/// earlier checks. Returns each label that was read within [`NODES_TIMEOUT`], with the namespace that runs the image.
+/// The nodes are asked because Docker Hub would count each such request as a pull.
 async fn read_node_labels(
     api: &JsonApi,
     survey: &Survey,
@@ -143,9 +146,9 @@ async fn read_node_labels(
     read.take_until(tokio::time::sleep(NODES_TIMEOUT)).collect().await
 }
 
-/// Finds the running images whose labels no check has seen. Returns a map from (namespace, digest) to (node to ask,
-/// name of the image on that node). A node that is not ready is not asked, because its requests would hold up all
-/// others.
+/// Finds the running images, other than local ones, whose version labels are missing in `checks`, the stored results of
+/// earlier checks. Returns a map from (namespace, digest) to (node to ask, name of the image on that node). A node that
+/// is not ready is not asked, because its requests would hold up all others.
 fn unread_labels(
     survey: &Survey,
     applications: &[&Application],

@@ -15,8 +15,8 @@ use crate::survey::{ImageUse, Survey};
 /// How many version labels a namespace keeps of images that no longer run. The history and undo show versions with
 /// them.
 const EARLIER_LABELS_MAX: usize = 200;
-/// How many announced versions a namespace remembers although they are no longer pending, so that they are not
-/// announced again if they become pending once more.
+/// How many versions a namespace remembers as announced in a notification although they are no longer offered as
+/// updates, so that they are not announced again if they are offered once more.
 const EARLIER_ANNOUNCEMENTS_MAX: usize = 100;
 /// The most characters in one line of a notification. Whoever may write to a namespace chooses the texts in its lines.
 const NEWS_LINE_LENGTH_MAX: usize = 300;
@@ -28,12 +28,13 @@ pub struct Results {
     /// The result for each image, by its name in the pod templates without the digest.
     images: BTreeMap<String, ImageResult>,
     pub labels: Vec<Label>,
-    /// The names and the digests of all images in the namespace. `None` if some workloads could not be read.
+    /// The names and the digests of all images that the namespace's workloads use; the stored results for other images
+    /// are dropped. `None` if some kind of object could not be read, and then nothing is dropped.
     in_use: Option<BTreeSet<String>>,
 }
 
-/// The findings of one check about one tag. A field is `None` if its question was not asked, which leaves the stored
-/// answer as it is.
+/// The findings of one check for updates about one image tag. A field is `None` if the registry was not asked for it,
+/// which leaves the result of the earlier check as it is.
 #[derive(Debug, Default)]
 struct ImageResult {
     /// The digest to which the tag points, or why that is unknown. [`MovedTag::outdated`] is empty if the tag has not
@@ -111,8 +112,9 @@ impl Results {
         }
     }
 
-    /// Merges these results into a namespace's `stored` check. New answers replace the stored ones, the earlier
-    /// findings stay where this check has failed, and images that are no longer in use are dropped.
+    /// Merges these results into `stored`, a namespace's results of earlier checks for updates. New findings replace
+    /// the stored ones, the earlier findings stay where this check has failed, and images that are known to be no
+    /// longer in use are dropped.
     pub fn merge_into(&self, stored: &mut StoredCheck) {
         for (name, ImageResult { target, tags }) in &self.images {
             let image = stored.images.entry(name.clone()).or_default();
@@ -149,8 +151,9 @@ impl Results {
     }
 }
 
-/// Merges the stored and the new finding about a moved tag. `None` if no digest is outdated. While the tag points to
-/// the same image, the stored outdated digests stay: they may belong to an application that this check has left out.
+/// Merges the `earlier` (stored) and the newly `found` result for an image tag: the digest to which it points, and the
+/// running digests that are outdated. `None` if no digest is outdated. While the tag points to the same image, the
+/// stored outdated digests stay: they may belong to an application that this check has left out.
 fn merge_moved_tag(earlier: Option<MovedTag>, found: &MovedTag) -> Option<MovedTag> {
     let earlier = earlier.filter(|earlier| earlier.to == found.to);
     if found.outdated.is_empty() {
@@ -211,7 +214,8 @@ impl News {
 }
 
 /// Returns the versions to which an image can be updated. Each is a pair of the key under which its announcement is
-/// recorded, and a text for people. A rebuild of the running version is no new version.
+/// recorded, and a text for people. Leaves out a rebuild of the running version, and a newer image whose update was
+/// undone.
 fn new_versions(image: &ImageVersion) -> Vec<(String, String)> {
     let repository = crate::reference::without_tag(&image.image);
     let mut versions = Vec::new();

@@ -11,8 +11,9 @@ use serde_json::json;
 /// How many times a write of the ConfigMap is tried if it conflicts with other checks.
 const ATTEMPTS: usize = 5;
 
-/// Changes the stored check of each namespace, and returns the namespaces in which that has worked. For the others, it
-/// prints one warning, which begins with `consequence`.
+/// Applies `edits`, each a namespace and a function that changes the results of update checks in its ConfigMap. Returns
+/// the namespaces in which that has worked. For all others together, it prints one warning, which begins with
+/// `consequence`.
 pub async fn edit_all<'a>(
     api: &JsonApi,
     edits: impl Iterator<Item = (&'a str, impl Fn(&mut StoredCheck))>,

@@ -12,8 +12,9 @@ use std::ops::RangeInclusive;
 
 use application::versions::NewerTag;
 
-/// The largest jump from one major version to the next that counts as plausible. MariaDB went from 5 to 10, whereas a
-/// tag 14.3.9 beside 5.1.2 is an accident of packaging. Large numbers, which count builds, may instead grow by half.
+/// The largest jump from one major version to the next that counts as plausible when newer image tags are chosen.
+/// MariaDB went from 5 to 10, whereas a tag 14.3.9 beside 5.1.2 is an accident of packaging. Large numbers, which count
+/// builds, may instead grow by half. See [`plausible_majors`] for the exception.
 const MAJOR_STEP_MAX: u64 = 6;
 /// The smallest number in a tag that is taken for a date or a build number instead of a version. Such a tag is ignored,
 /// unless the running tag has a similarly large number in the same position.
@@ -50,9 +51,10 @@ pub fn is_version(tag: &str) -> bool {
     Version::parse(tag).is_some()
 }
 
-/// Returns up to three of `tags` that are newer than `running` and have the same form, the nearest first: the newest of
-/// its minor version, the newest of its major version, and the newest of all. Each is included only if it is higher
-/// than the one before.
+/// Returns the `tags` that are worth offering in place of the tag `running`, the nearest first: the newest of its minor
+/// version, the newest of its major version, and the newest of all. Each is included only if it is higher than the one
+/// before. Only tags of the same form count (the same text around the version, and as many numbers), and no prereleases
+/// or implausible leaps of the major version.
 pub fn newer_tags(running: &str, tags: &[String]) -> Vec<NewerTag> {
     let Some(running) = Version::parse(running) else { return Vec::new() };
     let mut family: Vec<(&String, Version<'_>)> =
@@ -94,7 +96,7 @@ fn newest_of_each_step(running: &Version<'_>, candidates: Vec<&(&String, Version
         .collect()
 }
 
-/// How far a version is from the running one.
+/// How far a newer tag's version is from the version in the running image's tag.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Patch,
@@ -108,7 +110,8 @@ enum Step {
 
 /// Returns the major versions among `candidates` that follow the running one without an implausible leap. After a leap,
 /// a major version counts only if the repository has it both alone and with a minor version, as `26` and `26.1`. A
-/// stray tag has no such aliases.
+/// stray tag has no such aliases. `family` is all of the repository's tags with the running tag's prefix and suffix,
+/// other than prereleases.
 fn plausible_majors(
     running: &Version<'_>,
     candidates: &[&(&String, Version<'_>)],
@@ -164,12 +167,14 @@ impl<'a> Version<'a> {
         Some(Version { prefix, numbers, is_padded, suffix, counters, is_prerelease })
     }
 
-    /// Returns the sort key that orders versions of the same form, the newest last.
+    /// Returns the sort key that orders versions with the same prefix and suffix, the newest last: the numbers, whether
+    /// it is a final release, and the counters in its suffix, such as the 5 of `-r5`.
     fn rank(&self) -> (&[u64], bool, &[u64]) {
         (&self.numbers, !self.is_prerelease, &self.counters)
     }
 
-    /// Whether this version of the same prefix and suffix is higher than `running`, and has numbers of the same kind.
+    /// Whether this version, which must have the prefix and suffix of `running`, can be offered as its successor: it is
+    /// higher, has as many numbers, and has no date, build number or year where `running` has an ordinary number.
     fn can_follow(&self, running: &Version<'_>) -> bool {
         let is_stamp = |(own, theirs): (&u64, &u64)| *own >= STAMP_MIN && *theirs < own / 10;
         // Ubuntu's 24.04 follows 23.10, but a year and its padded month do not follow 8.1.
@@ -207,7 +212,8 @@ fn is_date(text: &str) -> bool {
     is_number(text) && text.len() >= 8 && text.starts_with("20") && ("01"..="12").contains(&&text[4..6])
 }
 
-/// Whether a text is the hash of a commit, which may happen to have only digits.
+/// Whether a text looks like the hash of a commit: 7 to 64 hexadecimal digits, which may all be decimal, unless they
+/// are a date.
 fn is_hash(text: &str) -> bool {
     HASH_LENGTHS.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit()) && !is_date(text)
 }
@@ -234,7 +240,8 @@ fn split_numbers(text: &str) -> (Vec<&str>, &str) {
     (numbers, rest)
 }
 
-/// Removes a mark such as `-rc.1` or `b2` from the beginning of a suffix, and says whether there was one.
+/// Removes a prerelease's mark, such as `-rc.1` or `b2`, from the beginning of the text after a tag's version numbers.
+/// Returns the rest, and whether there was such a mark.
 fn without_prerelease(suffix: &str) -> (&str, bool) {
     let text = suffix.strip_prefix(['-', '.', '_']).unwrap_or(suffix);
     let (mark, rest) = text.split_at(text.find('-').unwrap_or(text.len()));
@@ -246,7 +253,9 @@ fn without_prerelease(suffix: &str) -> (&str, bool) {
     if is_mark { (rest, true) } else { (suffix, false) }
 }
 
-/// Splits `-debian-12-r5` into the form `-debian-12-r#` and its counters. Other numbers, as in `-pg16`, name a variant.
+/// Splits a tag's suffix into its form, with placeholders for hashes and for the numbers that may grow in newer tags,
+/// and these numbers: `-debian-12-r5` gives `-debian-12-r#` and 5. Other numbers, as in `-pg16`, name a variant and
+/// stay in the form.
 fn split_counters(mut suffix: &str) -> (String, Vec<u64>) {
     let mut form = String::new();
     let mut counters = Vec::new();

@@ -92,8 +92,8 @@ pub fn of_registry(settings: Option<&Path>, registry: &str) -> Result<Vec<Endpoi
     }
 }
 
-/// Returns the endpoints in the text of a `hosts.toml` that may resolve tags: first the mirrors, then the registry
-/// itself.
+/// Parses the text of a `hosts.toml`, and returns its endpoints that may resolve tags: first the mirrors, then the
+/// registry itself. Relative paths of certificates are resolved against `directory`.
 fn parse(text: &str, directory: &Path, registry: &str) -> Result<Vec<Endpoint>> {
     // The parser's full error quotes the line, which may have a header with a token. So only the message is used.
     let unreadable = |error: toml::de::Error| anyhow::anyhow!("{}", error.message());
@@ -145,7 +145,7 @@ impl Endpoint {
     }
 
     /// Returns an HTTP client for each set of CAs that the endpoint trusts: first its own CAs if it has any, then the
-    /// system's.
+    /// system's. With `skip_verify`, returns one client that accepts any certificate.
     pub fn clients(&self) -> Result<Vec<Client>> {
         let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("read {}", path.display()));
         let mut trusted = vec![if self.skips_verification { Trust::Anybody } else { Trust::System }];

@@ -75,7 +75,8 @@ pub struct Running {
 /// Everything that is needed to ask a registry about one tag, gathered from all workloads that use the tag.
 #[derive(Default)]
 pub struct Query {
-    /// The logins of each namespace that uses the tag. A namespace without logins has an empty entry.
+    /// The registry logins of each Kubernetes namespace that uses the tag, by the namespace's name. A namespace without
+    /// logins has an empty entry.
     pub logins: BTreeMap<String, Vec<Login>>,
     /// The images that pods run under this tag, to be compared with the tag's present image. Empty if only the
     /// repository's other tags are wanted.
@@ -91,17 +92,20 @@ pub struct Answer {
     pub digest: String,
     /// The running images that differ from the tag's present image for their architecture.
     pub outdated: BTreeSet<Running>,
-    /// The version labels that were read: of the tag's present image, and of the outdated images.
+    /// The version labels that were read, of the outdated images and of the tag's present image. Empty if no running
+    /// image is outdated.
     pub labels: Vec<Label>,
 }
 
-/// For each tag, the registry's answer, or the reason why there is none.
+/// For each image tag whose registry was asked to which digest the tag points now: that digest and the running images
+/// that differ from it, or the text of the error that prevented an answer.
 pub type Answers = BTreeMap<Tag, Result<Answer, String>>;
 
-/// The list of tags for each repository and namespace, as the namespace's logins may see it.
+/// All tags that a registry lists for an image repository, by repository and Kubernetes namespace. Each namespace has
+/// its own entry, because its registry logins decide what it may see.
 pub type TagLists = BTreeMap<ListKey, Arc<TagList>>;
 
-/// The key of a list of tags: a repository, and a namespace that uses it.
+/// The key of a list of image tags: a repository in a registry, and a Kubernetes namespace that uses an image from it.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListKey {
     pub namespace: String,
@@ -131,9 +135,9 @@ pub async fn ask(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> Ans
     run_queued_by_registry(asking).await.into_iter().collect()
 }
 
-/// Lists all tags of each repository from which a tag that names a version is in use. A namespace gets only a list that
-/// its own logins have opened, because its users can read the result. Namespaces with the same logins share one
-/// request.
+/// Lists all tags of each repository from which a tag that names a version is in use. A namespace's list is requested
+/// with its own logins and the node's, never with those of another namespace, because its users can read the result.
+/// Namespaces with the same logins share one request.
 pub async fn list_tags(settings: &NodeSettings, queries: &BTreeMap<Tag, Query>) -> TagLists {
     let hosts = &FailingHosts::default();
     let listing = list_requests(queries).into_iter().map(|ListRequest { tag, logins, keys }| {
@@ -158,7 +162,8 @@ struct ListRequest<'a> {
     keys: Vec<ListKey>,
 }
 
-/// Groups the queries into one request for each repository and set of logins.
+/// Groups the queries for tags that name a version into one request for a list of tags per repository and set of
+/// logins.
 fn list_requests(queries: &BTreeMap<Tag, Query>) -> Vec<ListRequest<'_>> {
     let mut wanted: BTreeMap<ListKey, (&Tag, Vec<Login>)> = BTreeMap::new();
     for (tag, query) in queries.iter().filter(|(tag, _)| is_version(&tag.tag)) {
@@ -206,8 +211,9 @@ async fn run_queued_by_registry<'a, F: Future>(
     stream::iter(queues).buffer_unordered(REGISTRIES_AT_ONCE).concat().await
 }
 
-/// Runs `question` against each endpoint of the tag's registry in turn, until one succeeds. The node's logins are tried
-/// after `own_logins`. If all fail, returns the error of the first endpoint, which is the administrator's first choice.
+/// Runs `question`, a series of registry requests, against each endpoint (mirror or the registry itself) of the tag's
+/// registry in turn, until one succeeds. `question` gets `own_logins`, those of the tag's users, followed by the node's
+/// logins. If all endpoints fail, returns the error of the first, which is the administrator's first choice.
 async fn ask_endpoints<'a, T>(
     settings: &NodeSettings,
     hosts: &'a FailingHosts,
@@ -243,7 +249,8 @@ struct ComparedImage {
 }
 
 /// Compares the `running` images with the image that the tag points to, whose HEAD response is `head`. Returns the
-/// answer, still without labels, and the outdated images together with their replacements.
+/// tag's digest and which running images are outdated, still without version labels. The second value has the images
+/// whose labels are to be read: the outdated ones and their replacements.
 async fn compare(
     session: &Session<'_>,
     tag: &Tag,

@@ -28,14 +28,15 @@ const ACCEPTED_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const BODY_BYTES_MAX: usize = 4 << 20;
 const REDIRECTS_MAX: usize = 5;
-/// For how long a failed request is retried. If a registry asks for a longer pause, its other images stay unchecked.
+/// For how long a request to a registry is retried after a transient failure, such as a timeout or a rate limit. If a
+/// registry asks for a longer pause, its other images stay unchecked.
 const RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// The shortest time for which a registry gets no requests, after it has answered every retry of a request with 429 Too
 /// Many Requests.
 const RATE_LIMIT_PAUSE_MIN: Duration = Duration::from_secs(60);
 
-/// The hosts that are rate-limited or unreachable. The sessions of one command share this, so that each host's failure
-/// is waited for only once.
+/// The registry hosts that are rate-limited or unreachable. The sessions of one round of requests share this, so that
+/// each host's failure is waited for only once.
 #[derive(Default)]
 pub struct FailingHosts {
     rate_limits: RateLimits,
@@ -88,7 +89,8 @@ pub struct Reply {
     pub response: Response<Bytes>,
 }
 
-/// Whether the error is a network failure or a timeout, after which a retry may succeed.
+/// Whether the error is a network failure or a timeout, after which a retry may succeed. False for a refused
+/// certificate or a malformed response.
 fn is_transient(error: &anyhow::Error) -> bool {
     use outbound::Error::{
         Dial, HandshakeTimeout, Http, Http2, Invalid, Lookup, NoAddress, NotTls, Proxy, Tls,
@@ -306,7 +308,8 @@ impl<'a> Session<'a> {
     }
 
     /// Sends one request, and retries it after transient failures. An origin that was unreachable before gets no
-    /// retries after a network failure.
+    /// retries after a network failure. `authorization` is the value of that header, and `form` is the URL-encoded
+    /// body, or empty.
     async fn exchange_with_retries(
         &self,
         method: &Method,
@@ -337,7 +340,7 @@ impl<'a> Session<'a> {
     }
 
     /// Sends one request, and reads the whole response. Tries each of the endpoint's clients until one trusts the
-    /// server's certificate.
+    /// server's certificate. `authorization` is the value of that header, and `form` is the URL-encoded body, or empty.
     async fn exchange(
         &self,
         method: &Method,

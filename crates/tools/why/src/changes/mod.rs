@@ -25,11 +25,12 @@ use crate::kinds::{CONFIG_MAP, POD, REPLICA_SET, SECRET, SERVICE};
 use crate::secrets::is_sensitive;
 use crate::words::{has_word, line, span};
 
-/// How many failing steps of one answer or overview are traced back to a change.
+/// The most failing steps (findings about one object each) in one result of `isopod why` for which the history is
+/// searched for the change that caused them.
 const STEPS_MAX: usize = 20;
-/// How many changes are named for one step.
+/// The most changes from the history that `isopod why` names as possible causes of one failure.
 const CHANGES_MAX: usize = 2;
-/// How many fields are named for one change.
+/// The most changed fields that `isopod why` lists when it describes one suspected change. The others are only counted.
 const FIELDS_MAX: usize = 2;
 
 /// The causes of failure that may come from a change of anything that a pod reads, such as its spec, a ConfigMap or a
@@ -55,11 +56,12 @@ const INPUT_CAUSES: [&str; 16] = [
 
 /// The causes of failure that may come from a wrong address in the settings of the workload that connects.
 const ADDRESS_CAUSES: [&str; 3] = ["missing-service", "wrong-service-port", "dns-name"];
-/// The age up to which a change is suspected if nothing tells when the failure began.
+/// The age up to which a change or restore is suspected of causing a failure on weak evidence, such as when nothing
+/// tells when the failure began, or the change was of another workload.
 const RECENT: SignedDuration = SignedDuration::from_mins(30);
 
-/// Returns substrings of the paths of the fields whose change can lead to `cause`. Changes of the object's other fields
-/// are irrelevant.
+/// Returns substrings of the paths of the fields whose change can lead to `cause`, the name of a failure such as
+/// `wrong-target-port`. Changes of the object's other fields are irrelevant. Empty if no field is known to cause it.
 fn relevant_fields(cause: &str) -> &'static [&'static str] {
     match cause {
         "wrong-target-port" | "wrong-protocol" | "wrong-port-name" => &["targetPort", "protocol"],
@@ -101,8 +103,9 @@ fn relevant_fields(cause: &str) -> &'static [&'static str] {
     }
 }
 
-/// Adds to each failing step the changes that may have caused it (`Step::changed`), and a command that undoes them.
-/// Adds nothing if there is no history, or the caller may not read it.
+/// Adds to the first [`STEPS_MAX`] failing `steps` (findings about one object each) the changes that may have caused
+/// them (`Step::changed`) and, where one is known, a command that undoes them. Offers no undo in a namespace with an
+/// unfinished update or restore. Adds nothing if there is no history, or the caller may not read it.
 pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut Step>) {
     let unfinished = steps.iter().filter(|step| step.is_unfinished_work());
     let busy_namespaces: Vec<_> = unfinished.map(|step| step.object.namespace.clone()).collect();
@@ -135,7 +138,8 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
     }
 }
 
-/// Adds to `step.changed` the mounted host files that were edited after the last good start of the step's workload.
+/// Adds to `step.changed` the mounted host files that were edited after the last good start of the workload that `step`
+/// finds failing. Does so only for a failure that a pod's inputs can cause ([`INPUT_CAUSES`]), such as a crash.
 pub async fn add_edited_files(client: &kube::Client, facts: &mut Facts, step: &mut Step) {
     if step.verdict < Verdict::Unknown || !INPUT_CAUSES.contains(&step.cause.unwrap_or_default()) {
         return;
@@ -173,8 +177,9 @@ fn application_of<'a>(facts: &'a Facts, object: &Object) -> Flow<Option<&'a Appl
     Ok(facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name)).first().copied())
 }
 
-/// The last time at which the step's workload is known to have started well; `None` if no such time is known. Changes
-/// before that time are not suspected.
+/// The last time at which the workload that `step` finds failing is known to have worked: its application passed a
+/// command's health check, or a pod started that proved healthy. `None` if no such time is known. Changes before that
+/// time are not suspected.
 fn last_good_start(facts: &Facts, application: &Application, step: &Step) -> Flow<Option<Timestamp>> {
     let events_of = |object: &Object| facts.history(object, &[Category::Events, Category::Restarts]);
     // Collect before using `?`, so that all histories are fetched in one round.
@@ -197,9 +202,9 @@ fn last_good_start(facts: &Facts, application: &Application, step: &Step) -> Flo
     Ok(of_earlier_pod.max(healthy::last_start(&events_of(&step.object)?, &pods)))
 }
 
-/// Adds to `step` how to recover. Normally that is the command that undoes the suspected change. If the failure follows
-/// the undoing of an image update, it is to restore the update's backup. Without such a backup, only the newer image
-/// fits the data.
+/// Adds to `step`, the finding of a failure, how to recover. Normally that is the command that undoes the suspected
+/// change. If the failure follows the undoing of an image update, it is to restore the update's backup. Without such a
+/// backup, only the newer image fits the data.
 fn advise(facts: &Facts, step: &mut Step) -> Flow {
     let Some(update) = reverted_update(facts, step).optional()?.flatten() else {
         return offer_undo(facts, step);
@@ -260,8 +265,9 @@ fn failing_pod<'a>(pods: &[&'a Value]) -> Option<&'a Value> {
     pods.iter().copied().max_by_key(rank)
 }
 
-/// Sets `step.way_back` to the command that undoes the suspected change, if the application has not answered a health
-/// check since that change.
+/// Sets `step.way_back` to the command that undoes the change or restore that is suspected of causing the step's
+/// failure. Does nothing if the application is known to have worked since that change, if no command can undo it, or if
+/// the result is for other readers than the caller.
 fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     if step.verdict < Verdict::Unknown || facts.is_for_others {
         return Ok(());
@@ -397,8 +403,9 @@ fn label_images(facts: &Facts, entry: &mut Entry) -> Flow {
     Ok(())
 }
 
-/// Returns the history entries that may have led to `cause`, newest first. They are changes of `object` itself, and of
-/// the ConfigMaps and Secrets that its pods read.
+/// Returns the history entries that may have led to `cause`, the name of the failure in `step`, newest first. They are
+/// changes of the relevant fields of `object` and, for [`INPUT_CAUSES`], of the ConfigMaps and Secrets that its failing
+/// pod reads. For a workload, changes from before its last healthy pod are normally left out.
 fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Vec<Entry>> {
     if relevant_fields(cause).is_empty() && !cause.starts_with("missing-") && cause != "invalid-certificate" {
         return Ok(Vec::new());
@@ -525,7 +532,8 @@ fn changes_of_inputs(facts: &Facts, pod: &Value) -> Flow<Vec<Entry>> {
 }
 
 /// Filters one object's history `entries` (newest first) down to the entries that are relevant to `cause`. Each kept
-/// entry retains only the field changes for which `is_relevant` is true.
+/// entry retains only the field changes for which `is_relevant` is true. A deletion is always kept, a creation only for
+/// a failure by a NetworkPolicy, and nothing from before either.
 fn relevant_entries(
     entries: Vec<Entry>,
     cause: &str,

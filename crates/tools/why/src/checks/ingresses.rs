@@ -167,8 +167,8 @@ pub fn check(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
     check_proxy_runs(chain.facts, ingress)
 }
 
-/// Adds a note about automatic HTTPS for an Ingress without `spec.tls`, unless its hosts have certificates from
-/// elsewhere.
+/// Adds a note about automatic HTTPS for an Ingress without `spec.tls`, naming the first of its hosts that has no
+/// certificate from elsewhere. `own` is the proxy's routing, computed for this Ingress alone.
 fn note_plain_http(chain: &mut Chain<'_>, ingress: &Value, own: &Explanation) -> Flow {
     let facts = chain.facts;
     let all = |kind: Kind<'_>| readable(facts, kind, ingress.namespace());
@@ -182,8 +182,9 @@ fn note_plain_http(chain: &mut Chain<'_>, ingress: &Value, own: &Explanation) ->
     Ok(())
 }
 
-/// Returns lines of advice for a host without a certificate: what prevents a certificate, and how to get one
-/// automatically.
+/// Returns lines of advice for a host without a certificate: what is wrong with the cluster's default certificate, if
+/// anything, and how to get a certificate automatically. `own` is the proxy's routing, computed for the host's Ingress
+/// alone; it includes the state of the cluster's automatic HTTPS.
 fn ways_to_certificate(facts: &Facts, own: &Explanation, host: &str) -> Vec<String> {
     let https = own.https();
     let problem = https.and_then(|https| https.cluster_certificates.default_problem.as_ref());
@@ -193,7 +194,8 @@ fn ways_to_certificate(facts: &Facts, own: &Explanation, host: &str) -> Vec<Stri
     problem.into_iter().chain(advice).chain([AUTOMATIC_HTTPS.to_owned()]).collect()
 }
 
-/// Ends the chain if the Ingress is for Isopod's proxy, and no ready node runs one.
+/// Reports that no ready node runs Isopod's proxy, which ends the diagnosis, if `ingress` has no address. The Ingress
+/// must be for that proxy. Reports nothing if a node has a loopback address, which it cannot publish.
 fn check_proxy_runs(facts: &Facts, ingress: &Value) -> Flow {
     if !service::addresses(ingress).is_empty() {
         return Ok(());
@@ -254,8 +256,8 @@ fn nginx_config_maps(facts: &Facts) -> Flow<Option<Vec<Value>>> {
     Ok(Some(maps))
 }
 
-/// Checks that a proxy serves the Ingress, and returns how Isopod's proxies interpret this Ingress alone; `None` if it
-/// belongs to another controller.
+/// Checks that a proxy serves the Ingress, and returns the routing of Isopod's proxy, computed for this Ingress alone.
+/// `None` if the Ingress belongs to another controller; its class and backends have then been checked.
 pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation>> {
     deployers::is_service_up(chain.facts, ingress)?;
 
@@ -404,8 +406,9 @@ fn check_other_class(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
     Ok(())
 }
 
-/// Checks the certificate that clients get for `host`, and returns how long it stays valid, in words. `None` if that is
-/// not known, or if `host` is empty. `own` is the result of [`served`].
+/// Checks the certificate that clients get for `host`, and returns how long it stays valid, in words. `None` if the
+/// caller may not read its Secret, or if `host` is empty. `own` is the proxy's routing for `ingress` alone, as
+/// [`served`] returns it.
 pub fn certificate(
     chain: &mut Chain<'_>,
     ingress: &Value,
@@ -579,14 +582,15 @@ pub fn validity(facts: &Facts, der: &[u8], host: &str, holder: Object) -> Flow<S
     Ok(span(end))
 }
 
-/// The host at which an Ingress publishes the console. It is `None` for any other Ingress.
+/// The host at which an Ingress publishes Isopod's web console. It is `None` for any other Ingress.
 pub fn console_host(ingress: &Value) -> Option<String> {
     let candidate = Some(ingress).filter(|ingress| ingress.name() == ingress::console::INGRESS)?;
     ingress::console::host(&apimachinery::object::typed(candidate).ok()?).map(str::to_owned)
 }
 
-/// Ends the chain if the Ingress' rule for `host` and `path` gets no requests, because another Ingress or the console
-/// takes them all.
+/// Reports a failure, which ends the diagnosis, if the Ingress' rule for `host` and `path` gets no requests: another
+/// Ingress has the same rule and came first, or the host is that of Isopod's web console. `path` is an entry of the
+/// rule's `http.paths`.
 pub fn shadowed(facts: &Facts, ingress: &Value, host: &str, path: &Value) -> Flow {
     let all = facts.list_widely(INGRESS, ingress.namespace()).optional()?.unwrap_or_default();
     if all.iter().find_map(console_host).is_some_and(|own| own == host) && console_host(ingress).is_none() {
@@ -628,8 +632,9 @@ pub fn shadowed(facts: &Facts, ingress: &Value, host: &str, path: &Value) -> Flo
     }
 }
 
-/// Checks one backend of an Ingress. Returns the Service port that it leads to, if there is such a port, and that
-/// port's ready endpoints.
+/// Checks `backend`, the backend of one of the Ingress' paths or its default backend. Returns the Service port that it
+/// leads to, and that port's ready endpoints. The console's Ingress has neither; an ExternalName Service has no
+/// endpoints, and may have no port.
 pub fn backend<'a>(
     chain: &mut Chain<'a>,
     ingress: &Value,

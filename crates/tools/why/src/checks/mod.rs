@@ -50,7 +50,8 @@ use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::json::{Json, Read};
 use crate::kinds::Kind;
 
-/// Fails the whole question as invalid, with the message `text`.
+/// Rejects what the user has asked `isopod why` as invalid, with the error message `text`, so that no diagnosis is
+/// given.
 fn refuse<T>(text: String) -> Flow<T> {
     Err(Stop::Error(Box::new(Error::Question(text))))
 }
@@ -99,7 +100,8 @@ fn kind<'a>(facts: &'a Facts, text: &str) -> Flow<Option<(Kind<'a>, bool)>> {
     Ok(found)
 }
 
-/// Looks up the object that a question names. An unknown kind or a missing object fails the question.
+/// Looks up the object that the user has asked `isopod why` about. An unknown kind or a missing object is an error of
+/// the whole command, and no finding.
 pub fn find<'a>(facts: &'a Facts, object: &Object) -> Flow<&'a Value> {
     let Some((kind, is_namespaced)) = kind(facts, &object.kind)? else {
         return refuse(format!("the cluster has no kind {:?}", object.kind));
@@ -116,8 +118,8 @@ pub fn is_active_namespace(object: &Value) -> bool {
     object["apiVersion"] == "v1" && object.kind() == "Namespace" && !object.is_deleting()
 }
 
-/// Checks the object that the user has asked about. Unlike an object that a chain only passes through, it also gets the
-/// checks of its related objects, its deployer and its past.
+/// Checks the object that the user has asked about. Unlike an object that the diagnosis only passes through, it also
+/// gets the checks of its related objects, its deployer (the tool that created it, such as Helm) and its past.
 pub fn subject(chain: &mut Chain<'_>, subject: &Value) -> Flow {
     let flow = object(chain, subject).and_then(|()| related::check(chain, subject));
     let flow = deployers::add_failure(chain, subject, flow);
@@ -217,7 +219,8 @@ fn by_conditions(chain: &mut Chain<'_>, object: &Value) -> Flow {
     .end()
 }
 
-/// Returns a line of text for each of the object's conditions, except for conditions whose message equals `shown`.
+/// Returns a line of text for each of the object's conditions, except for conditions whose message equals `shown`, a
+/// message that the caller prints already.
 fn conditions<'a>(object: &'a Value, shown: Option<&'a str>) -> impl Iterator<Item = String> + 'a {
     let all = object.list("status.conditions").iter();
     all.filter(move |condition| Some(condition.text("message")) != shown).map(|condition| {

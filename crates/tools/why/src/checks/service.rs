@@ -17,8 +17,8 @@ use crate::words::{count, list};
 
 /// How many of a Service's pods are probed at most. Each probed pod has a different controller.
 const PROBED_MAX: usize = 3;
-/// The first words of the fix for a Service that has one closed port but also lists all ports that its pods have open.
-/// [`check`] recognizes that case by these words.
+/// The first words of the advice for a Service port on whose target port the pods do not listen, if every port on which
+/// they do listen is a target port of the Service too. [`check`] recognizes that case by these words.
 const ONLY_PORT: &str = "Only port";
 
 /// A ready endpoint of one Service port.
@@ -131,8 +131,8 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     step.after(chain.facts.since(service, "metadata.creationTimestamp")).end()
 }
 
-/// Reports why the built-in load balancer has not given the Service the address that it asks for. This does not depend
-/// on the Service's pods.
+/// If the built-in load balancer has not given the Service the address that it asks for, reports why: as a failure if
+/// the Service has no address at all, and otherwise as a remark. This does not depend on the Service's pods.
 fn check_requested_address(chain: &mut Chain<'_>, service: &Value) -> Flow {
     let unmet = service.list("status.conditions").iter().find(|condition| {
         condition["type"] == "isopod.io/AddressAsRequested" && condition["status"] == "False"
@@ -207,9 +207,9 @@ pub fn addresses(object: &Value) -> Vec<&str> {
     all.filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str())).collect()
 }
 
-/// Looks up the Service that the object `user` refers to, and the Service's port with the number or name `port`. Ends
-/// the chain if either is missing. The returned port is `None` if `port` is null, or if an ExternalName Service does
-/// not list it.
+/// Looks up the Service that the object `user` refers to, and the Service's port with the number or name `port`. If
+/// either is missing, reports that as the failure, which ends the diagnosis. The returned port is `None` if `port` is
+/// null, or if an ExternalName Service does not list it.
 pub fn find<'a>(
     chain: &Chain<'a>,
     (namespace, name): (&str, &str),
@@ -276,8 +276,9 @@ pub fn by_reference(chain: &mut Chain<'_>, reference: &Value, user: Object) -> F
     needed(reach(chain, service, port.as_slice()).map(drop))
 }
 
-/// Checks that each of the Service's `ports` leads to ready endpoints that listen. Returns the endpoints of the last
-/// port.
+/// Checks that each of the Service's `ports` leads to ready endpoints and, if the Service has a selector, that a sample
+/// of their pods listen. Returns the endpoints of the last port. For an ExternalName Service, checks its target instead
+/// and returns no endpoints.
 pub fn reach<'a>(chain: &mut Chain<'a>, service: &Value, ports: &[&Value]) -> Flow<Vec<Endpoint<'a>>> {
     let (facts, id) = (chain.facts, service.id());
     if service["spec"]["type"] == "ExternalName" {
@@ -363,8 +364,8 @@ fn check_external_name(chain: &mut Chain<'_>, service: &Value) -> Flow {
     Ok(())
 }
 
-/// Checks the Service's selector, and returns the selected pods that take traffic. If there are none, ends the chain
-/// with the reason.
+/// Checks the Service's selector, and returns the selected pods that take traffic. If there are none, ends the
+/// diagnosis with the reason, such as a failing pod or a wrong selector.
 fn check_selector<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>> {
     let (id, selector) = (service.id(), LabelSelector::from_map(service.at("spec.selector")));
     let (ended, mut selected): (Vec<_>, Vec<_>) =
@@ -450,8 +451,8 @@ fn check_selector<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Va
         .end()
 }
 
-/// Returns a sentence that names the pod (or its workload) whose labels come closest to matching `selector`, with these
-/// labels.
+/// Returns a hint for a `selector` that matches none of `pods`: a sentence that names the pod (or its workload) whose
+/// labels come closest, with these labels, or that says that no pod has any of the labels.
 pub fn nearest<'p>(
     chain: &Chain<'_>,
     selector: &LabelSelector,
@@ -525,8 +526,8 @@ fn declared_text(pod: &Value, protocol: &str) -> String {
     list(listening::declared(pod, protocol).into_iter().map(text))
 }
 
-/// Ends the chain for a Service port that has no endpoints although the pods `ready` are selected. Either no pod has
-/// the named `targetPort`, or the EndpointSlices lag behind.
+/// Ends the diagnosis with the reason why a Service port has no endpoints although the Service selects the pods
+/// `ready`. Either no pod has the named `targetPort`, or the EndpointSlices lag behind. Never returns `Ok`.
 fn without_endpoints<T>(service: &Value, port: &Value, ready: &[&Value]) -> Flow<T> {
     let (id, protocol) = (service.id(), port.text("protocol"));
     let has_target_port =
@@ -706,8 +707,9 @@ fn has_both_protocols(service: &Value, port: &Value) -> bool {
         .any(|other| other["port"] == port["port"] && other["protocol"] != port["protocol"])
 }
 
-/// Ends the chain if a pod's port is closed although the number of the `targetPort` is right: the pod listens with the
-/// other protocol, or the selector also matches pods that it should not.
+/// Called when `pod` does not listen on the Service's target `port` with `protocol`. Ends the diagnosis if the port's
+/// number is right all the same: the pod listens with the other protocol, or the selector is too wide, as a pod of
+/// another workload among `samples`, the probed endpoints, does listen. Otherwise returns `Ok`.
 fn explain_closed_port(
     chain: &Chain<'_>,
     service: &Value,
