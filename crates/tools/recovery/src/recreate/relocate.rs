@@ -3,8 +3,9 @@
 use serde_json::Value;
 
 use super::clean::release_allocations;
+use crate::helm;
 use crate::object::{
-    CLAIM, HELM_NAMESPACE, LAST_APPLIED, NAMESPACE, SECRET, SERVICE, VOLUME, annotation, has_reported_status,
+    CLAIM, HELM_NAMESPACE, LAST_APPLIED, NAMESPACE, SERVICE, VOLUME, annotation, has_reported_status,
     is_custom, kind, remove,
 };
 
@@ -16,7 +17,7 @@ pub fn move_to_namespace(objects: &mut Vec<Value>, from: &str, to: &str) {
     if from == to {
         return;
     }
-    objects.retain(|object| !(kind(object) == SECRET && object["type"] == "helm.sh/release.v1"));
+    objects.retain(|object| !helm::is_record(object));
 
     for object in objects {
         rename(object, from, to);

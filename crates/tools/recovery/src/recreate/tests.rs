@@ -81,7 +81,10 @@ fn fields_return_to_their_managers() {
 #[test]
 fn a_copy_shares_no_ports_accounts_or_releases_with_its_original() {
     let subjects = |first: &str| json!([{"namespace": first}, {"namespace": "other"}]);
+    let mut record = object("v1 ConfigMap release", json!({}));
+    record["metadata"]["labels"] = json!({"owner": "helm"});
     let mut objects = vec![
+        record,
         object("v1 Secret release", json!({"type": "helm.sh/release.v1"})),
         object("v1 Service web", json!({"spec": {"ports": [{"port": 80, "nodePort": 30080}]}})),
         object("rbac.authorization.k8s.io/v1 RoleBinding a", json!({"subjects": subjects("shop")})),
