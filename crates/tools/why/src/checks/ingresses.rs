@@ -532,7 +532,9 @@ fn misplaced(facts: &Facts, namespace: &str, name: &str) -> Flow<Option<String>>
 /// Whether the certificate name `name`, which may be a wildcard such as `*.example.com`, matches `host`.
 pub fn covers(name: &str, host: &str) -> bool {
     let parent = host.split_once('.').map(|(_, parent)| parent);
-    name.eq_ignore_ascii_case(host) || parent.is_some() && name.strip_prefix("*.") == parent
+    let wildcard = name.strip_prefix("*.").zip(parent);
+    name.eq_ignore_ascii_case(host)
+        || wildcard.is_some_and(|(name, parent)| name.eq_ignore_ascii_case(parent))
 }
 
 /// Checks the dates and names of the certificate `der` for `host` as a client does, but not its issuer. Returns how
@@ -682,4 +684,21 @@ pub fn backend<'a>(
         }
     }
     Ok((port, service::reach(chain, service, port.as_slice())?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_name_covers_a_host_whatever_its_case() {
+        for (name, host, expected) in [
+            ("A.example.com", "a.example.com", true),
+            ("*.Example.com", "a.example.com", true),
+            ("*.example.com", "a.b.example.com", false),
+            ("*.example.com", "example.com", false),
+        ] {
+            assert_eq!(covers(name, host), expected, "{name} {host}");
+        }
+    }
 }
