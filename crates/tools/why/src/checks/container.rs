@@ -66,6 +66,14 @@ pub fn is_unproven(last: &Value, running: SignedDuration) -> bool {
     run_time(last).is_some_and(|lasted| lasted < STABLE && running < lasted)
 }
 
+/// Whether the pod has got a new sandbox since the run that ended with `last`, as after a reboot. That run's end says
+/// nothing about the container's program, which was probably told to stop.
+pub fn ended_in_earlier_sandbox(pod: &Value, last: &Value) -> bool {
+    let created =
+        pod.condition("PodReadyToStartContainers", "True").and_then(|c| c.time("lastTransitionTime"));
+    last.time("finishedAt").is_some_and(|finished| created > Some(finished))
+}
+
 /// Whether the run that ended with `last` has failed soon after its start. A reboot ends a run with an error too, but
 /// usually a long run, or for a reason that is unknown to the node.
 pub fn is_early_crash(last: &Value) -> bool {
@@ -106,6 +114,7 @@ impl Container<'_> {
             let lasted = run_time(last);
             let is_looping = self.status.int("restartCount") >= 2
                 && last["reason"] != "Unknown"
+                && !ended_in_earlier_sandbox(self.pod, last)
                 && !self.is_shift(last)
                 && !pod::is_interactive(self.pod)
                 && lasted.is_some_and(|lasted| lasted < STABLE && running < lasted + PATIENCE);

@@ -150,7 +150,10 @@ pub fn recent_crash(subject: &Subject<'_>) -> Flow {
     let (cause, how) = match last.text("reason") {
         _ if subject.is_failing() => return Ok(()),
         "OOMKilled" if ago.as_hours() < 1 => ("out-of-memory", "was killed for lack of memory".to_owned()),
-        "Error" if container::is_unproven(last, ago) => {
+        "Error"
+            if container::is_unproven(last, ago)
+                && !container::ended_in_earlier_sandbox(subject.pod, last) =>
+        {
             ("crash", format!("exited with code {}", last.int("exitCode")))
         }
         _ => return Ok(()),
