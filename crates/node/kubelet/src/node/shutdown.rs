@@ -16,10 +16,10 @@ use crate::model::pods::PodHandle;
 use crate::model::spec;
 use crate::pod::Dependencies;
 use crate::pod::operations::PodContext;
-use crate::runtime::network_mounts::NETWORK_PLUGINS;
+use crate::runtime::network_mounts::{NETWORK_PLUGINS, RunningPods};
 
 const RETRY: Duration = Duration::from_secs(30);
-/// What a pod that uses up its grace period has left for flushing its network volumes.
+/// What a pod that uses up its grace period has left for flushing and unmounting its network volumes.
 const FLUSH_TIME: Duration = Duration::from_secs(3);
 /// What pods with network volumes leave of their shutdown period for each higher priority that shares it.
 const RESERVED_PER_PRIORITY: Duration = Duration::from_secs(10);
@@ -92,10 +92,17 @@ async fn stop_all(deps: &Arc<Dependencies>) {
         }
     }
 
+    let uids = deps.pods.list().iter().map(|handle| handle.uid.clone()).collect();
+    let running = Arc::new(RunningPods::new(&deps.config.root_dir, uids));
     for (group, (_, period)) in groups.into_iter().zip(periods) {
-        by_rising_priority(group, period, |(pod, handle), limit| stop(deps.clone(), handle, pod, limit))
-            .await;
+        by_rising_priority(group, period, |(pod, handle), limit| {
+            stop(deps.clone(), running.clone(), handle, pod, limit)
+        })
+        .await;
     }
+
+    // If the shutdown is called off, the pods start again, and need their volumes staged.
+    deps.volumes.csi.volumes_were_unmounted();
 }
 
 fn has_network_volume(handle: &PodHandle) -> bool {
@@ -142,12 +149,21 @@ fn group_of(priority: i32, periods: &[(i32, Duration)]) -> usize {
     periods.iter().rposition(|(from, _)| *from <= priority).unwrap_or(0)
 }
 
-async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: Duration) {
+/// Stops a pod within `limit`, and flushes its volumes. Then unmounts its network volumes, unless another of the
+/// `running` pods has them.
+async fn stop(
+    deps: Arc<Dependencies>,
+    running: Arc<RunningPods>,
+    handle: Arc<PodHandle>,
+    pod: Pod,
+    limit: Duration,
+) {
     let grace = spec::grace_seconds(&pod).min(limit.as_secs() as i64);
     let seen = handle.observed();
     for instance in seen.running() {
         crate::runtime::observer::mark_interrupted(instance).await;
     }
+
     let name = handle.name.clone();
     let context = PodContext {
         deps,
@@ -158,7 +174,8 @@ async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: 
         starts: Default::default(),
         stopped_sandboxes: Arc::default(),
     };
-    if let Err(error) = context.terminate(&seen, grace).await {
+    let terminated = context.terminate(&seen, grace).await;
+    if let Err(error) = &terminated {
         tracing::warn!(
             namespace = context.handle.namespace,
             pod = name,
@@ -166,8 +183,21 @@ async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: 
             "failed to stop a pod for the node's shutdown"
         );
     }
+
     let volumes = context.handle.volumes();
     crate::volumes::teardown::flush(&context.deps.volumes.mounter, &volumes).await;
+
+    if terminated.is_ok()
+        && has_network_volume(&context.handle)
+        && let Err(error) = running.stopped(&context.handle.uid).await
+    {
+        tracing::warn!(
+            namespace = context.handle.namespace,
+            pod = name,
+            %error,
+            "failed to unmount a pod's network volumes while their storage still runs"
+        );
+    }
 }
 
 #[cfg(test)]

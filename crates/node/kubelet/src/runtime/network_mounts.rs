@@ -14,8 +14,29 @@ pub(crate) const NETWORK_PLUGINS: [&str; 4] = ["csi", "file-system", "iscsi", "n
 /// Timeout for unmounting, as the storage may not answer.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Unmounts the network volumes below the kubelet's directory `root` that none of the `running` pods has. These are
-/// given by their UIDs.
+/// The pods that may still use their volumes, while a node's pods stop one by one.
+pub(crate) struct RunningPods {
+    /// The kubelet's directory.
+    root: PathBuf,
+    /// The pods' UIDs. The lock is held while volumes are unmounted, so that two pods do not unmount the same volume.
+    uids: tokio::sync::Mutex<HashSet<String>>,
+}
+
+impl RunningPods {
+    pub(crate) fn new(root: &Path, uids: HashSet<String>) -> RunningPods {
+        RunningPods { root: root.to_owned(), uids: uids.into() }
+    }
+
+    /// Records that the pod `uid` has stopped, and unmounts the network volumes that no running pod has.
+    pub(crate) async fn stopped(&self, uid: &str) -> io::Result<()> {
+        let mut uids = self.uids.lock().await;
+        uids.remove(uid);
+        release(&self.root, &uids.iter().map(String::as_str).collect()).await
+    }
+}
+
+/// Unmounts the network volumes below the kubelet's directory `root` that no running pod has. `running` has the UIDs
+/// of the running pods.
 pub(super) async fn release(root: &Path, running: &HashSet<&str>) -> io::Result<()> {
     let points = unused(&MountTable::read()?, &root.canonicalize()?, running);
     if points.is_empty() {
@@ -66,7 +87,42 @@ fn is_network(directory: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
     use super::*;
+    use crate::host::files::tests::report_skipped;
+
+    #[tokio::test]
+    async fn a_shared_volume_is_unmounted_when_the_last_of_its_pods_has_stopped() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let points = [
+            "plugins/kubernetes.io/csi/d/1/globalmount",
+            "pods/db/volumes/kubernetes.io~csi/v/mount",
+            "pods/web/volumes/kubernetes.io~csi/v/mount",
+        ]
+        .map(|point| root.join(point));
+        points.iter().for_each(|point| std::fs::create_dir_all(point).unwrap());
+        let [staged, published @ ..] = &points;
+        if mount(Some("tmpfs"), staged, Some("tmpfs"), MsFlags::empty(), None::<&str>).is_err() {
+            return report_skipped();
+        }
+        for point in published {
+            mount(Some(staged), point, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+        }
+
+        let running = RunningPods::new(&root, ["db", "web", "storage"].map(String::from).into());
+        let mut mounts_left = Vec::new();
+        for uid in ["db", "web"] {
+            let result = running.stopped(uid).await;
+            mounts_left.push(result.map(|()| MountTable::read().unwrap().points_below(&root).len()).ok());
+        }
+
+        for point in &points {
+            let _ = umount2(point, MntFlags::MNT_DETACH);
+        }
+        assert_eq!(mounts_left, [Some(3), Some(0)]);
+    }
 
     #[test]
     fn a_network_volume_is_unmounted_wholly_once_no_running_pod_has_it() {

@@ -95,6 +95,11 @@ impl Staging {
         self.certain.lock().insert(directory.to_owned());
     }
 
+    /// Has every volume staged again before a pod gets it, because volumes were unmounted without their drivers.
+    pub fn doubt_all(&self) {
+        self.certain.lock().clear();
+    }
+
     /// The volume is not staged, and there is nothing to take back.
     pub fn forget(&self, directory: &Path) {
         self.certain.lock().remove(directory);
@@ -242,6 +247,9 @@ mod tests {
         assert!(!staging.is_certain(&directory) && !volume.is_used(root.path(), |_| Ok(false)).unwrap());
         staging.staged(&directory);
         assert!(staging.is_certain(&directory));
+        staging.doubt_all();
+        assert!(!staging.is_certain(&directory) && may_be_staged(&directory));
+        staging.staged(&directory);
         let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
         std::fs::create_dir_all(&pod).unwrap();
         std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/1"}"#).unwrap();
