@@ -45,7 +45,7 @@ pub fn certificates(servers: &[Server]) -> Option<String> {
     Some(format!("the API's is valid until {}", expires.strftime("%F")))
 }
 
-/// `reported` is the API server's version, such as `v1.37.0+isopod.0.6.0`.
+/// `reported` is the API server's version, such as `v1.37.0+isopod.0.7.0`.
 pub fn version(reported: &str) -> String {
     let kubernetes = reported.split('+').next().unwrap_or_default();
     match membership::version::within(reported) {
