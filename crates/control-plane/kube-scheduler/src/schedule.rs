@@ -39,7 +39,8 @@ pub struct Unschedulable {
     pub counted: Vec<(Arc<Rejection>, usize)>,
     /// The rejection of the pod as a whole, before any node was filtered, such as for a missing claim.
     pub others: Option<Arc<Rejection>>,
-    /// The end of the message, which says why preemption does not help. Empty if preemption has nothing to say.
+    /// The end of the message, starting with `preemption:`. It names the node on which pods are preempted, or says why
+    /// none are. Empty if preemption has no result.
     pub preemption: String,
     /// An error that aborted the attempt; it replaces the whole message.
     pub error: Option<String>,

@@ -42,8 +42,8 @@ pub enum Lookup {
 pub enum Endpoints {
     /// Only the endpoints that have a hostname, or belong to a headless Service.
     Named,
-    /// Any ready endpoint with the address. This is the last resort, after the hosts entries and the nodes' names have
-    /// given no name for it.
+    /// Any ready endpoint with the address, even without a hostname or a headless Service. A PTR lookup tries this
+    /// last, after the hosts entries and the nodes' names.
     All,
 }
 

@@ -188,7 +188,8 @@ struct Replicas {
     observed_generation: Option<i64>,
     desired: i32,
     ready: i32,
-    /// Whether pods of an earlier template are still to be replaced.
+    /// Whether the controller is still replacing pods of an earlier template. Pods that it leaves alone do not count:
+    /// the pods of a paused Deployment, under `OnDelete`, or below a StatefulSet's partition.
     is_rolling_out: bool,
 }
 

@@ -186,7 +186,8 @@ pub async fn broken(
     survey(client, namespace, &mut facts, &mut Turns::default()).await
 }
 
-/// A cache of the whole cluster's objects, so that several overviews can be made from one reading.
+/// A cache that several overviews of the whole cluster share. It starts empty, and each overview fetches only the
+/// objects that are not in it yet.
 pub struct Cluster(Facts);
 
 impl Cluster {

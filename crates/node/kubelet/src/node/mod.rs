@@ -245,7 +245,8 @@ async fn revive_runtime(deps: &StatusDependencies) {
     restart_runtime(deps).await;
 }
 
-/// Starts the kubelet's own containerd, replacing a process that has exited or is outdated. A failure is only logged.
+/// Starts the kubelet's own containerd, replacing a process that has exited, hangs or is outdated. A failure is only
+/// logged.
 async fn restart_runtime(deps: &StatusDependencies) {
     eviction::make_room(&deps.config.root_dir);
     if let Err(error) = deps.config.containerd.ensure().await {

@@ -41,8 +41,9 @@ pub struct SavedObjects {
     pub returning: Vec<Value>,
     /// The saved objects that stay deleted, because a later deployment may have removed them on purpose.
     pub removed: Vec<Id>,
-    /// The names of deleted applications with data that the requested application used, and that other applications
-    /// used too. They are not restored with the requested application.
+    /// The names of the applications that the requested one used, that have data, and that the cluster no longer has.
+    /// They are not restored with it, because other applications used them too, or they were reachable from outside the
+    /// cluster.
     pub deleted_dependencies: Vec<String>,
 }
 

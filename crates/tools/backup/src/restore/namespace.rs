@@ -203,8 +203,8 @@ fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
     Ok(targets)
 }
 
-/// The message for a restore that found nothing missing in the namespace `scope`. `earlier` names the newest backup in
-/// which the claims had other volumes, if there is such a backup.
+/// The message for a restore that found nothing missing in the namespace `scope`. `earlier` names the newest backup
+/// before the restored one in which a claim had a different volume than in the restored one, if there is such a backup.
 fn nothing_restored_message(scope: &str, earlier: Option<&str>) -> String {
     let other_backup = match earlier {
         Some(name) => format!(

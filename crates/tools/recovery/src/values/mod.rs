@@ -99,9 +99,10 @@ impl Returning {
             || volumes.any(|volume| returns(volume.text("hostPath.path")))
     }
 
-    /// Whether a Secret that the workloads `readers` read must be restored together with these files. That is so if a
-    /// reader mounts the files, or if there are such files and no reader has any claim. A database's client has no
-    /// files of its own, whereas another database needs the password of the files that it keeps.
+    /// Whether a Secret that the workloads `readers` read must be restored together with the claims and host paths
+    /// in `self`. True if a reader mounts one of them, or if `self` is not empty and no reader has any claim. A
+    /// database's client has no files of its own, whereas another database needs the password of the files
+    /// that it keeps.
     fn includes(&self, readers: &[&Value]) -> bool {
         let has_files = !self.claims.is_empty() || !self.host_paths.is_empty();
         readers.iter().any(|reader| self.is_mounted_by(reader))

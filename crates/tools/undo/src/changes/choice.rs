@@ -42,8 +42,9 @@ pub struct Reversal {
     /// The only objects that the undo may touch, so that later changes to other objects stay. `None` means all objects
     /// of the application.
     pub only: Option<BTreeSet<Id>>,
-    /// True if this undo may overwrite what other undos have written to the same objects. If false, overwriting those
-    /// writes would apply an undone change again.
+    /// True if every later undo of the same objects has undone a later change, or is an unfinished undo of this change.
+    /// If false, and this undo would overwrite an undo's write, the command changes nothing and reports the change as
+    /// undone already.
     pub may_overwrite_undo: bool,
     /// The backup with the data that suits the images from before the change, if the journal names one.
     pub backup: Option<String>,

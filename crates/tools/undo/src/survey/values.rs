@@ -61,12 +61,12 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Adds to `facts.related` the existing pods that use the `deleted` claims, their clients (other pods whose Secrets
-    /// have changed in step with the Secrets of these pods), and the deleted predecessors of the Secrets and ConfigMaps
-    /// of both.
+    /// Adds to `facts.related` the existing pods that use the `deleted` claims, and the deleted Secrets and ConfigMaps
+    /// with the names that these pods read. Also adds each client pod, with the deleted version of its Secret. A client
+    /// is a pod whose Secret contained an old value of these pods' Secrets and now contains the new value, such as a
+    /// password in a URL.
     ///
-    /// A claim may be recreated without its workload. Its present pods then show which Secrets go with its data, and
-    /// these Secrets show which other pods are its clients.
+    /// A claim may be recreated without its workload. Its present pods then show which Secrets go with its data.
     async fn read_values_of_claims(&mut self, deleted: &[Value], live: &Live) -> Result<(), Error> {
         let mut known: BTreeSet<Id> = deleted.iter().map(Id::of).collect();
         let (users, others): (Vec<&Value>, Vec<&Value>) = live

@@ -347,8 +347,8 @@ fn is_restart(entry: &Entry) -> bool {
     !entry.changes.is_empty() && entry.changes.iter().all(is_mark)
 }
 
-/// Whether the pod template of any of the application's workloads has changed within [`RECENT`]. An update of one
-/// workload can break another workload that has not changed itself.
+/// Whether the pod template of any of the application's workloads has changed within [`RECENT`], other than by
+/// `kubectl rollout restart`. An update of one workload can break another workload that has not changed itself.
 fn has_recent_update(facts: &Facts, application: &Application) -> Flow<bool> {
     let workloads = application.workloads.iter().map(|workload| Object::from(&workload.object));
     // Collect before using `?`, so that all histories are fetched in one round.
