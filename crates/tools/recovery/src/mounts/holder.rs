@@ -96,7 +96,7 @@ impl<'a> Holder<'a> {
                 return Ok(mount);
             }
             if Instant::now() > deadline {
-                bail!("it could not be mounted: {}", self.last_warning().unwrap_or("timed out".into()));
+                bail!("it could not be mounted: {}", self.explain_delay());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -132,12 +132,27 @@ impl<'a> Holder<'a> {
         Mount::find(api, volume.mounted_on(pod.node()))
     }
 
-    fn last_warning(&self) -> Option<String> {
-        let events = self.api.list_in::<Event>(self.pod.namespace()).wait().ok()?;
-        let is_own = |event: &Event| {
-            event.type_.as_deref() == Some("Warning") && event.involved_object.name == self.pod.metadata.name
-        };
-        Some(events.into_iter().rfind(is_own)?.message?.trim_end_matches('.').replace(char::is_control, " "))
+    /// Says why the holder has not mounted its volume. What cannot be read is left out of the answer.
+    fn explain_delay(&self) -> String {
+        let events = self.api.list_in::<Event>(self.pod.namespace()).wait().unwrap_or_default();
+        let current = self.api.refresh(&self.pod).wait().ok().flatten();
+        cause_of_delay(current.as_ref().unwrap_or(&self.pod), &events)
+    }
+}
+
+/// The last warning about `pod` among `events` that still applies, or else a remark that time has run out.
+fn cause_of_delay(pod: &Pod, events: &[Event]) -> String {
+    let applies = |event: &&Event| {
+        let is_outdated = pod.node().is_some() && event.reason.as_deref() == Some("FailedScheduling");
+        event.type_.as_deref() == Some("Warning")
+            && event.involved_object.name == pod.metadata.name
+            && !is_outdated
+    };
+
+    match (events.iter().rfind(applies).and_then(|event| event.message.as_deref()), pod.node()) {
+        (Some(message), _) => message.trim_end_matches('.').replace(char::is_control, " "),
+        (None, Some(node)) => format!("timed out while the node {node} was attaching or mounting it"),
+        (None, None) => "timed out".into(),
     }
 }
 
@@ -252,6 +267,19 @@ mod tests {
 
     use super::*;
     use crate::testing::with_api;
+
+    #[test]
+    fn a_scheduled_holder_is_not_said_to_wait_for_the_scheduler() {
+        let warning = serde_json::json!({"metadata": {}, "type": "Warning", "reason": "FailedScheduling",
+            "message": "0/3 nodes are available.", "involvedObject": {"name": "holder"}});
+        let events: [Event; 1] = [serde_json::from_value(warning).unwrap()];
+        let mut pod = holder_pod(("shop", "data"), false, None, &[]).unwrap();
+        pod.edit(|pod| pod.metadata.name = Some("holder".into()));
+        assert_eq!(cause_of_delay(&pod, &events), "0/3 nodes are available");
+
+        pod.edit(|pod| pod.spec.get_or_insert_default().node_name = Some("a".into()));
+        assert_eq!(cause_of_delay(&pod, &events), "timed out while the node a was attaching or mounting it");
+    }
 
     #[test]
     fn a_dry_run_finds_a_full_quota_but_meets_one_that_demands_limits() {
