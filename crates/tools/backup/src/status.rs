@@ -691,6 +691,19 @@ mod tests {
     }
 
     #[test]
+    fn the_status_of_a_second_repository_opens_as_0_7_0_stores_it() {
+        let text = include_str!("../released/status-with-second-repository.json");
+        let expected = SecondRepository {
+            failure: Some("no route to host".into()),
+            behind_since: "2026-01-02T03:35:00Z".parse().ok(),
+            expiry: Some("forbidden".into()),
+            prune_deferred_since: "2026-01-01T03:35:00Z".parse().ok(),
+        };
+
+        assert_eq!(Status::of(&json!({"data": {"status": text}})).second, expected);
+    }
+
+    #[test]
     fn a_second_backup_that_records_no_outcome_becomes_a_problem() {
         let mut second = SecondRepository::default();
         second.record_interruption("the first backup is partial".into());
