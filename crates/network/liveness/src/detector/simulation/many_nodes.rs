@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::ops::Range as Numbers;
 
 use rand::SeedableRng;
-use rand::rngs::StdRng;
+use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 
 use super::*;
@@ -185,7 +185,7 @@ struct Cluster {
     names: Vec<String>,
     detectors: Vec<Detector>,
     wire: Wire,
-    random: StdRng,
+    random: Xoshiro256PlusPlus,
     /// The nodes that may be avoided even by nodes that can reach them.
     excused: Vec<bool>,
     /// For each node, the numbers of the nodes that are silent for it.
@@ -222,7 +222,7 @@ impl Cluster {
             detectors: names.iter().map(|name| Detector::new(name, DNS_PORT)).collect(),
             names,
             wire,
-            random: StdRng::seed_from_u64(seed),
+            random: Xoshiro256PlusPlus::seed_from_u64(seed),
             excused: vec![false; nodes],
             silent: vec![vec![]; nodes],
         };
