@@ -91,7 +91,10 @@ pub fn is_starting(facts: &Facts, pod: &Value) -> bool {
     let mut starts = pod
         .list("status.containerStatuses")
         .iter()
-        .filter(|status| !super::container::is_early_crash(status.at("lastState.terminated")))
+        .filter(|status| {
+            let last = status.at("lastState.terminated");
+            !super::container::is_early_crash(last) || super::container::ended_in_earlier_sandbox(pod, last)
+        })
         .filter_map(|status| status.time("state.running.startedAt"));
     starts.any(|start| facts.now.duration_since(start) < START_MAX)
 }
@@ -166,5 +169,12 @@ mod tests {
             let pod = json!({"status": {"containerStatuses": [status]}});
             assert_eq!(is_starting(&facts, &pod), expected, "{case}");
         }
+
+        let ago = |minutes| facts.now - SignedDuration::from_mins(minutes);
+        let last = json!({"exitCode": 143, "reason": "Error", "startedAt": ago(4), "finishedAt": ago(3)});
+        let pod = json!({"status": {
+            "conditions": [{"type": "PodReadyToStartContainers", "status": "True", "lastTransitionTime": ago(1)}],
+            "containerStatuses": [{"state": {"running": {"startedAt": facts.now}}, "lastState": {"terminated": last}}]}});
+        assert!(is_starting(&facts, &pod), "a shutdown soon after the start");
     }
 }
