@@ -100,9 +100,6 @@ async fn stop_all(deps: &Arc<Dependencies>) {
         })
         .await;
     }
-
-    // If the shutdown is called off, the pods start again, and need their volumes staged.
-    deps.volumes.csi.volumes_were_unmounted();
 }
 
 fn has_network_volume(handle: &PodHandle) -> bool {
@@ -188,7 +185,6 @@ async fn stop(
     crate::volumes::teardown::flush(&context.deps.volumes.mounter, &volumes).await;
 
     if terminated.is_ok()
-        && has_network_volume(&context.handle)
         && let Err(error) = running.stopped(&context.handle.uid).await
     {
         tracing::warn!(

@@ -18,20 +18,37 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct RunningPods {
     /// The kubelet's directory.
     root: PathBuf,
-    /// The pods' UIDs. The lock is held while volumes are unmounted, so that two pods do not unmount the same volume.
-    uids: tokio::sync::Mutex<HashSet<String>>,
+    state: parking_lot::Mutex<State>,
+}
+
+struct State {
+    /// The UIDs of the running pods.
+    uids: HashSet<String>,
+    /// The mount points whose unmounting has begun. Each is tried once, so that a hanging one delays no other pod.
+    claimed: HashSet<PathBuf>,
 }
 
 impl RunningPods {
     pub(crate) fn new(root: &Path, uids: HashSet<String>) -> RunningPods {
-        RunningPods { root: root.to_owned(), uids: uids.into() }
+        RunningPods { root: root.to_owned(), state: State { uids, claimed: HashSet::new() }.into() }
     }
 
     /// Records that the pod `uid` has stopped, and unmounts the network volumes that no running pod has.
     pub(crate) async fn stopped(&self, uid: &str) -> io::Result<()> {
-        let mut uids = self.uids.lock().await;
+        let points = self.claim_unused(uid)?;
+        unmount(&points).await
+    }
+
+    /// Removes `uid` from the running pods, and returns the mount points that have become unused by that.
+    fn claim_unused(&self, uid: &str) -> io::Result<Vec<PathBuf>> {
+        let State { uids, claimed } = &mut *self.state.lock();
         uids.remove(uid);
-        release(&self.root, &uids.iter().map(String::as_str).collect()).await
+
+        let running = uids.iter().map(String::as_str).collect();
+        let mut points = unused(&MountTable::read()?, &self.root.canonicalize()?, &running);
+        points.retain(|point| !claimed.contains(point));
+        claimed.extend(points.iter().cloned());
+        Ok(points)
     }
 }
 
@@ -39,12 +56,17 @@ impl RunningPods {
 /// of the running pods.
 pub(super) async fn release(root: &Path, running: &HashSet<&str>) -> io::Result<()> {
     let points = unused(&MountTable::read()?, &root.canonicalize()?, running);
+    unmount(&points).await
+}
+
+/// Unmounts the `points` in their order, and fails if one is still mounted afterwards.
+async fn unmount(points: &[PathBuf]) -> io::Result<()> {
     if points.is_empty() {
         return Ok(());
     }
 
     // A program, because that can be given up.
-    let unmount = tokio::process::Command::new("umount").args(&points).kill_on_drop(true).output();
+    let unmount = tokio::process::Command::new("umount").args(points).kill_on_drop(true).output();
     let output = tokio::time::timeout(UNMOUNT_TIMEOUT, unmount).await??;
 
     // One unmount can take a mount's copies with it, so the exit code does not tell.

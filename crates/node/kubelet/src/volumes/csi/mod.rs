@@ -129,12 +129,6 @@ pub struct Csi {
 }
 
 impl Csi {
-    /// Takes note that volumes may have been unmounted without their drivers. A driver would otherwise publish an empty
-    /// staging directory to the next pod.
-    pub fn volumes_were_unmounted(&self) {
-        self.staging.doubt_all();
-    }
-
     pub fn new(
         paths: PluginPaths,
         mounter: Mounter,

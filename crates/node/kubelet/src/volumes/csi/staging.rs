@@ -1,7 +1,7 @@
 //! Volumes staged on this node, which pods share. One that no pod uses any more is unstaged in the background: its pods need not wait
 //! for a driver that fails. Each has a record beside its directory, where upstream's kubelet has it too.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,9 @@ const STAGED: &str = "plugins/kubernetes.io/csi";
 /// In-memory state of staged volumes, by staging directory.
 #[derive(Default)]
 pub struct Staging {
-    /// Staged for certain. All others are staged again before a pod gets them.
-    certain: Mutex<HashSet<PathBuf>>,
+    /// The volumes that this kubelet has staged, each with whether its driver has mounted something on the directory.
+    /// All others are staged again before a pod gets them.
+    certain: Mutex<HashMap<PathBuf, bool>>,
     /// The latest attempt to unstage each volume; earlier ones give up.
     attempts: Mutex<HashMap<PathBuf, u64>>,
 }
@@ -87,17 +88,14 @@ pub fn is_final(status: &Status) -> bool {
 }
 
 impl Staging {
-    pub fn is_certain(&self, directory: &Path) -> bool {
-        self.certain.lock().contains(directory)
+    /// Whether the volume is staged for certain. It is not if the driver's mount on `directory` has gone, as during a
+    /// shutdown that was called off. The driver would then publish an empty directory.
+    pub fn is_certain(&self, directory: &Path, is_mount_point: bool) -> bool {
+        self.certain.lock().get(directory).is_some_and(|was_mount_point| is_mount_point || !was_mount_point)
     }
 
-    pub fn staged(&self, directory: &Path) {
-        self.certain.lock().insert(directory.to_owned());
-    }
-
-    /// Has every volume staged again before a pod gets it, because volumes were unmounted without their drivers.
-    pub fn doubt_all(&self) {
-        self.certain.lock().clear();
+    pub fn staged(&self, directory: &Path, is_mount_point: bool) {
+        self.certain.lock().insert(directory.to_owned(), is_mount_point);
     }
 
     /// The volume is not staged, and there is nothing to take back.
@@ -153,7 +151,7 @@ pub(super) async fn stage(
         }
         return Err(RpcError(status).into());
     }
-    csi.staging.staged(&directory);
+    csi.staging.staged(&directory, csi.mounter.is_mount_point(&directory).unwrap_or(false));
     Ok(())
 }
 
@@ -244,19 +242,27 @@ mod tests {
         let staging = Staging::default();
         record(&directory, &volume).unwrap();
         assert_eq!(volumes(root.path()), std::slice::from_ref(&volume));
-        assert!(!staging.is_certain(&directory) && !volume.is_used(root.path(), |_| Ok(false)).unwrap());
-        staging.staged(&directory);
-        assert!(staging.is_certain(&directory));
-        staging.doubt_all();
-        assert!(!staging.is_certain(&directory) && may_be_staged(&directory));
-        staging.staged(&directory);
+        assert!(
+            !staging.is_certain(&directory, true) && !volume.is_used(root.path(), |_| Ok(false)).unwrap()
+        );
+        staging.staged(&directory, true);
+        assert!(staging.is_certain(&directory, true));
         let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
         std::fs::create_dir_all(&pod).unwrap();
         std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/1"}"#).unwrap();
         assert!(volume.is_used(root.path(), |_| Ok(false)).unwrap());
         staging.forget(&directory);
-        assert!(!staging.is_certain(&directory) && !directory.exists());
+        assert!(!staging.is_certain(&directory, true) && !directory.exists());
         assert_eq!(volumes(root.path()), []);
+    }
+
+    #[test]
+    fn a_volume_whose_staging_mount_has_gone_is_staged_again() {
+        let (staging, directory) = (Staging::default(), Path::new("/globalmount"));
+        for (driver_mounts, expected) in [(true, false), (false, true)] {
+            staging.staged(directory, driver_mounts);
+            assert_eq!(staging.is_certain(directory, false), expected, "{driver_mounts}");
+        }
     }
 
     #[test]
