@@ -9,8 +9,8 @@ use hyper_util::rt::TokioIo;
 use tonic::transport::{Endpoint, Uri};
 
 use crate::api::*;
+use crate::cni_cache;
 use crate::labels::POD_UID_LABEL;
-use crate::{cni_cache, exec_children};
 
 pub(crate) const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
 /// The snapshotter that containerd uses unless it is configured otherwise.
@@ -406,26 +406,6 @@ impl Cri {
         self.runtime::<_, Empty>("ReopenContainerLog", ContainerIdRequest { container_id: id.into() })
             .await?;
         Ok(())
-    }
-
-    pub async fn exec_sync(
-        &self,
-        id: &str,
-        cmd: Vec<String>,
-        timeout: Option<Duration>,
-    ) -> Result<ExecSyncResponse> {
-        // The runtime enforces the timeout, from the command's start. Its own slowness must not fail a probe.
-        let seconds = timeout.map_or(0, |t| t.as_secs().max(1) as i64);
-        let limit = timeout.map(|t| t + self.timeout);
-        let request = ExecSyncRequest { container_id: id.into(), cmd, timeout: seconds };
-        let call = self.call("runtime.v1.RuntimeService", "ExecSync", request, limit);
-        let Some(timeout) = timeout else { return call.await };
-
-        tokio::select! {
-            biased;
-            never = exec_children::kill_at_timeout(self, id, timeout) => match never {},
-            answer = call => answer,
-        }
     }
 
     pub async fn exec(&self, request: ExecRequest) -> Result<String> {

@@ -16,7 +16,7 @@ mod client;
 mod cni_cache;
 pub mod ctr;
 pub mod events;
-mod exec_children;
+mod exec_sync;
 pub mod image_store;
 mod labels;
 mod native;

@@ -1,4 +1,4 @@
-//! Kills the children of a command that has timed out in a container.
+//! Runs a command in a container, and kills its children if it times out.
 //!
 //! containerd kills only the command's first process, and then waits for the output that the children keep open. Its
 //! setting `drain_exec_sync_io_timeout` is no remedy: that leaves them running, and cuts off a slow `kubectl exec`.
@@ -11,15 +11,38 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getsid};
 use prost::Message;
 
-use crate::api::{Envelope, SubscribeRequest, TaskExit};
+use crate::api::{Envelope, ExecSyncRequest, ExecSyncResponse, SubscribeRequest, TaskExit};
 use crate::client::{Cri, Result};
 use crate::events;
 
 /// The exit code after SIGKILL.
 const KILLED: u32 = 137;
 
-/// To be run beside the command, and dropped when that ends.
-pub async fn kill_at_timeout(cri: &Cri, container: &str, timeout: Duration) -> Infallible {
+impl Cri {
+    pub async fn exec_sync(
+        &self,
+        id: &str,
+        cmd: Vec<String>,
+        timeout: Option<Duration>,
+    ) -> Result<ExecSyncResponse> {
+        // The runtime enforces the timeout, from the command's start. Its own slowness must not fail a probe.
+        let seconds = timeout.map_or(0, |t| t.as_secs().max(1) as i64);
+        let limit = timeout.map(|t| t + self.timeout);
+        let request = ExecSyncRequest { container_id: id.into(), cmd, timeout: seconds };
+        let call = self.call("runtime.v1.RuntimeService", "ExecSync", request, limit);
+        let Some(timeout) = timeout else { return call.await };
+
+        tokio::select! {
+            biased;
+            never = kill_at_timeout(self, id, timeout) => match never {},
+            answer = call => answer,
+        }
+    }
+}
+
+/// Kills the children of a command in `container` once the runtime kills the command. This future runs beside the
+/// command, and is dropped when the command ends.
+async fn kill_at_timeout(cri: &Cri, container: &str, timeout: Duration) -> Infallible {
     // Most commands end before this, and need no subscription.
     tokio::time::sleep(timeout / 2).await;
 
