@@ -151,7 +151,8 @@ pub(super) async fn stage(
         }
         return Err(RpcError(status).into());
     }
-    csi.staging.staged(&directory, csi.mounter.is_mount_point(&directory).unwrap_or(false));
+    // If the mount cannot be checked, it is assumed, so that the volume is staged again unless the mount is found.
+    csi.staging.staged(&directory, csi.mounter.is_mount_point(&directory).unwrap_or(true));
     Ok(())
 }
 
