@@ -245,14 +245,15 @@ mod tests {
 
     #[test]
     fn the_stored_form_stays_readable_and_keeps_the_flags_of_later_releases() {
-        let stored = r#"{"server": "b", "seen": {"api-vip": ""}, "running": {"disable": "ingress"}, "isHeld": false,
-            "cluster": {"edits": 0, "flags": {"disable": {"value": "ingress", "server": "a"},
-                                              "later": {"value": "1", "server": ""}}}}"#;
+        let stored = include_str!("../released/flags.json").trim_end();
+        let data_dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(data_dir.path().join("cluster-settings")).unwrap();
+        std::fs::write(data_dir.path().join("cluster-settings/flags.json"), stored).unwrap();
 
-        let local: Local = serde_json::from_str(stored).unwrap();
+        let local = Local::read(data_dir.path()).unwrap();
         let own = values("api-vip=192.0.2.9");
         assert_eq!(local.wanted(&own), complete(&values("disable=ingress api-vip=192.0.2.9")));
         assert_eq!(local.merged(&own).values()["later"], "1");
-        assert_eq!(serde_json::to_value(local).unwrap(), stored.parse::<serde_json::Value>().unwrap());
+        assert_eq!(serde_json::to_string(&local).unwrap(), stored);
     }
 }
