@@ -334,3 +334,36 @@ async fn until_ready() {
         sleep(READY_POLL).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::testing::{read_text, store_with};
+
+    #[tokio::test]
+    async fn the_released_flags_in_the_store_keep_their_authors_and_their_form() {
+        let sample = include_str!("../../tests/released/flags-values.txt");
+        let (key, value) = sample.trim_end().split_once('\n').unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let store = store_with(directory.path(), key, value).await;
+
+        let config = Config {
+            data_dir: directory.path().to_owned(),
+            server: "b".into(),
+            own: Values::new(),
+            running: Values::new(),
+            check_restart: Arc::new(|| anyhow::Ok(())),
+            restart: CancellationToken::new(),
+        };
+        let turn = Turn { server: "b".into(), store: store.clone() };
+        let server = ClusterFlags { config, store: store.clone(), member: None, turn };
+
+        let (stored, expect, _) = server.read().await.unwrap();
+        let stored = stored.unwrap();
+        assert_eq!(stored.values()["disable"], "ingress");
+        assert_eq!(stored.flags["disable"].server, "a");
+
+        server.write(&stored, expect).await.unwrap();
+        assert_eq!(read_text(&*store, key).await.as_deref(), Some(value));
+    }
+}

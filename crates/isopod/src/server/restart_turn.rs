@@ -77,3 +77,26 @@ impl Turn {
         Ok(self.store.range(RangeRequest::new(KeyRange::key(KEY))).await?.kvs.pop())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::testing::{read_text, store_with};
+
+    #[tokio::test]
+    async fn the_released_turn_holds_other_servers_back_and_keeps_its_form() {
+        let sample = include_str!("../../tests/released/flags-turn.txt");
+        let (key, value) = sample.trim_end().split_once('\n').unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let store = store_with(directory.path(), key, value).await;
+        let [a, b] = ["a", "b"].map(|name| Turn { server: name.into(), store: store.clone() });
+
+        assert_eq!(a.holder().await.unwrap().as_deref(), Some("b"));
+        assert!(!a.try_take().await.unwrap());
+
+        b.end().await.unwrap();
+        assert_eq!(read_text(&*store, key).await, None);
+        assert!(b.try_take().await.unwrap());
+        assert_eq!(read_text(&*store, key).await.as_deref(), Some(value));
+    }
+}
