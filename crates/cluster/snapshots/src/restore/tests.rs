@@ -113,8 +113,8 @@ async fn neither_a_restore_nor_a_rehearsal_brings_back_a_login_of_the_console() 
     let old = directory.path().join("old");
     pki::Pki::open(&old.join("pki")).unwrap();
     let saved = with_store(&old, async |store| {
-        let login = format!("{CONSOLE_LOGINS}phone");
-        for key in [&login, "/registry/isopod-images/a", &login] {
+        let login = "/registry/isopod-console-logins/phone";
+        for key in [login, "/registry/isopod-images/a", login] {
             store.put(etcd::Put::new(key.to_owned().into(), "1".into())).await.unwrap();
         }
         Saver::new(machine(&old), store.clone()).write("mine").unwrap()

@@ -310,4 +310,11 @@ mod tests {
         let text = next_steps("a.lan", Answer::Refusal(http::StatusCode::FORBIDDEN), None, false);
         assert!(text.contains("not checked") && !text.contains("The console answers"), "{text}");
     }
+
+    /// `withdraw` deletes these objects by their name, and their rule must cover the present path of the logins.
+    #[test]
+    fn the_released_role_for_logins_keeps_its_name_and_its_path() {
+        let stored = include_str!("../../../tests/released/console-login-rights.json");
+        assert_eq!(json!(login_rights()), serde_json::from_str::<Value>(stored).unwrap());
+    }
 }

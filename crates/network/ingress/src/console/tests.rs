@@ -90,6 +90,13 @@ fn publishing_needs_a_current_proxy_that_holds_its_ports() {
 }
 
 #[test]
+fn the_released_announcement_of_a_proxy_allows_publishing() {
+    let stored: Value =
+        serde_json::from_str(include_str!("../../released/proxy-endpoint-slice.json")).unwrap();
+    assert_eq!(verdict(HOST, |survey| survey.proxies = vec![read(stored)]), "allowed");
+}
+
+#[test]
 fn a_host_that_is_in_use_is_refused() {
     for spec in [json!({"rules": [{"host": HOST}]}), json!({"tls": [{"hosts": [HOST]}]})] {
         assert_verdict("Ingress shop/web already", |survey| survey.ingresses.push(of_shop("Ingress", spec)));

@@ -455,6 +455,17 @@ async fn a_login_with_the_right_restarts_only_by_post_and_where_its_maker_may() 
     }
 }
 
+/// Revoking a login computes its key, so another key would leave the logins of an earlier release valid.
+#[tokio::test]
+async fn a_login_is_stored_under_its_released_key() {
+    let lab = Lab::start(1).await;
+    link(&lab.ada, "phone", false).await.unwrap();
+
+    let stored = lab.store.range(RangeRequest::new(KeyRange::prefix(PREFIX))).await.unwrap();
+    let keys: Vec<_> = stored.kvs.iter().map(|kv| kv.key.clone()).collect();
+    assert_eq!(keys, [include_str!("../../tests/released/login-key.txt").trim_end()]);
+}
+
 #[tokio::test]
 async fn a_link_works_once_among_all_servers_and_only_in_time() {
     let lab = Lab::start(2).await;
