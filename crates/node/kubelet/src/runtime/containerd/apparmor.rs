@@ -168,4 +168,22 @@ mod tests {
         fs::create_dir(&default).unwrap();
         assert_eq!(find_loaded(profiles.path()).unwrap(), Some(default));
     }
+
+    #[test]
+    fn the_released_text_identifies_the_profile_that_was_loaded_from_it() {
+        // This stand-in for the parser compiles a file to its own text.
+        let scratch = tempfile::tempdir().unwrap();
+        let parser = scratch.path().join(PARSER);
+        fs::write(&parser, "#!/bin/sh\nfor last; do :; done\ncat \"$last\"\n").unwrap();
+        fs::set_permissions(&parser, fs::Permissions::from_mode(0o700)).unwrap();
+
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("released/apparmor");
+        let loader = Loader { parser, directory, socket: PathBuf::new() };
+        let last = loader.directory.join(NAME);
+        let loaded = include_str!("../../../released/apparmor/cri-containerd.apparmor.d");
+
+        assert!(loader.compiles_to(&last, Some(loaded.as_bytes())));
+        assert!(!loader.compiles_to(&last, Some("an administrator's profile".as_bytes())));
+        assert!(!loader.compiles_to(&last, None));
+    }
 }

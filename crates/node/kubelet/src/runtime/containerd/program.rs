@@ -152,6 +152,25 @@ mod tests {
         assert!(is_replaced());
     }
 
+    #[test]
+    fn the_released_id_matches_its_program_until_the_program_is_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let containerd = crate::Config::new("n", directory.path(), directory.path()).containerd;
+        let program = containerd.state.join("program");
+        atomic_file::replace(&program, b"four").unwrap();
+        let modified = std::time::UNIX_EPOCH + Duration::new(1_798_761_600, 5000);
+        fs::File::open(&program).unwrap().set_modified(modified).unwrap();
+
+        // A test cannot choose a file's inode, which is the sample's first number.
+        let inode = program.metadata().unwrap().ino().to_string();
+        let stored = include_str!("../../../released/program-id").replace("1835021", &inode);
+        fs::write(directory.path().join("containerd/program-id"), stored).unwrap();
+        assert!(!containerd.runs_other_than(Pid::this(), &id_of(&program).unwrap()));
+
+        fs::write(&program, "other").unwrap();
+        assert!(containerd.runs_other_than(Pid::this(), &id_of(&program).unwrap()));
+    }
+
     #[tokio::test]
     async fn only_a_whole_containerd_that_reads_the_configuration_passes_the_test() {
         let Some(installed) = find_program("containerd") else { return prerequisites::missing("containerd") };
