@@ -177,20 +177,29 @@ pub async fn find_running(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     #[test]
     fn the_first_format_of_the_holders_is_read_and_written() {
-        let listed = json!([{"id": "7-1-0", "command": ["update", "blog"],
-            "process": {"machine": "a", "id": 7, "table": "boot pid:[1]", "user": 0, "started": "42"},
-            "since": "2027-01-04T09:12:40Z", "renewed": "2027-01-04T09:12:42Z",
-            "extent": {"job": "change-1", "scopes": [{"namespace": "home"}], "volumes": ["home/posts"],
-                "paths": [["a", "/srv"]], "record": "rebinding"}}]);
-        let lease = json!({"metadata": {"annotations": {"isopod.io/holders": listed.to_string()}},
+        let text = include_str!("../../released/holders.json");
+        let lease = json!({"metadata": {"annotations": {"isopod.io/holders": text}},
             "spec": {"holderIdentity": "isopod-commands"}});
 
-        assert_eq!(json!(stored_in(&serde_json::from_value(lease).unwrap())), listed);
+        let holders = stored_in(&serde_json::from_value(lease).unwrap());
+        let [update, backup] = &holders[..] else { panic!("{holders:?}") };
+        let blog = Scope::Application { namespace: "home".into(), name: "blog".into() };
+        assert!(update.extent.overlaps(&Extent::of_scopes([blog])));
+        assert_eq!(backup.extent, Extent::of_record(Record::BackupStatus));
+
+        let mut written = Lease::default();
+        store_in(&mut written, &holders, Timestamp::now());
+        let annotations = written.metadata.annotations.unwrap();
+        assert_eq!(written.spec.unwrap().holder_identity.as_deref(), Some("isopod-commands"));
+        assert_eq!(
+            annotations["isopod.io/holders"].parse::<Value>().unwrap(),
+            text.parse::<Value>().unwrap()
+        );
     }
 }
