@@ -139,6 +139,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::rebind::Rebinding;
     use crate::testing::with_api;
 
     fn key(secret: &str) -> hmac::Key {
@@ -224,14 +225,36 @@ mod tests {
         });
     }
 
+    const RELEASED_SEAL: &str = include_str!("../../released/journal-seal.json");
+    /// Its text is signed with the key `ca` and the UID of [`RELEASED_SEAL`].
+    const RELEASED_JOB: &str = include_str!("../../released/rebinding-job.json");
+
     #[test]
     fn the_first_format_of_a_rebinding_in_the_journal_is_read() {
-        let job =
-            json!({"kind": "step", "isOpen": true, "rebinding": {"text": "{}", "signature": SIGNATURE}});
+        let seal: Value = serde_json::from_str(RELEASED_SEAL).unwrap();
         with_config_maps(|api| {
-            records::store(api, "isopod-journal-seal", json!({})).unwrap();
-            records::store(api, CONFIG_MAP, json!({"rebinding": job.to_string()})).unwrap();
-            assert_eq!(texts(api, "ca").unwrap(), [Some("{}".into())]);
+            records::store(api, seal["metadata"]["name"].as_str().unwrap(), seal["data"].clone()).unwrap();
+            records::store(api, CONFIG_MAP, json!({"rebinding": RELEASED_JOB})).unwrap();
+            assert!(is_pending(api).unwrap() && texts(api, "other").is_err());
+
+            let stored = load(api, &key("ca")).unwrap().remove(0);
+            assert_eq!(Rebinding::parse(&stored).unwrap().projects, ["shop"]);
+        });
+    }
+
+    #[test]
+    fn a_rebinding_is_saved_in_its_first_format() {
+        let job: Value = serde_json::from_str(RELEASED_JOB).unwrap();
+        let seal: ConfigMap = serde_json::from_str(RELEASED_SEAL).unwrap();
+        let rebinding = Rebinding { projects: vec!["shop".into()], ..Rebinding::default() };
+        with_config_maps(|api| {
+            save(api, &key("ca"), serde_json::to_string(&rebinding).unwrap(), Some("change-1")).unwrap();
+            assert_eq!(records::load(api, SEAL).unwrap().as_ref(), Some(&seal));
+
+            let journal = records::load(api, CONFIG_MAP).unwrap().unwrap();
+            let mut written: Value = records::entry(&journal, "rebinding").unwrap().parse().unwrap();
+            written["time"] = job["time"].clone();
+            assert_eq!(written, job);
         });
     }
 }
