@@ -225,6 +225,8 @@ fn check_room(jobs: &[Job], id: &str, record: &Record) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use application::jobs::Place;
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use serde_json::Value;
 
     use super::*;
 
@@ -268,6 +270,19 @@ mod tests {
 
         assert!(Interrupted::among(&[closed], "home", "blog").unwrap().is_none());
         assert!(Interrupted::among(&[open], "work", "blog").unwrap().is_none());
+    }
+
+    #[test]
+    fn the_released_entry_of_an_interrupted_update_is_continued_with_its_backup() {
+        let text = include_str!("../released/journal-entry.json");
+        let journal: ConfigMap = client::view(&json!({"data": {"change-1a": text}})).unwrap();
+
+        let found = Interrupted::among(&jobs::stored_in(&journal), "home", "blog").unwrap().unwrap();
+        assert_eq!(found.record.phase, Phase::Updating);
+        assert_eq!(found.record.backup.as_deref(), Some("20270101-120000-ab12"));
+
+        let written = Job { update: Some(json!(found.record)), ..found.job };
+        assert_eq!(json!(written), serde_json::from_str::<Value>(text).unwrap());
     }
 
     #[test]

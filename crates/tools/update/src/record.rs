@@ -245,4 +245,18 @@ mod tests {
             serde_json::from_str::<Value>(include_str!("../released/summary.json")).unwrap()
         );
     }
+
+    #[test]
+    fn every_stored_outcome_keeps_its_meaning() {
+        let mut stored: Value = serde_json::from_str(include_str!("../released/summary.json")).unwrap();
+        for (name, outcome) in [
+            ("held", UpdateOutcome::Held),
+            ("imagesTakenBack", UpdateOutcome::ImagesTakenBack),
+            ("imagesAndDataTakenBack", UpdateOutcome::ImagesAndDataTakenBack),
+            ("superseded", UpdateOutcome::Superseded),
+        ] {
+            stored["outcome"] = json!(name);
+            assert_eq!(UpdateSummary::deserialize(&stored).unwrap().outcome, Some(outcome));
+        }
+    }
 }
