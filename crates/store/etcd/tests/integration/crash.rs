@@ -164,6 +164,13 @@ async fn a_write_needs_no_room_for_zeros() {
     assert_eq!(Vec::from_iter(dump(&after).await.into_iter().map(|(key, ..)| key)), ["/a", "/c"]);
 }
 
+/// Waits until the disk has a whole checkpoint. Checkpoints are written beside the log, at their own pace.
+async fn wait_for_checkpoint(disk: &FakeDisk) {
+    while !disk.names().iter().any(|name| name.starts_with("checkpoint-") && !name.ends_with(".tmp")) {
+        tokio::task::yield_now().await;
+    }
+}
+
 #[tokio::test]
 async fn missing_and_foreign_files_are_refused() {
     let disk = FakeDisk::default();
@@ -171,10 +178,7 @@ async fn missing_and_foreign_files_are_refused() {
     for i in 0..300 {
         put(&engine, &format!("/k{i}"), &"v".repeat(40)).await.unwrap();
     }
-    // Checkpoints are written beside the log, at their own pace.
-    while !disk.names().iter().any(|name| name.starts_with("checkpoint-") && !name.ends_with(".tmp")) {
-        tokio::task::yield_now().await;
-    }
+    wait_for_checkpoint(&disk).await;
     drop(engine);
     let whole = disk.after_kill();
     open(&whole.after_kill(), &small()).unwrap();
@@ -210,7 +214,10 @@ async fn a_damaged_value_is_never_served() {
     for i in 0..200 {
         put(&engine, &format!("/k{i}"), &"v".repeat(40)).await.unwrap();
     }
+    // Without a checkpoint, the replay of the log would find the damage, and the store would not open.
+    wait_for_checkpoint(&disk).await;
     drop(engine);
+
     let copy = disk.after_kill();
     let log = copy.names().into_iter().find(|n| n.starts_with("log-")).unwrap();
     let at = copy.bytes(&log).windows(8).position(|w| w == b"precious").unwrap();
