@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use host::namespaces::{Machine, NamespaceDir, Overlay};
 use host::{dns_relay, process, purge, run_dir};
 use ipnet::IpNet;
@@ -31,6 +31,7 @@ use node::config::{Part, join};
 use node::readiness::{client_of, is_ready};
 use serde::{Deserialize, Serialize};
 use terminal::{command, print_line};
+use tokio::task::JoinHandle;
 
 /// The values of the flags that the user has given, by the flags' names.
 pub type Flags = BTreeMap<String, Vec<String>>;
@@ -696,7 +697,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
         print_line!("stopping the nodes; pods get their grace periods (--force does not wait)");
     }
     let program = std::env::current_exe().context("find the isopod executable")?;
-    let mut ending = Vec::new();
+    let mut stops = Vec::new();
     // The server's stop is started last, so that agents log no connection errors.
     for number in plan.numbers().rev() {
         let Ok(machine) = machine(plan, number) else { continue };
@@ -705,19 +706,9 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
             .args(["down", "--yes"])
             .args(plan.machine_flags(number))
             .args(options.force.then_some("--force"));
-        ending.push((number, erased::spawn_blocking(move || run(command))));
+        stops.push((plan.name(number), erased::spawn_blocking(move || run(command))));
     }
-
-    let mut failure = None;
-    for (number, end) in ending {
-        match end.await? {
-            Ok(_) => print_line!("stopped {}", plan.name(number)),
-            Err(error) => failure = Some(error.context(format!("end {}", plan.name(number)))),
-        }
-    }
-    if let Some(error) = failure {
-        return Err(error);
-    }
+    wait_for_stops(stops).await?;
 
     dns_relay::stop(&plan.run_dir.join(DNS_RELAY)).await.context("stop the nodes' DNS relay")?;
     let _ = run(ip(&["link", "delete", &plan.host_link()]));
@@ -756,9 +747,38 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: DownOptions) -> Resul
     Ok(())
 }
 
+/// Waits for the `down` of each node, which comes with the node's name. The error names every node that failed to stop.
+async fn wait_for_stops(stops: Vec<(String, JoinHandle<Result<String>>)>) -> Result<()> {
+    let mut failures = Vec::new();
+    for (name, stop) in stops {
+        match stop.await? {
+            Ok(_) => print_line!("stopped {name}"),
+            Err(error) => failures.push(format!("stop {name}: {error:#}")),
+        }
+    }
+
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn down_names_every_node_that_failed_to_stop() {
+        let stop = |name: &str, outcome| (name.to_owned(), erased::spawn_blocking(move || outcome));
+        let stops = vec![
+            stop("node-3", Err(anyhow::anyhow!("a mount is busy"))),
+            stop("node-2", Ok(String::new())),
+            stop("node-1", Err(anyhow::anyhow!("a process is left"))),
+        ];
+
+        let error = wait_for_stops(stops).await.unwrap_err();
+
+        assert_eq!(error.to_string(), "stop node-3: a mount is busy\nstop node-1: a process is left");
+        wait_for_stops(vec![stop("node-1", Ok(String::new()))]).await.unwrap();
+    }
 
     #[test]
     fn only_new_agents_need_the_controller_manager() {
