@@ -89,13 +89,17 @@ pub fn is_final(status: &Status) -> bool {
 
 impl Staging {
     /// Whether the volume is staged for certain. It is not if the driver's mount on `directory` has gone, as during a
-    /// shutdown that was called off. The driver would then publish an empty directory.
-    pub fn is_certain(&self, directory: &Path, is_mount_point: bool) -> bool {
+    /// shutdown that was called off. The driver would then publish an empty directory. A mount that could not be
+    /// checked counts as gone.
+    pub fn is_certain(&self, directory: &Path, is_mount_point: std::io::Result<bool>) -> bool {
+        let is_mount_point = is_mount_point.unwrap_or(false);
         self.certain.lock().get(directory).is_some_and(|was_mount_point| is_mount_point || !was_mount_point)
     }
 
-    pub fn staged(&self, directory: &Path, is_mount_point: bool) {
-        self.certain.lock().insert(directory.to_owned(), is_mount_point);
+    /// Records that the driver has staged the volume. A mount that could not be checked is assumed, so that the volume
+    /// is staged again unless the mount is found.
+    pub fn staged(&self, directory: &Path, is_mount_point: std::io::Result<bool>) {
+        self.certain.lock().insert(directory.to_owned(), is_mount_point.unwrap_or(true));
     }
 
     /// The volume is not staged, and there is nothing to take back.
@@ -151,8 +155,7 @@ pub(super) async fn stage(
         }
         return Err(RpcError(status).into());
     }
-    // If the mount cannot be checked, it is assumed, so that the volume is staged again unless the mount is found.
-    csi.staging.staged(&directory, csi.mounter.is_mount_point(&directory).unwrap_or(true));
+    csi.staging.staged(&directory, csi.mounter.is_mount_point(&directory));
     Ok(())
 }
 
@@ -244,16 +247,16 @@ mod tests {
         record(&directory, &volume).unwrap();
         assert_eq!(volumes(root.path()), std::slice::from_ref(&volume));
         assert!(
-            !staging.is_certain(&directory, true) && !volume.is_used(root.path(), |_| Ok(false)).unwrap()
+            !staging.is_certain(&directory, Ok(true)) && !volume.is_used(root.path(), |_| Ok(false)).unwrap()
         );
-        staging.staged(&directory, true);
-        assert!(staging.is_certain(&directory, true));
+        staging.staged(&directory, Ok(true));
+        assert!(staging.is_certain(&directory, Ok(true)));
         let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
         std::fs::create_dir_all(&pod).unwrap();
         std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/1"}"#).unwrap();
         assert!(volume.is_used(root.path(), |_| Ok(false)).unwrap());
         staging.forget(&directory);
-        assert!(!staging.is_certain(&directory, true) && !directory.exists());
+        assert!(!staging.is_certain(&directory, Ok(true)) && !directory.exists());
         assert_eq!(volumes(root.path()), []);
     }
 
@@ -261,9 +264,22 @@ mod tests {
     fn a_volume_whose_staging_mount_has_gone_is_staged_again() {
         let (staging, directory) = (Staging::default(), Path::new("/globalmount"));
         for (driver_mounts, expected) in [(true, false), (false, true)] {
-            staging.staged(directory, driver_mounts);
-            assert_eq!(staging.is_certain(directory, false), expected, "{driver_mounts}");
+            staging.staged(directory, Ok(driver_mounts));
+            assert_eq!(staging.is_certain(directory, Ok(false)), expected, "{driver_mounts}");
         }
+    }
+
+    #[test]
+    fn a_volume_whose_staging_mount_could_not_be_checked_is_staged_again() {
+        let (staging, directory) = (Staging::default(), Path::new("/globalmount"));
+        let failed_check = || Err(std::io::ErrorKind::TimedOut.into());
+
+        staging.staged(directory, Ok(true));
+        assert!(!staging.is_certain(directory, failed_check()));
+
+        staging.staged(directory, failed_check());
+        assert!(!staging.is_certain(directory, Ok(false)));
+        assert!(staging.is_certain(directory, Ok(true)));
     }
 
     #[test]

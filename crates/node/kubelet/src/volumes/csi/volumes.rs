@@ -351,7 +351,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     if driver.capabilities.stages && !wanted.ephemeral {
         let directory = volume.directory(root);
         staging = csi.path_for(&driver, &directory);
-        if !csi.staging.is_certain(&directory, csi.mounter.is_mount_point(&directory).unwrap_or(false)) {
+        if !csi.staging.is_certain(&directory, csi.mounter.is_mount_point(&directory)) {
             let request = NodeStageVolumeRequest {
                 volume_id: wanted.handle.clone(),
                 publish_context: publish_context.clone(),
