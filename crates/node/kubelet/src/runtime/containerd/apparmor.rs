@@ -19,6 +19,9 @@ use crate::host::files;
 const NAME: &str = "cri-containerd.apparmor.d";
 const RULES: &str = include_str!("apparmor.profile");
 const PARSER: &str = "apparmor_parser";
+/// The directory, in containerd's root, with the text that was last loaded. By that text, a later release recognizes
+/// its predecessor's profile.
+const DIRECTORY: &str = "apparmor";
 const HOST_PROFILES: &str = "/etc/apparmor.d";
 /// It has a directory for each loaded profile.
 const LOADED_PROFILES: &str = "/sys/kernel/security/apparmor/policy/profiles";
@@ -30,7 +33,13 @@ impl Containerd {
     pub(crate) async fn load_apparmor_profile(&self) {
         // Without the parser, containerd does not use AppArmor either.
         let Some(program) = find_program(PARSER).filter(|_| self.uses_apparmor()) else { return };
-        let loader = Loader { parser: program, directory: self.root.join("apparmor"), socket: self.socket() };
+        let loader = Loader {
+            parser: program,
+            root: self.root.clone(),
+            socket: self.socket(),
+            host_profiles: HOST_PROFILES.into(),
+            loaded_profiles: LOADED_PROFILES.into(),
+        };
 
         if let Err(error) = files::blocking(move || loader.load()).await {
             tracing::warn!(
@@ -43,25 +52,28 @@ impl Containerd {
 
 struct Loader {
     parser: PathBuf,
-    /// It keeps the text that was last loaded, by which a later release recognizes its predecessor's profile.
-    directory: PathBuf,
+    /// containerd's root, which holds [`DIRECTORY`].
+    root: PathBuf,
     socket: PathBuf,
+    host_profiles: PathBuf,
+    loaded_profiles: PathBuf,
 }
 
 impl Loader {
     fn load(&self) -> Result<()> {
-        let (wanted, last) = (self.directory.join("wanted"), self.directory.join(NAME));
+        let directory = self.root.join(DIRECTORY);
+        let (wanted, last) = (directory.join("wanted"), directory.join(NAME));
         let label = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
-        atomic_file::replace(&wanted, text(Path::new(HOST_PROFILES).join(ABI).exists(), &label).as_bytes())?;
+        atomic_file::replace(&wanted, text(self.host_profiles.join(ABI).exists(), &label).as_bytes())?;
 
         let mut action = "--add";
-        if let Some(profile) = find_loaded(Path::new(LOADED_PROFILES))? {
+        if let Some(profile) = find_loaded(&self.loaded_profiles)? {
             // Some kernels do not keep these bytes.
             let loaded = fs::read(profile.join("raw_data")).ok();
             if self.compiles_to(&wanted, loaded.as_deref()) {
                 return Ok(fs::rename(wanted, last)?);
             }
-            let is_replaceable = !Path::new(HOST_PROFILES).join(NAME).exists()
+            let is_replaceable = !self.host_profiles.join(NAME).exists()
                 && (self.compiles_to(&last, loaded.as_deref()) || self.is_containerds(loaded.as_deref()));
             if !is_replaceable {
                 tracing::info!(profile = NAME, "containers use an AppArmor profile that Isopod did not load");
@@ -89,7 +101,7 @@ impl Loader {
 
     /// Whether containerd has generated the loaded profile, as it did under 0.6.0.
     fn is_containerds(&self, loaded: Option<&[u8]>) -> bool {
-        let scratch = self.directory.join("generated");
+        let scratch = self.root.join(DIRECTORY).join("generated");
         let generated = self.generate_containerds(&scratch);
         let is_same = generated
             .inspect_err(|error| {
@@ -169,20 +181,89 @@ mod tests {
         assert_eq!(find_loaded(profiles.path()).unwrap(), Some(default));
     }
 
+    /// The text that Isopod 0.7.0 loads on a host that has the ABI's file.
+    const RELEASED: &str = include_str!("../../../released/apparmor/cri-containerd.apparmor.d");
+    const LAST_TEXT: &str = "root/apparmor/cri-containerd.apparmor.d";
+    const IN_KERNEL: &str = "loaded/cri-containerd.apparmor.d.1/raw_data";
+
+    /// A host in a temporary directory, without the ABI's file. Its stand-in for the parser compiles a file to the
+    /// file's own text, and logs each change to the kernel.
+    struct Host(tempfile::TempDir);
+
+    impl Host {
+        fn with_files(files: &[(&str, &str)]) -> Host {
+            let parser = format!(
+                r#"#!/bin/sh
+                cd "$(dirname "$0")"
+                if [ "$2" = --stdout ]; then exec cat "$3"; fi
+                echo "$2" >>changes
+                install -D "$3" {IN_KERNEL}"#
+            );
+
+            let directory = tempfile::tempdir().unwrap();
+            for (path, content) in [(PARSER, parser.as_str()), ("changes", "")].iter().chain(files) {
+                let path = directory.path().join(path);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(&path, content).unwrap();
+                fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
+            }
+            Host(directory)
+        }
+
+        fn loader(&self) -> Loader {
+            let path = |name: &str| self.0.path().join(name);
+            Loader {
+                parser: path(PARSER),
+                root: path("root"),
+                socket: path("socket"),
+                host_profiles: path("host"),
+                loaded_profiles: path("loaded"),
+            }
+        }
+
+        fn read(&self, path: &str) -> String {
+            fs::read_to_string(self.0.path().join(path)).unwrap()
+        }
+    }
+
     #[test]
-    fn the_released_text_identifies_the_profile_that_was_loaded_from_it() {
-        // This stand-in for the parser compiles a file to its own text.
-        let scratch = tempfile::tempdir().unwrap();
-        let parser = scratch.path().join(PARSER);
-        fs::write(&parser, "#!/bin/sh\nfor last; do :; done\ncat \"$last\"\n").unwrap();
-        fs::set_permissions(&parser, fs::Permissions::from_mode(0o700)).unwrap();
+    fn the_profile_is_added_once() {
+        let host = Host::with_files(&[("loaded/another.0/raw_data", "")]);
 
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("released/apparmor");
-        let loader = Loader { parser, directory, socket: PathBuf::new() };
-        let last = loader.directory.join(NAME);
-        let loaded = include_str!("../../../released/apparmor/cri-containerd.apparmor.d");
+        host.loader().load().unwrap();
+        host.loader().load().unwrap();
 
-        assert!(loader.compiles_to(&last, Some(loaded.as_bytes())));
+        assert_eq!(host.read("changes"), "--add\n");
+        assert!(host.read(IN_KERNEL).ends_with(RULES));
+    }
+
+    #[test]
+    fn a_profile_that_was_loaded_from_the_released_text_is_replaced() {
+        let host = Host::with_files(&[(LAST_TEXT, RELEASED), (IN_KERNEL, RELEASED)]);
+
+        host.loader().load().unwrap();
+
+        assert_eq!(host.read("changes"), "--replace\n");
+        assert_ne!(host.read(IN_KERNEL), RELEASED);
+        assert_eq!(host.read(LAST_TEXT), host.read(IN_KERNEL));
+    }
+
+    #[test]
+    fn a_profile_that_the_host_installs_is_kept() {
+        let installed = "host/cri-containerd.apparmor.d";
+        let host = Host::with_files(&[(LAST_TEXT, RELEASED), (IN_KERNEL, RELEASED), (installed, RELEASED)]);
+
+        host.loader().load().unwrap();
+
+        assert_eq!(host.read("changes"), "");
+    }
+
+    #[test]
+    fn a_text_identifies_only_the_profile_that_it_compiles_to() {
+        let host = Host::with_files(&[(LAST_TEXT, RELEASED)]);
+        let (loader, last) = (host.loader(), host.0.path().join(LAST_TEXT));
+
+        assert!(loader.compiles_to(&last, Some(RELEASED.as_bytes())));
         assert!(!loader.compiles_to(&last, Some("an administrator's profile".as_bytes())));
         assert!(!loader.compiles_to(&last, None));
     }
