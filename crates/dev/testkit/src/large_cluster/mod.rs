@@ -288,9 +288,11 @@ impl Cluster {
         };
         let (seconds, peak) = tokio::try_join!(scraping, sampling)?;
 
-        let (cpu, more) = (self.cpu_since(&before)? - idle_cpu, peak - megabytes);
+        // Both CPU times are printed, because a cheap scrape costs less than the idle time varies.
+        let (cpu, more) = (self.cpu_since(&before)?, peak - megabytes);
         println!(
-            "scrape of /metrics: answered in {seconds:.1} s; {cpu:.1} s of CPU and at most {more} MB more than idle"
+            "scrape of /metrics: answered in {seconds:.1} s; {cpu:.1} s of CPU instead of {idle_cpu:.1} s, and at most \
+             {more} MB more than idle"
         );
         Ok(())
     }
