@@ -24,6 +24,10 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: rustup component add clippy rustfmt
+      # Debian's Node.js is too old for the lints and the console's test.
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # Installs kubectl, Helm and Compose for the system and disaster tests.
       - uses: mamba-org/setup-micromamba@v2
       # Keeps the compiled dependencies, for the nightly workflow too.

@@ -32,6 +32,10 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: mamba-org/setup-micromamba@v2
+      # Debian's Node.js is too old for the lints and the console's test.
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: Swatinem/rust-cache@v2
         with:
           shared-key: tests

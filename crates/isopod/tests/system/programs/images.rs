@@ -133,7 +133,7 @@ fn jupyterhub(version: &str, scratch: &Path) -> Image {
 
     let proxy = scratch.join("proxy");
     let mut npm = Command::new("npm");
-    npm.args(["install", "--ignore-scripts", "--no-audit", "configurable-http-proxy@5.3.0"]);
+    npm.args(["install", "--ignore-scripts", "--no-audit", "configurable-http-proxy@5.4.0"]);
     output(npm.arg("--prefix").arg(&proxy).env("PATH", path_with(&[node_directory])));
     image.copy_tree(proxy, "/opt/proxy").unwrap();
     image
