@@ -153,7 +153,7 @@ fn detach_from_caller() {
 /// Starts logging with `filter`, and installs ring as the cryptography provider for TLS.
 fn init_logging_and_tls(filter: logging::Filter) {
     tracing_subscriber::registry().with(logging::layer(filter)).with(progress::warnings()).init();
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tls_provider::install();
 }
 
 /// Prints `error` and returns the exit code for a failure. For a usage error, clap prints it and exits at once.

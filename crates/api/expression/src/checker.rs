@@ -11,7 +11,7 @@ use crate::syntax::{Entry, Expr, Field, Kind, Literal, Problem};
 use crate::types::Type;
 
 /// A call's candidate overloads.
-pub type Overloads = SmallVec<[&'static Overload; 2]>;
+pub type Overloads = SmallVec<&'static Overload, 2>;
 
 /// Facts about the nodes of a tree, by id.
 #[derive(Debug, Default)]
@@ -340,7 +340,7 @@ impl Checker<'_> {
             if overload.member != target.is_some() || overload.args.len() != arg_types.len() {
                 continue;
             }
-            let mut bound: SmallVec<[(char, Type); 2]> = SmallVec::new();
+            let mut bound: SmallVec<(char, Type), 2> = SmallVec::new();
             let (wanted, yields): (Vec<Type>, Type) = if overload.generic {
                 (
                     overload.args.iter().map(|a| self.instantiate(a, &mut bound)).collect(),
@@ -377,7 +377,7 @@ impl Checker<'_> {
         self.set(expr, result);
     }
 
-    fn instantiate(&mut self, ty: &Type, bound: &mut SmallVec<[(char, Type); 2]>) -> Type {
+    fn instantiate(&mut self, ty: &Type, bound: &mut SmallVec<(char, Type), 2>) -> Type {
         match ty {
             Type::Param(name) => {
                 if let Some((_, known)) = bound.iter().find(|(n, _)| n == name) {

@@ -205,7 +205,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
             }
             _ => {}
         }
-        let mut values: SmallVec<[Value<'a>; 3]> = SmallVec::new();
+        let mut values: SmallVec<Value<'a>, 3> = SmallVec::new();
         if let Some(target) = target {
             values.push(self.eval(target)?);
         }
@@ -373,7 +373,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
                     }
                 }
                 ("cel.@mapInsert", [first, rest @ ..]) if is_accu(first) => {
-                    let mut added: SmallVec<[Value<'a>; 2]> = SmallVec::new();
+                    let mut added: SmallVec<Value<'a>, 2> = SmallVec::new();
                     for arg in rest {
                         let value = self.eval(arg)?;
                         added.push(self.built(value)?);

@@ -61,10 +61,10 @@ impl Type {
         }
     }
 
-    pub(crate) fn params(&self) -> smallvec::SmallVec<[&Type; 2]> {
+    pub(crate) fn params(&self) -> smallvec::SmallVec<&Type, 2> {
         match self {
-            Type::List(a) | Type::Optional(a) | Type::Type(Some(a)) => smallvec::smallvec![&**a],
-            Type::Map(a, b) => smallvec::smallvec![&**a, &**b],
+            Type::List(a) | Type::Optional(a) | Type::Type(Some(a)) => [&**a].into(),
+            Type::Map(a, b) => [&**a, &**b].into(),
             _ => smallvec::SmallVec::new(),
         }
     }

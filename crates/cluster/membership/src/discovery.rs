@@ -172,7 +172,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_bundle_is_trusted_only_from_a_server_of_the_pinned_ca() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let [own, other] = ["own", "other"].map(|name| Pki::open(&directory.path().join(name)).unwrap());
         let bundle = [own.ca_certificate(), other.ca_certificate()].concat();
@@ -188,7 +188,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_server_token_goes_only_to_the_pinned_ca_and_its_successors() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let open = |name: &str| Pki::open(&directory.path().join(name)).unwrap();
         let own = open("own");

@@ -37,7 +37,7 @@ fn verifies(authorities: &str, chain: &Pair) -> bool {
     };
     let mut roots = rustls::RootCertStore::empty();
     read(authorities).into_iter().for_each(|certificate| roots.add(certificate).unwrap());
-    let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+    let provider = std::sync::Arc::new(tls_provider::new());
     let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(roots.into(), provider);
     let chain = read(&chain.certificate);
     let name = ServerName::try_from("localhost").unwrap();

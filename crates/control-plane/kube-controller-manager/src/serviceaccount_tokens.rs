@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use client::{Delta, Informer, Selection};
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use jwt::{Algorithm, EncodingKey, Header};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::PostParams;
@@ -61,7 +61,7 @@ impl Signer {
             "kubernetes.io/serviceaccount/service-account.uid": uid,
             "sub": format!("system:serviceaccount:{namespace}:{account}"),
         });
-        Ok(jsonwebtoken::encode(&self.header, &claims, &self.key)?)
+        Ok(jwt::encode(&self.header, &claims, &self.key)?)
     }
 }
 

@@ -25,9 +25,7 @@ const WORK_MIN: Duration = Duration::from_millis(5);
 /// How often the heap was released. Each thread has to release its own part.
 static RELEASES: AtomicUsize = AtomicUsize::new(0);
 
-/// mimalloc's option `purge_delay`, which its Rust binding does not name.
-const PURGE_DELAY: mi::mi_option_t = 15;
-/// A tenth of the default: long enough for a busy server to reuse its pages.
+/// How long freed pages are kept. It is a tenth of mimalloc's default, and long enough for a busy server to reuse its pages.
 const PURGE_DELAY_MILLISECONDS: c_long = 100;
 
 /// Returns freed pages to the kernel at once, until [`release_when_idle`] ends startup. Parsing flags and bootstrapping free
@@ -38,7 +36,7 @@ pub fn begin_startup() {
 
 fn set_purge_delay(milliseconds: c_long) {
     // SAFETY: stores one word that the allocator reads for each purge; both the old and the new value are valid then.
-    unsafe { mi::mi_option_set(PURGE_DELAY, milliseconds) };
+    unsafe { mi::mi_option_set(mi::mi_option_purge_delay, milliseconds) };
 }
 
 /// Releases memory after startup and whenever the process becomes idle, until `shutdown`.
@@ -87,16 +85,5 @@ pub fn release_thread_heap() {
     if DONE.replace(due) != due {
         // SAFETY: may be called at any time. It returns freed memory that the allocator has kept for the next burst.
         unsafe { mi::mi_collect(true) };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_option_number_is_that_of_the_purge_delay() {
-        // SAFETY: reads an integer.
-        assert_eq!(unsafe { mi::mi_option_get(PURGE_DELAY) }, 1000, "no other option has this default");
     }
 }

@@ -33,7 +33,7 @@ use sandbox::runner::{self, Test};
 use two_machines::Loss;
 
 fn main() -> ExitCode {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tls_provider::install();
 
     let mut tests = vec![
         test("released_data_directories_and_their_snapshots_open", released::run),

@@ -200,7 +200,7 @@ async fn start() -> Running {
     let tables = Arc::<Tables>::default();
     let workers = Arc::new(Workers::new(tables.clone()));
     let resolver = Arc::new(Resolver::new().unwrap());
-    let mut tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut tls = ServerConfig::builder_with_provider(Arc::new(tls_provider::new()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
@@ -340,7 +340,7 @@ async fn tls_picks_certificates_by_name_and_speaks_http2() {
 
     let mut roots = RootCertStore::empty();
     roots.add(own.cert.der().clone()).unwrap();
-    let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(Arc::new(tls_provider::new()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)

@@ -47,7 +47,7 @@ impl Part {
 /// The rules of a chain, in order.
 pub type Rules = Arc<Vec<String>>;
 /// Nearly always one.
-type Claims = SmallVec<[(Arc<str>, Option<String>); 1]>;
+type Claims = SmallVec<(Arc<str>, Option<String>), 1>;
 
 /// One desired table with what has been applied of it.
 pub struct Table {

@@ -88,7 +88,7 @@ fn listening(table: &str) -> impl Iterator<Item = (IpAddr, i32)> {
             Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
         };
         let is_open = remote.ends_with(":0000") && !address.is_loopback();
-        Some((address, i32::from_str_radix(port, 16).ok()?)).filter(|_| is_open)
+        is_open.then_some((address, i32::from_str_radix(port, 16).ok()?))
     })
 }
 

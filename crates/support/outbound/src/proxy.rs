@@ -42,7 +42,7 @@ impl Proxy {
             Proxy::Environment => environment.intercept(url).filter(|_| !is_loopback(host)),
             Proxy::EnvironmentIfPublic => environment.intercept(url).filter(|_| !is_private(host)),
             Proxy::Url(proxy) => {
-                let proxy = Matcher::builder().all(proxy.clone()).build().intercept(url);
+                let proxy = Matcher::builder().all(proxy.clone()).build_lossy().intercept(url);
                 Some(proxy.ok_or_else(|| Error::invalid("the proxy is not a URL"))?)
             }
         };
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn addresses_in_the_cluster_bypass_the_proxy_of_the_environment() {
-        let environment = Matcher::builder().https("http://proxy.test:3128").no("exempt.test").build();
+        let environment = Matcher::builder().https("http://proxy.test:3128").no("exempt.test").build_lossy();
         for (host, want) in [
             ("login.test", [false, true, true]),
             ("192.0.2.1", [false, true, true]),

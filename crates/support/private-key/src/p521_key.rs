@@ -4,7 +4,7 @@ use std::fmt;
 
 use p521::ecdsa::signature::RandomizedSigner;
 use p521::ecdsa::{self, Signature, VerifyingKey};
-use p521::elliptic_curve::rand_core::OsRng;
+use p521::elliptic_curve::common::getrandom::SysRng;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
@@ -40,7 +40,7 @@ impl SigningKey for P521Key {
 
 impl Signer for P521Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
-        let signed = self.0.try_sign_with_rng(&mut OsRng, message);
+        let signed = self.0.try_sign_with_rng(&mut SysRng, message);
         let signature: Signature = signed.map_err(|error| rustls::Error::General(error.to_string()))?;
         Ok(signature.to_der().as_bytes().to_vec())
     }

@@ -2,7 +2,6 @@
 
 use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::default_provider;
 
 /// Further suites that Go knows, but that are no longer considered secure.
 const OLD_SUITES: &[&str] = &[
@@ -36,7 +35,7 @@ pub enum Unusable {
 
 /// The crypto provider, limited to the named TLS 1.2 suites (all if empty). TLS 1.3 suites are unaffected.
 pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
-    let mut provider = default_provider();
+    let mut provider = tls_provider::new();
     if names.is_empty() {
         return Ok(provider);
     }

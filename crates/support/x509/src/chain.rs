@@ -220,7 +220,7 @@ fn obeys_constraints(chain: &[&X509Certificate<'_>], purpose: Purpose, now: i64)
     let mut roots = RootCertStore::empty();
     roots.add(root.clone()).ok()?;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().ok()?));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tls_provider::new());
     match purpose {
         Purpose::Client => {
             let verifier =

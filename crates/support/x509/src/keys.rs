@@ -1,10 +1,11 @@
 //! The keys of pod certificates: generating them, and proving that one holds them.
 
 use p521::ecdsa::signature::Signer as _;
+use p521::elliptic_curve::Generate as _;
+use p521::elliptic_curve::common::getrandom::SysRng;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{self as algorithms, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaKeyPair};
 use rsa::pkcs8::{DecodePublicKey as _, EncodePrivateKey as _};
-use rsa::rand_core::OsRng;
 use rsa::sha2::{Digest as _, Sha256};
 use rsa::traits::PublicKeyParts as _;
 use x509_parser::prelude::FromDer as _;
@@ -93,11 +94,11 @@ impl<'a> PublicKey<'a> {
 
     /// Go's salt is as long as fits, and that of most other libraries as long as the digest.
     fn has_signed_with_pss(&self, message: &[u8], proof: &[u8]) -> bool {
-        let Ok(key) = rsa::RsaPublicKey::from_public_key_der(self.info.raw) else { return false };
+        let Ok(key) = rsa::PublicKey::from_public_key_der(self.info.raw) else { return false };
         let digest = Sha256::digest(message);
         [key.size().saturating_sub(digest.len() + 2), digest.len()]
             .into_iter()
-            .any(|salt| key.verify(rsa::Pss::new_with_salt::<Sha256>(salt), &digest, proof).is_ok())
+            .any(|salt| key.verify(rsa::Pss::<Sha256>::new_with_salt(salt), &digest, proof).is_ok())
     }
 }
 
@@ -152,7 +153,7 @@ fn to_pkcs8(key_algorithm: &[u8], private_key: &[u8]) -> Vec<u8> {
 }
 
 fn new_rsa(bits: usize) -> Result<NewKey, KeyGenerationError> {
-    let pkcs8 = rsa::RsaPrivateKey::new(&mut OsRng, bits).map_err(failed)?.to_pkcs8_der().map_err(failed)?;
+    let pkcs8 = rsa::PrivateKey::new(&mut SysRng, bits).map_err(failed)?.to_pkcs8_der().map_err(failed)?;
     let key = RsaKeyPair::from_pkcs8(pkcs8.as_bytes()).map_err(failed)?;
 
     let info = request_info(&sequence(&[&oid(RSA), NULL]), key.public().as_ref());
@@ -176,8 +177,8 @@ fn new_ecdsa(
 }
 
 fn new_p521() -> Result<NewKey, KeyGenerationError> {
-    let key = p521::ecdsa::SigningKey::random(&mut OsRng);
-    let point = p521::ecdsa::VerifyingKey::from(&key).to_encoded_point(false);
+    let key = p521::ecdsa::SigningKey::try_generate().map_err(failed)?;
+    let point = p521::ecdsa::VerifyingKey::from(&key).to_sec1_point(false);
     let algorithm = sequence(&[&oid(ELLIPTIC), &oid(P521)]);
     let secret = tlv(der::OCTET_STRING, &key.to_bytes());
     let public = tlv(EC_PUBLIC_KEY, &bit_string(point.as_bytes()));
@@ -227,12 +228,12 @@ mod tests {
     #[test]
     fn proofs_by_rsa_may_have_a_short_or_the_longest_salt() {
         let pem = NewKey::generate(SMALL_RSA).unwrap().pem;
-        let key = rsa::RsaPrivateKey::from_pkcs8_der(&crate::pem::blocks(&pem)[0].der).unwrap();
+        let key = rsa::PrivateKey::from_pkcs8_der(&crate::pem::blocks(&pem)[0].der).unwrap();
         let encoded = key.to_public_key().to_public_key_der().unwrap();
         let public = PublicKey::parse(encoded.as_bytes()).unwrap();
         for salt in [32, 222] {
-            let scheme = rsa::Pss::new_with_salt::<Sha256>(salt);
-            let proof = key.sign_with_rng(&mut OsRng, scheme, &Sha256::digest(b"pod")).unwrap();
+            let scheme = rsa::Pss::<Sha256>::new_with_salt(salt);
+            let proof = key.sign_with_rng(&mut SysRng, scheme, &Sha256::digest(b"pod")).unwrap();
             assert!(public.has_signed(b"pod", &proof));
             assert!(!public.has_signed(b"another pod", &proof));
         }

@@ -33,7 +33,7 @@ impl Key {
         match self {
             Key::P256(key) => key.subject_public_key_info(),
             Key::P521(key) => {
-                let point = p521::ecdsa::VerifyingKey::from(&**key).to_encoded_point(false);
+                let point = p521::ecdsa::VerifyingKey::from(&**key).to_sec1_point(false);
                 let algorithm = sequence(&[&oid(&[1, 2, 840, 10045, 2, 1]), &oid(&[1, 3, 132, 0, 35])]);
                 sequence(&[&algorithm, &bits(point.as_bytes())])
             }

@@ -73,7 +73,7 @@ mod tests {
         certificate: &[u8],
         key: Key,
     ) -> Result<(), rustls::Error> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(tls_provider::new());
         let own = rcgen::generate_simple_self_signed(["server".to_owned()]).unwrap();
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[version])?

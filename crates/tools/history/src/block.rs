@@ -98,7 +98,7 @@ impl Block {
     }
 
     pub fn keys(&self) -> impl Iterator<Item = u32> {
-        self.keys.chunks_exact(4).map(|mut key| key.get_u32_le())
+        self.keys.as_chunks().0.iter().map(|key| u32::from_le_bytes(*key))
     }
 
     pub fn records(&self) -> io::Result<Vec<Record>> {

@@ -204,7 +204,7 @@ fn members(
         let number = field.numbers[level];
         if level + 1 < field.numbers.len() && field.numbers[level + 1] != 0 {
             if let Item::Bytes(inner) = item {
-                let mut longer: SmallVec<[u8; 4]> = prefix.into();
+                let mut longer: SmallVec<u8, 4> = prefix.into();
                 longer.push(number);
                 members(inner, schema, &longer, object, depth)?;
             }
@@ -470,7 +470,7 @@ pub(super) fn put_length(out: &mut Vec<u8>, start: usize) {
         out[start - 1] = length as u8;
         return;
     }
-    let mut bytes: SmallVec<[u8; 10]> = SmallVec::new();
+    let mut bytes: SmallVec<u8, 10> = SmallVec::new();
     while length >= 0x80 {
         bytes.push(length as u8 | 0x80);
         length >>= 7;
@@ -614,7 +614,7 @@ pub fn read_watch_frame(bytes: &[u8]) -> Result<Option<(String, &[u8], usize)>> 
     Ok(Some((kind, object, length + 4)))
 }
 
-type Present<'a> = SmallVec<[(&'a Field, &'a Value); 16]>;
+type Present<'a> = SmallVec<(&'a Field, &'a Value), 16>;
 
 fn put_object(out: &mut Vec<u8>, value: &Value, schema: &Schema) {
     let Some(object) = value.as_object() else { return };

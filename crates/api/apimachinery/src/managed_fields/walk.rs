@@ -82,7 +82,7 @@ fn value_element(value: &Value) -> String {
 
 /// `k:{"name":"a"}`; keys that are missing take their default.
 fn key_element(item: &Value, items: &Schema, keys: &[Cow<'static, str>]) -> Option<String> {
-    let mut parts: SmallVec<[(&str, Cow<'_, Value>); 2]> = SmallVec::new();
+    let mut parts: SmallVec<(&str, Cow<'_, Value>), 2> = SmallVec::new();
     for key in keys {
         let value = match item.get(&**key) {
             Some(Value::Null) | None => {
@@ -326,7 +326,7 @@ fn differ(old: Option<&Value>, new: Option<&Value>, schema: Option<&Schema>) -> 
             fn list(v: Option<&Value>) -> &[Value] {
                 v.and_then(Value::as_array).map_or(&[][..], Vec::as_slice)
             }
-            type Same<'v> = SmallVec<[&'v Value; 1]>;
+            type Same<'v> = SmallVec<&'v Value, 1>;
             let mut both: BTreeMap<String, (Same<'_>, Same<'_>, Option<&Schema>)> = BTreeMap::new();
             for (element, value, schema) in elements(shape, list(old)) {
                 both.entry(element).or_insert((Same::new(), Same::new(), schema)).0.push(value);

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use p521::elliptic_curve::sec1::ToEncodedPoint as _;
+use p521::elliptic_curve::sec1::ToSec1Point as _;
 use p521::{PublicKey, SecretKey};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -42,15 +42,14 @@ impl Key {
 
     fn from_bytes(bytes: &[u8]) -> Result<Key> {
         let secret = SecretKey::from_slice(bytes).ok().context("not a P-521 key")?;
-        Ok(Key { public: STANDARD.encode(secret.public_key().to_encoded_point(true)), secret })
+        Ok(Key { public: STANDARD.encode(secret.public_key().to_sec1_point(true)), secret })
     }
 
     /// The key that only this key's holder and the holder of `other` can compute.
     fn agree(&self, other: &str, sender: &str, recipient: &str) -> Option<LessSafeKey> {
         let other = PublicKey::from_sec1_bytes(&STANDARD.decode(other).ok()?).ok()?;
         let point = (other.to_projective() * *self.secret.to_nonzero_scalar()).to_affine();
-        let secret =
-            Salt::new(HKDF_SHA256, b"isopod keyring").extract(point.to_encoded_point(true).as_bytes());
+        let secret = Salt::new(HKDF_SHA256, b"isopod keyring").extract(point.to_sec1_point(true).as_bytes());
         let context = [sender.as_bytes(), recipient.as_bytes()];
         Some(LessSafeKey::new(secret.expand(&context, &AES_256_GCM).ok()?.into()))
     }

@@ -160,7 +160,11 @@ impl Bucket {
             return None;
         }
 
-        let saved = object.last_modified.and_then(|time| time.parse().ok()).unwrap_or_default();
+        // The S3 library has another version of jiff.
+        let saved = object
+            .last_modified
+            .and_then(|time| jiff::Timestamp::from_nanosecond(time.as_nanosecond()).ok())
+            .unwrap_or_default();
         Some(Snapshot { path: self.path(name), bytes: object.size.unwrap_or(0), saved })
     }
 

@@ -7,7 +7,7 @@ use apimachinery::user::UserInfo;
 pub struct TokenFile(HashMap<String, UserInfo>);
 
 /// The column delimiters that spreadsheets use, depending on the locale.
-const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
+const DELIMITERS: [u8; 3] = *b",;\t";
 /// Begins a first line that names the delimiter, for Excel.
 const SEPARATOR: &str = "sep=";
 const COLUMNS_MIN: usize = 3;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use aes::cipher::block_padding::Pkcs7;
 use aes::cipher::consts::U12;
-use aes::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
+use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use aes::{Aes128, Aes192, Aes256};
+use aes_gcm::AesGcm;
 use aes_gcm::aead::{Aead, KeyInit, Payload};
-use aes_gcm::{AesGcm, Nonce};
 use anyhow::{Result, bail, ensure};
 use crypto_secretbox::XSalsa20Poly1305;
+use crypto_secretbox::aead::{Aead as _, KeyInit as _};
 
 const IV_LEN: usize = 16;
 const NONCE_LEN: usize = 12;
@@ -38,11 +39,11 @@ macro_rules! cbc {
             nonce_len: IV_LEN,
             seal: Box::new(move |iv, text, _| {
                 let cipher = cbc::Encryptor::<$aes>::new_from_slices(&key, iv).ok()?;
-                Some(cipher.encrypt_padded_vec_mut::<Pkcs7>(text))
+                Some(cipher.encrypt_padded_vec::<Pkcs7>(text))
             }),
             open: Box::new(move |iv, text, _| {
                 let cipher = cbc::Decryptor::<$aes>::new_from_slices(&other, iv).ok()?;
-                cipher.decrypt_padded_vec_mut::<Pkcs7>(text).ok()
+                cipher.decrypt_padded_vec::<Pkcs7>(text).ok()
             }),
         }
     }};
@@ -55,10 +56,10 @@ macro_rules! gcm {
         Cipher {
             nonce_len: NONCE_LEN,
             seal: Box::new(move |nonce, msg, aad| {
-                cipher.encrypt(Nonce::from_slice(nonce), Payload { msg, aad }).ok()
+                cipher.encrypt(nonce.try_into().ok()?, Payload { msg, aad }).ok()
             }),
             open: Box::new(move |nonce, msg, aad| {
-                other.decrypt(Nonce::from_slice(nonce), Payload { msg, aad }).ok()
+                other.decrypt(nonce.try_into().ok()?, Payload { msg, aad }).ok()
             }),
         }
     }};
@@ -75,7 +76,7 @@ impl Key {
             ("aesgcm", 24) => gcm!(Aes192, secret),
             ("aesgcm", 32) => gcm!(Aes256, secret),
             ("secretbox", 32) => {
-                let cipher = Arc::new(XSalsa20Poly1305::new_from_slice(secret)?);
+                let cipher = Arc::new(XSalsa20Poly1305::new(secret.into()));
                 let other = cipher.clone();
                 Cipher {
                     nonce_len: BOX_NONCE_LEN,

@@ -273,7 +273,7 @@ impl Evaluator<'_> {
             readiness_delay: signed(self.settings.initial_readiness_delay),
         };
         let current = self.scale.spec.as_ref().and_then(|s| s.replicas).unwrap_or(0);
-        let starting = Some(starting).filter(|_| resource == "cpu");
+        let starting = (resource == "cpu").then_some(starting);
         replicas::per_pod(&pods, pod_samples, &target, current, self.tolerance(), starting, self.now)
             .map_err(|e| e.to_string())
     }

@@ -182,7 +182,7 @@ impl Cluster {
     async fn with_administrator(&self, work: impl Future<Output = Result<()>>) -> Result<()> {
         let administer = async {
             let mut requests = JoinSet::new();
-            for turn in 0u64.. {
+            for turn in 0..u64::MAX {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 while requests.try_join_next().is_some() {}
 

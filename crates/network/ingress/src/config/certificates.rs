@@ -7,7 +7,6 @@ use arc_swap::ArcSwap;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use private_key::tls::Pem;
-use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::PrivateKeyDer;
@@ -294,7 +293,7 @@ impl Resolver {
     pub fn new() -> anyhow::Result<Resolver> {
         let own = rcgen::generate_simple_self_signed(vec!["ingress.local".to_owned()])?;
         let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).map_err(anyhow::Error::msg)?;
-        let fallback = CertifiedKey::from_der(vec![own.cert.der().clone()], key, &ring::default_provider())?;
+        let fallback = CertifiedKey::from_der(vec![own.cert.der().clone()], key, &tls_provider::new())?;
         Ok(Resolver { certificates: ArcSwap::default(), fallback: Arc::new(fallback) })
     }
 }

@@ -49,7 +49,7 @@ async fn api_server(certificate: &Holder, protocols: &[&str]) -> SocketAddr {
 
 fn acceptor(certificate: &Holder, protocols: &[&str]) -> TlsAcceptor {
     let (chain, key) = certificate.parts();
-    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(tls_provider::new()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

@@ -374,7 +374,7 @@ async fn a_gateways_service_at_a_nodes_address_takes_no_requests_for_the_nodes_o
 async fn a_udp_flow_stays_with_its_endpoint_until_that_is_removed() {
     let mut cluster = Cluster::new(|_| json!([listener("udp", "UDP", 53), listener("tcp", "TCP", 53)])).await;
     let mut endpoints = vec![];
-    for name in [b'x', b'y'] {
+    for name in *b"xy" {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         endpoints.push(socket.local_addr().unwrap());
         tokio::spawn(async move {

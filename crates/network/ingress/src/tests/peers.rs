@@ -59,7 +59,7 @@ impl Holder {
 
 /// An echo server behind TLS, which knows clients of `clients` only, if any. Its responses begin with `tls:` and the name that it was asked for.
 pub async fn tls_backend(own: &Holder, clients: Option<&Holder>) -> SocketAddr {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tls_provider::new());
     let builder =
         ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().unwrap();
     let builder = match clients {
@@ -183,7 +183,7 @@ pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     name: &str,
     own: Option<&Holder>,
 ) -> std::io::Result<TlsStream<S>> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(tls_provider::new()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots(ca));

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use jwt::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use parking_lot::Mutex;
 use rand::RngExt;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ pub enum SignError {
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
     #[error(transparent)]
-    Jwt(#[from] jsonwebtoken::errors::Error),
+    Jwt(#[from] jwt::Error),
 }
 
 pub enum Tokens {
@@ -191,7 +191,7 @@ impl Jwt {
         let (sign, verify) = match algorithm {
             Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512 => {
                 let secret = private.context(need)?;
-                (Some(EncodingKey::from_secret(&secret)), DecodingKey::from_secret(&secret))
+                (Some(EncodingKey::from_secret(&secret)?), DecodingKey::from_secret(&secret)?)
             }
             Algorithm::ES256 | Algorithm::ES384 => (
                 private.as_deref().map(elliptic_key).transpose()?,
@@ -218,7 +218,7 @@ impl Jwt {
         let sign = self.sign.as_ref().ok_or(SignError::VerifyOnly)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let claims = json!({"username": user, "revision": revision, "exp": (now + self.ttl).as_secs()});
-        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(SignError::Jwt)
+        jwt::encode(&Header::new(self.algorithm), &claims, sign).map_err(SignError::Jwt)
     }
 
     fn holder(&self, token: &str) -> Option<Holder> {
@@ -226,7 +226,7 @@ impl Jwt {
         validation.leeway = 0;
         validation.required_spec_claims.clear();
         validation.validate_aud = false;
-        let claims = jsonwebtoken::decode::<Value>(token, &self.verify, &validation).ok()?.claims;
+        let claims = jwt::decode::<Value>(token, &self.verify, &validation).ok()?;
         Some(Holder {
             user: claims["username"].as_str()?.to_owned(),
             revision: claims["revision"]

@@ -15,7 +15,6 @@ use private_key::tls::Pem;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use transport::reload::Reloaded;
@@ -89,7 +88,7 @@ fn provider(names: &[String]) -> Result<CryptoProvider> {
 
 /// The configuration for answering other members.
 pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
-    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(tls_provider::new()))
         .with_safe_default_protocol_versions()?;
     let builder = match &tls.client_ca {
         Some(path) => builder.with_client_cert_verifier(PeerTrust::open(path)?),
@@ -105,7 +104,7 @@ pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
 /// The configuration for calling other members, whose certificates `ca` must have signed; without `ca`, any certificate
 /// is accepted.
 pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<rustls::ClientConfig> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(tls_provider::new());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let builder = match ca {

@@ -290,7 +290,7 @@ async fn writes_until_killed() {
     let writers = (0..CHILD_WRITERS).map(|writer| {
         let engine = engine.clone();
         async move {
-            for i in from as u64 * 1000.. {
+            for i in from as u64 * 1000..u64::MAX {
                 let value = format!("{writer}-{i}-{}", "x".repeat((i % 500) as usize));
                 let put = Put::new(format!("/{writer}/{}", i % CHILD_KEYS).into(), value.into());
                 let revision = engine.put(put).await.unwrap().revision;

@@ -254,7 +254,7 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
     if !prerequisites::program("etcd") {
         return;
     }
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tls_provider::install();
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let ca = Certificate::ca("ca");

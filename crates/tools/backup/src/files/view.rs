@@ -183,6 +183,8 @@ impl View {
 
 impl Filesystem for View {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // The feed streams a file, so the parts of one direct read must arrive in order.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS).map_err(|_| io::ErrorKind::Unsupported.into())
     }
 
@@ -220,14 +222,7 @@ impl Filesystem for View {
             let (_, name) = split(self.listing.records[position].path()).unwrap_or_default();
             let attributes = self.attributes(position);
             position = self.listing.end_of(position);
-            if reply.add(
-                attributes.ino,
-                position as u64,
-                OsStr::from_bytes(name),
-                &VALID_FOR,
-                &attributes,
-                Generation(0),
-            ) {
+            if reply.add(position as u64, OsStr::from_bytes(name), &VALID_FOR, &attributes, Generation(0)) {
                 break;
             }
         }

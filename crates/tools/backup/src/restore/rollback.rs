@@ -649,7 +649,7 @@ fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>
             "the claim {scope}/{claim} would be deleted as soon as its pods stop. To get the files, add --to-dir"
         );
 
-        let bound = Some(live.volume_name()).filter(|_| live.phase() == "Bound");
+        let bound = (live.phase() == "Bound").then(|| live.volume_name());
         ensure!(
             live.phase() != "Pending",
             "the claim {scope}/{claim} has no volume yet. Choose its node, and repeat this command: {}",

@@ -121,7 +121,8 @@ impl Versions {
             let written = container.image.as_deref().and_then(digest_in);
             let saved = self.digests.get(&key)?;
             let is_same = saved.contains(digest) || written.is_some_and(|written| saved.contains(written));
-            Some((key.0, format!("{}@{}", key.2, saved.first()?))).filter(|_| !is_same)
+            let first = saved.first()?;
+            (!is_same).then(|| (key.0, format!("{}@{first}", key.2)))
         });
         differing.collect()
     }

@@ -97,7 +97,7 @@ struct Lab {
 
 impl Lab {
     async fn start(server_count: usize) -> Lab {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());
         let engine =

@@ -154,7 +154,7 @@ fn an_object_that_its_operator_has_replaced_meanwhile_is_no_conflict() {
                     .map(|kind| json!({"kind": kind, "name": "objects", "namespaced": true}));
                 Ok(json!({"resources": resources}))
             }
-            "GET" if path.ends_with("/operator") => Some(owner.clone()).filter(|_| is_owner_back).ok_or(404),
+            "GET" if path.ends_with("/operator") => is_owner_back.then(|| owner.clone()).ok_or(404),
             "GET" => replacement.clone().ok_or(404),
             "POST" => {
                 replacement = Some(with_uid(body.clone(), "the operator's"));

@@ -269,8 +269,8 @@ impl Document {
             let found = match (&self.nodes[at as usize].kind, step) {
                 (Kind::Map(children), Ok(name)) => {
                     let is_it = |key: Id| matches!(&self.nodes[key as usize].kind, Kind::Scalar { text, .. } if text == name);
-                    let pair = children.chunks_exact(2).rfind(|pair| is_it(pair[0]));
-                    pair.map(|pair| (pair[1], self.nodes[pair[0] as usize].line))
+                    let pair = children.as_chunks().0.iter().rfind(|[key, _]| is_it(*key));
+                    pair.map(|&[key, value]| (value, self.nodes[key as usize].line))
                 }
                 (Kind::List(items), Err(index)) => {
                     items.get(index).map(|item| (*item, self.nodes[*item as usize].line))

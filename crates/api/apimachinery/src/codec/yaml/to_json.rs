@@ -252,8 +252,7 @@ impl<'d> Writer<'d> {
 
     /// The members of a map in the order in which they are set.
     fn members(&mut self, children: &'d [Id], into: &mut Vec<Member<'d>>) -> Result<(), Problem> {
-        for pair in children.chunks_exact(2) {
-            let (key, value) = (pair[0], pair[1]);
+        for &[key, value] in children.as_chunks().0 {
             if self.is_merge(key) {
                 self.merge(value, true, into)?;
                 continue;
@@ -343,11 +342,11 @@ impl<'d> Writer<'d> {
             }
             Kind::Map(children) => {
                 out.push_str("map[interface {}]interface {}{");
-                for (i, pair) in children.chunks_exact(2).enumerate() {
+                for (i, &[key, value]) in children.as_chunks().0.iter().enumerate() {
                     out.push_str(if i > 0 { ", " } else { "" });
-                    inner(pair[0], out);
+                    inner(key, out);
                     out.push(':');
-                    inner(pair[1], out);
+                    inner(value, out);
                 }
                 out.push('}');
             }

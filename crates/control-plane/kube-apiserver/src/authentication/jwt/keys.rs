@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jsonwebtoken::{Algorithm, DecodingKey};
+use jwt::{Algorithm, DecodingKey};
 use p521::ecdsa::signature::Verifier as _;
 use serde::Deserialize;
 
@@ -85,7 +85,7 @@ impl Key {
             }
             _ => return false,
         };
-        jsonwebtoken::crypto::verify(signature, message.as_bytes(), key, algorithm).unwrap_or(false)
+        jwt::has_signed(key, algorithm, message, signature)
     }
 }
 

@@ -97,7 +97,7 @@ impl Signer {
                 ("EC", Some(if x.len() == 32 { "P-256" } else { "P-384" }))
             }
             Secret::P521(key) => {
-                let point = p521::ecdsa::VerifyingKey::from(&**key).to_encoded_point(false);
+                let point = p521::ecdsa::VerifyingKey::from(&**key).to_sec1_point(false);
                 set("x", point.x().unwrap());
                 set("y", point.y().unwrap());
                 ("EC", Some("P-521"))

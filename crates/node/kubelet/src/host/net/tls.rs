@@ -7,9 +7,9 @@ use http::Request;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use p521::elliptic_curve::Generate as _;
 use p521::elliptic_curve::point::AffineCoordinates as _;
-use p521::elliptic_curve::rand_core::OsRng;
-use p521::elliptic_curve::sec1::ToEncodedPoint as _;
+use p521::elliptic_curve::sec1::ToSec1Point as _;
 use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, InvalidMessage, NamedGroup, PeerMisbehaved, RootCertStore};
@@ -20,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 use super::{BODY_BYTES_MAX, Error, HEAD_BYTES_MAX, Response, http1};
 
 static CONFIG: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::new(|| {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = tls_provider::new();
     provider.kx_groups.push(&P521);
 
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
@@ -78,8 +78,8 @@ struct P521;
 
 impl SupportedKxGroup for P521 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
-        let secret = p521::SecretKey::random(&mut OsRng);
-        let public = secret.public_key().to_encoded_point(false);
+        let secret = p521::SecretKey::try_generate().map_err(|_| rustls::Error::FailedToGetRandomBytes)?;
+        let public = secret.public_key().to_sec1_point(false);
         Ok(Box::new(P521Exchange { secret, public }))
     }
 
@@ -90,7 +90,7 @@ impl SupportedKxGroup for P521 {
 
 struct P521Exchange {
     secret: p521::SecretKey,
-    public: p521::EncodedPoint,
+    public: p521::Sec1Point,
 }
 
 impl ActiveKeyExchange for P521Exchange {

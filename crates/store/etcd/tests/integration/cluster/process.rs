@@ -68,7 +68,7 @@ fn initial(names: &[&str], peers: &[String]) -> String {
 
 async fn begin(directory: &Path, name: &str, urls: (&str, &str), more: &[&str]) -> anyhow::Result<Running> {
     use clap::Parser;
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tls_provider::install();
     let (client, peer) = urls;
     let data_dir = directory.join(name);
     let mut arguments =

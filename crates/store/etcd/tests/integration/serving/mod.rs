@@ -42,7 +42,7 @@ pub async fn start(data_dir: &Path, more: &[&str]) -> Running {
 }
 
 pub async fn serve(flags: &Flags) -> Running {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    tls_provider::install();
     let (config, peering) = flags.member().unwrap();
     let prepared = server::prepare_member(config, peering).await.unwrap();
     let (address, shutdown) = (prepared.addresses()[0], CancellationToken::new());
