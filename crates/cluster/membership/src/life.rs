@@ -425,7 +425,7 @@ mod tests {
         assert!(rejoin(data, "https://a:6443".into()).is_err(), "a single server has nobody to ask");
         write(data, &["etcd/VERSION"], "3 1 2");
         rejoin(data, "https://a:6443".into()).unwrap();
-        assert!(matches!(stage(data), Some(Stage::Rejoining { .. })));
+        std::assert_matches!(stage(data), Some(Stage::Rejoining { .. }));
     }
 
     #[test]

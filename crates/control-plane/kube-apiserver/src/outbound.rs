@@ -290,7 +290,7 @@ mod tests {
                     async move { Err(Failure::Refused { code, message: String::new(), retry_after: false }) }
                 })
                 .await;
-            assert!(matches!(failed, Err(Failure::Refused { code: c, .. }) if c == code));
+            std::assert_matches!(failed, Err(Failure::Refused { code: c, .. }) if c == code);
             assert_eq!(calls, want, "{code}");
         }
     }

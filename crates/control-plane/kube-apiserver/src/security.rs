@@ -383,7 +383,7 @@ mod tests {
         };
         assert_eq!(policy.authorizer.authorize(&user, &request("list", "jobs")).await, Decision::Allow);
         let denied = policy.authorizer.authorize(&user, &request("delete", "jobs")).await;
-        assert!(matches!(denied, Decision::Deny(_)));
+        std::assert_matches!(denied, Decision::Deny(_));
 
         let review =
             json!({"spec": {"resourceAttributes": {"verb": "list", "group": "batch", "resource": "jobs"}}});

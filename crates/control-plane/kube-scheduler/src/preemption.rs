@@ -505,8 +505,8 @@ mod tests {
         let mut snapshot = cluster(&[("a", 500, &[])]);
         let first = pod("first", 100, 400, "");
         snapshot.nominate(Arc::new(first.clone()), "a");
-        assert!(matches!(schedule(&pod("lesser", 1, 400, ""), &snapshot, 0), Decision::Unschedulable(_)));
-        assert!(matches!(schedule(&pod("equal", 100, 400, ""), &snapshot, 0), Decision::Unschedulable(_)));
+        std::assert_matches!(schedule(&pod("lesser", 1, 400, ""), &snapshot, 0), Decision::Unschedulable(_));
+        std::assert_matches!(schedule(&pod("equal", 100, 400, ""), &snapshot, 0), Decision::Unschedulable(_));
         assert_eq!(schedule(&first, &snapshot, 0), Decision::Node("a".into()));
         assert_eq!(schedule(&pod("greater", 1000, 400, ""), &snapshot, 0), Decision::Node("a".into()));
     }

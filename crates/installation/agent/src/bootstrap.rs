@@ -115,7 +115,7 @@ mod tests {
         let outcome =
             bootstrap(&[stranger.url.clone(), starting.url.clone()], Some(&token), &certificates).await;
 
-        assert!(matches!(outcome, Err(Failure::Refused(_))));
+        std::assert_matches!(outcome, Err(Failure::Refused(_)));
         assert!(starting.connections() > 0);
     }
 }

@@ -335,6 +335,6 @@ mod tests {
         value["metadata"]["annotations"]["flannel.alpha.coreos.com/backend-data"] =
             json!(format!(r#"{{"PublicKey":"{text}"}}"#));
         let end = node(value).peer(backend, Family::V4).unwrap().end;
-        assert!(matches!(end, Some(End::Wireguard { port: 51820, .. })), "{end:?}");
+        std::assert_matches!(end, Some(End::Wireguard { port: 51820, .. }));
     }
 }

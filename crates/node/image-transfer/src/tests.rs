@@ -215,7 +215,7 @@ async fn an_unfinished_load_is_undone_and_an_import_during_an_outage_stays() {
     server.is_down.store(true, Ordering::SeqCst);
     import_here(machine.containerd.endpoint().trim_start_matches("unix://").as_ref(), &second).await.unwrap();
     assert_eq!(machine.node.provide(NAME, true).await, Provided::Present);
-    assert!(matches!(machine.node.provide(NAME, false).await, Provided::Refused(_)));
+    std::assert_matches!(machine.node.provide(NAME, false).await, Provided::Refused(_));
     assert_eq!(machine.node.provide("registry.test/other:1", false).await, Provided::Unknown);
 
     server.is_down.store(false, Ordering::SeqCst);

@@ -162,6 +162,6 @@ mod tests {
 
         let differing =
             Options::read(|key| Some(if key == ANNOTATION { "{}" } else { r#"{"pidsLimit":5}"# }));
-        assert!(matches!(differing, Err(Error::Ambiguous)));
+        std::assert_matches!(differing, Err(Error::Ambiguous));
     }
 }

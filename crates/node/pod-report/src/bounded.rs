@@ -62,8 +62,8 @@ mod tests {
     fn a_place_that_hangs_gets_no_second_thread_and_holds_up_no_other() {
         let (_answer, answered) = mpsc::channel::<()>();
 
-        assert!(matches!(call("dead", move || Ok(answered.recv())), Err(Error::Silent(_))));
-        assert!(matches!(call("dead", || Ok(())), Err(Error::Silent(_))));
+        std::assert_matches!(call("dead", move || Ok(answered.recv())), Err(Error::Silent(_)));
+        std::assert_matches!(call("dead", || Ok(())), Err(Error::Silent(_)));
         call("alive", || Ok(())).unwrap();
     }
 }

@@ -205,7 +205,7 @@ mod tests {
         let (mut c, now) = (Correlator::default(), Timestamp::UNIX_EPOCH);
         for i in 0..AGGREGATE_AFTER {
             let o = occurrence("a", &i.to_string());
-            assert!(matches!(c.correlate(&o, now), Verdict::Create { .. }));
+            std::assert_matches!(c.correlate(&o, now), Verdict::Create { .. });
         }
         let o = occurrence("a", "x");
         let message = "(combined from similar events): x".to_owned();
@@ -237,7 +237,7 @@ mod tests {
 
         let later = Timestamp::UNIX_EPOCH + EVENT_TTL;
         assert!(correlator.expire(later));
-        assert!(matches!(correlator.correlate(&repeated, later), Verdict::Count { count: 2, .. }));
+        std::assert_matches!(correlator.correlate(&repeated, later), Verdict::Count { count: 2, .. });
         assert!(!correlator.expire(later + 2 * EVENT_TTL));
     }
 }

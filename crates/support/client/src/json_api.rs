@@ -432,7 +432,7 @@ mod tests {
             api().path_of(&object("Goose")).await.unwrap(),
             "/apis/example.test/v1/namespaces/a/geese/b"
         );
-        assert!(matches!(api().path_of(&object("Duck")).await, Err(ApiError::NotServed { .. })));
+        std::assert_matches!(api().path_of(&object("Duck")).await, Err(ApiError::NotServed { .. }));
     }
 
     #[tokio::test]
@@ -445,7 +445,7 @@ mod tests {
     #[tokio::test]
     async fn a_silent_server_is_given_up_on() {
         for api in [api().with_timeout(Duration::from_millis(1)), api().with_deadline(Instant::now())] {
-            assert!(matches!(api.get("/silent").await, Err(ApiError::TimedOut(_))));
+            std::assert_matches!(api.get("/silent").await, Err(ApiError::TimedOut(_)));
         }
     }
 }

@@ -72,11 +72,9 @@ mod tests {
         let refusal = |code, text: &str| PodRefusal::from(ApiError::Refused { code, message: text.into() });
 
         let refused = refusal(403, "pods \"dry-run-x\" is forbidden: violates PodSecurity: hostPort");
-        assert!(
-            matches!(refused, PodRefusal::PodSecurity(why) if why == "the pod violates PodSecurity: hostPort")
-        );
-        assert!(matches!(refusal(403, "exceeded quota"), PodRefusal::Other(_)));
-        assert!(matches!(refusal(500, "a webhook says: violates PodSecurity"), PodRefusal::Other(_)));
+        std::assert_matches!(refused, PodRefusal::PodSecurity(why) if why == "the pod violates PodSecurity: hostPort");
+        std::assert_matches!(refusal(403, "exceeded quota"), PodRefusal::Other(_));
+        std::assert_matches!(refusal(500, "a webhook says: violates PodSecurity"), PodRefusal::Other(_));
     }
 
     #[test]

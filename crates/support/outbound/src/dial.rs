@@ -155,7 +155,7 @@ mod tests {
         };
         let answer = tokio::time::timeout(Duration::from_secs(60), first_to_answer(at(&[1, 2, 3]), dial));
         assert_eq!(answer.await.unwrap().unwrap(), 3);
-        assert!(matches!(first_to_answer(at(&[2, 2]), dial).await, Err(Error::Dial { .. })));
-        assert!(matches!(first_to_answer(at(&[]), dial).await, Err(Error::NoAddress)));
+        std::assert_matches!(first_to_answer(at(&[2, 2]), dial).await, Err(Error::Dial { .. }));
+        std::assert_matches!(first_to_answer(at(&[]), dial).await, Err(Error::NoAddress));
     }
 }

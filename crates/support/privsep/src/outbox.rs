@@ -67,8 +67,8 @@ mod tests {
             assert!(outbox.push(message, None));
         }
 
-        assert!(matches!(outbox.pop(), Some((ToParent::Watch(Watch { id: 2, .. }), _))));
-        assert!(matches!(outbox.pop(), Some((ToParent::Unwatch(1), _))));
+        std::assert_matches!(outbox.pop(), Some((ToParent::Watch(Watch { id: 2, .. }), _)));
+        std::assert_matches!(outbox.pop(), Some((ToParent::Unwatch(1), _)));
         assert!(outbox.pop().is_none());
     }
 

@@ -211,7 +211,7 @@ mod tests {
         writer.data(stdout, b"words\n", true).await.unwrap();
         writer.data(error, b"", true).await.unwrap();
         assert_eq!(client.next().await.unwrap().unwrap(), Message::binary(b"\x01words\n".to_vec()));
-        assert!(matches!(client.next().await, Some(Ok(Message::Close(Some(_))))));
+        std::assert_matches!(client.next().await, Some(Ok(Message::Close(Some(_)))));
         drop((client, reader, writer));
         work.await.unwrap();
     }

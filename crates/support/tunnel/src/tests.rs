@@ -75,10 +75,10 @@ async fn all_output_arrives_while_the_readers_of_other_streams_pause() {
 #[tokio::test]
 async fn a_tunnel_serves_only_its_own_node_and_reports_a_stopped_kubelet() {
     let (tunnels, agent, _serving) = open().await;
-    assert!(matches!(tunnels.connect("b").await, Err(Error::NoTunnel)));
+    std::assert_matches!(tunnels.connect("b").await, Err(Error::NoTunnel));
 
     drop(agent);
-    assert!(matches!(tunnels.connect("a").await, Err(Error::Refused)));
+    std::assert_matches!(tunnels.connect("a").await, Err(Error::Refused));
 }
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn closing_a_tunnel_ends_its_streams() {
     serving.abort();
     assert!(stream.read(&mut [0]).await.is_err());
     assert!(kubelet.read_u8().await.is_err());
-    assert!(matches!(tunnels.connect("a").await, Err(Error::NoTunnel)));
+    std::assert_matches!(tunnels.connect("a").await, Err(Error::NoTunnel));
 }
 
 #[tokio::test]
@@ -130,9 +130,9 @@ async fn a_silent_tunnel_is_given_up() {
     let (connection, _silent) = duplex(64 << 10);
     let serving = accept(&tunnels, connection).await;
 
-    assert!(matches!(tunnels.connect("a").await, Err(Error::Timeout)));
+    std::assert_matches!(tunnels.connect("a").await, Err(Error::Timeout));
     assert!(tokio::time::timeout(Duration::from_secs(30), serving).await.is_ok());
-    assert!(matches!(tunnels.connect("a").await, Err(Error::NoTunnel)));
+    std::assert_matches!(tunnels.connect("a").await, Err(Error::NoTunnel));
 }
 
 #[tokio::test]

@@ -78,7 +78,7 @@ async fn each_step_reaches_running_servers_and_stopped_ones_catch_up() {
     let first = Running::start(&a, "a", &store).await.unwrap();
     let second = Running::start(&b, "b", &store).await.unwrap();
     Running::start(&c, "c", &store).await.unwrap().stop().await;
-    assert!(matches!(first.keyring.begin(Wait::All).await.err(), Some(Error::Stopped(name)) if name == "c"));
+    std::assert_matches!(first.keyring.begin(Wait::All).await.err(), Some(Error::Stopped(name)) if name == "c");
 
     let mut change = first.keyring.begin(Wait::Running).await.unwrap();
     let mut late = second.keyring.begin(Wait::Running).await.unwrap();
@@ -87,7 +87,7 @@ async fn each_step_reaches_running_servers_and_stopped_ones_catch_up() {
         assert_eq!(second.seen.lock().last().unwrap().as_deref(), step);
     }
 
-    assert!(matches!(late.publish(x(Some("late"))).await, Err(Error::Overtaken)));
+    std::assert_matches!(late.publish(x(Some("late"))).await, Err(Error::Overtaken));
 
     Running::start(&c, "c", &store).await.unwrap();
     assert_eq!(x_of(&c).unwrap(), "the secret");
@@ -103,13 +103,13 @@ async fn a_server_that_was_left_out_neither_follows_nor_leads() {
     let ((_disk, store), [a, b]) = (store(), machines());
     let first = Running::start(&a, "a", &store).await.unwrap();
     let second = Running::start(&b, "b", &store).await.unwrap();
-    assert!(matches!(first.keyring.leave_out("nobody").await, Err(Error::NoSuchServer(_))));
+    std::assert_matches!(first.keyring.leave_out("nobody").await, Err(Error::NoSuchServer(_)));
     first.keyring.leave_out("b").await.unwrap();
     second.keyring.left_out().await;
     let removed = second.keyring.clone();
     second.stop().await;
     first.set("new").await;
-    assert!(matches!(Running::start(&b, "b", &store).await.err(), Some(Error::LeftOut)));
+    std::assert_matches!(Running::start(&b, "b", &store).await.err(), Some(Error::LeftOut));
     assert_eq!(x_of(&b), None);
 
     // It still reaches the store, and publishes later generations of its own.

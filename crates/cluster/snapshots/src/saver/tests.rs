@@ -113,7 +113,7 @@ async fn a_missed_upload_is_made_after_a_restart_unless_its_file_was_deleted() {
     WAIT.until("the uploads", async || marker(&first).snapshots.pending_uploads.is_empty()).await;
 
     assert_eq!(marker(&first).snapshot_failure, None);
-    assert!(matches!(&service.requests()[2..], [request] if request.starts_with("PUT /b/missed-")));
+    std::assert_matches!(&service.requests()[2..], [request] if request.starts_with("PUT /b/missed-"));
 }
 
 #[tokio::test]

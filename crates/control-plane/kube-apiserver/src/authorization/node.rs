@@ -509,7 +509,7 @@ mod tests {
             ..RequestInfo::default()
         };
         assert_eq!(authorizer.authorize(&user("n1"), &request), Decision::Allow);
-        assert!(matches!(authorizer.authorize(&user("n2"), &request), Decision::NoOpinion { .. }));
+        std::assert_matches!(authorizer.authorize(&user("n2"), &request), Decision::NoOpinion { .. });
         assert_eq!(authorizer.authorize(&UserInfo::new("x", &[]), &request), Decision::NotANode);
     }
 

@@ -409,11 +409,11 @@ mod tests {
         assert_eq!(run(&j, &[pod("a", "Running", None, 0)]).work, Work::Create(vec![None]));
         assert_eq!(run(&j, &[]).work, Work::Create(vec![None; 2]));
         let three: Vec<Pod> = ["a", "b", "c"].iter().map(|n| pod(n, "Running", None, 0)).collect();
-        assert!(matches!(run(&j, &three).work, Work::Delete(d) if d.len() == 1));
+        std::assert_matches!(run(&j, &three).work, Work::Delete(d) if d.len() == 1);
         let done = job(json!({"parallelism": 3, "completions": 5}), json!({"succeeded": 5}));
         assert_eq!(reason(&run(&done, &[])), Some("CompletionsReached"));
         let suspended = job(json!({"parallelism": 3, "completions": 5, "suspend": true}), json!({}));
-        assert!(matches!(run(&suspended, &three).work, Work::Delete(d) if d.len() == 3));
+        std::assert_matches!(run(&suspended, &three).work, Work::Delete(d) if d.len() == 3);
     }
 
     #[test]
@@ -450,7 +450,7 @@ mod tests {
     fn each_index_runs_once() {
         let j = job(json!({"completionMode": "Indexed", "parallelism": 4, "completions": 4}), json!({}));
         let p = run(&j, &[pod("a", "Running", Some(1), 0), pod("b", "Running", Some(1), 0)]);
-        assert!(matches!(p.work, Work::Delete(d) if d.len() == 1));
+        std::assert_matches!(p.work, Work::Delete(d) if d.len() == 1);
         let p = run(&j, &[pod("a", "Running", Some(1), 0)]);
         assert_eq!(
             p.work,

@@ -156,9 +156,7 @@ mod tests {
         let mut zones = zones(&[("a", 5, 2), ("b", 5, 1)]);
         let now = Instant::now();
         assert_eq!(zones.take_turn("a-0", now), Turn::Now);
-        assert!(
-            matches!(zones.take_turn("a-1", now), Turn::After(left) if left.as_secs_f32().round() == 10.0)
-        );
+        std::assert_matches!(zones.take_turn("a-1", now), Turn::After(left) if left.as_secs_f32().round() == 10.0);
         assert_eq!(zones.take_turn("b-0", now), Turn::Now);
         assert_eq!(zones.take_turn("a-1", now + Duration::from_secs(11)), Turn::Now);
         assert_eq!(zones.take_turn("unknown", now), Turn::Halted);

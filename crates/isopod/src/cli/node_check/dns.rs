@@ -125,8 +125,8 @@ mod tests {
     #[test]
     fn the_firewall_is_blamed_only_if_the_host_gets_answers_and_the_pod_does_not() {
         assert_eq!(check_against(|_| true), None);
-        assert!(matches!(check_against(|is_host| is_host), Some(Finding::Problem(_))));
-        assert!(matches!(check_against(|_| false), Some(Finding::Unknown(_))));
+        std::assert_matches!(check_against(|is_host| is_host), Some(Finding::Problem(_)));
+        std::assert_matches!(check_against(|_| false), Some(Finding::Unknown(_)));
     }
 
     #[test]

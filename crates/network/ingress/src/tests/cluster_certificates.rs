@@ -316,8 +316,8 @@ fn an_expired_certificate_gives_way_to_one_that_is_valid() {
 
     let certificates = make(&[site("a.w.test", "old")], &api, false).certificates;
     let expires = params.not_after.unix_timestamp();
-    assert!(matches!(certificates.choose("a.w.test", expires - 1), Some(Choice::OfNamespace(_))));
-    assert!(matches!(certificates.choose("a.w.test", expires + 1), Some(Choice::OfCluster(_))));
+    std::assert_matches!(certificates.choose("a.w.test", expires - 1), Some(Choice::OfNamespace(_)));
+    std::assert_matches!(certificates.choose("a.w.test", expires + 1), Some(Choice::OfCluster(_)));
     assert!(!api.settings.cluster_certificates.covers("a.w.test", i64::MAX));
 }
 

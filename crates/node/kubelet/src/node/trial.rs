@@ -110,9 +110,7 @@ mod tests {
         let client = TcpStream::connect(open).unwrap();
         let closed = client.local_addr().unwrap();
         assert_eq!(dial(&[closed, open], Duration::from_secs(60)).unwrap(), Some(open));
-        assert!(
-            matches!(dial(&[closed], Duration::ZERO), Err(Error::Unreachable { service, .. }) if service == closed)
-        );
+        std::assert_matches!(dial(&[closed], Duration::ZERO), Err(Error::Unreachable { service, .. }) if service == closed);
         assert_eq!(dial(&[], Duration::ZERO).unwrap(), None);
     }
 }

@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn volumes_are_copied_neither_for_readers_nor_on_the_read_only_port() {
-        assert!(matches!(call("GET /volumeCopies").route, Route::WrongMethod));
+        std::assert_matches!(call("GET /volumeCopies").route, Route::WrongMethod);
         assert!(!call("POST /volumeCopies").route.is_public());
     }
 }

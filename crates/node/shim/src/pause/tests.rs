@@ -239,10 +239,7 @@ fn a_failed_start_names_its_step_and_leaves_nothing() {
         [(bad_value, "kernel/msgmax: Invalid argument"), (bad_mode, "program: Permission denied")]
     {
         let outcome = bundle.create();
-        assert!(
-            matches!(&outcome, Outcome::Failed(error) if error.to_string().contains(expected)),
-            "{outcome:?}"
-        );
+        std::assert_matches!(&outcome, Outcome::Failed(error) if error.to_string().contains(expected));
         assert!(!bundle.cgroup().exists());
         assert!(!clean_up(bundle.path()).unwrap());
     }

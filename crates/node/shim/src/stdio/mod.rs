@@ -341,7 +341,7 @@ mod tests {
 
             executor::write_all(&containerd, &vec![0; 1 << 20]).await
         }));
-        assert!(matches!(written, Some(Ok(()))), "{written:?}");
+        std::assert_matches!(written, Some(Ok(())));
     }
 
     #[test]
@@ -357,7 +357,7 @@ mod tests {
 
             streams.hang_up();
             let copied = executor::timeout(Duration::from_secs(60), copying).await;
-            assert!(matches!(copied, Some(Ok(()))), "{copied:?}");
+            std::assert_matches!(copied, Some(Ok(())));
         });
     }
 
@@ -375,6 +375,6 @@ mod tests {
 
             executor::write_all(&child, &vec![0; 1 << 20]).await
         }));
-        assert!(matches!(written, Some(Ok(()))), "{written:?}");
+        std::assert_matches!(written, Some(Ok(())));
     }
 }

@@ -161,7 +161,7 @@ fn a_full_disk_keeps_a_small_database_consistent_and_a_late_change_of_another_fi
         for (change, outcome) in [("echo >>v/photo", Outcome::Changed), ("rm v/photo", Outcome::Lost)] {
             node.shell(change);
             assert_eq!(outcome_of(source, &listings[0], "./photo"), outcome);
-            assert!(matches!(source.checksums(0, &listings[0], &[1, 2]).unwrap()[..], [None, Some(_)]));
+            std::assert_matches!(source.checksums(0, &listings[0], &[1, 2]).unwrap()[..], [None, Some(_)]);
             assert!(node.copy(source, &listings[0], "torn").is_err());
         }
     });

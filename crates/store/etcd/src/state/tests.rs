@@ -64,7 +64,7 @@ impl Store {
     }
 
     fn compact(&mut self, revision: Revision) {
-        assert!(matches!(self.apply(Command::Compact { revision }), Applied::Done { .. }));
+        std::assert_matches!(self.apply(Command::Compact { revision }), Applied::Done { .. });
         while !self.state.is_swept() {
             self.state.sweep(2);
         }
@@ -132,17 +132,17 @@ fn expectations_guard_writes() {
     assert!(write(Expect::ModRevision(2)));
     assert!(!write(Expect::ModRevision(2)));
     assert_eq!(s.state.revision(), 3, "unmet writes do not move the revision");
-    assert!(matches!(s.delete("/none"), Applied::Unmet { current: None, revision: 3 }));
+    std::assert_matches!(s.delete("/none"), Applied::Unmet { current: None, revision: 3 });
 }
 
 #[test]
 fn revoking_a_lease_deletes_its_keys_in_one_revision() {
     let mut s = Store::default();
     s.apply(Command::LeaseGrant { lease: 7, ttl_seconds: 5 });
-    assert!(matches!(
+    std::assert_matches!(
         s.apply(Command::LeaseGrant { lease: 7, ttl_seconds: 5 }),
         Applied::Refused(Error::LeaseExists)
-    ));
+    );
     for key in ["/a", "/b", "/c"] {
         s.write(key, Expect::Anything, to("v", 7));
     }
@@ -150,7 +150,7 @@ fn revoking_a_lease_deletes_its_keys_in_one_revision() {
     s.apply(Command::LeaseRevoke { lease: 7 });
     assert_eq!(s.read(None).unwrap(), ["/b=kept"]);
     assert_eq!(s.state.revision(), 6);
-    assert!(matches!(s.write("/c", Expect::Anything, to("v", 7)), Applied::Refused(Error::LeaseNotFound)));
+    std::assert_matches!(s.write("/c", Expect::Anything, to("v", 7)), Applied::Refused(Error::LeaseNotFound));
     let all = EventsMax { events: 100, bytes: 1 << 20 };
     let (events, _) = s.state.events_from(&[KeyRange::prefix("/")], 6, all, true).unwrap();
     let seen: Vec<_> = events.iter().map(|e| (e.record.position(), e.previous.is_some())).collect();
@@ -327,12 +327,12 @@ fn meta_keys_and_alarms() {
     let mut s = Store::default();
     let write =
         |expect, key: &'static str| Command::Meta { expect, changes: vec![(key.into(), Some("v".into()))] };
-    assert!(matches!(s.apply(write(None, "k")), Applied::Meta { version: 1, written: true }));
-    assert!(matches!(s.apply(write(Some(0), "l")), Applied::Meta { version: 1, written: false }));
+    std::assert_matches!(s.apply(write(None, "k")), Applied::Meta { version: 1, written: true });
+    std::assert_matches!(s.apply(write(Some(0), "l")), Applied::Meta { version: 1, written: false });
     assert_eq!(s.state.meta().len(), 1);
     let alarm = Alarm { member: 1, kind: AlarmKind::NoSpace };
     for (raised, changed) in [(true, true), (true, false), (false, true)] {
         let applied = s.apply(Command::Alarm { alarm, raised });
-        assert!(matches!(applied, Applied::Done { changed: c } if c == changed));
+        std::assert_matches!(applied, Applied::Done { changed: c } if c == changed);
     }
 }

@@ -253,7 +253,7 @@ async fn a_lease_that_is_kept_alive_stays() {
     let started = tokio::time::Instant::now();
     tokio::select! {
         () = engine.run_leases(std::future::pending()) => unreachable!(),
-        batch = watch.next() => assert!(matches!(batch.unwrap().unwrap().events[..], [Event::Delete { .. }])),
+        batch = watch.next() => std::assert_matches!(batch.unwrap().unwrap().events[..], [Event::Delete { .. }]),
     }
     assert_eq!(started.elapsed().as_secs(), 10);
     assert_eq!(engine.renew(lease).await, Err(Error::LeaseNotFound));
@@ -264,6 +264,6 @@ async fn a_lease_that_is_kept_alive_stays() {
 async fn oversized_requests_are_rejected_without_affecting_others() {
     let engine = open(&FakeDisk::default(), &Options { frame_bytes_max: 1000, ..small() }).unwrap();
     let huge = Put::new("/huge".into(), vec![0; 1000].into());
-    assert!(matches!(engine.put(huge).await, Err(Error::Unavailable(why)) if why.contains("too large")));
+    std::assert_matches!(engine.put(huge).await, Err(Error::Unavailable(why)) if why.contains("too large"));
     put(&engine, "/small", "x").await.unwrap();
 }

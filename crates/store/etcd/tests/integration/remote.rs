@@ -52,14 +52,14 @@ async fn behaves(store: Remote, plain: Remote, root: &str) {
     assert_eq!((&current.value[..], current.mod_revision), (&b"1"[..], first));
     assert_eq!(&current.key[..], b"/registry/a");
     let second = written(write(&store, "/registry/a", Expect::ModRevision(first), Some("2")).await);
-    assert!(matches!(
+    std::assert_matches!(
         write(&store, "/registry/a", Expect::ModRevision(first), None).await,
         WriteOutcome::Unmet { .. }
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         write(&store, "/registry/none", Expect::Anything, None).await,
         WriteOutcome::Unmet { .. }
-    ));
+    );
     let there = plain.range(RangeRequest::new(KeyRange::key(format!("{root}/a")))).await.unwrap();
     assert_eq!(there.kvs.len(), 1, "keys lie below {root}");
 
@@ -72,9 +72,7 @@ async fn behaves(store: Remote, plain: Remote, root: &str) {
     assert_eq!(seen.iter().map(Event::revision).collect::<Vec<_>>(), [first, second]);
     let third = written(write(&store, "/registry/a", Expect::ModRevision(second), None).await);
     let batch = watch.next().await.unwrap().unwrap();
-    assert!(
-        matches!(&batch.events[..], [Event::Delete { key, revision, .. }] if key == "/registry/a" && *revision == third)
-    );
+    std::assert_matches!(&batch.events[..], [Event::Delete { key, revision, .. }] if key == "/registry/a" && *revision == third);
 
     // A write outside the prefix: both a revision read and the watch report its revision, without an event.
     let outside_revision = written(write(&plain, "elsewhere", Expect::Anything, Some("x")).await);
@@ -102,9 +100,9 @@ async fn behaves(store: Remote, plain: Remote, root: &str) {
     let old = RangeRequest { revision: Some(second), ..RangeRequest::new(everything.clone()) };
     assert_eq!(store.range(old.clone()).await.unwrap().kvs.len(), 1);
     store.compact(third).await.unwrap();
-    assert!(matches!(store.range(old).await, Err(Error::Compacted { .. })));
+    std::assert_matches!(store.range(old).await, Err(Error::Compacted { .. }));
     let mut late = store.watch(everything, first).await.unwrap();
-    assert!(matches!(late.next().await, Some(Err(Error::Compacted { compacted })) if compacted == third));
+    std::assert_matches!(late.next().await, Some(Err(Error::Compacted { compacted })) if compacted == third);
 
     let lease = store.lease_grant(60).await.unwrap();
     let change = Change::Put { value: "v".into(), lease };
@@ -333,5 +331,5 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
     let caught_up = async { while watch.next().await.unwrap().unwrap().revision < outside_revision {} };
     tokio::time::timeout(Duration::from_secs(10), caught_up).await.expect("the watch reports its progress");
     let denied = store.range(RangeRequest::new(KeyRange::key("elsewhere"))).await;
-    assert!(matches!(denied, Err(Error::Unavailable(why)) if why.contains("permission denied")));
+    std::assert_matches!(denied, Err(Error::Unavailable(why)) if why.contains("permission denied"));
 }

@@ -102,10 +102,10 @@ mod tests {
                 ..Default::default()
             };
 
-            assert!(matches!(
+            std::assert_matches!(
                 admit(&place(Rule::Save), &found, false, &own),
                 Admission::Skip(State::Problem(_))
-            ));
+            );
             assert_eq!(admit(&place(Rule::Requested), &found, false, &own), Admission::Save);
         }
     }

@@ -376,7 +376,7 @@ fn a_claim_excludes_parts_of_its_volume_and_is_warned_of_a_malformed_pattern() {
         excluded_parts(&Objects { volumes: vec![volume("db")], claims, ..Objects::default() });
 
     assert_eq!(parts, "**/*.tmp, cache");
-    assert!(matches!(&warnings[..], [only] if only.contains("../a")));
+    std::assert_matches!(&warnings[..], [only] if only.contains("../a"));
 }
 
 #[test]
@@ -388,7 +388,7 @@ fn a_service_excludes_by_its_projects_directory_and_is_warned_of_a_path_in_no_mo
         excluded_parts(&Objects { namespaces, pods: vec![service], ..Objects::default() });
 
     assert_eq!(parts, "thumbs");
-    assert!(matches!(&warnings[..], [only] if only.contains("/data/thumbs")));
+    std::assert_matches!(&warnings[..], [only] if only.contains("/data/thumbs"));
 }
 
 #[test]

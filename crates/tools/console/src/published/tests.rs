@@ -473,7 +473,7 @@ async fn a_link_works_once_among_all_servers_and_only_in_time() {
     let (mut first, mut second) = (lab.browser(), lab.browser().on(&lab.servers[1]));
 
     let statuses = tokio::join!(first.redeem(&secret), second.redeem(&secret));
-    assert!(matches!(statuses, (200, 401) | (401, 200)), "{statuses:?}");
+    std::assert_matches!(statuses, (200, 401) | (401, 200));
     let winner = if statuses.0 == 200 { first } else { second };
     for server in &lab.servers {
         assert_eq!(winner.on(server).status("GET /").await, 200);

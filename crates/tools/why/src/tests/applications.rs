@@ -38,7 +38,7 @@ async fn an_application_is_examined_whole(cluster: &Cluster) {
             "{text}"
         );
     }
-    assert!(matches!(ask(admin, "team", "application/none").await, Err(Error::Question(_))));
+    std::assert_matches!(ask(admin, "team", "application/none").await, Err(Error::Question(_)));
 
     // A workload of the release's name keeps its own answer, and the rest of the release follows.
     cluster.run("team", &format!("put Deployment/wiki {HELM}")).await;

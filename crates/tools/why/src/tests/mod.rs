@@ -158,7 +158,7 @@ async fn a_namespace_that_does_not_exist_is_not_ok() {
     let cluster = Cluster::start().await;
     let overview =
         crate::broken(&cluster.admin, Some("absent"), crate::Options::default(), &Default::default()).await;
-    assert!(matches!(overview, Err(Error::NotFound(_))), "{overview:?}");
+    std::assert_matches!(overview, Err(Error::NotFound(_)));
 }
 
 #[tokio::test]

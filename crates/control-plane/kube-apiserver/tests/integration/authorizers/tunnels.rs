@@ -160,7 +160,7 @@ async fn a_replaced_machine_loses_its_tunnel_and_is_told_why() {
     fixture.expect_log("a", "has no tunnel").await;
 
     let answer = fixture.client("system:node:a", "system:nodes").apiserver_version().await;
-    assert!(matches!(answer, Err(kube::Error::Api(status)) if status.reason == node_holder::REPLACED));
+    std::assert_matches!(answer, Err(kube::Error::Api(status)) if status.reason == node_holder::REPLACED);
     fixture.client("system:node:b", "system:nodes").apiserver_version().await.unwrap();
 }
 

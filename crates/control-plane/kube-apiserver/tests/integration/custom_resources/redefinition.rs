@@ -31,11 +31,11 @@ async fn patch(things: &Api<DynamicObject>, fields: Value) -> DynamicObject {
 async fn a_watch_ends_when_the_spec_of_its_definition_changes() {
     let (cluster, things) = cluster_with(json!({"size": {"type": "integer", "default": 1}}), json!({})).await;
     let mut watch = things.watch(&WatchParams::default(), "0").await.unwrap().boxed();
-    assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Added(_)))));
+    std::assert_matches!(watch.next().await, Some(Ok(WatchEvent::Added(_))));
 
     redefine(&cluster, json!({"metadata": {"labels": {"a": "b"}}})).await;
     patch(&things, json!({"size": 2})).await;
-    assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Modified(_)))));
+    std::assert_matches!(watch.next().await, Some(Ok(WatchEvent::Modified(_))));
 
     set_properties(&cluster, json!({"backup": {"type": "string"}})).await;
     assert_eq!(patch(&things, json!({"backup": "daily"})).await.data["backup"], "daily");
@@ -46,10 +46,10 @@ async fn a_watch_ends_when_the_spec_of_its_definition_changes() {
 async fn a_watch_sees_the_objects_of_a_deleted_definition_go() {
     let (cluster, things) = cluster_with(json!({}), json!({})).await;
     let mut watch = things.watch(&WatchParams::default(), "0").await.unwrap().boxed();
-    assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Added(_)))));
+    std::assert_matches!(watch.next().await, Some(Ok(WatchEvent::Added(_))));
 
     definitions(&cluster).delete(THINGS, &Default::default()).await.unwrap();
-    assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Deleted(_)))));
+    std::assert_matches!(watch.next().await, Some(Ok(WatchEvent::Deleted(_))));
 }
 
 /// Sends a request whose body arrives only after `meanwhile`, and returns the status code.
@@ -127,7 +127,7 @@ async fn a_field_that_is_removed_from_the_definition_is_not_served() {
     assert_eq!(things.get("a").await.unwrap().data, json!({}));
     assert_eq!(things.list(&ListParams::default()).await.unwrap().items[0].data, json!({}));
     let mut watch = things.watch(&WatchParams::default(), "0").await.unwrap().boxed();
-    assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Added(thing))) if thing.data == json!({})));
+    std::assert_matches!(watch.next().await, Some(Ok(WatchEvent::Added(thing))) if thing.data == json!({}));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,7 +148,7 @@ async fn field_selectors_fail_while_objects_cannot_be_converted() {
 
     let error = converted.list(&ListParams::default().fields("colour=red")).await.unwrap_err();
     assert!(message(error).contains("conversion webhook"));
-    assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Error(_)))));
+    std::assert_matches!(watch.next().await, Some(Ok(WatchEvent::Error(_))));
     assert!(watch.next().await.is_none());
 }
 
@@ -170,7 +170,7 @@ async fn definitions_are_followed_while_a_clean_up_hangs() {
     redefine(&cluster, json!({"spec": {"conversion": {"strategy": "None", "webhook": null}}})).await;
     // The clean-up may already have removed the object, or the whole resource.
     if let Err(error) = things.get("a").await {
-        assert!(matches!(&error, kube::Error::Api(status) if status.code == 404), "{error:?}");
+        std::assert_matches!(&error, kube::Error::Api(status) if status.code == 404);
     }
     WAIT.until("the definition to go", async || {
         definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()

@@ -409,16 +409,19 @@ mod tests {
         let mut cpus = start().unwrap();
         let none = CpuSet::new();
         assert_eq!(format(&cpus.reserved), "0");
-        assert!(matches!(
+        std::assert_matches!(
             cpus.allocate("p", "odd", 1, &none, None),
             Err(AllocationError::PartialCore { .. })
-        ));
+        );
         cpus.allocate("p", "a", 2, &none, Some(0b10)).unwrap();
         assert_eq!(
             (format(cpus.of("p", "a").unwrap()).as_str(), format(&cpus.shared).as_str()),
             ("2,6", "0-1,3-5,7")
         );
-        assert!(matches!(cpus.allocate("q", "a", 6, &none, None), Err(AllocationError::TooFewCores { .. })));
+        std::assert_matches!(
+            cpus.allocate("q", "a", 6, &none, None),
+            Err(AllocationError::TooFewCores { .. })
+        );
         cpus.write(root.path()).unwrap();
 
         let mut again = start().unwrap();

@@ -130,14 +130,14 @@ mod tests {
     async fn a_directory_is_kept_if_its_volume_is_unknown_or_may_be_in_use() {
         let node = Node::new();
         let check = || check(&node.deps, "pvc-1_n_c", "pvc-1");
-        assert!(matches!(check().await, Err(Error::NotConfirmed { .. })));
+        std::assert_matches!(check().await, Err(Error::NotConfirmed { .. }));
 
         node.put("/api/v1/persistentvolumes/pvc-1", released());
-        assert!(matches!(check().await, Err(Error::Runtime(_))));
+        std::assert_matches!(check().await, Err(Error::Runtime(_)));
 
         let pod = pod_handle("u", json!({"containers": []}));
         pod.set_volumes(&[("data".to_owned(), Mounted::new("/v/pvc-1_n_c/part".into(), false))].into());
         node.deps.pods.insert(pod);
-        assert!(matches!(check().await, Err(Error::InUse(_))));
+        std::assert_matches!(check().await, Err(Error::InUse(_)));
     }
 }

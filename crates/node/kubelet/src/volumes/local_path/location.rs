@@ -78,14 +78,14 @@ mod tests {
         let [old, new] = ["old/pvc-1", "new/pvc-1"].map(|path| dir.path().join(path));
         let roots = Roots::open(dir.path().join("new"), Duration::from_secs(60), dir.path());
         let locate = || locate_blocking(&roots, old.clone());
-        assert!(matches!(locate(), Err(Error::Missing(_))));
+        std::assert_matches!(locate(), Err(Error::Missing(_)));
 
         fs::create_dir_all(&old).unwrap();
         assert_eq!(locate().unwrap(), old);
         assert!(roots.holding("pvc-1").unwrap().is_none());
 
         fs::create_dir_all(&new).unwrap();
-        assert!(matches!(locate(), Err(Error::Duplicate { .. })));
+        std::assert_matches!(locate(), Err(Error::Duplicate { .. }));
 
         fs::remove_dir(&old).unwrap();
         assert_eq!(locate().unwrap(), new);
@@ -94,6 +94,6 @@ mod tests {
         assert_eq!(locate().unwrap(), new);
 
         roots.holding("pvc-1").unwrap().unwrap().put("pvc-1").unwrap();
-        assert!(matches!(locate(), Err(Error::InTrash(_))));
+        std::assert_matches!(locate(), Err(Error::InTrash(_)));
     }
 }

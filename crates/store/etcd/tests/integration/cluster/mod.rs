@@ -130,7 +130,7 @@ async fn a_leader_that_is_cut_off_serves_no_old_reads_and_no_writes() {
         .await;
         write(other, "/a", "2").await;
         assert!(nodes[old].engine.revision().await.is_err(), "an old leader answered a linearizable read");
-        assert!(matches!(put(&nodes[old].engine, "/b", "lost").await, Err(Error::Unavailable(_))));
+        std::assert_matches!(put(&nodes[old].engine, "/b", "lost").await, Err(Error::Unavailable(_)));
         hub.heal();
         until("the old leader follows", async || nodes[old].engine.linearize().await.is_ok()).await;
         assert!(dump(&nodes[old].engine).await.iter().any(|(k, v, _)| k == "/a" && v == "2"));
@@ -252,7 +252,7 @@ async fn leases_survive_their_leader() {
     assert_eq!(nodes[1].engine.renew(long).await.unwrap(), 600);
     let left = nodes[0].engine.lease_time(long, true).await.unwrap().unwrap();
     assert!(left.remaining_seconds > 590 && left.keys.len() == 1, "{left:?}");
-    assert!(matches!(nodes[0].engine.renew(short).await, Err(Error::LeaseNotFound)));
+    std::assert_matches!(nodes[0].engine.renew(short).await, Err(Error::LeaseNotFound));
     running.iter().for_each(|task| task.abort());
 }
 

@@ -114,7 +114,7 @@ async fn a_changed_byte_in_the_log_is_not_copied_to_a_member_that_catches_up() {
     let third = Node::start(&hub, 3, behind, &[], &options).await;
     assert_eq!(keys(&third.engine).await, ["/a", "/victim"]);
     let damaged = nodes.iter().find(|node| node.engine.is_damaged()).expect("a member has noticed");
-    assert!(matches!(damaged.engine.check_health().await, Err(Error::Corrupt(_))));
+    std::assert_matches!(damaged.engine.check_health().await, Err(Error::Corrupt(_)));
     let reports = third.engine.reports().await;
     assert!(reports.iter().any(|report| report.member == damaged.id && report.trouble.is_some()));
     assert!(reports.iter().any(|report| report.member == third.id && report.trouble.is_none()));

@@ -126,7 +126,7 @@ fn only_an_excluded_claim_gets_an_empty_directory() {
     assert!(plan(&facts).steps().is_empty() && plan(&facts).gaps().len() == 1);
 
     facts.live.claims[0].annotate("isopod.io/backup", Some("false"));
-    assert!(matches!(plan(&facts).lost_volumes[0].origin, Origin::Empty));
+    std::assert_matches!(plan(&facts).lost_volumes[0].origin, Origin::Empty);
 }
 
 #[test]
