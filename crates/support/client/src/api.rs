@@ -1,4 +1,4 @@
-//! Typed requests. `kube::Api` puts names into URLs as they are; this one passes them through [`path::segment`].
+//! Typed requests. `kube::Api` accepts any namespace, such as `..`; this one passes it through [`path::checked`].
 
 use std::fmt::Debug;
 
@@ -35,10 +35,7 @@ impl<K: kube::Resource<DynamicType = ()>> Api<K> {
     where
         K: kube::Resource<Scope = NamespaceResourceScope>,
     {
-        Api {
-            inner: kube::Api::namespaced(client, &path::escaped(namespace)),
-            namespace: Some(namespace.into()),
-        }
+        Api { inner: kube::Api::namespaced(client, namespace), namespace: Some(namespace.into()) }
     }
 }
 
@@ -52,31 +49,31 @@ impl Api<DynamicObject> {
         namespace: &str,
         resource: &ApiResource,
     ) -> Api<DynamicObject> {
-        let inner = kube::Api::namespaced_with(client, &path::escaped(namespace), resource);
+        let inner = kube::Api::namespaced_with(client, namespace, resource);
         Api { inner, namespace: Some(namespace.into()) }
     }
 }
 
 impl<K: Clone + DeserializeOwned + Debug> Api<K> {
     fn check_namespace(&self) -> Result<()> {
-        self.namespace.as_deref().map(path::segment).transpose().map(drop)
+        self.namespace.as_deref().map(path::checked).transpose().map(drop)
     }
 
-    fn name(&self, name: &str) -> Result<String> {
+    fn name<'a>(&self, name: &'a str) -> Result<&'a str> {
         self.check_namespace()?;
-        path::segment(name)
+        path::checked(name)
     }
 
     pub async fn get(&self, name: &str) -> Result<K> {
-        self.inner.get(&self.name(name)?).await
+        self.inner.get(self.name(name)?).await
     }
 
     pub async fn get_opt(&self, name: &str) -> Result<Option<K>> {
-        self.inner.get_opt(&self.name(name)?).await
+        self.inner.get_opt(self.name(name)?).await
     }
 
     pub async fn get_metadata_opt(&self, name: &str) -> Result<Option<PartialObjectMeta<K>>> {
-        self.inner.get_metadata_opt(&self.name(name)?).await
+        self.inner.get_metadata_opt(self.name(name)?).await
     }
 
     pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>> {
@@ -101,7 +98,7 @@ impl<K: Clone + DeserializeOwned + Debug> Api<K> {
     where
         K: Serialize,
     {
-        self.inner.replace(&self.name(name)?, params, object).await
+        self.inner.replace(self.name(name)?, params, object).await
     }
 
     pub async fn patch<P: Serialize + Debug>(
@@ -110,11 +107,11 @@ impl<K: Clone + DeserializeOwned + Debug> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.inner.patch(&self.name(name)?, params, patch).await
+        self.inner.patch(self.name(name)?, params, patch).await
     }
 
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<Either<K, Status>> {
-        self.inner.delete(&self.name(name)?, params).await
+        self.inner.delete(self.name(name)?, params).await
     }
 
     pub async fn delete_collection(
@@ -130,7 +127,7 @@ impl<K: Clone + DeserializeOwned + Debug> Api<K> {
     where
         K: Serialize,
     {
-        self.inner.replace_status(&self.name(name)?, params, object).await
+        self.inner.replace_status(self.name(name)?, params, object).await
     }
 
     pub async fn patch_status<P: Serialize + Debug>(
@@ -139,7 +136,7 @@ impl<K: Clone + DeserializeOwned + Debug> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.inner.patch_status(&self.name(name)?, params, patch).await
+        self.inner.patch_status(self.name(name)?, params, patch).await
     }
 
     pub async fn create_subresource<I: Serialize, T: DeserializeOwned>(
@@ -149,7 +146,7 @@ impl<K: Clone + DeserializeOwned + Debug> Api<K> {
         params: &PostParams,
         body: &I,
     ) -> Result<T> {
-        self.inner.create_subresource(subresource, &self.name(name)?, params, body).await
+        self.inner.create_subresource(subresource, self.name(name)?, params, body).await
     }
 
     pub async fn replace_subresource<I: Serialize>(
@@ -159,7 +156,7 @@ impl<K: Clone + DeserializeOwned + Debug> Api<K> {
         params: &PostParams,
         body: &I,
     ) -> Result<K> {
-        self.inner.replace_subresource(subresource, &self.name(name)?, params, body).await
+        self.inner.replace_subresource(subresource, self.name(name)?, params, body).await
     }
 
     pub async fn patch_subresource<P: Serialize + Debug>(
@@ -169,7 +166,7 @@ impl<K: Clone + DeserializeOwned + Debug> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.inner.patch_subresource(subresource, &self.name(name)?, params, patch).await
+        self.inner.patch_subresource(subresource, self.name(name)?, params, patch).await
     }
 }
 
@@ -180,7 +177,7 @@ impl Api<ServiceAccount> {
         params: &PostParams,
         request: &TokenRequest,
     ) -> Result<TokenRequest> {
-        self.inner.create_token_request(&self.name(name)?, params, request).await
+        self.inner.create_token_request(self.name(name)?, params, request).await
     }
 }
 
@@ -203,7 +200,7 @@ mod tests {
         let client = kube::Client::new(echo, "default");
         for (namespace, name, want) in [
             ("a", "system:b.c", Some("a/configmaps/system:b.c")),
-            ("a", "?watch=true", Some("a/configmaps/%3Fwatch%3Dtrue")),
+            ("a", "?watch", Some("a/configmaps/%3Fwatch")),
             ("a#", "b c\n", Some("a%23/configmaps/b%20c%0A")),
             ("a", "", None),
             ("a", ".", None),

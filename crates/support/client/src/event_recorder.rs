@@ -172,9 +172,7 @@ impl Writer {
             Verdict::Count { first, count, message } => {
                 let name = event_name(&record.regarding, first);
                 let patch = json!({"count": count, "message": message, "lastTimestamp": Time(whole_seconds(record.at))});
-                match self
-                    .send(events.patch(&escaped(&name), &PatchParams::default(), &Patch::Strategic(patch)))
-                    .await
+                match self.send(events.patch(&name, &PatchParams::default(), &Patch::Strategic(patch))).await
                 {
                     Ok(_) => return,
                     Err(kube::Error::Api(status)) if status.is_not_found() => {

@@ -6,12 +6,16 @@ use std::fmt::Write as _;
 use apimachinery::validation::path_segment_name;
 use kube::core::request::Error;
 
-/// A name as one segment of a path. As upstream, one that no object can have is an error: empty, `.`, `..`, or with
-/// `/` or `%`.
+/// Escapes a [`checked`] name as one segment of a path. The requests of `kube` escape names themselves.
 pub fn segment(name: &str) -> kube::Result<String> {
+    checked(name).map(escaped)
+}
+
+/// Returns the name unchanged. As upstream, one that no object can have is an error: empty, `.`, `..`, or with `/` or `%`.
+pub fn checked(name: &str) -> kube::Result<&str> {
     let wrong = if name.is_empty() { vec!["may not be empty".to_owned()] } else { path_segment_name(name) };
     if wrong.is_empty() {
-        return Ok(escaped(name));
+        return Ok(name);
     }
     let why = format!("invalid resource name {name:?}: [{}]", wrong.join(" "));
     Err(kube::Error::BuildRequest(Error::Validation(why)))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use application::items::{self, Thinning};
 use application::verdict::{Observation, Unfinished, pod_report};
-use client::path::{query_value, segment};
+use client::path::{checked, query_value, segment};
 use client::{ApiError, JsonApi, Resource};
 use futures::{FutureExt, StreamExt};
 use jiff::Timestamp;
@@ -217,7 +217,7 @@ async fn list(
 
 /// Fetches the events in `namespace` that are about the objects with these `uids`.
 async fn events(api: &JsonApi, namespace: &str, uids: &BTreeSet<String>) -> Result<Reply, ApiError> {
-    let mut path = EVENT.resource().path(Some(&segment(namespace)?));
+    let mut path = EVENT.resource().path(Some(checked(namespace)?));
     if let Some(uid) = uids.first().filter(|_| uids.len() == 1) {
         path = format!("{path}?fieldSelector={}", query_value(&format!("involvedObject.uid={uid}")));
     }
@@ -262,9 +262,9 @@ async fn exec(
     container: &str,
     command: &[String],
 ) -> Result<Reply, ApiError> {
-    let pods: kube::Api<Pod> = kube::Api::namespaced(client.clone(), &segment(&pod.0)?);
+    let pods: kube::Api<Pod> = kube::Api::namespaced(client.clone(), checked(&pod.0)?);
     let options = AttachParams::default().container(container);
-    let mut process = pods.exec(&segment(&pod.1)?, command.to_vec(), &options).await?;
+    let mut process = pods.exec(&pod.1, command.to_vec(), &options).await?;
 
     let (output, errors, status) =
         (read_output(process.stdout()), read_output(process.stderr()), process.take_status());
@@ -291,8 +291,8 @@ async fn exec(
 
 /// Connects to a pod's `port` by port-forward, sends `text` if there is any, and returns the beginning of the answer.
 async fn forward(client: &kube::Client, pod: &PodName, port: u16, text: &str) -> Result<Reply, ApiError> {
-    let pods: kube::Api<Pod> = kube::Api::namespaced(client.clone(), &segment(&pod.0)?);
-    let mut tunnel = pods.portforward(&segment(&pod.1)?, &[port]).await?;
+    let pods: kube::Api<Pod> = kube::Api::namespaced(client.clone(), checked(&pod.0)?);
+    let mut tunnel = pods.portforward(&pod.1, &[port]).await?;
     let (Some(mut stream), Some(error)) = (tunnel.take_stream(port), tunnel.take_error(port)) else {
         return Ok(Reply::Failed("the tunnel has no stream".into()));
     };

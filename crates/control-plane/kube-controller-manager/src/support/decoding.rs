@@ -30,7 +30,7 @@ where
 
     let replaced = meta.name.as_deref().filter(|_| meta.resource_version.is_some());
     let request = match replaced {
-        Some(name) => objects.replace(&client::path::segment(name)?, &PostParams::default(), body),
+        Some(name) => objects.replace(name, &PostParams::default(), body),
         None => objects.create(&PostParams::default(), body),
     };
     write(client, request.map_err(kube::Error::BuildRequest)?, replaced).await

@@ -84,7 +84,7 @@ pub(crate) async fn delete_pod_at(
     };
 
     let pods = kube::core::Request::new(Resource::of::<Pod>().path(regarding.namespace.as_deref()));
-    let request = pods.delete(&client::path::segment(name)?, &deletion::if_unchanged(&expected));
+    let request = pods.delete(name, &deletion::if_unchanged(&expected));
     match ctx.client.write(request.map_err(kube::Error::BuildRequest)?).await {
         Ok(()) => {
             recorder.normal(regarding, "SuccessfulDelete", format!("Deleted pod: {name}"));

@@ -34,10 +34,10 @@ where
 {
     let meta = object.meta();
     let objects = kube::core::Request::new(client::Resource::of::<K>().path(meta.namespace.as_deref()));
-    let name = client::path::segment(meta.name.as_deref().unwrap_or_default())?;
+    let name = meta.name.as_deref().unwrap_or_default();
     let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
     let request = objects
-        .replace_subresource("status", &name, &PostParams::default(), body)
+        .replace_subresource("status", name, &PostParams::default(), body)
         .map_err(kube::Error::BuildRequest)?;
 
     let saved = decoding::write(&ctx.client.kube(), request, meta.name.as_deref()).await;
