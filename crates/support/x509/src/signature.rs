@@ -137,11 +137,8 @@ pub(crate) fn verify(
 
 /// The curve that `ring` lacks.
 fn p521(key: &[u8], digest: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
-    // The library refuses SHA-256, which OpenSSL uses by default, as too short. Leading zeros keep its value.
-    let mut number = [0; 66];
-    number[66 - digest.len()..].copy_from_slice(digest);
     let signature = p521::ecdsa::Signature::from_der(signature)?;
-    p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(&number, &signature)
+    p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(digest, &signature)
 }
 
 #[cfg(test)]
