@@ -10,6 +10,7 @@ mod provider;
 mod tests;
 
 pub use jsonwebtoken::errors::Error;
+use jsonwebtoken::errors::ErrorKind;
 pub use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,7 +18,12 @@ use serde::de::DeserializeOwned;
 /// Returns a token with these claims, signed by the header's algorithm.
 pub fn encode(header: &Header, claims: &impl Serialize, key: &EncodingKey) -> Result<String, Error> {
     provider::install();
-    jsonwebtoken::encode(header, claims, key)
+    jsonwebtoken::encode(header, claims, key).map_err(|error| match error.kind() {
+        ErrorKind::Signing(_) => {
+            ErrorKind::Signing(format!("the key is damaged, or cannot sign by {:?}", header.alg)).into()
+        }
+        _ => error,
+    })
 }
 
 /// Returns the claims of a token that the key has signed and that passes the validation.

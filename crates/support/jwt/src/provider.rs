@@ -111,12 +111,7 @@ impl<Key> Keyed<Key> {
 
 impl signature::Signer<Vec<u8>> for Keyed<EncodingKey> {
     fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
-        self.scheme.sign(self.key.as_bytes(), message).map_err(|Unspecified| {
-            signature::Error::from_source(format!(
-                "the key is damaged, or cannot sign by {:?}",
-                self.algorithm
-            ))
-        })
+        self.scheme.sign(self.key.as_bytes(), message).map_err(|Unspecified| signature::Error::new())
     }
 }
 
