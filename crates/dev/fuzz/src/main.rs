@@ -22,6 +22,10 @@ use anyhow::{Context, Result, bail};
 use clap::Parser;
 use nix::sys::resource::{Resource, setrlimit};
 
+// The dependency only selects the features of libraries.
+#[cfg(test)]
+use unified_features as _;
+
 use mutate::{Choices, mutate};
 use targets::{TARGETS, Target};
 
