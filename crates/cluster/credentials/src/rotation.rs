@@ -124,7 +124,7 @@ async fn rotate_one(change: &mut Change<'_>, key: Key) -> Result<&'static str> {
             Ok("replaced the store's CA and revoked the earlier one")
         }
         Key::ServiceAccount => {
-            let next = KeyPair::generate()?;
+            let next = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
             step(change, |files| {
                 let (mut public, own) =
                     (blocks(&files.read(SA_PUBLIC)?.unwrap_or_default()), public_half(files)?);

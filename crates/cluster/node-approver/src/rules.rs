@@ -338,7 +338,11 @@ mod tests {
             {
                 params.distinguished_name.push(kind, text);
             }
-            let pem = params.serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+            let pem = params
+                .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                .unwrap()
+                .pem()
+                .unwrap();
             let spec = CertificateSigningRequestSpec {
                 username: Some(user.into()),
                 groups: Some(vec![if user == "system:bootstrap:t" { JOINERS } else { NODES }.into()]),

@@ -186,7 +186,7 @@ pub(super) fn issuer(ca: &Pair) -> Result<Issuer<'static, KeyPair>> {
 }
 
 fn generate(common_name: &str) -> Result<Pair> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate =
         params(common_name).self_signed(&key).with_context(|| format!("create the CA {common_name}"))?;
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })

@@ -290,7 +290,8 @@ fn first_keys(directory: &Locked) -> Result<Changes> {
     }
 
     if directory.read(SA_KEY)?.is_none() {
-        let key = KeyPair::generate().context("generate the service account key")?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("generate the service account key")?;
         changes.insert(SA_KEY.to_owned(), Some(key.serialize_pem()));
         changes.insert(SA_PUBLIC.to_owned(), Some(key.public_key_pem()));
     }
@@ -299,7 +300,7 @@ fn first_keys(directory: &Locked) -> Result<Changes> {
 
 fn sign(ca: &Pair, mut params: rcgen::CertificateParams) -> Result<Pair> {
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = params.signed_by(&key, &authority::issuer(ca)?)?;
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
 }

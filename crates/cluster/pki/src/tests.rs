@@ -59,7 +59,11 @@ fn leaf_certificates_are_reused_until_a_san_is_missing() {
 fn a_leaf_that_was_interrupted_between_its_files_is_reissued() {
     let (_data_dir, directory) = directory();
     serving(&directory);
-    write_private(&directory.join("apiserver.key"), &KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    write_private(
+        &directory.join("apiserver.key"),
+        &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem(),
+    )
+    .unwrap();
     assert!(serving(&directory).matches());
 }
 
@@ -197,7 +201,7 @@ fn a_first_start_with_a_wrong_clock_heals() {
 fn a_ca_that_is_not_valid_now_is_renewed_with_its_key() {
     for days in [-20_000, 1] {
         let (_data_dir, directory) = directory();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = authority::params("isopod-ca");
         params.not_before = certificate::now() + Duration::days(days);
         params.not_after = params.not_before + Duration::days(3650);

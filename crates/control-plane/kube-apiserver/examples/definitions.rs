@@ -43,7 +43,7 @@ struct Server {
 impl Server {
     async fn start(data: &Path) -> anyhow::Result<Server> {
         let engine = Engine::open(Arc::new(Directory::open(data)?), Options::default())?;
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()])?.self_signed(&key)?;
         let mut config = kube_apiserver::Config::new(
             Arc::new(engine),
@@ -53,7 +53,7 @@ impl Server {
         config.bind_address = IpAddr::from([127, 0, 0, 1]);
         config.secure_port = 0;
         config.security.service_account_signing_key =
-            Some(rcgen::KeyPair::generate()?.serialize_pem().into_bytes());
+            Some(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem().into_bytes());
         config.security.advertise_address = IpAddr::from([192, 0, 2, 1]);
         let (handle, prepared) = kube_apiserver::prepare(config).await?;
         let stop = CancellationToken::new();

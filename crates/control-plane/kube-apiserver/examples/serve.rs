@@ -23,7 +23,7 @@ async fn serve() -> anyhow::Result<()> {
     let data = PathBuf::from(args.next().unwrap_or_else(|| "/tmp/isopod-apiserver".to_owned()));
     std::fs::create_dir_all(&data)?;
     let engine = Engine::open(Arc::new(Directory::open(&data.join("store"))?), Options::default())?;
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = rcgen::CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()])?
         .self_signed(&key)?;
     let mut config = kube_apiserver::Config::new(
@@ -37,7 +37,7 @@ async fn serve() -> anyhow::Result<()> {
     let others = args.next().map(std::fs::read_to_string).transpose()?.unwrap_or_default();
     config.security.tokens = Some(format!("admin-token,admin,1,system:masters\n{others}"));
     config.security.service_account_signing_key =
-        Some(rcgen::KeyPair::generate()?.serialize_pem().into_bytes());
+        Some(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem().into_bytes());
     config.security.advertise_address = IpAddr::from([192, 0, 2, 1]);
     std::fs::write(data.join("tls.crt"), certificate.pem())?;
     let shutdown = CancellationToken::new();

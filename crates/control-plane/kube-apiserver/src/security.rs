@@ -350,7 +350,10 @@ mod tests {
     #[tokio::test]
     async fn a_service_account_works_end_to_end() {
         let objects = Arc::new(FakeObjects::default());
-        let key = rcgen::KeyPair::generate().unwrap().serialize_pem().into_bytes();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .unwrap()
+            .serialize_pem()
+            .into_bytes();
         let config = Config { service_account_signing_key: Some(key), ..Config::default() };
         let (families, tasks) = (Families::default(), Tasks::default());
         let built = build(config, objects.clone(), objects.clone(), &families, &tasks).await;

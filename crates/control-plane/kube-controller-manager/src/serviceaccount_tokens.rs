@@ -261,7 +261,7 @@ mod tests {
     fn a_key_in_sec1_signs_as_it_does_in_pkcs8() {
         /// Of a P-256 key, up to the SEC 1 key that it wraps.
         const PKCS8_HEAD: usize = 29;
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let sec1 = base64::engine::general_purpose::STANDARD.encode(&key.serialize_der()[PKCS8_HEAD..]);
         let pem = format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
         let signer = Signer::from_pem(&pem).unwrap();
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn populates_token_secrets_and_deletes_orphaned_ones() {
-        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let signer = Signer::from_pem(&pem).unwrap();
         let of = |secret: &Secret, account: Option<&ServiceAccount>, ca: &str| {
             plan(secret, account, Some(ca), &signer).unwrap()

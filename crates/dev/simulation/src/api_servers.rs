@@ -35,7 +35,7 @@ pub async fn start(world: &Arc<World>) -> anyhow::Result<()> {
 async fn start_one(world: &World, store: &Arc<MemoryStore>, number: u8) -> anyhow::Result<ApiServer> {
     let life = CancellationToken::new();
     let connection = Arc::new(Connection { store: store.clone(), server: number, life: life.clone() });
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
 
     let mut config =

@@ -266,7 +266,10 @@ mod tests {
     }
 
     fn pem(begin: i64, end: i64, is_ca: bool) -> String {
-        valid(begin, end, is_ca).self_signed(&KeyPair::generate().unwrap()).unwrap().pem()
+        valid(begin, end, is_ca)
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .pem()
     }
 
     fn ada(issued: i64, expires: i64) -> User {
@@ -332,9 +335,14 @@ mod tests {
 
     #[test]
     fn a_ca_is_announced_if_it_or_its_issuer_expires_but_not_after_it_was_succeeded() {
-        let root = Issuer::new(valid(-900, 20, true), KeyPair::generate().unwrap());
-        let intermediate =
-            valid(-10, 900, true).signed_by(&KeyPair::generate().unwrap(), &root).unwrap().pem();
+        let root = Issuer::new(
+            valid(-900, 20, true),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
+        let intermediate = valid(-10, 900, true)
+            .signed_by(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &root)
+            .unwrap()
+            .pem();
         let old = valid(-900, 20, true).self_signed(root.key()).unwrap().pem();
         let renewed = valid(-900, 900, true).self_signed(root.key()).unwrap().pem();
 

@@ -57,8 +57,12 @@ impl ControlPlane {
         }
         config.security.group_features = features;
         config.security.tokens = Some(tokens);
-        config.security.service_account_signing_key =
-            Some(rcgen::KeyPair::generate().unwrap().serialize_pem().into_bytes());
+        config.security.service_account_signing_key = Some(
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .unwrap()
+                .serialize_pem()
+                .into_bytes(),
+        );
         config.security.advertise_address = IpAddr::from([192, 0, 2, 1]);
         let (handle, prepared) = kube_apiserver::prepare(config).await.unwrap();
         let stop = CancellationToken::new();

@@ -115,7 +115,7 @@ impl<'a> SecondNode<'a> {
         params.subject_alt_names = vec![SanType::IpAddress(self.machine.address.into())];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let certificate = params.signed_by(&key, &issuer).expect("a certificate");
         let (crt, pem) = (self.path(&format!("{name}.crt")), self.path(&format!("{name}.key")));
         std::fs::write(&crt, certificate.pem()).expect("write the certificate");

@@ -55,7 +55,7 @@ impl Settings {
             }
             None => {
                 let names = self.names.clone();
-                let made = rcgen::generate_simple_self_signed(names).context("making a certificate")?;
+                let made = private_key::self_signed(names).context("making a certificate")?;
                 let key = Pem::new("a new key", made.signing_key.serialize_pem());
                 (Pem::new("a new certificate", made.cert.pem()), key)
             }

@@ -7,7 +7,7 @@
 mod p521_key;
 pub mod tls;
 
-use rcgen::KeyPair;
+use rcgen::{CertificateParams, CertifiedKey, KeyPair};
 use x509::der::{self, oid, positive, sequence, tlv};
 use x509::pem::Block;
 use x509_parser::asn1_rs::{Any, FromDer};
@@ -45,6 +45,13 @@ pub fn parse_all(pem: impl AsRef<[u8]>) -> Result<Vec<KeyPair>, Error> {
         return Err(Error::Missing);
     }
     blocks.iter().map(convert).collect()
+}
+
+/// Makes a self-signed certificate for these names, with a new P-256 key.
+pub fn self_signed(names: Vec<String>) -> Result<CertifiedKey<KeyPair>, rcgen::Error> {
+    let signing_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let cert = CertificateParams::new(names)?.self_signed(&signing_key)?;
+    Ok(CertifiedKey { cert, signing_key })
 }
 
 /// Converts a P-256 or P-384 key in PEM to SEC 1, the form that client-go writes. Any other text is returned unchanged.

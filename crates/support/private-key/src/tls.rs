@@ -175,7 +175,7 @@ mod tests {
         let own = rcgen::generate_simple_self_signed([]).unwrap();
         let certificate = own.cert.pem();
         let key = own.signing_key.serialize_pem();
-        let other = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
 
         for (certificate, key, want) in [
             (&key, &key, "crt: it has no certificate in PEM format"),

@@ -20,7 +20,7 @@ pub enum Key {
 
 impl Key {
     pub fn p256() -> Key {
-        Key::P256(rcgen::KeyPair::generate().unwrap().into())
+        Key::P256(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().into())
     }
 
     pub fn p521(seed: u8) -> Key {

@@ -43,7 +43,7 @@ fn request(key: &KeyPair) -> Value {
 
 #[test]
 fn a_bundle_holds_distinct_authorities_under_its_signers_name() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let ca = certificate(&key, "ca", IsCa::Ca(BasicConstraints::Unconstrained));
     let bundle = |name: &str, signer: &str, text: &str| json!({"metadata": {"name": name}, "spec": {"signerName": signer, "trustBundle": text}});
     for (name, signer, text, want) in [
@@ -70,7 +70,7 @@ fn a_bundle_holds_distinct_authorities_under_its_signers_name() {
 
 #[test]
 fn a_request_proves_that_its_sender_holds_the_key() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let valid = request(&key);
     let mut forged = STANDARD.decode(valid["spec"]["stubPKCS10Request"].as_str().unwrap()).unwrap();
     *forged.last_mut().unwrap() ^= 1;
@@ -101,13 +101,14 @@ fn a_request_proves_that_its_sender_holds_the_key() {
 
 #[test]
 fn a_request_is_answered_once_and_with_a_certificate_that_fits() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pending = request(&key);
     let condition = |kind: &str| json!({"type": kind, "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"});
     let status = json!({"conditions": [condition("Issued")], "certificateChain": certificate(&key, "a", IsCa::NoCa),
         "notBefore": "2026-01-01T00:00:00Z", "beginRefreshAt": "2026-01-01T12:00:00Z", "notAfter": "2026-01-02T00:00:00Z"});
     let issued = changed(&pending, "status", status);
-    let foreign = certificate(&KeyPair::generate().unwrap(), "a", IsCa::NoCa);
+    let foreign =
+        certificate(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), "a", IsCa::NoCa);
     for (changes, want) in [
         (json!({}), ""),
         (json!({"certificateChain": foreign}), "requested public key"),

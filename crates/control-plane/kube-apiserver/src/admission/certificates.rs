@@ -125,7 +125,11 @@ mod tests {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, "x");
             params.distinguished_name.push(DnType::OrganizationName, organization);
-            let pem = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+            let pem = params
+                .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                .unwrap()
+                .pem()
+                .unwrap();
             let object = json!({"metadata": {"name": "c"}, "spec": {
                 "signerName": "kubernetes.io/kube-apiserver-client", "request": STANDARD.encode(pem)}});
             let mut request = Request::create(GROUP, "certificatesigningrequests", object);

@@ -205,7 +205,7 @@ mod tests {
     #[tokio::test]
     async fn authenticates_secret_based_tokens() {
         let objects = Arc::new(FakeObjects::default());
-        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let key = SigningKey::from_pem(pem.as_bytes()).unwrap();
         let keys = KeySet::from_pems([pem.as_bytes()]).unwrap();
         let now: jiff::Timestamp = "2030-01-01T00:00:00Z".parse().unwrap();

@@ -191,7 +191,7 @@ mod tests {
     const ISSUER: &str = "https://kubernetes.default.svc";
 
     fn issuer(objects: Arc<FakeObjects>, clock: Clock) -> (Issuer, ServiceAccounts) {
-        let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let keys = KeySet::from_pems([pem.as_bytes()]).unwrap();
         let names = vec![ISSUER.to_owned()];
         let issuer = Issuer {

@@ -296,8 +296,8 @@ mod tests {
 
     #[test]
     fn signs_and_verifies() {
-        let pair = rcgen::KeyPair::generate().unwrap();
-        let other = rcgen::KeyPair::generate().unwrap();
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let (private, public) = (pair.serialize_pem(), pair.public_key_pem());
         let key = SigningKey::from_pem(private.as_bytes()).unwrap();
         let token = key.sign(&json!({"a": 1})).unwrap();

@@ -107,7 +107,11 @@ mod tests {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, "system:node:a");
         params.distinguished_name.push(rcgen::DnType::OrganizationName, "system:nodes");
-        let request = params.serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+        let request = params
+            .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .pem()
+            .unwrap();
         let spec = json!({"signerName": CLIENT_KUBELET, "usages": ["digital signature", "client auth"],
             "username": "joining", "request": ByteString(request.into_bytes())});
         let api = FakeApi::with(vec![(

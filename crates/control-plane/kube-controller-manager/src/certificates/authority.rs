@@ -190,7 +190,7 @@ mod tests {
     use rcgen::{CertificateParams, DnType, SanType};
 
     fn request(common_name: &str, organizations: &[&str], names: Vec<SanType>) -> Request {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, common_name);

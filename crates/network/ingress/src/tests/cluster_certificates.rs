@@ -308,7 +308,7 @@ async fn a_wildcards_connection_is_not_reused_for_a_host_that_needs_its_own() {
 fn an_expired_certificate_gives_way_to_one_that_is_valid() {
     let mut params = rcgen::CertificateParams::new(["a.w.test".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2000, 1, 1);
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let old =
         secret(&[("tls.crt", &params.self_signed(&key).unwrap().pem()), ("tls.key", &key.serialize_pem())]);
     let mut api = cluster("admin/default");

@@ -22,8 +22,11 @@ pub struct Holder {
 impl Holder {
     /// `names` with a colon are URIs. Without any it is a CA.
     pub fn new(common_name: &str, names: &[&str], parent: Option<&Holder>) -> Holder {
-        let (mut params, key, serial) =
-            (CertificateParams::default(), KeyPair::generate().unwrap(), rand::random::<u32>().into());
+        let (mut params, key, serial) = (
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            rand::random::<u32>().into(),
+        );
         params.distinguished_name.push(DnType::CommonName, common_name);
         params.serial_number = Some(rcgen::SerialNumber::from(serial));
         let alternative = |name: &&str| match name.contains(':') {

@@ -271,7 +271,7 @@ mod tests {
     fn signed_tokens_carry_user_and_revision() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         std::fs::write(&path, key.serialize_pem()).unwrap();
         let spec = format!("jwt,sign-method=ES256,priv-key={},ttl=1m", path.display());
         let tokens = Tokens::new(&spec, Duration::ZERO).unwrap();

@@ -147,7 +147,7 @@ mod tests {
     fn ca_certificates_are_accepted_if_they_chain_to_a_trusted_ca() {
         let directory = tempfile::tempdir().unwrap();
         let [root_key, middle_key, leaf_key, other_key] =
-            std::array::from_fn(|_| KeyPair::generate().unwrap());
+            std::array::from_fn(|_| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let (root, middle, leaf) =
             (params("root", 1, true), params("middle", 2, true), params("leaf", 3, true));
         let root_certificate = root.self_signed(&root_key).unwrap();

@@ -177,7 +177,7 @@ pub(crate) fn self_signed(data_dir: &Path, whose: &str, urls: &[String]) -> Resu
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         names.extend(urls.iter().filter_map(|url| host_of(url)));
-        let pair = rcgen::generate_simple_self_signed(names)?;
+        let pair = private_key::self_signed(names)?;
         atomic_file::write(&key, pair.signing_key.serialize_pem(), 0o600)?;
         atomic_file::write(&certificate, pair.cert.pem(), 0o644)?;
     }

@@ -90,7 +90,7 @@ async fn all_verbs_work_on_cluster_trust_bundles() {
 
 #[tokio::test]
 async fn all_verbs_work_on_pod_certificate_requests() {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let stub = rcgen::CertificateParams::default().serialize_request(&key).unwrap();
     let spec = json!({"signerName": "example.com/a", "podName": "p", "podUID": "1", "nodeName": "n", "nodeUID": "2",
         "serviceAccountName": "default", "serviceAccountUID": "3", "stubPKCS10Request": STANDARD.encode(stub.der())});

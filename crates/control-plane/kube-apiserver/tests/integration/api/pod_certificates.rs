@@ -64,7 +64,7 @@ async fn a_node_requests_for_its_own_pods_and_only_the_signer_answers() {
     let account = uid(send(admin, "GET", &format!("{accounts}/default"), Value::Null).await);
     let other_account = uid(send(admin, "POST", accounts, json!({"metadata": {"name": "other"}})).await);
 
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let stub = rcgen::CertificateParams::default().serialize_request(&key).unwrap();
     let request = |name: &str, changes: Value| {
         let mut spec = json!({"signerName": "example.com/a", "podName": "own", "podUID": own, "nodeName": "node1",

@@ -56,8 +56,9 @@ pub async fn cluster_on(engine: Engine, change: impl FnOnce(&mut kube_apiserver:
     config.bind_address = IpAddr::from([127, 0, 0, 1]);
     config.secure_port = 0;
     config.security.tokens = Some(include_str!("tokens.csv").to_owned());
-    config.security.service_account_signing_key =
-        Some(rcgen::KeyPair::generate().unwrap().serialize_pem().into_bytes());
+    config.security.service_account_signing_key = Some(
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem().into_bytes(),
+    );
     config.security.advertise_address = IpAddr::from([192, 0, 2, 1]);
     change(&mut config);
     let (handle, prepared) = kube_apiserver::prepare(config).await.unwrap();

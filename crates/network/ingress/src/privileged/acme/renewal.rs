@@ -235,7 +235,10 @@ mod tests {
         params.serial_number = Some(serial.to_vec().into());
         params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(vec![1, 2, 3]);
         params.use_authority_key_identifier_extension = true;
-        let chain = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        let chain = params
+            .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .pem();
         Renewable::read(chain.as_bytes()).unwrap()
     }
 

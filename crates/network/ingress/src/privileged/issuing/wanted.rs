@@ -181,7 +181,10 @@ mod tests {
         let mut params = rcgen::CertificateParams::new(["a.test".to_owned(), "b.test".to_owned()]).unwrap();
         (params.not_before, params.not_after) =
             (rcgen::date_time_ymd(1970, 1, 1), rcgen::date_time_ymd(1970, 1, 4));
-        let chain = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        let chain = params
+            .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .pem();
         let wanted = |host: &str| Wanted { hosts: vec![host.to_owned()], ..Wanted::default() };
         let issued = wanted("a.test").secret(None, "ca", &chain, "key");
         let (mut replaced, mut users) = (issued.clone(), issued.clone());
