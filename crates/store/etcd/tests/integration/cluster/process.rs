@@ -55,9 +55,12 @@ async fn three(directory: &Path) -> (Vec<Running>, Vec<(String, String)>) {
     (members, clients.iter().cloned().zip(peers.iter().cloned()).collect())
 }
 
-/// Addresses that nobody listens on.
+/// Addresses that nobody listens on. Their IP is this process's own, so that other tests do not take their ports.
 fn free(count: usize) -> Vec<String> {
-    let listeners: Vec<_> = (0..count).map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+    let [_, a, b, c] = std::process::id().to_be_bytes();
+    let own = std::net::Ipv4Addr::new(127, 128 + a, b, c);
+
+    let listeners: Vec<_> = (0..count).map(|_| std::net::TcpListener::bind((own, 0)).unwrap()).collect();
     listeners.iter().map(|l| format!("http://{}", l.local_addr().unwrap())).collect()
 }
 
