@@ -40,7 +40,8 @@ impl Local {
     /// A client that acts as `user`.
     pub fn client(&self, user: UserInfo, user_agent: &str) -> Client {
         let agent = format!("{user_agent}/{}", env!("CARGO_PKG_VERSION"));
-        let agent = http::HeaderValue::from_str(&agent).unwrap_or(http::HeaderValue::from_static("isopod"));
+        let agent = http::HeaderValue::from_bytes(agent.as_bytes())
+            .unwrap_or(http::HeaderValue::from_static("isopod"));
         let service = InProcess { handle: self.handle.clone(), user, agent };
         let kube = kube::Client::new(service.clone(), "default");
         Client::new(kube, self.source.clone(), self.informers.clone(), user_agent)

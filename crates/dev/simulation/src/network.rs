@@ -132,7 +132,9 @@ impl Link {
         if self.suffers(|faults| if is_write { faults.refused } else { faults.refused / 4.0 }) {
             return Err(fault("refused"));
         }
-        request.headers_mut().extend(HeaderValue::from_str(&self.actor).map(|agent| (USER_AGENT, agent)));
+        request
+            .headers_mut()
+            .extend(HeaderValue::from_bytes(self.actor.as_bytes()).map(|agent| (USER_AGENT, agent)));
         let response = self.call(request).await;
         if is_write && self.crashes() {
             return Err(fault("crash after"));

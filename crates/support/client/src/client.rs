@@ -23,7 +23,9 @@ const FORBIDDEN_MAX: u32 = 10;
 
 /// A connection over HTTPS that names the component as its user agent.
 fn open(mut config: kube::Config, component: &str) -> Result<kube::Client, ClientError> {
-    if let Ok(agent) = http::HeaderValue::from_str(&format!("{component}/{}", env!("CARGO_PKG_VERSION"))) {
+    if let Ok(agent) =
+        http::HeaderValue::from_bytes(format!("{component}/{}", env!("CARGO_PKG_VERSION")).as_bytes())
+    {
         config.headers.push((http::header::USER_AGENT, agent));
     }
     let url = config.cluster_url.to_string();

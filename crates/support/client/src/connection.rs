@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
-use http::{Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response};
 use kube::client::{Body, ConfigExt};
 use outbound::{Multiplexer, Proxy, ResponseBody, Reuse, Timeouts};
 use tower::retry::RetryLayer;
@@ -65,9 +65,23 @@ fn build_service(config: &kube::Config, client: Multiplexer) -> Result<Connectio
             .layer(config.base_uri_layer())
             .option_layer(config.default_retry.then(|| RetryLayer::new(Retries::default())))
             .option_layer(config.auth_layer()?)
-            .layer(config.extra_headers_layer()?)
+            .layer(impersonate_by_headers(config.clone())?.extra_headers_layer()?)
             .service(http),
     ))
+}
+
+/// Turns the impersonated user and groups into plain headers, because `kube` refuses names beyond ASCII.
+fn impersonate_by_headers(mut config: kube::Config) -> Result<kube::Config, kube::Error> {
+    let user = config.auth_info.impersonate.take().map(|user| ("impersonate-user", user));
+    let groups = config.auth_info.impersonate_groups.take().unwrap_or_default();
+
+    for (header, name) in user.into_iter().chain(groups.into_iter().map(|group| ("impersonate-group", group)))
+    {
+        let name =
+            HeaderValue::from_bytes(name.as_bytes()).map_err(|error| kube::Error::HttpError(error.into()))?;
+        config.headers.push((HeaderName::from_static(header), name));
+    }
+    Ok(config)
 }
 
 /// Adds the TLS settings and the proxy of `config` to `policy`.
@@ -104,4 +118,23 @@ async fn send(client: Multiplexer, request: Request<Body>) -> Result<Response<Re
     let response = client.send(Request::from_parts(head, body)).await?;
     write.finish(response.status());
     Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impersonated_names_may_go_beyond_ascii() {
+        let mut config = kube::Config::new("http://127.0.0.1".parse().unwrap());
+        config.auth_info.impersonate = Some("jörg".into());
+        config.auth_info.impersonate_groups = Some(vec!["büro".into()]);
+
+        let config = impersonate_by_headers(config).unwrap();
+
+        let sent =
+            Vec::from_iter(config.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())));
+        assert_eq!(sent, [("impersonate-user", "jörg".as_bytes()), ("impersonate-group", "büro".as_bytes())]);
+        config.extra_headers_layer().unwrap();
+    }
 }

@@ -106,7 +106,7 @@ impl Token {
             answer = self.accounts.create_token_request(&self.name, &parameters, &request).await;
         }
         let token = answer?.status.and_then(|status| status.token).unwrap_or_default();
-        let mut header = HeaderValue::from_str(&format!("Bearer {token}"))?;
+        let mut header = HeaderValue::from_bytes(format!("Bearer {token}").as_bytes())?;
         header.set_sensitive(true);
         *current = Some((header.clone(), Instant::now() + (LIFETIME - RENEWED_BEFORE)));
         Ok(header)

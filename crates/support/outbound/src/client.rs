@@ -195,7 +195,7 @@ fn address_request(head: &mut Parts, proxy: Option<&Intercept>) -> Result<(), Er
     };
     if !head.headers.contains_key(HOST) {
         let host = authority.as_str().rsplit('@').next().unwrap_or_default();
-        head.headers.insert(HOST, HeaderValue::from_str(host).map_err(Error::invalid)?);
+        head.headers.insert(HOST, HeaderValue::from_bytes(host.as_bytes()).map_err(Error::invalid)?);
     }
 
     match proxy.filter(|proxy| !dial::tunnels(proxy, &head.uri)) {

@@ -112,7 +112,7 @@ impl Webhook {
 
     async fn send(&self, mut request: http::request::Builder, body: String) -> Result<(), Error> {
         if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization.as_str());
+            request = request.header(AUTHORIZATION, authorization.as_bytes());
         }
         let request = request.header(USER_AGENT, "isopod").body(body)?;
 

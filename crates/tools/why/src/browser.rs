@@ -124,7 +124,7 @@ pub async fn get(visit: &Visit) -> Outcome {
         .header(ACCEPT, browser::ACCEPT)
         .extension(Addresses::Known(visit.addresses.clone()));
     if !visit.cookie.is_empty() {
-        request = request.header(COOKIE, visit.cookie.as_str());
+        request = request.header(COOKIE, visit.cookie.as_bytes());
     }
     let request = request.body(Body::empty()).map_err(|error| Failure::Connection(error.to_string()))?;
     let response = timeout(RESPONSE_TIMEOUT, client.send(request)).await.map_err(|_| Failure::TimedOut)?;

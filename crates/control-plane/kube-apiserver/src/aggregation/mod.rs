@@ -426,7 +426,10 @@ pub async fn withdraw_resource_metrics(objects: &dyn Objects, writer: &dyn Write
 
 /// Passes the user on to the extension server, exactly or not at all.
 fn identify(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), Status> {
-    let mut add = |name: &str, value: &str| match (HeaderName::try_from(name), HeaderValue::from_str(value)) {
+    let mut add = |name: &str, value: &str| match (
+        HeaderName::try_from(name),
+        HeaderValue::from_bytes(value.as_bytes()),
+    ) {
         // The receiver trims values, which would make "admin " another user.
         (Ok(name), Ok(exact)) if value.trim_ascii() == value => {
             headers.append(name, exact);
@@ -645,10 +648,10 @@ mod tests {
     #[test]
     fn an_identity_is_passed_on_exactly_or_refused() {
         let mut headers = HeaderMap::new();
-        let mut user = UserInfo::new("alice", &["dev"]);
+        let mut user = UserInfo::new("jörg", &["dev"]);
         user.extra.insert("example.com/Scope".into(), vec!["a".into()]);
         identify(&mut headers, &user).unwrap();
-        assert_eq!(headers["x-remote-user"], "alice");
+        assert_eq!(headers["x-remote-user"], "jörg");
         assert_eq!(headers.get_all("x-remote-group").iter().count(), 2);
         assert!(headers.keys().any(|k| k.as_str().starts_with("x-remote-extra-example%2ecom")));
         for user in [UserInfo::new("admin ", &[]), UserInfo::new("a", &["line\nbreak"])] {

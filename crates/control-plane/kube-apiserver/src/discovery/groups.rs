@@ -299,7 +299,7 @@ fn aggregated(server: &Server, call: &Call, named_groups: bool, version: &'stati
         )
     };
     let headers = response.headers_mut();
-    if let Ok(etag) = HeaderValue::from_str(&document.etag) {
+    if let Ok(etag) = HeaderValue::from_bytes(document.etag.as_bytes()) {
         headers.insert(header::ETAG, etag);
     }
     headers.insert(header::VARY, HeaderValue::from_static("Accept"));

@@ -63,7 +63,7 @@ fn send(call: &Call, document: Document, content_type: &'static str, immutable: 
         response
     };
     let headers = response.headers_mut();
-    if let Ok(etag) = HeaderValue::from_str(&etag) {
+    if let Ok(etag) = HeaderValue::from_bytes(etag.as_bytes()) {
         headers.insert(header::ETAG, etag);
     }
     headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding, Accept"));
@@ -139,7 +139,7 @@ pub async fn v3(server: &Arc<Server>, call: &mut Call, parts: &[&str]) -> Result
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
         let location = format!("/openapi/v3/{path}?hash={fingerprint}");
-        let location = HeaderValue::from_str(&location).map_err(Status::internal)?;
+        let location = HeaderValue::from_bytes(location.as_bytes()).map_err(Status::internal)?;
         response.headers_mut().insert(header::LOCATION, location);
         return Ok(response);
     }

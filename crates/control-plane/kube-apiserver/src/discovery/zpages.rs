@@ -82,7 +82,7 @@ fn page(
     let mut response =
         respond::value(StatusCode::OK, &object, Accept { encoding, pretty, ..Accept::default() });
     let content_type = format!("{};g={GROUP};v={version};as={kind}", encoding.content_type());
-    if let Ok(content_type) = HeaderValue::from_str(&content_type) {
+    if let Ok(content_type) = HeaderValue::from_bytes(content_type.as_bytes()) {
         response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     }
     Ok(response)

@@ -53,7 +53,7 @@ fn name(object: &Value) -> String {
 
 fn uid(object: &Value) -> HeaderValue {
     let uid = object["metadata"]["uid"].as_str().unwrap_or_default();
-    HeaderValue::from_str(uid).unwrap_or(HeaderValue::from_static(""))
+    HeaderValue::from_bytes(uid.as_bytes()).unwrap_or(HeaderValue::from_static(""))
 }
 
 impl Classes {

@@ -39,8 +39,9 @@ impl Browsers {
                 "--strict-transport-security-directives invalid, allowed values: max-age=expireTime, includeSubDomains, preload"
             );
         }
-        let transport_security =
-            (!directives.is_empty()).then(|| HeaderValue::from_str(&directives.join("; "))).transpose()?;
+        let transport_security = (!directives.is_empty())
+            .then(|| HeaderValue::from_bytes(directives.join("; ").as_bytes()))
+            .transpose()?;
         for origin in origins {
             // Otherwise `example.com` would also let `example.com.other.org` use a browser's credentials.
             ensure!(

@@ -175,7 +175,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         if call.notes.warnings[..i].contains(warning) {
             continue;
         }
-        if let Ok(value) = HeaderValue::from_str(&warning_value(warning)) {
+        if let Ok(value) = HeaderValue::from_bytes(warning_value(warning).as_bytes()) {
             headers.append(header::WARNING, value);
         }
     }
@@ -252,7 +252,7 @@ fn audit_id(headers: &http::HeaderMap) -> HeaderValue {
         .get(&AUDIT_ID)
         .filter(|v| v.len() <= 64)
         .cloned()
-        .or_else(|| HeaderValue::from_str(&apimachinery::names::uid()).ok())
+        .or_else(|| HeaderValue::from_bytes(apimachinery::names::uid().as_bytes()).ok())
         .unwrap_or(HeaderValue::from_static("unknown"))
 }
 

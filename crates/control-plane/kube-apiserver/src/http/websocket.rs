@@ -75,9 +75,12 @@ pub fn carry(
     let out = answer.headers_mut();
     out.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     out.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
-    out.insert(header::SEC_WEBSOCKET_ACCEPT, HeaderValue::from_str(&accept).map_err(Status::internal)?);
+    out.insert(
+        header::SEC_WEBSOCKET_ACCEPT,
+        HeaderValue::from_bytes(accept.as_bytes()).map_err(Status::internal)?,
+    );
     if let Some(protocol) = protocol {
-        let protocol = HeaderValue::from_str(protocol).map_err(Status::internal)?;
+        let protocol = HeaderValue::from_bytes(protocol.as_bytes()).map_err(Status::internal)?;
         out.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
     }
     let body = response.into_body();

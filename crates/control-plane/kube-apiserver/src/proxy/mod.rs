@@ -108,8 +108,8 @@ impl Kubelets {
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, Status> {
         let target = target::kubelet(registry, node, &self.address_types).await?;
-        let host =
-            HeaderValue::from_str(&target.authority()).map_err(|e| Status::bad_request(e.to_string()))?;
+        let host = HeaderValue::from_bytes(target.authority().as_bytes())
+            .map_err(|e| Status::bad_request(e.to_string()))?;
         request.headers_mut().insert(header::HOST, host);
         self.send(registry, node, &target, request).await
     }
@@ -374,7 +374,7 @@ pub async fn stream(
     *request.uri_mut() =
         uri.parse().map_err(|_| Status::bad_request("the options do not form a valid URL"))?;
     *request.headers_mut() = headers::forwarded(call);
-    let authority = HeaderValue::from_str(&kubelet.authority()).map_err(Status::internal)?;
+    let authority = HeaderValue::from_bytes(kubelet.authority().as_bytes()).map_err(Status::internal)?;
     request.headers_mut().insert(header::HOST, authority);
 
     let session = translation::session(kind, &options);
@@ -515,7 +515,8 @@ pub async fn forward(
         let query = call.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-        let location = HeaderValue::from_str(&format!("{path}/{query}")).map_err(Status::internal)?;
+        let location =
+            HeaderValue::from_bytes(format!("{path}/{query}").as_bytes()).map_err(Status::internal)?;
         response.headers_mut().insert(header::LOCATION, location);
         return Ok(response);
     }
@@ -528,12 +529,15 @@ pub async fn forward(
     *request.headers_mut() = headers::forwarded(call);
     let headers = request.headers_mut();
     let host = headers.get(header::HOST).cloned();
-    headers.insert(header::HOST, HeaderValue::from_str(&target.authority()).map_err(Status::internal)?);
+    headers.insert(
+        header::HOST,
+        HeaderValue::from_bytes(target.authority().as_bytes()).map_err(Status::internal)?,
+    );
     headers.insert(HeaderName::from_static("x-forwarded-proto"), HeaderValue::from_static("https"));
     if let Some(host) = host {
         headers.insert(HeaderName::from_static("x-forwarded-host"), host);
     }
-    if let Ok(path) = HeaderValue::from_str(&path) {
+    if let Ok(path) = HeaderValue::from_bytes(path.as_bytes()) {
         headers.insert(HeaderName::from_static("x-forwarded-uri"), path);
     }
     let answer = match &kubelet_of {

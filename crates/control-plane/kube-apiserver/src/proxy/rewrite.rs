@@ -23,7 +23,7 @@ pub async fn response(
     parts.headers = super::headers::without_hops(&parts.headers);
     if let Some(location) = parts.headers.get(header::LOCATION).and_then(|v| v.to_str().ok())
         && let Some(moved) = link(location, base, target)
-        && let Ok(moved) = HeaderValue::from_str(&moved)
+        && let Ok(moved) = HeaderValue::from_bytes(moved.as_bytes())
     {
         parts.headers.insert(header::LOCATION, moved);
     }

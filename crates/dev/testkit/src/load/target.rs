@@ -45,7 +45,7 @@ impl Target {
     }
 
     pub fn with_token(&self, token: &str) -> Result<Target> {
-        let authorization = Some(http::HeaderValue::from_str(&format!("Bearer {token}"))?);
+        let authorization = Some(http::HeaderValue::from_bytes(format!("Bearer {token}").as_bytes())?);
         Ok(Target { authorization, ..self.clone() })
     }
 }
@@ -143,8 +143,10 @@ impl Access {
             None => builder.with_no_client_auth(),
         };
         tls.alpn_protocols = vec![b"h2".to_vec()];
-        let authorization =
-            self.token.map(|t| http::HeaderValue::from_str(&format!("Bearer {t}"))).transpose()?;
+        let authorization = self
+            .token
+            .map(|t| http::HeaderValue::from_bytes(format!("Bearer {t}").as_bytes()))
+            .transpose()?;
         Ok(Target { host, port: uri.port_u16().unwrap_or(443), tls: Arc::new(tls), authorization })
     }
 }

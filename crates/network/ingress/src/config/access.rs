@@ -43,7 +43,7 @@ pub struct Login {
 impl Login {
     pub fn new(users: Users, realm: &str) -> Login {
         let realm: String = realm.chars().filter(|c| !c.is_control() && !matches!(c, '"' | '\\')).collect();
-        let challenge = HeaderValue::try_from(format!("Basic realm=\"{realm}\""));
+        let challenge = HeaderValue::from_bytes(format!("Basic realm=\"{realm}\"").as_bytes());
         let challenge = challenge.unwrap_or(HeaderValue::from_static("Basic"));
         Login { users, challenge, remembered: Mutex::default(), turn: Default::default() }
     }

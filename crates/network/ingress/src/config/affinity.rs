@@ -78,6 +78,7 @@ impl Affinity {
             out += &at.strftime("; Expires=%a, %d %b %Y %H:%M:%S GMT").to_string();
         }
         let secure = if secure || self.secure { "; Secure" } else { "" };
-        HeaderValue::try_from(format!("{out}{}; Path={path}{secure}; HttpOnly", self.attributes)).ok()
+        HeaderValue::from_bytes(format!("{out}{}; Path={path}{secure}; HttpOnly", self.attributes).as_bytes())
+            .ok()
     }
 }

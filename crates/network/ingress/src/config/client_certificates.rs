@@ -108,7 +108,7 @@ impl ClientCheck {
     pub fn check(self: &Arc<ClientCheck>, presented: Option<&Presented>) -> Result<HeaderMap, Rejection> {
         let mut headers = HeaderMap::new();
         let mut set = |name: &'static str, value: &str| {
-            HeaderValue::try_from(value).ok().and_then(|value| headers.insert(name, value));
+            HeaderValue::from_bytes(value.as_bytes()).ok().and_then(|value| headers.insert(name, value));
         };
         let Some((presented, der)) = presented.and_then(|p| Some((p, p.chain.first()?))) else {
             set("ssl-client-verify", "NONE");

@@ -114,7 +114,7 @@ fn set(response: &mut HeaderMap, name: HeaderName, values: &[String], wanted: Op
     let value = match wanted {
         Some(wanted) if any => Some(wanted.clone()),
         _ if values.is_empty() => None,
-        _ => HeaderValue::try_from(values.join(", ")).ok(),
+        _ => HeaderValue::from_bytes(values.join(", ").as_bytes()).ok(),
     };
     if let Some(value) = value {
         response.insert(name, value);

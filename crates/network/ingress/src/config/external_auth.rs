@@ -87,7 +87,7 @@ impl ExternalAuth {
         let own = self.headers.iter().map(|(name, value)| Ok((name.clone(), value.render(of)?)));
         for (name, value) in said.chain(own.collect::<Result<Vec<_>, Exhausted>>().ok()?) {
             remove_all_spellings(&mut headers, std::slice::from_ref(&name));
-            headers.insert(name, value.try_into().ok()?);
+            headers.insert(name, value.into_bytes().try_into().ok()?);
         }
         let mut request = Request::new(());
         *request.method_mut() = self.method.clone();

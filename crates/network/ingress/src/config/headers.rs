@@ -83,7 +83,9 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Host>, (StatusCode, &'sta
         {
             return Err(invalid);
         }
-        (Some(authority), _) => HeaderValue::try_from(authority.as_str()).map_err(|_| invalid)?,
+        (Some(authority), _) => {
+            HeaderValue::from_bytes(authority.as_str().as_bytes()).map_err(|_| invalid)?
+        }
         (None, Some(written)) => written.clone(),
         (None, None) if request.version() == Version::HTTP_10 => return Ok(None),
         (None, None) => return Err(invalid),

@@ -80,10 +80,10 @@ async fn a_restriction_is_enforced_or_closes_its_ingress() {
             format!("{} {} {}", status(&without), status(&with), reasons(&make(&ingresses, &api, false)));
         assert_eq!(have, want, "{annotations:?}");
     }
-    running.apply(vec![annotated("a", json!([path("/", "one")]), &[file, ("auth-realm", "a\"\r\nb")])], &api);
+    running.apply(vec![annotated("a", json!([path("/", "one")]), &[file, ("auth-realm", "ä\"\r\nb")])], &api);
     assert_eq!(status(&running.get("a.test", "/", ANN).await), "200");
     let wrong = running.get("a.test", "/", "Authorization: Basic YW5uOndyb25n\r\n").await;
-    assert!(status(&wrong) == "401" && wrong.contains("www-authenticate: Basic realm=\"ab\"\r\n"), "{wrong}");
+    assert!(status(&wrong) == "401" && wrong.contains("www-authenticate: Basic realm=\"äb\"\r\n"), "{wrong}");
 }
 
 #[tokio::test]

@@ -95,7 +95,7 @@ async fn open(deps: &Dependencies, url: &str, headers: HeaderMap) -> Result<Answ
         *request.method_mut() = http::Method::GET;
     }
     *request.headers_mut() = headers;
-    let host = HeaderValue::from_str(authority.as_str()).map_err(|e| e.to_string())?;
+    let host = HeaderValue::from_bytes(authority.as_str().as_bytes()).map_err(|e| e.to_string())?;
     request.headers_mut().insert(header::HOST, host);
     let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {

@@ -58,8 +58,9 @@ fn page(headers: &HeaderMap, kind: &str, lines: &str, mut object: Value) -> Answ
                 } else {
                     apimachinery::codec::yaml::write(&object)
                 };
-                let media = HeaderValue::from_str(&format!("{media};g={GROUP};v={version};as={kind}"))
-                    .map_err(failed)?;
+                let media =
+                    HeaderValue::from_bytes(format!("{media};g={GROUP};v={version};as={kind}").as_bytes())
+                        .map_err(failed)?;
                 let mut response = text(StatusCode::OK, body);
                 response.headers_mut().insert(header::CONTENT_TYPE, media);
                 return Ok(response);

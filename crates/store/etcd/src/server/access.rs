@@ -64,7 +64,7 @@ mod tests {
             ("[::1]", false),
             ("", true),
         ] {
-            let headers = HeaderMap::from_iter([(HOST, HeaderValue::from_str(host).unwrap())]);
+            let headers = HeaderMap::from_iter([(HOST, HeaderValue::from_bytes(host.as_bytes()).unwrap())]);
             let refusal = refuse(&access(&[], &["a", "::1"]), &Uri::from_static("/version"), &headers);
             assert_eq!(refusal.is_some(), refused, "{host}");
             assert!(refuse(&access(&[], &["*"]), &Uri::from_static("/"), &headers).is_none());

@@ -55,7 +55,7 @@ pub fn answer(
     let out = response.headers_mut();
     out.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     out.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
-    let accept = HeaderValue::from_str(&accept).map_err(|e| Status::internal(e.to_string()))?;
+    let accept = HeaderValue::from_bytes(accept.as_bytes()).map_err(|e| Status::internal(e.to_string()))?;
     out.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
     let mut call = Call::new(headers, None);
     if let Some(token) = token(headers) {

@@ -151,7 +151,7 @@ pub(super) async fn fetch(entrance: SocketAddr, url: &Url, cookie: &str) -> Resu
         .header(header::ACCEPT, ACCEPT)
         .extension(Addresses::Known(vec![entrance]));
     if !cookie.is_empty() {
-        request = request.header(header::COOKIE, cookie);
+        request = request.header(header::COOKIE, cookie.as_bytes());
     }
     let (Ok(request), Ok(tls)) = (request.body(Body::empty()), Trust::Anybody.tls_config()) else {
         return Err(Reply::Unknown);

@@ -265,7 +265,8 @@ impl Published {
 fn viewer(record: Record, delegate: Arc<Delegate>) -> Viewer {
     // It names the login in the audit log.
     let agent = format!("isopod-console/{} (login {})", env!("CARGO_PKG_VERSION"), record.name);
-    let agent = HeaderValue::try_from(agent).unwrap_or(HeaderValue::from_static("isopod-console"));
+    let agent =
+        HeaderValue::from_bytes(agent.as_bytes()).unwrap_or(HeaderValue::from_static("isopod-console"));
 
     let service = tower::service_fn(move |mut request: Request<kube::client::Body>| {
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| agent.clone());

@@ -285,7 +285,7 @@ impl Browser {
             .header("x-isopod-console", "1")
             .header("origin", format!("https://{HOST}"))
             .header("sec-fetch-site", "same-origin")
-            .header("cookie", format!("of-a-tenant=grüße; {}", self.cookie))
+            .header("cookie", format!("of-a-tenant=grüße; {}", self.cookie).into_bytes())
             .body(Body::Empty)
             .unwrap();
         for (name, value) in &self.changes {

@@ -28,7 +28,7 @@ impl Cluster {
         let (method, path) = line.split_once(' ').unwrap();
         let mut request = http::Request::builder().method(method).uri(path);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
         let client = client(&self.handle, Some(token).filter(|t| !t.is_empty()));

@@ -121,7 +121,7 @@ fn cookie_text(value: &str) -> Option<String> {
 }
 
 fn header_text(value: &str) -> Option<String> {
-    HeaderValue::try_from(value).is_ok().then(|| value.to_owned())
+    HeaderValue::from_bytes(value.as_bytes()).is_ok().then(|| value.to_owned())
 }
 
 fn header_name(value: &str) -> Option<HeaderName> {
@@ -586,7 +586,7 @@ impl<'a> Reader<'a> {
             _ => {
                 let uri =
                     format!("http://{authority}/").parse::<Uri>().ok().filter(|_| !authority.contains('$'));
-                let Some((uri, written)) = uri.zip(HeaderValue::try_from(authority).ok()) else {
+                let Some((uri, written)) = uri.zip(HeaderValue::from_bytes(authority.as_bytes()).ok()) else {
                     return self.refuse("auth-url", "has no valid host");
                 };
                 let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);

@@ -152,7 +152,8 @@ fn header_changes(changes: &api::HeaderChanges) -> Result<HeaderChanges, Unsuppo
         name => Ok(name),
     };
     let pair = |h: &api::Header| {
-        let value = HeaderValue::try_from(&h.value).map_err(|_| Unsupported::HeaderValue(h.name.clone()))?;
+        let value = HeaderValue::from_bytes(h.value.as_bytes())
+            .map_err(|_| Unsupported::HeaderValue(h.name.clone()))?;
         Ok::<_, Unsupported>((name(&h.name)?, value))
     };
     Ok(HeaderChanges {

@@ -84,7 +84,7 @@ impl ResponseHeaders<Template> {
     ) -> Result<ResponseHeaders<HeaderValue>, Exhausted> {
         let mut given = vec![];
         for (name, template, source) in &self.given {
-            if let Ok(value) = HeaderValue::try_from(template.render_with(request, groups)?) {
+            if let Ok(value) = HeaderValue::from_bytes(template.render_with(request, groups)?.as_bytes()) {
                 given.push((name.clone(), value, *source));
             }
         }

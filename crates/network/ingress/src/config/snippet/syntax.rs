@@ -125,6 +125,6 @@ pub fn header_name(text: &str) -> Option<HeaderName> {
 /// A value that is spread over several lines becomes one line.
 pub fn header_value(text: &str) -> Option<Template> {
     let text = text.trim().lines().map(str::trim).collect::<Vec<_>>().join(" ");
-    HeaderValue::try_from(&text).ok()?;
+    HeaderValue::from_bytes(text.as_bytes()).ok()?;
     Template::parse(&text).ok()
 }

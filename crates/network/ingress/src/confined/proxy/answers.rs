@@ -26,7 +26,7 @@ pub fn not_found() -> Response<Body> {
 }
 
 pub fn redirect(status: StatusCode, location: &str) -> Response<Body> {
-    let Ok(location) = HeaderValue::try_from(location) else {
+    let Ok(location) = HeaderValue::from_bytes(location.as_bytes()) else {
         return answer(StatusCode::BAD_REQUEST, "the request cannot be redirected");
     };
     let mut response = answer(status, "go to the address in Location");
@@ -136,7 +136,8 @@ impl Problem {
 
         let mut response = answer(status, text);
         if let Some(cause) = self.cause()
-            && let Ok(value) = HeaderValue::try_from(format!("isopod; details=\"{}\"", cause.reason()))
+            && let Ok(value) =
+                HeaderValue::from_bytes(format!("isopod; details=\"{}\"", cause.reason()).as_bytes())
         {
             response.headers_mut().insert(PROXY_STATUS, value);
         }

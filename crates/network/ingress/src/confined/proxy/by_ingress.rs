@@ -148,7 +148,7 @@ impl Proxy {
             if value.is_empty() && is_always_sent(name) {
                 continue;
             }
-            let Ok(value) = HeaderValue::try_from(value) else {
+            let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) else {
                 return answer(StatusCode::BAD_REQUEST, "a header cannot be set");
             };
             remove_all_spellings(request.headers_mut(), std::slice::from_ref(name));
@@ -205,7 +205,7 @@ impl Proxy {
         if let Some((from, to)) = location
             && let Some(value) = response.headers_mut().get_mut(header::LOCATION)
             && let Some(rest) = value.to_str().ok().and_then(|value| value.strip_prefix(&from))
-            && let Ok(new) = HeaderValue::try_from(to + rest)
+            && let Ok(new) = HeaderValue::from_bytes((to + rest).as_bytes())
         {
             *value = new;
         }

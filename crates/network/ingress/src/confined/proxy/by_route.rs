@@ -63,7 +63,7 @@ impl Proxy {
         let (mut request, tunnel) = outgoing(request, seen.host, seen.entry);
         for filters in filters {
             if let Some(host) =
-                filters.rewrite.host.as_deref().and_then(|host| HeaderValue::try_from(host).ok())
+                filters.rewrite.host.as_deref().and_then(|host| HeaderValue::from_bytes(host.as_bytes()).ok())
             {
                 request.headers_mut().insert(header::HOST, host);
             }

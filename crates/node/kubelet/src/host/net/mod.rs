@@ -175,12 +175,12 @@ fn request(target: &Target) -> Result<http::Request<()>, http::Error> {
     for (name, value) in &target.headers {
         if name.eq_ignore_ascii_case("host") {
             if let Some(headers) = request.headers_mut()
-                && let Ok(value) = value.parse()
+                && let Ok(value) = value.as_bytes().try_into()
             {
                 headers.insert(http::header::HOST, value);
             }
         } else {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
     }
     if let Some(headers) = request.headers_mut() {
@@ -265,6 +265,13 @@ mod tests {
             let to = redirected(&target(host, 81, "/a/b?c/d", ("Host", "site.test")), location);
             assert_eq!(to.as_ref().map(|to| (to.https, to.port, to.path.as_str())), want, "{location}");
         }
+    }
+
+    #[test]
+    fn a_probes_header_may_go_beyond_ascii() {
+        let request = request(&target("pod.test", 80, "/", ("X-Greeting", "grüße"))).unwrap();
+
+        assert_eq!(request.headers()["x-greeting"], "grüße");
     }
 
     /// Answers one request, and returns its head.

@@ -266,7 +266,7 @@ async fn fetch(url: &str, headers: &[(String, String)]) -> Result<Vec<u8>, Strin
 
     let mut request = http::Request::get(uri);
     for (name, value) in headers {
-        request = request.header(name, value);
+        request = request.header(name, value.as_bytes());
     }
     let request = request.body(outbound::Body::empty()).map_err(text)?;
 
