@@ -176,7 +176,7 @@ pub fn ip(errors: &mut Errors, text: &str, path: &Path<'_>) {
 
 /// A network that every parser reads the same way.
 pub fn cidr(errors: &mut Errors, text: &str, path: &Path<'_>) {
-    let network = validation::parse_cidr(text).and_then(|(ip, length)| ipnet::IpNet::new(ip, length).ok());
+    let network = validation::parse_range(text);
     let (address, length) = text.split_once('/').unwrap_or_default();
     let why = match network {
         None => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",

@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use ipnet::IpNet;
 use serde_json::Value;
 
 use crate::field_path::Path;
@@ -379,6 +380,13 @@ pub fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     }
     let prefix: u8 = prefix.parse().ok()?;
     (prefix <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, prefix))
+}
+
+/// Parses a range such as `10.1.0.0/16`, as leniently as [`parse_ip`]. Stored objects may have leading zeros, which
+/// the parser of [`IpNet`] refuses.
+pub fn parse_range(text: &str) -> Option<IpNet> {
+    let (address, prefix) = parse_cidr(text)?;
+    IpNet::new(address, prefix).ok()
 }
 
 pub fn cidr(path: &Path, text: &str) -> Vec<FieldError> {

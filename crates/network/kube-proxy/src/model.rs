@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use apimachinery::object::Encoded;
+use apimachinery::validation::parse_range;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -174,11 +175,7 @@ fn source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Vec<IpNet
         let annotation = service.metadata.annotations.as_ref().and_then(|a| a.get(SOURCE_RANGES_ANNOTATION));
         texts.extend(annotation.into_iter().flat_map(|list| list.split(',')));
     }
-    let parse = |text: &str| {
-        let (address, prefix) = apimachinery::validation::parse_cidr(text.trim())?;
-        IpNet::new(address, prefix).ok().map(|range| range.trunc())
-    };
-    texts.into_iter().filter_map(parse).collect()
+    texts.into_iter().filter_map(|text| Some(parse_range(text.trim())?.trunc())).collect()
 }
 
 fn parse_ips(texts: &[String]) -> Vec<IpAddr> {

@@ -2,6 +2,7 @@
 //! BaselineAdminNetworkPolicy, and ClusterNetworkPolicy, which replaces both.
 
 use apimachinery::object::Encoded;
+use apimachinery::validation::parse_range;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as ApiSelector;
 use serde::Deserialize;
@@ -275,7 +276,7 @@ impl RuleView {
                 continue;
             }
             let networks = peer.networks.iter().flatten();
-            let networks: Vec<IpNet> = networks.filter_map(|text| text.trim().parse().ok()).collect();
+            let networks: Vec<IpNet> = networks.filter_map(|text| parse_range(text.trim())).collect();
             unknown |= networks.is_empty();
             rule.blocks_text.extend(networks.iter().map(ToString::to_string));
             rule.blocks.extend(networks);

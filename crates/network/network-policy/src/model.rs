@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use apimachinery::object::Encoded;
 use apimachinery::selector::LabelSelector;
+use apimachinery::validation::parse_range;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1 as networking;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as ApiSelector;
@@ -469,7 +470,7 @@ fn rule(
     };
     for peer in peers {
         if let Some(block) = &peer.ip_block {
-            let parse = |text: &String| text.trim().parse::<IpNet>().ok();
+            let parse = |text: &String| parse_range(text.trim());
             let Some(cidr) = parse(&block.cidr) else { continue };
             let excepts: Vec<IpNet> = block.except.iter().flatten().filter_map(parse).collect();
             rule.blocks.extend(blocks::without(cidr, &excepts));

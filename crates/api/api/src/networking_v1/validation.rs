@@ -1,6 +1,6 @@
 //! Validation of ingresses, network policies, service CIDRs and IP addresses.
 
-use apimachinery::validation::{parse_cidr, parse_ip};
+use apimachinery::validation::{parse_ip, parse_range};
 use serde_json::Value;
 
 use crate::check::{self, Errors, Report};
@@ -327,22 +327,17 @@ fn ip_block(errors: &mut Errors, block: &Value, path: &Path<'_>) {
         return;
     }
     check::cidr(errors, cidr, &path.child("cidr"));
-    let Some(outer) = network(cidr) else { return };
+    let Some(outer) = parse_range(cidr) else { return };
     for (i, except) in block.list("except").iter().enumerate() {
         let text = except.as_str().unwrap_or_default();
         let list = path.child("except");
         check::cidr(errors, text, &list.index(i));
         let is_within =
             |inner: ipnet::IpNet| outer.contains(&inner.addr()) && outer.prefix_len() < inner.prefix_len();
-        if !network(text).is_none_or(is_within) {
+        if !parse_range(text).is_none_or(is_within) {
             errors.invalid(&list.index(i), text, "must be a strict subset of `cidr`");
         }
     }
-}
-
-fn network(text: &str) -> Option<ipnet::IpNet> {
-    let (address, length) = parse_cidr(text)?;
-    ipnet::IpNet::new(address, length).ok()
 }
 
 pub fn service_cidr(cidr: &Value) -> Errors {
@@ -352,7 +347,7 @@ pub fn service_cidr(cidr: &Value) -> Errors {
     match ranges.len() {
         0 => errors.required(&path, "at least one CIDR required"),
         1 | 2 => {
-            let readable = ranges.iter().all(|r| network(r).is_some());
+            let readable = ranges.iter().all(|r| parse_range(r).is_some());
             if readable && ranges.len() == 2 && ranges[0].contains(':') == ranges[1].contains(':') {
                 errors.invalid(
                     &path,
@@ -364,7 +359,7 @@ pub fn service_cidr(cidr: &Value) -> Errors {
         _ => errors.invalid(&path, ranges.clone(), "may only hold up to 2 values"),
     }
     for (i, range) in ranges.iter().enumerate() {
-        match network(range) {
+        match parse_range(range) {
             None => errors.invalid(&path.index(i), *range, CIDR),
             Some(net) if net.addr() != net.network() => {
                 errors.invalid(&path.index(i), *range, "must not have bits set beyond the prefix length");

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use apimachinery::validation::parse_range;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -171,8 +172,7 @@ fn pairs(list: &str) -> Option<Vec<(String, String)>> {
 
 /// Reads a list of addresses and ranges.
 pub fn ranges(list: &str) -> Option<Vec<IpNet>> {
-    let range =
-        |text: &str| text.parse::<IpNet>().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+    let range = |text: &str| parse_range(text).or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
     items(list).map(range).collect()
 }
 
