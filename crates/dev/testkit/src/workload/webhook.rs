@@ -29,7 +29,7 @@ pub struct Webhook {
 
 impl Webhook {
     pub async fn register(api: &Api) -> Result<Webhook> {
-        let identity = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()])?;
+        let identity = private_key::self_signed(vec!["127.0.0.1".to_owned()])?;
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
         let provider = Arc::new(tls_provider::new());
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
