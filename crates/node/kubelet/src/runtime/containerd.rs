@@ -18,6 +18,7 @@ mod shims;
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, UNIX_EPOCH};
@@ -216,12 +217,7 @@ impl Containerd {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        // SAFETY: setsid is async-signal-safe and touches no memory of the parent.
-        unsafe {
-            std::os::unix::process::CommandExt::pre_exec(&mut command, || {
-                nix::unistd::setsid().map(drop).map_err(std::io::Error::from)
-            });
-        }
+        detach(&mut command);
 
         self.record_cni_conf_dir().context("recording containerd's CNI directory")?;
         self.record_program(&program).context("recording containerd's program")?;
@@ -428,6 +424,18 @@ async fn stop_process(pid: Pid, max_wait: Duration) {
     let _ = kill(pid, Signal::SIGKILL);
 }
 
+/// Makes `command` start in a session of its own, and with the machine's setting for transparent huge pages. Isopod's
+/// allocator turns huge pages off for this process, and every container would inherit that from containerd.
+fn detach(command: &mut std::process::Command) {
+    // SAFETY: both system calls are async-signal-safe, and touch no memory of the parent.
+    unsafe {
+        command.pre_exec(|| {
+            nix::unistd::setsid()?;
+            Ok(nix::sys::prctl::set_thp_disable(false)?)
+        });
+    }
+}
+
 /// Whether the proxy variables in a NUL-separated `environment` differ from the values that `own` returns for their
 /// names.
 fn proxy_differs(environment: &str, own: impl Fn(&str) -> Option<String>) -> bool {
@@ -481,6 +489,23 @@ pub(crate) mod tests {
         assert!(outcome.is_err(), "it was given up");
         let outcome = tokio::time::timeout(Duration::from_secs(1), start).await.expect("its end is noticed");
         assert!(outcome.unwrap_err().to_string().contains("containerd.log"));
+    }
+
+    #[test]
+    fn containerd_does_not_inherit_that_huge_pages_are_off() {
+        let status = || {
+            let mut command = std::process::Command::new("grep");
+            command.args(["THP_enabled", "/proc/self/status"]);
+            detach(&mut command);
+            String::from_utf8(command.output().unwrap().stdout).unwrap()
+        };
+
+        nix::sys::prctl::set_thp_disable(false).unwrap();
+        let usual = status();
+        assert!(usual.starts_with("THP_enabled:"), "{usual:?}");
+
+        nix::sys::prctl::set_thp_disable(true).unwrap();
+        assert_eq!(status(), usual);
     }
 
     #[test]
