@@ -25,12 +25,15 @@ const WORK_MIN: Duration = Duration::from_millis(5);
 /// How often the heap was released. Each thread has to release its own part.
 static RELEASES: AtomicUsize = AtomicUsize::new(0);
 
-/// How long freed pages are kept. It is a tenth of mimalloc's default, and long enough for a busy server to reuse its pages.
+/// How long freed pages are kept. It is long enough for a busy server to reuse its pages.
 const PURGE_DELAY_MILLISECONDS: c_long = 100;
 
 /// Returns freed pages to the kernel at once, until [`release_when_idle`] ends startup. Parsing flags and bootstrapping free
 /// megabytes; each page that is reused for a few long-lived objects would stay resident as a whole.
 pub fn begin_startup() {
+    // By default, mimalloc waits four times as long as the purge delay says.
+    // SAFETY: stores one word that the allocator reads for each purge.
+    unsafe { mi::mi_option_set_default(mi::mi_option_arena_purge_mult, 1) };
     set_purge_delay(0);
 }
 
