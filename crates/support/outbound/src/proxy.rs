@@ -9,7 +9,23 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use crate::Error;
 use crate::url::host_of;
 
-static ENVIRONMENT: LazyLock<Matcher> = LazyLock::new(Matcher::from_env);
+/// The proxies that this process's variables name. An invalid value counts as unset, as it does for Go's programs.
+static ENVIRONMENT: LazyLock<Matcher> = LazyLock::new(|| {
+    for variable in invalid_variables(|name| std::env::var(name).ok()) {
+        // The value is not logged, because it may contain a password.
+        tracing::warn!(variable, "ignoring a proxy variable, because its value is not the URL of a proxy");
+    }
+    Matcher::from_env()
+});
+
+/// Returns the names of the proxy variables that are set to an invalid value. `value_of` reads a variable.
+fn invalid_variables(value_of: impl Fn(&str) -> Option<String>) -> Vec<&'static str> {
+    let is_invalid = |value: String| Matcher::builder().all(value).build_strict().is_err();
+    ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"]
+        .into_iter()
+        .filter(|name| value_of(name).is_some_and(is_invalid))
+        .collect()
+}
 
 /// Which proxy a client uses. A request with [`crate::Addresses`] never uses one.
 #[derive(Clone, Default)]
@@ -97,6 +113,22 @@ fn is_private(host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_proxy_variable_with_an_invalid_value_is_named() {
+        for (value, is_named) in [
+            ("http://user:secret@proxy.test:3128", false),
+            ("proxy.test:3128", false),
+            ("socks5://proxy.test:1080", false),
+            ("", false),
+            ("htp://proxy.test:3128", true),
+            ("http://proxy.test:3128 ", true),
+            ("\"http://proxy.test:3128\"", true),
+        ] {
+            let named = invalid_variables(|name| (name == "https_proxy").then(|| value.to_owned()));
+            assert_eq!(named, if is_named { &["https_proxy"][..] } else { &[] }, "{value:?}");
+        }
+    }
 
     #[test]
     fn addresses_in_the_cluster_bypass_the_proxy_of_the_environment() {
