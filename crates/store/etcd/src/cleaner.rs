@@ -6,6 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
+use parking_lot::RwLockWriteGuard;
 use storage::{Error, Expect};
 
 use crate::command::{ChangeTo, Command, Writer};
@@ -214,9 +215,8 @@ fn apply_moves(
                 state.moved(record, *to);
             }
         }
-        drop(state);
-        // Give writers a chance to take the lock.
-        std::thread::yield_now();
+        // A plain unlock would let this loop take the lock again before a waiting request wakes.
+        RwLockWriteGuard::unlock_fair(state);
     }
     Ok(())
 }

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use parking_lot::RwLockWriteGuard;
 use storage::{Error, Revision};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -605,13 +606,13 @@ impl Log {
     /// Drops some of the versions that compaction has made unreachable, and publishes how far that has come.
     fn sweep(&mut self) {
         if !self.shared.state.read().is_swept() {
-            let dropped = {
-                let mut state = self.shared.state.write();
-                let dropped = state.sweep(self.sweep_max);
-                self.shared.note(&state);
-                self.just_compacted |= state.is_swept();
-                dropped
-            };
+            let mut state = self.shared.state.write();
+            let dropped = state.sweep(self.sweep_max);
+            self.shared.note(&state);
+            self.just_compacted |= state.is_swept();
+            // A plain unlock would let the next sweep take the lock again before a waiting reader wakes.
+            RwLockWriteGuard::unlock_fair(state);
+
             self.shared.files.forget(&dropped);
         }
 

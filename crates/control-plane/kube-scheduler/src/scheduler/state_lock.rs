@@ -10,6 +10,9 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{Shared, State};
 use crate::pod::Pod;
 
+/// A step that has held the state for this long hands it to a waiting informer. After a plain unlock, the next step
+/// would take the state again before the informer wakes.
+const HAND_OVER_AFTER: Duration = Duration::from_micros(500);
 /// Longer than an ordinary decision.
 const LONG_HOLD: Duration = Duration::from_millis(50);
 /// After a long hold, the informers get this fraction of its time to deliver what has piled up.
@@ -35,7 +38,13 @@ impl Shared {
     ) -> Option<T> {
         let locked_step = move |shared: &Shared, pod: &Arc<Pod>| {
             let mut state = shared.state.lock();
-            state.is_waiting(&pod.uid).then(|| step(&mut state, pod))
+            let began = Instant::now();
+            let outcome = state.is_waiting(&pod.uid).then(|| step(&mut state, pod));
+
+            if began.elapsed() > HAND_OVER_AFTER {
+                MutexGuard::unlock_fair(state);
+            }
+            outcome
         };
         if pod.device_claims.is_empty() && pod.offered_by_classes.is_empty() || !is_multi_threaded() {
             return locked_step(self, pod);
