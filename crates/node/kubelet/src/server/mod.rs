@@ -46,6 +46,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use transport::accept::{Connections, UNLIMITED};
+use transport::handshake::Handshake;
 use transport::http1;
 
 pub use self::dependencies::Dependencies;
@@ -139,7 +140,7 @@ async fn accept<F>(
 async fn serve_tls(
     deps: Arc<Dependencies>,
     auth: Arc<auth::Auth>,
-    handshake: tokio_rustls::Accept<TcpStream>,
+    handshake: Handshake<TcpStream>,
     ticket: Arc<Ticket>,
 ) {
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };
