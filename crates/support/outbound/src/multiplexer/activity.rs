@@ -34,10 +34,24 @@ struct State {
     /// When a stream last ended.
     last_used: Instant,
     last_read: Instant,
-    /// When a request was sent that its caller has given up on, if nothing has arrived since.
+    /// When a request was sent that its caller has given up on, if nothing has shown since that requests get through.
     unanswered_since: Option<Instant>,
+    /// When a newer connection reached the server, while this one was stalled.
+    overtaken_at: Option<Instant>,
     /// Whether the connection takes no more requests, and closes after its last stream.
     is_retired: bool,
+}
+
+impl State {
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.unanswered_since.is_some_and(|since| now >= since + STALLED_AFTER)
+    }
+
+    /// When the connection counts as dead, unless more data or the answer to the ping of `pinged_at` arrives.
+    fn deadline(&self, pinged_at: Instant) -> Instant {
+        let usual = self.last_read.max(pinged_at) + PING_TIMEOUT;
+        self.overtaken_at.map_or(usual, |at| usual.min(self.last_read.max(at) + STALLED_AFTER))
+    }
 }
 
 /// What a connection's task does next.
@@ -50,8 +64,14 @@ enum Step {
 impl Activity {
     pub fn new() -> Activity {
         let now = Instant::now();
-        let state =
-            State { streams: 0, last_used: now, last_read: now, unanswered_since: None, is_retired: false };
+        let state = State {
+            streams: 0,
+            last_used: now,
+            last_read: now,
+            unanswered_since: None,
+            overtaken_at: None,
+            is_retired: false,
+        };
         Activity { state: Mutex::new(state), changed: Notify::new() }
     }
 
@@ -86,10 +106,20 @@ impl Activity {
         self.state.lock().is_retired
     }
 
-    /// Whether a request has timed out on a connection that has been silent ever since. Later requests avoid the
-    /// connection, while a ping decides whether its watches are lost too.
+    /// Whether a request has timed out on a silent connection. Later requests avoid the connection, while a ping
+    /// decides whether its watches are lost too.
     pub fn is_stalled(&self, now: Instant) -> bool {
-        self.state.lock().unanswered_since.is_some_and(|since| now >= since + STALLED_AFTER)
+        self.state.lock().is_stalled(now)
+    }
+
+    /// Records that a new connection has reached the server. If this one is stalled, it then gets only a moment to
+    /// answer its ping: after an outage, TCP may wait for many seconds before it sends again.
+    pub fn note_new_connection(&self) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if state.is_stalled(now) {
+            state.overtaken_at.get_or_insert(now);
+            self.changed.notify_one();
+        }
     }
 
     /// Returns when the connection should be closed, because it is unused or dead.
@@ -122,17 +152,22 @@ impl Activity {
     /// Sends a ping. Any data extends the time for its answer, which on a slow link waits behind a large response.
     async fn answers(&self, pings: &mut PingPong) -> bool {
         let mut pong = pin!(pings.ping(Ping::opaque()));
-        let mut silent_since = Instant::now();
+        let pinged_at = Instant::now();
         loop {
-            if let Ok(outcome) = timeout_at(silent_since + PING_TIMEOUT, &mut pong).await {
-                return outcome.is_ok();
+            let deadline = self.state.lock().deadline(pinged_at);
+            tokio::select! {
+                biased;
+                outcome = &mut pong => {
+                    let mut state = self.state.lock();
+                    (state.unanswered_since, state.overtaken_at) = (None, None);
+                    return outcome.is_ok();
+                }
+                _ = timeout_at(deadline, self.changed.notified()) => {}
             }
 
-            let last_read = self.state.lock().last_read;
-            if last_read <= silent_since {
+            if Instant::now() >= self.state.lock().deadline(pinged_at) {
                 return false;
             }
-            silent_since = last_read;
         }
     }
 }
@@ -151,9 +186,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
     ) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
 
-        let mut state = self.activity.state.lock();
-        state.last_read = Instant::now();
-        state.unanswered_since = None;
+        let (mut state, now) = (self.activity.state.lock(), Instant::now());
+        state.last_read = now;
+        // After an outage, each direction recovers by its own timer. Only a ping's answer proves that both work.
+        if !state.is_stalled(now) {
+            state.unanswered_since = None;
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -93,6 +93,10 @@ impl Connection {
         self.activity.is_stalled(now)
     }
 
+    pub fn note_new_connection(&self) {
+        self.activity.note_new_connection();
+    }
+
     /// Reserves a stream, unless the connection is full.
     pub fn reserve(&self) -> Option<Slot> {
         // With a limit of zero, one request waits for the server to raise it. Further dials would be no better.

@@ -172,7 +172,10 @@ impl Multiplexer {
         let mut state = self.state.lock();
         state.dial = None;
         match &outcome {
-            Ok(Some(connection)) => state.connections.push(connection.clone()),
+            Ok(Some(connection)) => {
+                state.connections.iter().for_each(|older| older.note_new_connection());
+                state.connections.push(connection.clone());
+            }
             Ok(None) => state.http1_until = Some(Instant::now() + HTTP1_REMEMBERED_FOR),
             Err(_) => {}
         }

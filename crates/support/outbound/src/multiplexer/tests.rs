@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::activity::{PING_AFTER, PING_TIMEOUT, STALLED_AFTER};
+use super::activity::{Activity, Observed, PING_AFTER, PING_TIMEOUT, STALLED_AFTER};
 use super::connection::STREAM_WINDOW;
 use super::*;
 use crate::Trust;
@@ -312,6 +312,39 @@ async fn after_a_timeout_requests_leave_a_silent_connection_but_not_a_live_one()
         }
 
         assert_eq!(lab.write().await, connection);
+    }
+}
+
+#[tokio::test]
+async fn watches_leave_a_stalled_connection_as_soon_as_a_new_one_works() {
+    let mut lab = Lab::new(250).await;
+    let (body, _stream, call) = lab.watch().await;
+    call.cause(Fault::Hang);
+
+    let response = send(&lab.client, Method::PUT);
+    skip(STALLED_AFTER).await;
+    skip(STALLED_AFTER).await;
+    response.abort();
+    assert!(response.await.is_err());
+    assert_eq!(lab.write().await, 2);
+
+    let ended = tokio::time::timeout(PING_TIMEOUT / 2, body.collect()).await;
+    assert!(ended.expect("the watch ends long before the ping's timeout").is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_data_from_the_server_does_not_show_that_requests_get_through() {
+    for (delay, stays_stalled) in [(Duration::ZERO, false), (STALLED_AFTER, true)] {
+        let (stream, mut server) = tokio::io::duplex(16);
+        let mut client = Observed { stream, activity: Arc::new(Activity::new()) };
+        assert!(client.activity.begin_stream(1));
+        client.activity.end_stream(Some(Instant::now()));
+
+        tokio::time::advance(delay).await;
+        server.write_u8(0).await.unwrap();
+        client.read_u8().await.unwrap();
+
+        assert_eq!(client.activity.is_stalled(Instant::now() + STALLED_AFTER), stays_stalled, "{delay:?}");
     }
 }
 
