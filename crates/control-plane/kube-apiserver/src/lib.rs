@@ -225,7 +225,7 @@ impl Handle {
     pub fn renew_named(&self, named: Vec<NamedCertificate>) {
         let certificates = Arc::new(ByName { named, others: self.serving.clone() });
         self.admitting
-            .send_modify(|admitting| admitting.tls.edit(|tls| tls.cert_resolver = certificates.clone()));
+            .send_modify(|admitting| Arc::make_mut(&mut admitting.tls).cert_resolver = certificates);
     }
 
     /// Reloads the certificates, CAs, service account keys and static tokens from `config`, and ignores its other
@@ -235,7 +235,7 @@ impl Handle {
         self.keys.replace(&Keys::new(security, &self.server.metrics.families)?);
         let mut admitting = reload::admitting(config, &self.serving, &self.keys)?;
         self.admitting.send_modify(|current| {
-            admitting.tls.edit(|tls| tls.alpn_protocols.clone_from(&current.tls.config().alpn_protocols));
+            Arc::make_mut(&mut admitting.tls).alpn_protocols.clone_from(&current.tls.alpn_protocols);
             *current = admitting;
         });
 
@@ -283,7 +283,7 @@ impl Handle {
     pub fn add_protocol(&self, name: &'static str, handler: server::ProtocolHandler) {
         self.server.protocol_handlers.write().insert(name.as_bytes(), Arc::new(handler));
         self.admitting
-            .send_modify(|admitting| admitting.tls.edit(|tls| tls.alpn_protocols.push(name.into())));
+            .send_modify(|admitting| Arc::make_mut(&mut admitting.tls).alpn_protocols.push(name.into()));
     }
 
     /// Returns a client that calls this server as the holder of a client certificate. The client's requests have that

@@ -24,7 +24,7 @@ pub fn admitting(config: &Config, serving: &Arc<Renewable>, keys: &Keys) -> anyh
     let tls = connection::tls_config(certificates, authorities, min_version, suites)?;
     let trust = keys.trust.clone();
     Ok(Admitting {
-        tls,
+        tls: Arc::new(tls),
         accepts: Arc::new(move |chain: &[Vec<u8>]| trust.load().accepts(chain)),
         token_revocations: keys.verifying.revocations(),
     })

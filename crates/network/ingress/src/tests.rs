@@ -190,7 +190,7 @@ async fn echo(
 struct Running {
     tables: Arc<Tables>,
     resolver: Arc<Resolver>,
-    tls: transport::handshake::Acceptor,
+    tls: TlsAcceptor,
     http: SocketAddr,
     https: SocketAddr,
     stop: CancellationToken,
@@ -200,13 +200,19 @@ async fn start() -> Running {
     let tables = Arc::<Tables>::default();
     let workers = Arc::new(Workers::new(tables.clone()));
     let resolver = Arc::new(Resolver::new().unwrap());
-    let tls = server::acceptor(resolver.clone()).unwrap();
+    let mut tls = ServerConfig::builder_with_provider(Arc::new(tls_provider::new()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(resolver.clone());
+    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let stop = CancellationToken::new();
     let (http, https) =
         (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let (http_address, https_address) = (http.local_addr().unwrap(), https.local_addr().unwrap());
     let port = https_address.port();
     tokio::spawn(server::serve(http, None, port, workers.clone(), stop.clone()));
+    let tls = TlsAcceptor::from(Arc::new(tls));
     tokio::spawn(server::serve(https, Some(tls.clone()), port, workers.clone(), stop.clone()));
     Running { tables, resolver, tls, http: http_address, https: https_address, stop }
 }

@@ -17,7 +17,6 @@ use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use transport::accept::Connections;
-use transport::handshake::Handshake;
 use transport::http1;
 
 use crate::delegated::{Chain, Delegated, Unknown, presented};
@@ -197,7 +196,7 @@ pub async fn serve(
     Ok(())
 }
 
-async fn connection(server: Arc<Server>, handshake: Handshake<TcpStream>) {
+async fn connection(server: Arc<Server>, handshake: tokio_rustls::Accept<TcpStream>) {
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };
     let chain = presented(stream.get_ref().1);
 

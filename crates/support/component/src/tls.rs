@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use private_key::tls::Pem;
-use rustls::server::NoClientAuth;
-use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::SingleCertAndKey;
-use transport::handshake::Acceptor;
+use tokio_rustls::TlsAcceptor;
 use transport::reload::Reloaded;
 use transport::tls::Version;
 
@@ -30,7 +28,7 @@ pub struct Settings {
 
 pub struct Tls {
     settings: Settings,
-    config: Reloaded<Acceptor>,
+    config: Reloaded<Arc<rustls::ServerConfig>>,
 }
 
 impl Tls {
@@ -42,13 +40,13 @@ impl Tls {
     }
 
     /// The acceptor for the next connection.
-    pub fn acceptor(&mut self) -> &Acceptor {
-        self.config.newest(|| self.settings.config())
+    pub fn acceptor(&mut self) -> TlsAcceptor {
+        self.config.newest(|| self.settings.config()).clone().into()
     }
 }
 
 impl Settings {
-    fn config(&self) -> Result<Acceptor> {
+    fn config(&self) -> Result<Arc<rustls::ServerConfig>> {
         let pair =
             self.pair.as_ref().filter(|(certificate, _)| !self.pair_is_requested || certificate.exists());
         let (certificate, key) = match pair {
@@ -64,21 +62,21 @@ impl Settings {
         };
         let identity = SingleCertAndKey::from(private_key::tls::load(&certificate, &key)?);
 
-        let provider = transport::tls::provider(&self.cipher_suites).context("cipher suites")?;
-        let clients: Arc<dyn ClientCertVerifier> = match &self.client_ca {
+        let provider = Arc::new(transport::tls::provider(&self.cipher_suites).context("cipher suites")?);
+        let builder = rustls::ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(self.min_version.and_later())?;
+        let builder = match &self.client_ca {
             Some(path) => {
                 let reading = || format!("reading {}", path.display());
                 let bundle = std::fs::read(path).with_context(reading)?;
                 let authorities = x509::Authorities::from_pem(&bundle).with_context(reading)?;
-                Arc::new(x509::ClientVerifier::trusting(authorities))
+                builder.with_client_cert_verifier(Arc::new(x509::ClientVerifier::trusting(authorities)))
             }
-            None => Arc::new(NoClientAuth),
+            None => builder.with_no_client_auth(),
         };
-
-        let mut acceptor =
-            Acceptor::new(provider, self.min_version.and_later(), clients, Arc::new(identity))?;
-        acceptor.edit(|config| config.alpn_protocols = vec![b"http/1.1".to_vec()]);
-        Ok(acceptor)
+        let mut config = builder.with_cert_resolver(Arc::new(identity));
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(Arc::new(config))
     }
 }
 
@@ -106,7 +104,7 @@ mod tests {
         write(1);
         let settings = Settings { pair: Some((certificate.clone(), key.clone())), ..Settings::default() };
         let mut tls = Tls::new(settings).unwrap();
-        let config = |acceptor: &Acceptor| Arc::as_ptr(acceptor.config());
+        let config = |acceptor: TlsAcceptor| Arc::as_ptr(acceptor.config());
         let first = config(tls.acceptor());
         assert_eq!(config(tls.acceptor()), first);
         write(2);

@@ -1,9 +1,9 @@
 //! The connection handling around hyper that Isopod's HTTP and gRPC servers share.
 //!
-//! A server takes its connections from [`accept`], runs the TLS [`handshake`], and speaks [`http1`] or HTTP/2 on them.
-//! For HTTP/2, [`gather`] coalesces writes, [`calls`] runs calls on their connection's task, and [`inbound`] drains
-//! request bodies. [`reload`] reloads a server's certificate when its files change. [`relay`] joins upgraded
-//! connections and TCP streams, and drains them before it closes them.
+//! A server takes its connections from [`accept`], and speaks [`http1`] or HTTP/2 on them. For HTTP/2, [`gather`]
+//! coalesces writes, [`calls`] runs calls on their connection's task, and [`inbound`] drains request bodies. [`reload`]
+//! reloads a server's certificate when its files change. [`relay`] joins upgraded connections and TCP streams, and
+//! drains them before it closes them.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +11,6 @@ pub mod accept;
 pub mod authority;
 pub mod calls;
 pub mod gather;
-pub mod handshake;
 pub mod http1;
 mod huffman;
 pub mod inbound;

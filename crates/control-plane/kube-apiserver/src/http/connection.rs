@@ -25,7 +25,6 @@ use tokio_util::task::AbortOnDropHandle;
 use transport::accept::Connections;
 use transport::calls::{CallQueue, WithCalls};
 use transport::gather::{Gather, gathered};
-use transport::handshake::Acceptor;
 use transport::inbound::Inbound;
 use transport::{http1, tls};
 
@@ -46,7 +45,7 @@ const QUIET: Duration = Duration::from_secs(180);
 
 /// How connections are admitted; changes with the server's keys.
 pub struct Admitting {
-    pub tls: Acceptor,
+    pub tls: Arc<rustls::ServerConfig>,
     /// Whether a client certificate is valid.
     pub accepts: Arc<dyn Fn(&[Vec<u8>]) -> bool + Send + Sync>,
     /// How often keys of tokens were revoked.
@@ -91,8 +90,8 @@ async fn connection(
     transport::socket::tune(&stream, QUIET);
     // A socket for both IP families shows IPv4 addresses as IPv6 ones.
     let peer = stream.peer_addr().ok().map(|a| SocketAddr::new(a.ip().to_canonical(), a.port()));
-    let handshake = admitting.borrow_and_update().tls.accept(stream);
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+    let acceptor = tokio_rustls::TlsAcceptor::from(admitting.borrow_and_update().tls.clone());
+    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
             tracing::debug!(%error, ?peer, "TLS handshake failed");
@@ -249,19 +248,20 @@ pub fn tls_config(
     authorities: Vec<DistinguishedName>,
     min_version: tls::Version,
     cipher_suites: &[String],
-) -> anyhow::Result<Acceptor> {
+) -> anyhow::Result<rustls::ServerConfig> {
     let mut provider = tls::provider(cipher_suites).context("--tls-cipher-suites")?;
     // AES-128 before AES-256, as upstream's: the cheaper of two that are strong enough.
     provider.cipher_suites.order_by_key(|suite| !format!("{:?}", suite.suite()).contains("AES_128_GCM"));
-
+    let provider = Arc::new(provider);
     let verifier = Arc::new(x509::ClientVerifier::deferring(authorities));
-    let mut acceptor = Acceptor::new(provider, min_version.and_later(), verifier, certificate)?;
-    acceptor.edit(|config| {
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        config.ignore_client_order = true;
-        config.send_tls13_tickets = 1;
-    });
-    Ok(acceptor)
+    let mut config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(min_version.and_later())?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(certificate);
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.ignore_client_order = true;
+    config.send_tls13_tickets = 1;
+    Ok(config)
 }
 
 #[cfg(test)]

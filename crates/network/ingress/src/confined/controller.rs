@@ -11,8 +11,10 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, ObjectReference, Secret, Servi
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use parking_lot::Mutex;
+use rustls::ServerConfig;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::certificates::Resolver;
@@ -105,7 +107,13 @@ pub async fn serve_and(
         }
     };
     let resolver = Arc::new(Resolver::new()?);
-    let tls = server::acceptor(resolver.clone())?;
+    let provider = Arc::new(tls_provider::new());
+    let mut tls = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_cert_resolver(resolver.clone());
+    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    let tls = TlsAcceptor::from(Arc::new(tls));
     let tables = Arc::<Tables>::default();
     tables.challenges.follow(&client);
     let workers = Arc::new(Workers::new(tables.clone()));

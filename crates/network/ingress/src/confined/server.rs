@@ -7,17 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rustls::server::NoClientAuth;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::StartHandshake;
 use tokio_util::sync::CancellationToken;
-use transport::handshake::Acceptor;
 use transport::relay::drain_and_close;
 
-use crate::config::certificates::Resolver;
 use crate::config::client_certificates::Presented;
 use crate::config::entry::Entry;
 use crate::config::settings::within;
@@ -53,18 +51,10 @@ pub async fn bind(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-/// Makes the TLS configuration of the HTTPS listener, which presents the certificates of `resolver`.
-pub fn acceptor(resolver: Arc<Resolver>) -> Result<Acceptor, rustls::Error> {
-    let mut acceptor =
-        Acceptor::new(tls_provider::new(), rustls::DEFAULT_VERSIONS, Arc::new(NoClientAuth), resolver)?;
-    acceptor.edit(|config| config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()]);
-    Ok(acceptor)
-}
-
 /// Serves until `shutdown`, then drains in-flight requests.
 pub async fn serve(
     listener: TcpListener,
-    tls: Option<Acceptor>,
+    tls: Option<TlsAcceptor>,
     https_port: u16,
     workers: Arc<Workers>,
     shutdown: CancellationToken,
@@ -137,7 +127,7 @@ async fn entry(
 pub async fn connection(
     stream: TcpStream,
     mut entry: Entry,
-    tls: Option<Acceptor>,
+    tls: Option<TlsAcceptor>,
     proxy: Arc<Proxy>,
     activity: Arc<Activity>,
     shutdown: CancellationToken,
@@ -155,7 +145,7 @@ pub async fn connection(
 async fn open(
     mut stream: TcpStream,
     entry: &mut Entry,
-    tls: Option<Acceptor>,
+    tls: Option<TlsAcceptor>,
     proxy: &Proxy,
     activity: &Arc<Activity>,
 ) -> io::Result<Option<Box<dyn Stream>>> {
@@ -176,7 +166,6 @@ async fn open(
     let (hello, read) = tokio::time::timeout_at(deadline, Box::pin(handshake::hello(&mut stream))).await??;
     let host =
         hello.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
-    let usual = tls.config_for(&hello.client_hello());
     let finish = |stream, config| {
         tokio::time::timeout_at(
             deadline,
@@ -186,8 +175,8 @@ async fn open(
     match handshake::plan_tls(&proxy.tables, entry, &host) {
         Plan::Requests(hints) => {
             drop(read);
-            let asking = hints.as_ref().map(|hints| handshake::asking(usual, hints)).transpose()?;
-            let stream = finish(stream, asking.unwrap_or_else(|| usual.clone())).await??;
+            let asking = hints.as_ref().map(|hints| handshake::asking(tls.config(), hints)).transpose()?;
+            let stream = finish(stream, asking.unwrap_or_else(|| tls.config().clone())).await??;
             let chain = || stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             entry.server_name = (!host.is_empty()).then(|| host.as_str().into());
             entry.presented = hints.map(|_| Arc::new(Presented::new(host, chain())));
@@ -198,7 +187,7 @@ async fn open(
             Box::pin(splice(proxy, stream, &read, &backend, None)).await?;
         }
         Plan::Terminate(backend) => {
-            let stream = finish(stream, handshake::without_http(usual)).await??;
+            let stream = finish(stream, handshake::without_http(tls.config())).await??;
             let _busy = busy();
             Box::pin(splice(proxy, stream, &[], &backend, backend.tls.as_ref())).await?;
         }

@@ -46,7 +46,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use transport::accept::{Connections, UNLIMITED};
-use transport::handshake::Handshake;
 use transport::http1;
 
 pub use self::dependencies::Dependencies;
@@ -140,7 +139,7 @@ async fn accept<F>(
 async fn serve_tls(
     deps: Arc<Dependencies>,
     auth: Arc<auth::Auth>,
-    handshake: Handshake<TcpStream>,
+    handshake: tokio_rustls::Accept<TcpStream>,
     ticket: Arc<Ticket>,
 ) {
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };

@@ -58,7 +58,7 @@ type Connection = BufStream<Box<dyn Stream>>;
 /// The TLS configuration of peer connections.
 #[derive(Clone, Default)]
 pub struct Security {
-    pub server: Option<transport::handshake::Acceptor>,
+    pub server: Option<tokio_rustls::TlsAcceptor>,
     pub client: Option<tokio_rustls::TlsConnector>,
 }
 

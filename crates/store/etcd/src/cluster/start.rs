@@ -249,7 +249,7 @@ fn security(config: &Peering) -> Result<Security> {
         "--peer-cert-file needs --peer-trusted-ca-file: other members' certificates could not be checked"
     );
     let (server, client) = crate::tls::peer_configs(tls, config.any_certificate)?;
-    Ok(Security { server: Some(server), client: Some(Arc::new(client).into()) })
+    Ok(Security { server: Some(Arc::new(server).into()), client: Some(Arc::new(client).into()) })
 }
 
 /// Turns an engine into a member of a cluster, now or when the first other member is added.

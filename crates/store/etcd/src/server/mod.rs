@@ -31,7 +31,6 @@ use transport::accept::Connections;
 use transport::authority::AnyAuthority;
 use transport::calls::{CallQueue, WithCalls};
 use transport::gather::{Gather, gathered};
-use transport::handshake::Acceptor;
 
 pub use crate::access::Access;
 pub use crate::cluster::Peering;
@@ -129,7 +128,7 @@ pub struct Prepared {
 
 struct Listening {
     listener: TcpListener,
-    tls: Option<Acceptor>,
+    tls: Option<tokio_rustls::TlsAcceptor>,
     /// Serves health and metrics only.
     metrics_only: bool,
 }
@@ -178,7 +177,7 @@ pub async fn prepare_member(config: Config, peering: Peering) -> Result<Prepared
     let auth =
         Auth::open(engine.clone(), tokens, config.bcrypt_cost).await.context("open users and roles")?;
     let tls = match &config.tls {
-        Some(tls) => Some(tls::config(tls, &access)?),
+        Some(tls) => Some(tokio_rustls::TlsAcceptor::from(Arc::new(tls::config(tls, &access)?))),
         None => None,
     };
     let mut listeners = Vec::new();
@@ -364,7 +363,12 @@ struct Caller {
 }
 
 impl Front {
-    async fn connection(self, stream: TcpStream, tls: Option<Acceptor>, shutdown: CancellationToken) {
+    async fn connection(
+        self,
+        stream: TcpStream,
+        tls: Option<tokio_rustls::TlsAcceptor>,
+        shutdown: CancellationToken,
+    ) {
         transport::socket::tune(&stream, QUIET);
         let Some(acceptor) = tls else { return self.serve(stream, Caller::default(), shutdown).await };
         let peer = stream.peer_addr().ok();

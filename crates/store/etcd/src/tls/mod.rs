@@ -15,10 +15,8 @@ use private_key::tls::Pem;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ClientHello, NoClientAuth, NoServerSessionStorage, ResolvesServerCert};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use transport::handshake::Acceptor;
 use transport::reload::Reloaded;
 use transport::tls::Unusable;
 
@@ -44,28 +42,29 @@ const CLIENT_FLAGS: FlagNames = ["--cert-file", "--key-file"];
 const PEER_FLAGS: FlagNames = ["--peer-cert-file", "--peer-key-file"];
 
 /// The server's TLS configuration, with client certificate verification if required.
-pub fn config(tls: &Tls, access: &Access) -> Result<Acceptor> {
+pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
     let reloaded = KeyPair::new(CLIENT_FLAGS, &tls.certificate, &tls.key)?;
     let versions = versions(&access.versions)?;
     ensure!(
         access.cipher_suites.is_empty() || versions.contains(&&rustls::version::TLS12),
         "--cipher-suites applies to TLS 1.2, which --tls-min-version rules out"
     );
-    let provider = provider(&access.cipher_suites)?;
-    let clients: Arc<dyn ClientCertVerifier> = match &tls.client_ca {
-        Some(path) => Arc::new(Clients::new(path, access.revoked.as_deref())?),
-        None => Arc::new(NoClientAuth),
-    };
-
-    let mut acceptor = Acceptor::new(provider, &versions, clients, Arc::new(reloaded))?;
-    acceptor.edit(|config| {
-        if tls.client_ca.is_some() {
-            // A resumed session is not verified again, and would outlive its certificate's revocation or expiry.
-            config.session_storage = Arc::new(NoServerSessionStorage {});
+    let provider = Arc::new(provider(&access.cipher_suites)?);
+    let builder = rustls::ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
+    let builder = match &tls.client_ca {
+        Some(path) => {
+            let clients = Clients::new(path, access.revoked.as_deref())?;
+            builder.with_client_cert_verifier(Arc::new(clients))
         }
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    });
-    Ok(acceptor)
+        None => builder.with_no_client_auth(),
+    };
+    let mut config = builder.with_cert_resolver(Arc::new(reloaded));
+    if tls.client_ca.is_some() {
+        // A resumed session is not verified again, and would outlive its certificate's revocation or expiry.
+        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    }
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(config)
 }
 
 /// The TLS versions from `min` to `max`, by etcd's names; an empty name means unbounded.
@@ -88,17 +87,18 @@ fn provider(names: &[String]) -> Result<CryptoProvider> {
 }
 
 /// The configuration for answering other members.
-pub fn peer_config(tls: &Tls) -> Result<Acceptor> {
-    let peers: Arc<dyn ClientCertVerifier> = match &tls.client_ca {
-        Some(path) => PeerTrust::open(path)?,
-        None => Arc::new(NoClientAuth),
+pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
+    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(tls_provider::new()))
+        .with_safe_default_protocol_versions()?;
+    let builder = match &tls.client_ca {
+        Some(path) => builder.with_client_cert_verifier(PeerTrust::open(path)?),
+        None => builder.with_no_client_auth(),
     };
-    let certificate = Arc::new(KeyPair::new(PEER_FLAGS, &tls.certificate, &tls.key)?);
-
-    let mut acceptor = Acceptor::new(tls_provider::new(), rustls::DEFAULT_VERSIONS, peers, certificate)?;
+    let mut config =
+        builder.with_cert_resolver(Arc::new(KeyPair::new(PEER_FLAGS, &tls.certificate, &tls.key)?));
     // A resumed session is not verified again, and would outlive its CA.
-    acceptor.edit(|config| config.session_storage = Arc::new(NoServerSessionStorage {}));
-    Ok(acceptor)
+    config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    Ok(config)
 }
 
 /// The configuration for calling other members, whose certificates `ca` must have signed; without `ca`, any certificate
@@ -191,7 +191,7 @@ fn host_of(url: &str) -> Option<String> {
 }
 
 /// The TLS configurations of inbound and outbound peer connections.
-pub(crate) fn peer_configs(tls: &Tls, any: bool) -> Result<(Acceptor, rustls::ClientConfig)> {
+pub(crate) fn peer_configs(tls: &Tls, any: bool) -> Result<(rustls::ServerConfig, rustls::ClientConfig)> {
     Ok((
         peer_config(tls)?,
         client_config(&tls.certificate, &tls.key, tls.client_ca.as_deref().filter(|_| !any))?,
@@ -222,7 +222,7 @@ mod tests {
         client.resumption = rustls::client::Resumption::default();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
         let tls = Tls { client_ca: Some(certificate.clone()), certificate, key };
-        let acceptor = config(&tls, &Access::default()).unwrap();
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config(&tls, &Access::default()).unwrap()));
         for _ in 0..2 {
             let (near, far) = tokio::io::duplex(1 << 16);
             let name = rustls_pki_types::ServerName::try_from("a").unwrap();
