@@ -4,6 +4,8 @@
 use k8s_openapi::api::coordination::v1::Lease;
 use serde::{Deserialize, Serialize};
 
+use crate::about::About;
+
 /// On a node's Lease: its [`Running`] as JSON.
 pub const ANNOTATION: &str = "isopod.io/release";
 /// On the Node of each server.
@@ -46,7 +48,7 @@ impl Running {
 }
 
 /// Major and minor version.
-type Release = (u32, u32);
+pub type Release = (u32, u32);
 
 fn release(version: &str) -> Option<Release> {
     let mut numbers = version.split('.');
@@ -87,9 +89,45 @@ pub fn skew_of_machine(kubelet: &str, is_server: bool, server: &str) -> Option<S
     skew_of_node(kubelet, server).filter(|_| !is_next_server)
 }
 
+/// Says why some server may still run a release before `oldest`, now or after a failed trial. `None` means that every
+/// server has installed `oldest` or a later release, and that none is on trial.
+///
+/// `servers` comes from [`crate::flags::servers`]. A server without a replicated store passes its own [`About`].
+pub fn unfinished_upgrade_to(oldest: Release, servers: &[(String, Option<About>)]) -> Option<String> {
+    servers.iter().find_map(|(name, about)| {
+        let Some(about) = about else {
+            return Some(format!("server {name} does not answer, and may run an earlier release"));
+        };
+        if about.installed.is_some() {
+            return Some(format!("server {name} is trying a new release"));
+        }
+
+        let is_upgraded = about.version.as_deref().and_then(release).is_some_and(|runs| runs >= oldest);
+        (!is_upgraded).then(|| format!("server {name} runs an earlier release"))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_upgrade_is_finished_once_every_server_has_installed_the_release() {
+        let upgraded = r#"{"version": "0.8.0+abc"}"#;
+        for (report, want) in [
+            (Some(upgraded), None),
+            (Some(r#"{"version": "0.10.1"}"#), None),
+            (Some(r#"{"version": "1.0.0"}"#), None),
+            (Some(r#"{"version": "0.7.9"}"#), Some("server b runs an earlier release")),
+            (Some("{}"), Some("server b runs an earlier release")),
+            (Some(r#"{"version": "0.8.0", "installed": "0.7.0"}"#), Some("server b is trying a new release")),
+            (None, Some("server b does not answer, and may run an earlier release")),
+        ] {
+            let servers = [("a", Some(upgraded)), ("b", report)]
+                .map(|(name, text)| (name.to_owned(), text.map(|text| serde_json::from_str(text).unwrap())));
+            assert_eq!(unfinished_upgrade_to((0, 8), &servers).as_deref(), want, "{report:?}");
+        }
+    }
 
     #[test]
     fn a_published_release_counts_until_an_earlier_kubelet_renews_the_lease() {
