@@ -27,7 +27,7 @@ const BRIEF_READ_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, clap::Args)]
 #[command(next_help_heading = None)]
 pub struct Options {
-    /// Delete all state as well, including the pods' volumes
+    /// Delete all state as well, including the pods' volumes. Without a terminal, files that no backup has need --yes
     #[arg(long)]
     pub purge: bool,
     /// Kill pods at once, without preStop hooks and grace periods
@@ -79,6 +79,10 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let mut teardown = Teardown::survey(local, options.purge, options.force)?;
     if !teardown.is_harmless() {
         teardown.impact = Box::pin(read_impact(local, &own_node, options)).await;
+    }
+    // The nodes of `--nodes` stand in for kind, whose users delete them in scripts.
+    if !options.consent.yes && !options.force && local.plan.is_none() {
+        teardown.find_unsaved();
     }
 
     let role = local.role();

@@ -1,11 +1,13 @@
 //! What `isopod down` is about to stop and delete, and the check that it did.
 
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
 use health::impact::Impact;
 use host::purge;
 use mounts::entries;
+use terminal::WithoutTerminal;
 
 use crate::cli::installation::Local;
 
@@ -23,7 +25,10 @@ pub struct Teardown {
     /// The directories that are purged.
     data_dirs: Vec<PathBuf>,
     pub volumes: Vec<PathBuf>,
-    /// What stops with this machine. It only informs: it never adds a question or a refusal.
+    /// The `volumes` with files that no backup is known to have. They are deleted only with the user's consent.
+    #[serde(skip)]
+    unsaved: Vec<PathBuf>,
+    /// What stops with this machine, and which of its volumes have a backup.
     pub impact: Option<Impact>,
 }
 
@@ -52,6 +57,32 @@ impl Teardown {
             teardown.volumes.extend(volumes(&directory.join("volumes"))?);
         }
         Ok(teardown)
+    }
+
+    /// Finds the volumes whose deletion would lose files, after [`Teardown::impact`] has been read.
+    pub fn find_unsaved(&mut self) {
+        let is_unsaved = |volume: &&PathBuf| match self.saved_at(volume) {
+            Some(time) => has_changed_since(volume, time),
+            None => has_files(volume),
+        };
+        self.unsaved = self.volumes.iter().filter(is_unsaved).cloned().collect();
+    }
+
+    /// When the latest backup with the directory of a volume began. `None` if no such backup is known.
+    fn saved_at(&self, directory: &Path) -> Option<SystemTime> {
+        // The name of the directory ends with the namespace and the name of its claim.
+        let claim_of = |path: &Path| {
+            let (_, claim) = path.file_name()?.to_str()?.split_once('_')?;
+            Some(claim.replacen('_', "/", 1))
+        };
+        let claim = claim_of(directory)?;
+
+        // An earlier claim of the same name may have left a directory too.
+        if self.volumes.iter().filter(|other| claim_of(other).as_ref() == Some(&claim)).count() > 1 {
+            return None;
+        }
+        let volume = self.impact.as_ref()?.volumes.iter().find(|volume| volume.name == claim)?;
+        volume.backup.time.map(SystemTime::from)
     }
 
     pub fn is_harmless(&self) -> bool {
@@ -86,6 +117,25 @@ fn volumes(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(volumes)
 }
 
+/// Whether there is anything but directories at or below `path`. What cannot be read may be.
+fn has_files(path: &Path) -> bool {
+    !is_directory(path) || entries(path).map_or(true, |inner| inner.iter().any(|path| has_files(path)))
+}
+
+/// Whether anything at or below `path` was modified after `time`. What cannot be read may have been.
+fn has_changed_since(path: &Path, time: SystemTime) -> bool {
+    let modified = path.symlink_metadata().and_then(|metadata| metadata.modified());
+    if !modified.is_ok_and(|modified| modified <= time) {
+        return true;
+    }
+    is_directory(path)
+        && entries(path).map_or(true, |inner| inner.iter().any(|path| has_changed_since(path, time)))
+}
+
+fn is_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
+}
+
 impl terminal::Plan for Teardown {
     fn lines(&self) -> Vec<String> {
         let verb = if self.force { "Kill" } else { "Stop" };
@@ -100,7 +150,9 @@ impl terminal::Plan for Teardown {
         );
         steps.extend(self.volumes.iter().map(|path| {
             let what = if path.ends_with(".trash") { "the deleted volumes in" } else { "the volume" };
-            format!("Delete {what} {}.", path.display())
+            let loss =
+                if self.unsaved.contains(path) { ", with files that no backup is known to have" } else { "" };
+            format!("Delete {what} {}{loss}.", path.display())
         }));
 
         let mut lines = Vec::from_iter(steps.iter().map(|step| format!("  - {step}")));
@@ -116,6 +168,10 @@ impl terminal::Plan for Teardown {
 
     fn asks_when_redirected(&self) -> bool {
         !self.data_dirs.is_empty()
+    }
+
+    fn without_terminal(&self) -> WithoutTerminal {
+        if self.unsaved.is_empty() { WithoutTerminal::Proceed } else { WithoutTerminal::Refuse }
     }
 
     fn question(&self) -> String {
@@ -138,11 +194,11 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn the_only_machine_lists_its_volumes_only_before_a_purge() {
-        let backup = backup::status::VolumeBackup { time: None, remark: None };
+    /// The only machine, whose claim `shop/db` was last saved at `time`.
+    fn impact(time: Option<jiff::Timestamp>) -> Impact {
+        let backup = backup::status::VolumeBackup { time, remark: None };
         let volume = backup::NodeVolume { node: "a".into(), name: "shop/db".into(), host_path: None, backup };
-        let impact = Impact {
+        Impact {
             machine: "a".into(),
             is_only_machine: true,
             api: ApiImpact::LosesOnlyServer,
@@ -151,9 +207,46 @@ mod tests {
             pods: Default::default(),
             volumes: vec![volume],
             unknown: Vec::new(),
-        };
+        }
+    }
 
-        let mut teardown = Teardown { impact: Some(impact), ..Teardown::default() };
+    #[test]
+    fn only_files_that_no_backup_has_keep_a_script_from_purging() {
+        let hour = jiff::SignedDuration::from_hours(1);
+        let (before, after) = (Some(jiff::Timestamp::now() - hour), Some(jiff::Timestamp::now() + hour));
+
+        for (case, paths, saved, rule) in [
+            ("an empty volume", &["pvc-1_shop_db/empty/"][..], None, WithoutTerminal::Proceed),
+            ("no backup", &["pvc-1_shop_db/rows"], None, WithoutTerminal::Refuse),
+            ("a backup", &["pvc-1_shop_db/rows"], after, WithoutTerminal::Proceed),
+            ("a write since", &["pvc-1_shop_db/rows"], before, WithoutTerminal::Refuse),
+            (
+                "an earlier claim",
+                &["pvc-1_shop_db/rows", "pvc-2_shop_db/rows"],
+                after,
+                WithoutTerminal::Refuse,
+            ),
+            ("the trash", &[".trash/1/pvc-1_shop_db/rows"], after, WithoutTerminal::Refuse),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            for path in paths {
+                let (parent, file) = path.rsplit_once('/').unwrap();
+                std::fs::create_dir_all(directory.path().join(parent)).unwrap();
+                if !file.is_empty() {
+                    std::fs::write(directory.path().join(path), "1").unwrap();
+                }
+            }
+
+            let volumes = volumes(directory.path()).unwrap();
+            let mut teardown = Teardown { volumes, impact: Some(impact(saved)), ..Teardown::default() };
+            teardown.find_unsaved();
+            assert_eq!(teardown.without_terminal(), rule, "{case}");
+        }
+    }
+
+    #[test]
+    fn the_only_machine_lists_its_volumes_only_before_a_purge() {
+        let mut teardown = Teardown { impact: Some(impact(None)), ..Teardown::default() };
         assert!(!teardown.lines().concat().contains("shop/db"));
 
         teardown.data_dirs.push("/data".into());

@@ -100,6 +100,11 @@ pub fn down_is_graceful_and_up_brings_the_same_node_back(cluster: &Cluster) {
     assert_eq!(node.secrets_file_system().trim(), "tmpfs");
 
     std::fs::create_dir_all(node.directory.join("data/volumes/precious")).unwrap();
+    std::fs::write(node.directory.join("data/volumes/precious/rows"), "1").unwrap();
+    let refusal = try_output(node.isopod("down --purge").stdin(std::process::Stdio::null())).unwrap_err();
+    assert!(refusal.contains("pass --yes"), "{refusal}");
+    assert_eq!(node.run("kubectl get nodes -o name").trim(), "node/first");
+
     assert!(node.run("down --purge --force --yes").contains("volumes/precious"));
     assert_eq!(
         std::fs::read_to_string(node.directory.join("out/order")).unwrap(),
