@@ -123,7 +123,7 @@ impl ApplicationData {
             }
         }
 
-        // A DaemonSet's paths, for example, are no places of a backup at all.
+        // The system directories that a node's agent mounts, for example, are no places of a backup at all.
         let is_known =
             |path: &&String| inventory.0.iter().any(|place| self.host_path_of(place) == Some(*path));
         let unknown = self.host_paths.iter().filter(|path| !is_known(path));

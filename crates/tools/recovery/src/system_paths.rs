@@ -4,6 +4,8 @@ use std::path::Path;
 
 pub use application::is_machine_interface as is_interface;
 
+use crate::typed::Pod;
+
 /// The directories that belong to the machine with everything in them: the operating system, and the state of container
 /// engines.
 const SYSTEM_TREES: [&str; 12] = [
@@ -22,6 +24,26 @@ const SYSTEM_TREES: [&str; 12] = [
 ];
 /// The directories that belong to the machine themselves, although applications may have directories within them.
 const SYSTEM_DIRECTORIES: [&str; 6] = ["/", "/root", "/tmp", "/var", "/var/lib", "/var/tmp"];
+/// The directories in which network and storage plugins keep the state of their node. A backup saves the files of their
+/// volumes through the claims instead.
+const PLUGIN_TREES: [&str; 9] = [
+    "/var/lib/calico",
+    "/var/lib/cilium",
+    "/var/lib/iscsi",
+    "/var/lib/kube-router",
+    "/var/lib/longhorn",
+    "/var/lib/openebs",
+    "/var/lib/rook",
+    "/var/lib/weave",
+    "/var/openebs",
+];
+
+/// Whether `pod` mounts the host path `path` to work on its machine, and not to keep an application's data there.
+pub fn serves_machine(pod: &Pod, path: &str) -> bool {
+    is_interface(path)
+        || PLUGIN_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
+        || is_system(path) && pod.is_node_agent()
+}
 
 /// Whether the path belongs to the machine rather than to an application. A backup or restore touches such a path only
 /// if the user names it exactly.

@@ -249,16 +249,15 @@ impl Pod {
         self.annotation("kubernetes.io/config.mirror").is_some()
     }
 
-    /// Whether the pod is a node agent: it serves its machine and is made to start on new machines, so its host paths
-    /// have no application's files. That is a DaemonSet's pod, or a pod that an operator gives the machine's whole file
-    /// system, as Longhorn does.
-    pub fn is_node_agent(&self) -> bool {
-        let Some(owner) = self.controller() else { return false };
+    /// Whether the pod belongs to a DaemonSet, so that each node has its own files in the pod's host paths.
+    pub fn is_daemon(&self) -> bool {
+        self.is_controlled_by("DaemonSet")
+    }
 
-        let is_of_operator =
-            crate::object::is_custom(&json!({"apiVersion": owner.api_version, "kind": owner.kind}));
-        let mut host_paths = self.volumes().iter().filter_map(|volume| volume.host_path.as_ref());
-        owner.kind == "DaemonSet" || is_of_operator && host_paths.any(|host| host.path == "/")
+    /// Whether the pod may be a tool that works on its machine: it runs on every node, or mounts the host's root. Such a
+    /// pod mounts system directories for that work, but may keep data in its other host paths.
+    pub fn is_node_agent(&self) -> bool {
+        self.is_daemon() || crate::volumes::host_mounts(self).iter().any(|mount| mount.path == "/")
     }
 }
 

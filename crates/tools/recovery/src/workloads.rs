@@ -33,6 +33,11 @@ impl Workload {
         };
 
         pod["metadata"]["namespace"] = object::namespace(object).into();
+        if kind(object).1 == "DaemonSet" {
+            // The template is judged as the DaemonSet's pods are, which have it as their controller.
+            pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "DaemonSet",
+                "name": object::name(object), "uid": object::uid(object), "controller": true}]);
+        }
         Ok(Some(Workload { object: object.clone(), pod: Pod::new(pod)? }))
     }
 
@@ -41,11 +46,16 @@ impl Workload {
         objects.iter().filter_map(|object| Workload::of(object).transpose()).collect()
     }
 
-    /// Lists the cluster's Deployments, StatefulSets and CronJobs: the workloads that keep their files while they have
-    /// no pod.
+    /// Lists the cluster's Deployments, StatefulSets, DaemonSets and CronJobs: the workloads that keep their files
+    /// while they have no pod.
     pub fn read_lasting(api: &JsonApi) -> Result<Vec<Workload>> {
         let mut objects = Vec::new();
-        for path in ["/apis/apps/v1/deployments", "/apis/apps/v1/statefulsets", "/apis/batch/v1/cronjobs"] {
+        for path in [
+            "/apis/apps/v1/deployments",
+            "/apis/apps/v1/statefulsets",
+            "/apis/apps/v1/daemonsets",
+            "/apis/batch/v1/cronjobs",
+        ] {
             objects.extend(api.list(path).wait()?);
         }
         Workload::among(&objects)
@@ -63,13 +73,10 @@ impl Workload {
         kind(&self.object) == ("", "Pod")
     }
 
-    /// The workload's pod or template, if its host paths can have an application's files. `None` for a DaemonSet, its
-    /// pods, and an operator's pod that mounts `/`, which all serve the machine. Also `None` for a Deployment's
-    /// ReplicaSet, whose Deployment counts instead.
+    /// The workload's pod or template. `None` for a Deployment's ReplicaSet, whose Deployment counts instead.
     pub fn pod_with_files(&self) -> Option<&Pod> {
         let owner = object::controller(&self.object).map(|owner| kind(owner).1);
-        (kind(&self.object).1 != "DaemonSet" && owner != Some("Deployment") && !self.pod.is_node_agent())
-            .then_some(&self.pod)
+        (owner != Some("Deployment")).then_some(&self.pod)
     }
 }
 

@@ -23,7 +23,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::connection::Connection;
 use recovery::holds::writes_to;
 use recovery::roots::{HostPath, Root};
-use recovery::system_paths::is_interface;
+use recovery::system_paths::serves_machine;
 use recovery::typed::{Claim, Namespace, Node, PersistentVolume, Pod};
 use recovery::volumes::{Volume, host_mounts};
 use recovery::wait::Wait;
@@ -203,7 +203,10 @@ impl Inventory {
             let scope = workload.pod.namespace();
 
             for mount in host_mounts(&workload.pod) {
-                if mount.is_writable && !is_interface(&mount.path) && !self.covers(scope, &mount.path) {
+                if mount.is_writable
+                    && !serves_machine(&workload.pod, &mount.path)
+                    && !self.covers(scope, &mount.path)
+                {
                     lines.push(format!(
                         "{} for {scope}/{}: its pods are refused ({why:.200})",
                         mount.path,

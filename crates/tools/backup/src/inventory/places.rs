@@ -7,7 +7,7 @@ use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::projects::{self, Project};
 use recovery::roots::{HostPath, Root};
-use recovery::system_paths::{is_interface, is_system};
+use recovery::system_paths::{is_interface, is_system, serves_machine};
 use recovery::typed::{Namespace, Node, PersistentVolume, Pod};
 use recovery::volumes::{
     HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, normalized,
@@ -316,9 +316,8 @@ fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Pr
     let owners = [&pod.metadata, scope];
     let path = &mount.path;
     let is_configuration = project.is_some_and(|project| project.contains(path));
-    let is_agent = pod.is_node_agent();
     let keeps_files =
-        (mount.is_writable || is_configuration) && !is_agent && !is_interface(path) && !mount.is_special;
+        (mount.is_writable || is_configuration) && !serves_machine(pod, path) && !mount.is_special;
 
     if is_excluded(&owners, path) {
         keeps_files.then(|| Rule::Exclude(EXCLUDED.into()))
@@ -328,7 +327,7 @@ fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Pr
         None
     } else if is_system(path) {
         Some(Rule::Uncovered(SYSTEM.into()))
-    } else if project.is_some() {
+    } else if project.is_some() || pod.is_node_agent() {
         Some(Rule::Save)
     } else {
         Some(Rule::Uncovered("a pod writes to this host path".into()))

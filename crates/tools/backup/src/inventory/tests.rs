@@ -66,22 +66,41 @@ fn a_dry_run_that_fails_for_another_reason_than_pod_security_is_a_problem_that_g
 }
 
 #[test]
-fn the_host_paths_of_a_nodes_agent_need_no_backup() {
-    for (api_version, kind, paths, problems) in [
-        ("apps/v1", "DaemonSet", &["/var/lib/agent"][..], 0),
-        ("storage.example/v1", "Engine", &["/", "/var/lib/agent"], 0),
-        ("database.example/v1", "Cluster", &["/srv/data"], 1),
-        ("apps/v1", "ReplicaSet", &["/", "/srv/data"], 2),
+fn a_nodes_agent_has_its_data_saved_but_not_the_directories_of_the_machine() {
+    for (kind, paths, expected) in [
+        (
+            "DaemonSet",
+            &["/srv/filter", "/etc/cni", "/var/lib/calico", "/usr/bin"][..],
+            &["save n:/srv/filter"][..],
+        ),
+        ("Job", &["/"], &[]),
+        ("Engine", &["/", "/etc", "/var/lib/longhorn/engine"], &[]),
+        ("ReplicaSet", &["/:ro", "/srv/data"], &["save n:/srv/data"]),
+        ("ReplicaSet", &["/etc/app", "/srv/data"], &["problem n:/etc/app", "problem n:/srv/data"]),
     ] {
-        let owner =
-            json!({"apiVersion": api_version, "kind": kind, "name": "a", "uid": "1", "controller": true});
+        let owner = json!({"apiVersion": "v1", "kind": kind, "name": "a", "uid": "1", "controller": true});
         let mut pod = pod(paths, Value::Null);
         pod.edit(|pod| pod.metadata.owner_references = Some(vec![serde_json::from_value(owner).unwrap()]));
 
         let objects = Objects { namespaces: shop(Value::Null), pods: vec![pod], ..Objects::default() };
-        let verdicts = verdicts(&objects, &[]);
-        assert_eq!(verdicts.len(), problems, "{kind}: {verdicts:?}");
+        assert_eq!(verdicts(&objects, &[]), expected, "{kind} {paths:?}");
     }
+}
+
+#[test]
+fn a_daemon_set_has_its_data_saved_on_each_node_even_while_it_has_no_pod() {
+    let mut template = pod(&["/srv/filter", "/etc"], Value::Null);
+    template.edit(|pod| pod.spec.get_or_insert_default().node_name = None);
+    let object =
+        json!({"kind": "DaemonSet", "metadata": {"namespace": "shop"}, "spec": {"template": template}});
+
+    let objects = Objects {
+        nodes: ["a", "b"].map(|name| typed(json!({"metadata": {"name": name}}))).into(),
+        namespaces: shop(Value::Null),
+        workloads: Workload::among(&[object]).unwrap(),
+        ..Objects::default()
+    };
+    assert_eq!(verdicts(&objects, &[]), ["save a:/srv/filter", "save b:/srv/filter"]);
 }
 
 #[test]

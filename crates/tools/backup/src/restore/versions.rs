@@ -7,7 +7,9 @@ use application::image_names::{digest_in, without_digest};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 use recovery::connection::Connection;
+use recovery::system_paths::serves_machine;
 use recovery::typed::Pod;
+use recovery::volumes::host_mounts;
 use recovery::wait::Wait;
 
 use super::request::{Request, Subject};
@@ -55,14 +57,12 @@ impl Versions {
     }
 
     /// Collects the image digests of the `saved` pods that have not ended, in the namespaces that have data. A
-    /// namespace has data if one of its pods mounts a claim or a host path, and does not merely serve the machine, as a
-    /// DaemonSet's pod does. Its pods without volumes count too, because a site without files may migrate its database.
+    /// namespace has data if one of its pods mounts a claim, or a host path that does not merely serve the machine. Its
+    /// pods without volumes count too, because a site without files may migrate its database.
     pub fn from_pods(saved: &[Pod]) -> Versions {
         let has_data = |pod: &&Pod| {
-            let mut volumes = pod.volumes().iter();
-            !pod.is_node_agent()
-                && volumes
-                    .any(|volume| volume.persistent_volume_claim.is_some() || volume.host_path.is_some())
+            pod.volumes().iter().any(|volume| volume.persistent_volume_claim.is_some())
+                || host_mounts(pod).iter().any(|mount| !serves_machine(pod, &mount.path))
         };
         let namespaces: BTreeSet<&str> = saved.iter().filter(has_data).map(Pod::namespace).collect();
 

@@ -9,7 +9,7 @@ use erased::Sort;
 use recovery::holds::writes_to;
 use recovery::projects::{Project, malformed_settings};
 use recovery::roots::{HostPath, Root};
-use recovery::system_paths::is_interface;
+use recovery::system_paths::serves_machine;
 use recovery::typed::{Namespace, Node, Pod};
 use recovery::volumes::{Volume, host_mounts, normalized};
 use recovery::workloads::Workload;
@@ -22,11 +22,35 @@ use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::inventory::inner_disks::is_below;
 use crate::inventory::{Objects, State, is_excluded};
 
-/// The host paths in which these pods and templates expect their files. A DaemonSet's pods and an operator's pods that
-/// mount `/` are left out, because they serve the machine. So are machine interfaces such as `/dev`.
+/// The host paths in which these pods and templates expect their files, on whichever node they start. A DaemonSet's
+/// paths are left out: its pod on a new node begins without files, and waits only where its node's files were saved.
 pub fn used_by<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
-    let mounts = pods.into_iter().filter(|pod| !pod.is_node_agent()).flat_map(host_mounts);
-    mounts.map(|mount| mount.path).filter(|path| !is_interface(path)).collect()
+    pods.into_iter().filter(|pod| !pod.is_daemon()).flat_map(data_paths).collect()
+}
+
+/// The host paths that a pod mounts for an application's files.
+fn data_paths(pod: &Pod) -> impl Iterator<Item = String> {
+    host_mounts(pod).into_iter().map(|mount| mount.path).filter(|path| !serves_machine(pod, path))
+}
+
+/// The host paths in which the DaemonSets of the restored namespace `stored`, or with `None` those of the `live`
+/// cluster, keep each node's own files.
+fn of_daemon_sets(live: &Objects, stored: Option<&Stored>) -> BTreeSet<String> {
+    let pods: Vec<&Pod> = match stored {
+        Some(stored) => stored.workloads.iter().map(|workload| &workload.pod).collect(),
+        None => live.templates().collect(),
+    };
+    pods.into_iter().filter(|pod| pod.is_daemon()).flat_map(data_paths).collect()
+}
+
+/// Which pods mount a saved host path after the restore.
+#[derive(Clone, Copy, PartialEq)]
+enum Users {
+    Nobody,
+    /// Only a DaemonSet's pods, which have other files on each node.
+    Daemons,
+    /// Pods that expect the saved files on whichever node they start.
+    Workloads,
 }
 
 /// The host paths that pods need after the restore, directly or through static volumes. These are the pods of the
@@ -61,6 +85,7 @@ impl Planner<'_> {
     pub(super) fn add_host_paths(&mut self, stored: Option<&Stored>) -> Result<()> {
         let Planner { contents, facts, request, .. } = *self;
         let expected = expected(contents, &facts.live, stored);
+        let per_node = &of_daemon_sets(&facts.live, stored) - &expected;
 
         let returning = stored.iter().flat_map(|stored| &stored.namespaces);
         let returning =
@@ -80,7 +105,12 @@ impl Planner<'_> {
                 .paths_in(scope.name())
                 .filter(|saved| !request.is_copy() && seen.insert(&saved.place))
             {
-                self.add_saved_path(saved, pinned.as_deref(), expected.contains(&saved.place.path))?;
+                let users = match &saved.place.path {
+                    path if expected.contains(path) => Users::Workloads,
+                    path if per_node.contains(path) => Users::Daemons,
+                    _ => Users::Nobody,
+                };
+                self.add_saved_path(saved, pinned.as_deref(), users)?;
             }
         }
 
@@ -88,6 +118,7 @@ impl Planner<'_> {
         self.settle_nested_paths();
         self.skip_paths_within_held();
         self.settle_kept_paths();
+        per_node.iter().for_each(|path| self.release_without_own_files(path));
 
         for live in contents.static_volumes.iter().filter_map(|volume| facts.volume(volume.name())) {
             let volume = Volume::stored(live);
@@ -169,14 +200,9 @@ impl Planner<'_> {
     }
 
     /// Plans whether one saved host path is written, kept or reported. `pinned` is the node of the path's Compose
-    /// project, and `is_needed` is true if pods mount the path after the restore. A path that may not be written is
-    /// then a failure, and otherwise only a note.
-    fn add_saved_path(
-        &mut self,
-        saved: &Saved<HostPath>,
-        pinned: Option<&str>,
-        is_needed: bool,
-    ) -> Result<()> {
+    /// project. A path that may not be written is a failure if it has `users`, and otherwise only a note.
+    fn add_saved_path(&mut self, saved: &Saved<HostPath>, pinned: Option<&str>, users: Users) -> Result<()> {
+        let is_needed = users != Users::Nobody;
         let Planner { contents, facts, request, .. } = *self;
         let HostPath { node: former, path } = &saved.place;
         let present = facts.node(former).map(Node::name);
@@ -196,6 +222,15 @@ impl Planner<'_> {
 
         let has_rival = contents.paths.iter().any(|other| other.place == target)
             || self.plan.paths.iter().any(|(_, other)| *other == target);
+        if target != saved.place && has_rival && users == Users::Daemons {
+            self.plan.notes.push(format!(
+                "{} stays in the backup, because its node is gone, and {node} has the DaemonSet's files of its own. To \
+                 get it, restore with {}",
+                saved.place,
+                command!("--bind-mount", saved.place, "--to-dir DIR")
+            ));
+            return Ok(());
+        }
         if target != saved.place && has_rival {
             self.plan
                 .unresolved
@@ -213,6 +248,10 @@ impl Planner<'_> {
             Verdict::Foreign => request.keeps(&target),
         };
         tracing::debug!(%target, ?verdict, is_unfinished, stays, "judged the files in a host path");
+
+        if users == Users::Daemons && verdict == Verdict::Vacant && !found.is_held {
+            self.plan.holds.extend(hold_for(contents, path, found).map(|hold| (target.clone(), hold)));
+        }
 
         if stays {
             let pair = (saved.place.clone(), target.clone());
@@ -322,6 +361,23 @@ impl Planner<'_> {
             if self.facts.paths[host].is_held {
                 self.plan.released.push(host.clone());
             }
+        }
+    }
+
+    /// Lets a DaemonSet's pod start on this machine if the backup has `path` only for other nodes. A whole cluster's
+    /// restore has made pods wait for every saved path, before it knew which nodes are lost.
+    fn release_without_own_files(&mut self, path: &str) {
+        let Planner { contents, facts, request, .. } = *self;
+        let host = HostPath { node: facts.own_node.clone(), path: path.to_owned() };
+
+        let mut copies = contents.paths.iter().filter(|saved| saved.place.path == path).peekable();
+        let is_for_others = copies.peek().is_some()
+            && copies.all(|saved| saved.place != host && facts.node(&saved.place.node).is_some());
+        if request.is_whole_cluster()
+            && is_for_others
+            && facts.paths.get(&host).is_some_and(|found| !found.exists || found.is_empty)
+        {
+            self.plan.released.push(host);
         }
     }
 

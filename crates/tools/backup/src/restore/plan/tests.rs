@@ -325,13 +325,25 @@ fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
 }
 
 #[test]
-fn a_role_binding_returns_with_a_warning() {
-    let mut binding = object("RoleBinding", "ann", Value::Null);
-    binding["apiVersion"] = "rbac.authorization.k8s.io/v1".into();
-    binding["subjects"] = json!([{"name": "ann"}]);
+fn a_daemon_sets_files_return_to_their_own_nodes_and_no_other_node_waits_for_them() {
+    let mut contents = with_path(host("a", "/srv"));
+    let of_lost_node = with_path(host("gone", "/srv"));
+    contents.paths.extend(of_lost_node.paths);
+    contents.inventory.extend(of_lost_node.inventory);
 
-    let plan = plan_namespace(vec![binding], &Contents::default(), &cluster()).unwrap();
-    assert!(plan.warnings[0].contains("to ann again"));
+    let mut facts = cluster();
+    facts.live.workloads =
+        Workload::among(&[object("DaemonSet", "a", json!({"template": pod("/srv", false)}))]).unwrap();
+    facts.paths.extend(["a", "b"].map(|node| (host(node, "/srv"), HostPathState::default())));
+
+    let plan = decide(&contents, &facts, None, &Request::default()).unwrap();
+    assert_eq!(plan.withheld, ["/srv"]);
+    assert!(plan.holds.iter().map(|(held, _)| held).eq([&host("a", "/srv")]));
+
+    let plan =
+        decide(&contents, &facts, None, &Request { subject: WHOLE_CLUSTER, ..Request::default() }).unwrap();
+    assert!(plan.paths.iter().map(|(saved, _)| &saved.place).eq([&host("a", "/srv")]));
+    assert!(plan.gaps().is_empty() && plan.notes[0].starts_with("gone:/srv stays in the backup"));
 }
 
 #[test]
