@@ -22,6 +22,19 @@ pub struct Task {
     /// Why the latest attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Set if the task does not run, because a restore has paused its setting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused: Option<Paused>,
+}
+
+/// The ways out of a paused setting, each as the flags to give to `isopod up --restart`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Paused {
+    /// What does not happen, such as `backups to the second repository`.
+    pub subject: String,
+    pub resume: Vec<String>,
+    pub turn_off: Vec<String>,
 }
 
 /// The tasks that run on one server.
@@ -56,6 +69,13 @@ impl Tasks {
 pub struct Reporter(Arc<Mutex<Task>>);
 
 impl Reporter {
+    /// Records that the task does not run until somebody decides about its setting, which counts as a failure.
+    pub fn report_paused(&self, paused: Paused) {
+        let mut task = self.0.lock();
+        task.error = Some(format!("{} are paused since a restore", paused.subject));
+        task.paused = Some(paused);
+    }
+
     /// Records an attempt, which has succeeded if there are no `errors`. They must not quote a secret.
     pub fn report(&self, errors: impl IntoIterator<Item = String>) {
         let errors = Vec::from_iter(errors);

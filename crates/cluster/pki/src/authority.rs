@@ -48,7 +48,7 @@ impl Authority {
         format!("{}.crt", self.stem())
     }
 
-    fn key_file(self) -> String {
+    pub(super) fn key_file(self) -> String {
         format!("{}.key", self.stem())
     }
 

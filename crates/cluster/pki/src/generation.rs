@@ -84,6 +84,25 @@ impl Generation {
         self.secrets.starts_with(&earlier.secrets)
     }
 
+    /// Whether both generations go back to the same first start of a cluster.
+    pub(super) fn is_of_same_cluster(&self, other: &Generation) -> bool {
+        self.secrets.first() == other.secrets.first()
+    }
+
+    /// The names of the published files, each with whether the file still exists.
+    pub(super) fn published(&self) -> &BTreeMap<String, bool> {
+        &self.files
+    }
+
+    /// This generation's record for a directory that had the files of `earlier`, and then got the `changes`.
+    pub(super) fn record_after(&self, earlier: &Generation, changes: &Changes) -> Result<Changes> {
+        let mut files = earlier.files.clone();
+        files.extend(changes.iter().map(|(name, text)| (name.clone(), text.is_some())));
+
+        let record = serde_json::to_string(&Generation { files, ..self.clone() })?;
+        Ok([(FILE.to_owned(), Some(record))].into())
+    }
+
     /// The full set of this generation's files.
     pub fn files(&self, directory: &Locked) -> Result<Changes> {
         let mut files = Changes::new();

@@ -1,14 +1,10 @@
 //! Who holds a certificate that can be revoked: the servers' administrator, its exported kubeconfigs, and colleagues.
 
-use std::path::Path;
-
 use anyhow::Result;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use x509::CREDENTIAL_GROUP;
 
-use super::authority::Authority;
-use super::certificate::{blocks, key_id};
 use super::files::{Changes, Locked};
 
 /// In the key directory.
@@ -41,7 +37,7 @@ pub struct User {
     /// In seconds since 1970. Isopod 0.4.0 and earlier do not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued: Option<i64>,
-    /// The [`key_id`] of the CA that signed the user's certificate. `None` in the records of Isopod 0.4.0 and earlier,
+    /// The `key_id` of the CA that signed the user's certificate. `None` in the records of Isopod 0.4.0 and earlier,
     /// which do not store it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
@@ -93,26 +89,6 @@ impl Holders {
     }
 }
 
-/// Carries the administrator's exports from the `present` key directory into the `restored` one, so that a restore does
-/// not lock out whoever runs it. Those of another CA are left behind, and a restore repairs a damaged list.
-pub fn keep_exports(present: &Path, restored: &Path) -> Result<()> {
-    let text = std::fs::read_to_string(present.join(FILE)).unwrap_or_default();
-    let mut exports = serde_json::from_str::<Holders>(&text).unwrap_or_default().users;
-
-    let restored = Locked::open(restored)?;
-    let authorities = blocks(&restored.require(&Authority::Cluster.certificate_file())?);
-    let is_trusted = |user: &User| authorities.iter().any(|ca| user.issuer == Some(key_id(ca)));
-    exports.retain(|user| user.export_label().is_some() && is_trusted(user));
-    if exports.is_empty() {
-        return Ok(());
-    }
-
-    let mut holders = Holders::read(&restored)?;
-    holders.users.retain(|user| exports.iter().all(|export| export.name != user.name));
-    holders.users.extend(exports);
-    restored.commit(&holders.changes()?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,21 +102,6 @@ mod tests {
     fn stored_holders_are_written_back_unchanged() {
         let holders: Holders = serde_json::from_str(STORED).unwrap();
         assert_eq!(serde_json::json!(holders), STORED.parse::<serde_json::Value>().unwrap());
-    }
-
-    #[test]
-    fn a_restore_keeps_the_exports_of_the_same_cluster_only() {
-        let directory = tempfile::tempdir().unwrap();
-        let [same, other] = ["same", "other"].map(|name| directory.path().join(name));
-        let issuer = key_id(crate::Pki::open(&same).unwrap().ca_certificate());
-        crate::Pki::open(&other).unwrap();
-        std::fs::write(directory.path().join(FILE), STORED.replace("0a", &issuer)).unwrap();
-
-        for (restored, expected) in [(&same, &["b"][..]), (&same, &["b"]), (&other, &[])] {
-            keep_exports(directory.path(), restored).unwrap();
-            let users = crate::Pki::open(restored).unwrap().holders().users.clone();
-            assert_eq!(Vec::from_iter(users.iter().map(|user| user.credential.as_str())), expected);
-        }
     }
 
     #[test]

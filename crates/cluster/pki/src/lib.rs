@@ -16,6 +16,7 @@ pub mod generation;
 pub mod holders;
 pub mod keyring;
 pub mod kubeconfigs;
+pub mod revocations;
 #[cfg(test)]
 mod tests;
 mod text;

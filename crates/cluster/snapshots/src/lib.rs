@@ -11,6 +11,7 @@
 //!
 //! - A restore replaces nothing before the snapshot is unpacked and checked.
 //! - A restored store contains none of the console's logins.
+//! - A restore undoes no revocation that the machine knows, and uses no destination that it is not configured with.
 
 #![forbid(unsafe_code)]
 
@@ -33,8 +34,8 @@ pub use flags::SnapshotFlags;
 pub use flags::s3::S3Flags;
 pub use listing::{Listing, Location};
 pub use restore::{
-    CONSOLE_LOGINS, RestoreOptions, Restored, check_restorable, check_unpacks, has_other_authority, restore,
-    verify,
+    CONSOLE_LOGINS, Protections, RestoreOptions, Restored, check_restorable, check_unpacks,
+    has_other_authority, restore, verify,
 };
 pub use retention::{SCHEDULED, Series};
 pub use s3::Bucket;

@@ -4,14 +4,18 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process;
+use std::sync::Arc;
 
 use admin_api::Request;
 use anyhow::{Context, Result, bail, ensure};
 use backup::restore::Machine;
 use backup::settings::Settings;
 use backup::{CreateOptions, ListOptions, MoveOptions};
+use cluster_settings::destinations;
 use host::run_dir::{self, Record};
+use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
+use storage::KeyRange;
 use terminal::print_line;
 use tokio::runtime::Handle;
 
@@ -338,13 +342,26 @@ impl Machine for ThisServer {
         configured.or(saved).unwrap_or_else(|| self.paths.data_dir.join("volumes"))
     }
 
-    fn restore_snapshot(&self, snapshot: &Path, force: bool) -> Result<()> {
-        let options = self.restore_options(force);
-        if let Some(directory) =
-            snapshots::restore(snapshot, &self.parts.snapshots()?, options)?.previous_state
-        {
+    fn stored_records(&self) -> Vec<ConfigMap> {
+        let data_dir = &self.paths.data_dir;
+        if self.is_running() || membership::store_version(data_dir).is_none() {
+            return Vec::new();
+        }
+
+        let records = KeyRange::prefix("/registry/configmaps/kube-system/isopod-");
+        let store = membership::life::lock_store(data_dir).ok();
+        let found = store.and_then(|store| etcd::read_range(Arc::new(store), records).ok());
+        let values = found.iter().flat_map(|found| &found.kvs);
+        values.filter_map(|stored| client::view(&serde_json::from_slice(&stored.value).ok()?).ok()).collect()
+    }
+
+    fn restore_snapshot(&self, snapshot: &Path, saved: &Settings, force: bool) -> Result<()> {
+        let restored = snapshots::restore(snapshot, &self.parts.snapshots()?, self.restore_options(force))?;
+        if let Some(directory) = restored.previous_state {
             print_line!("moved the previous state to {}", directory.display());
         }
+        restored.protections.describe_credentials().iter().for_each(|line| print_line!("{line}"));
+        destinations::pause_saved(&self.paths.data_dir.join("pki"), saved)?;
 
         if self.is_agent() {
             let file = agent::Cluster::file(&self.paths.data_dir);
@@ -367,6 +384,11 @@ impl Machine for ThisServer {
         secret_flags::pass(up.arg("up"), &self.given);
         let status = up.stdout(process::Stdio::null()).status();
         ensure!(status.context("run isopod up")?.success(), "isopod up failed");
+
+        for paused in destinations::paused(&self.paths.data_dir.join("pki")) {
+            let status = application::advice::isopod("status");
+            print_line!("{} are paused. To resume them or turn them off, see {status}", paused.kind.subject);
+        }
         Ok(Record::read(&self.paths.run_dir)?.and_then(|record| record.node).map(|node| node.name))
     }
 

@@ -19,7 +19,7 @@ pub fn may_start(is_reset: bool, data_dir: &Path, consent: Consent) -> Result<bo
     let steps = [
         "Check that the other servers have no quorum.",
         "Remove all other servers from the cluster.",
-        "Keep this server's objects. Changes that only the others have are lost.",
+        "Keep this server's objects, keys and revocations. Changes that only the others have are lost.",
     ];
     let plan = Steps::new("Make this the only server?", steps.map(String::from).into());
     consent.approve(&format!("{} on this machine", data_dir.display()), &plan)

@@ -27,6 +27,7 @@ mod local_storage;
 mod maintenance;
 mod notifications;
 mod own_node;
+mod paused_settings;
 mod problems;
 mod restart_turn;
 mod routes;

@@ -318,6 +318,13 @@ impl Server<'_> {
             ClusterFlags::new(flags, self.opened).start(&mut components, &config.membership.tasks);
         }
         self.start_notifications(&mut components, &api.handle, &admin);
+        let tasks = &config.membership.tasks;
+        super::paused_settings::start(
+            &mut components,
+            &config.shared.settings,
+            self.settings.subscribe(),
+            tasks,
+        );
         super::problems::start(&mut components, config.membership.tasks.clone(), &api.handle, &admin);
         super::backups::start(&mut components, &self.settings, &config.commands, &api.handle, &admin);
 

@@ -26,9 +26,12 @@ fn scenario(cluster: &mut Cluster) {
     cluster.join_worker();
     await_worker(cluster);
     cluster.kill_agent();
-    for line in ["down", &format!("snapshot restore --force {}", snapshot.display()), "up"] {
-        cluster.run(0, line);
-    }
+    cluster.run(0, "down");
+
+    // A restore keeps the newer CA unless the server has lost it.
+    std::fs::remove_dir_all(cluster.machines[0].data("pki")).unwrap();
+    cluster.run(0, &format!("snapshot restore --force {}", snapshot.display()));
+    cluster.run(0, "up");
 
     cluster.give_worker_a_token();
     cluster.run(0, "down");

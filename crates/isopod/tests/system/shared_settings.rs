@@ -22,6 +22,9 @@ pub fn reach_a_new_server_but_no_restored_copy(cluster: &Cluster) {
     m.run("b", "isopod snapshot save && cp data/snapshots/on-demand* ../d/snapshot.tar.gz");
     m.run("d", "isopod snapshot restore snapshot.tar.gz && isopod up");
     m.assert_refused("d", "isopod backup create", "no repository is set");
+    shows("d", "its backups are paused");
+    m.assert_refused("d", "isopod status --check >&2", "isopod up --restart --backup-repository=none");
+    m.run("d", "isopod up --restart --backup-repository=none && ! isopod status | grep paused");
 
     m.run("b", "isopod down && isopod up --backup-repository none");
     shows("a", "backup: off for all servers");

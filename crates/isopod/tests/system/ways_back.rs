@@ -49,9 +49,17 @@ pub fn a_site_returns_with_its_database_and_their_images(cluster: &Cluster) {
     restore_of_the_site_rolls_back_the_database(&lab);
     restore_of_the_site_creates_what_it_lacks_but_not_its_neighbour(&lab);
 
+    for user in ["stays", "left"] {
+        cluster.kubectl(&format!("-n shop create rolebinding {user} --clusterrole view --user {user}"));
+    }
     lab.succeed("backup create");
+    cluster.kubectl("-n shop delete rolebinding left");
     cluster.kubectl("delete namespace shop");
     lab.succeed("backup restore latest -n shop --yes");
+    assert_eq!(
+        cluster.kubectl("-n shop get rolebindings -o jsonpath={.items[*].metadata.name}").trim(),
+        "stays"
+    );
     assert_eq!(lab.images_in("shop"), "registry.test/busybox:site registry.test/busybox:database");
 
     lab.release_shop(2);

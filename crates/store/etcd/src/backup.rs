@@ -282,7 +282,7 @@ pub struct RestoreOptions {
     /// Marks history up to the bumped revision as compacted.
     pub mark_compacted: bool,
     /// Keys that are not restored, in none of their revisions.
-    pub left_out: Option<KeyRange>,
+    pub left_out: Vec<KeyRange>,
 }
 
 /// The revision of a snapshot's store. Its checksum is not verified.
@@ -362,9 +362,8 @@ pub fn restore(
             }
         });
 
-        let is_left_out = |version: &Version| {
-            options.left_out.as_ref().is_some_and(|range| range.contains(&version.kv.key))
-        };
+        let is_left_out =
+            |version: &Version| options.left_out.iter().any(|range| range.contains(&version.kv.key));
         crate::restore(
             disk,
             &header,

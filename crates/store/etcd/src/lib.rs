@@ -92,7 +92,7 @@ mod version;
 
 pub use disk::Directory;
 pub use engine::{Engine, HashKv, LeaseGrant, LeaseStatus, Options, Size};
-pub use recovery::{Contents, inspect};
+pub use recovery::{Contents, inspect, read_range};
 pub use request::{
     Alarm, AlarmKind, Compare, CompareOp, CompareTarget, DeleteRange, Op, OpOutcome, Put, Query, Sort,
     SortTarget, Txn, TxnOutcome, key_range,

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use storage::{Error, Revision};
+use storage::{Error, KeyRange, RangeResponse, Revision};
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use crate::frame::{Frames, Tail};
 use crate::members::{self, Record};
 use crate::raft_log::codec::{self, EntryContent, Item, Items, Logged};
 use crate::raft_log::{Kept, Placed};
+use crate::request::Query;
 use crate::state::State;
 
 const VERSION_FILE: &str = "VERSION";
@@ -123,6 +124,13 @@ pub struct Contents {
 pub fn inspect(disk: Arc<dyn Disk>) -> Result<Contents, Error> {
     let Recovered { state, .. } = recover(&*disk, &Files::new(disk.clone(), 0))?;
     Ok(Contents { revision: state.revision(), members: members::all(state.meta()) })
+}
+
+/// Reads the keys in `range` and their values from a data directory, without starting its engine.
+pub fn read_range(disk: Arc<dyn Disk>, range: KeyRange) -> Result<RangeResponse, Error> {
+    let files = Files::new(disk.clone(), 0);
+    let Recovered { state, .. } = recover(&*disk, &files)?;
+    files.response(state.range(&Query::new(range))?)
 }
 
 /// Reads the state back. Files that are no longer needed are listed like the others.

@@ -191,7 +191,7 @@ impl Status {
         client::view(config_map).map_or_else(Status::damaged, |config_map| Status::stored_in(&config_map))
     }
 
-    fn stored_in(config_map: &ConfigMap) -> Status {
+    pub(crate) fn stored_in(config_map: &ConfigMap) -> Status {
         let status = serde_json::from_str(records::entry(config_map, "status").unwrap_or_default());
         let damaged_repository = records::entry(config_map, "damagedRepository").map(str::to_owned);
         Status { damaged_repository, ..status.unwrap_or_else(Status::damaged) }
@@ -271,13 +271,14 @@ impl Status {
         }
     }
 
-    /// Detects a repository that has lost the cluster's last backup. Returns when that backup began, if `repository` is
-    /// the usual one and its `catalog` has no backup that new. With several servers, this happens if one path names a
-    /// different directory on each server.
+    /// Detects a repository that has lost the last backup. Returns when that backup began, if it went to `repository`,
+    /// whose `catalog` lacks it. This happens if the location leads to another copy, as with disks in rotation, or with
+    /// a directory that each of several servers has.
     pub(crate) fn last_backup_missing_from(&self, repository: &str, catalog: &Catalog) -> Option<Timestamp> {
         let is_missing =
-            |last: &Timestamp| catalog.0.iter().all(|backup| backup.began.as_second() < last.as_second());
-        self.last_backup.filter(|last| self.is_usual(repository) && is_missing(last))
+            |last: &Timestamp| catalog.finished().all(|backup| backup.began.as_second() != last.as_second());
+        self.last_backup
+            .filter(|last| self.is_usual(repository) && self.has_used(repository) && is_missing(last))
     }
 
     /// Whether `backup` is the latest backup or the latest complete backup that this status describes.
@@ -644,11 +645,13 @@ mod tests {
     #[test]
     fn a_repository_that_lacks_the_last_backup_is_noticed() {
         let mut status = Status { usual_repository: Some("/r".into()), ..stored() };
-        let backup = |number| Backup::begin(Lineage::original("a"), day(number));
-        status.record_backup(&backup(3), &Index::default(), "/r".into());
+        let catalog = |number| Catalog::of(crate::catalog::tests::stored("a", number, "", Some("")));
+        status.record_backup(&catalog(3).0[0], &Index::default(), "/r".into());
 
-        for (repository, newest, expected) in [("/r", 2, Some(day(3))), ("/r", 3, None), ("/usb", 2, None)] {
-            assert_eq!(status.last_backup_missing_from(repository, &Catalog(vec![backup(newest)])), expected);
+        for (repository, only, expected) in
+            [("/r", 2, Some(day(3))), ("/r", 3, None), ("/r", 4, Some(day(3))), ("/usb", 2, None)]
+        {
+            assert_eq!(status.last_backup_missing_from(repository, &catalog(only)), expected);
         }
     }
 

@@ -116,6 +116,7 @@ fn judge(status: &Status, findings: &mut Findings) {
             server: None,
             last_success: status.last_success,
             error: worst.map(|(_, problem)| format!("the {problem}")),
+            paused: None,
         });
     }
 

@@ -135,6 +135,7 @@ fn add_server(findings: &mut Findings, server: &Server, now: Timestamp) {
             // The newest file may be the one whose upload has failed.
             last_success: about.last_snapshot.filter(|_| about.snapshot_failure.is_none()),
             error: about.snapshot_failure.clone(),
+            paused: None,
         });
     }
 }

@@ -1,10 +1,15 @@
 //! The failures of the servers' background tasks.
 
-use membership::tasks::Task;
+use application::advice;
+use membership::tasks::{Paused, Task};
 use serde_json::Value;
+use terminal::{CommandLine, command};
 use why::{Object, Step};
 
 use crate::findings::Findings;
+
+/// The cause of the problem that a restore has paused backups, uploads or notifications.
+pub const PAUSED_SETTING: &str = "paused-setting";
 
 /// The cause, what the server has failed to do, and the remedy.
 fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
@@ -49,7 +54,12 @@ pub fn is_silenced(system_namespace: &Value, cause: &str) -> bool {
 
 pub fn add_failures(findings: &mut Findings, system_namespace: &Value) {
     for task in findings.tasks.clone() {
-        let Task { name, server: Some(server), error: Some(error), .. } = task else { continue };
+        let Task { name, server: Some(server), error: Some(error), paused, .. } = task else { continue };
+        if let Some(paused) = paused {
+            findings.add(format!("server/{server}/{name}/"), describe_paused(&name, &server, paused));
+            continue;
+        }
+
         let (cause, action, fix) = describe(&name);
         if is_silenced(system_namespace, cause) {
             continue;
@@ -64,4 +74,17 @@ pub fn add_failures(findings: &mut Findings, system_namespace: &Value) {
             findings.add(format!("server/{server}/{name}/"), step);
         }
     }
+}
+
+fn describe_paused(task: &str, server: &str, Paused { subject, resume, turn_off }: Paused) -> Step {
+    let restart =
+        |flags: Vec<String>| advice::isopod(command!("up --restart", ..CommandLine::arguments(flags)));
+
+    let text = format!("Server {server} was restored, and its {subject} are paused.");
+    let fix =
+        format!("To resume them, unless the original cluster still runs, run there: {}", restart(resume));
+    let step = Step::broken(PAUSED_SETTING, Object::new("Task", None, task), text);
+
+    // `Step::fix` would cut off a long command.
+    Step { fix: Some(fix), abandon: Some(restart(turn_off)), ..step }
 }

@@ -1,6 +1,7 @@
 //! Restores a snapshot. It is unpacked and verified beside the present state, which is replaced only then.
 
 mod checks;
+mod protections;
 mod saved_flags;
 #[cfg(test)]
 mod tests;
@@ -13,11 +14,12 @@ use anyhow::{Context, Result, ensure};
 use data_dir::{Marker, Stage};
 use membership::life;
 use membership::token::{self, ServerToken};
-use storage::{KeyRange, Revision};
+use storage::{KeyRange, RangeResponse, Revision};
 
 use crate::archive::{self, ENCRYPTION};
 use crate::config::Config;
 use crate::directory::Scratch;
+pub use protections::Protections;
 use saved_flags::Names;
 
 /// Where the store has the console's logins. No restore brings them back: some may have been revoked since, and a copy
@@ -42,6 +44,7 @@ pub struct Restored {
     pub previous_state: Option<PathBuf>,
     /// Lines for the user about the names that the server keeps or lacks.
     pub notes: Vec<String>,
+    pub protections: Protections,
 }
 
 /// Makes a snapshot the state of a stopped server. A snapshot that fails its checks changes nothing.
@@ -56,7 +59,7 @@ pub fn restore(path: &Path, config: &Config, options: RestoreOptions) -> Result<
 
     let is_new_machine = machine.rehearsal || !life::has_cluster(data_dir);
     let staged = data_dir.join(data_dir::RESTORING);
-    let saved = stage_beside_store(path, &staged, config)?;
+    let Staged { marker: saved, protections, .. } = stage_beside_store(path, &staged, config)?;
 
     if machine.rehearsal {
         machine
@@ -76,7 +79,7 @@ pub fn restore(path: &Path, config: &Config, options: RestoreOptions) -> Result<
     // The mark of a rehearsal is written before the state is moved in, so no interruption leaves a copy without it.
     let version = Some(config.version.clone());
     let marker = Marker { flags, version, rehearsal: options.rehearse, ..Marker::default() };
-    Ok(Restored { previous_state: life::restore(data_dir, marker)?, notes })
+    Ok(Restored { previous_state: life::restore(data_dir, marker)?, notes, protections })
 }
 
 /// Fails if [`restore`] would refuse the data directory, whatever the snapshot.
@@ -87,7 +90,7 @@ pub fn check_restorable(config: &Config, options: RestoreOptions) -> Result<()> 
 /// Fails if [`restore`] would refuse the snapshot. It is unpacked among the temporary files.
 pub fn check_unpacks(path: &Path, config: &Config) -> Result<()> {
     let scratch = Scratch::create()?;
-    stage(path, &scratch.0.join("unpacked"), 0, config).map(drop)
+    stage(path, &scratch.0.join("unpacked"), None, config).map(drop)
 }
 
 /// Whether a snapshot is known to share no CA with the cluster in `data_dir`.
@@ -146,20 +149,34 @@ fn is_unused(data_dir: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Stages a snapshot within the data directory, and cleans up if that fails. Returns the snapshot's marker.
-fn stage_beside_store(path: &Path, staged: &Path, config: &Config) -> Result<Marker> {
+/// A snapshot that has been made the complete state of a server, in a directory of its own.
+struct Staged {
+    marker: Marker,
+    /// The revision of the snapshot.
+    revision: Revision,
+    protections: Protections,
+}
+
+/// What a restore needs to know of the store that it replaces.
+#[derive(Default)]
+struct Replaced {
+    /// The revision of that store, and the Secrets of its join tokens. `None` if it is missing or unreadable.
+    join_tokens: Option<RangeResponse>,
+}
+
+/// Stages a snapshot within the data directory, and cleans up if that fails.
+fn stage_beside_store(path: &Path, staged: &Path, config: &Config) -> Result<Staged> {
     let data_dir = &config.data_dir;
 
     // The lock fails if a server with another run directory uses the store.
     let store =
         data_dir.join(life::STORE).exists().then(|| life::lock_store(data_dir)).transpose()?.map(Arc::new);
     let readable = store.clone().filter(|_| membership::store_version(data_dir).is_some());
-    let used_revision =
-        readable.and_then(|store| etcd::inspect(store).ok()).map_or(0, |store| store.revision);
+    let join_tokens = readable.and_then(|store| etcd::read_range(store, protections::join_tokens()).ok());
 
     let existed = data_dir.exists();
     std::fs::create_dir_all(data_dir).with_context(|| format!("create {}", data_dir.display()))?;
-    let (marker, _) = stage(path, staged, used_revision, config).inspect_err(|_| {
+    let outcome = stage(path, staged, Some(&Replaced { join_tokens }), config).inspect_err(|_| {
         let _ = std::fs::remove_dir_all(staged);
         if !existed {
             let _ = std::fs::remove_dir(data_dir);
@@ -168,8 +185,7 @@ fn stage_beside_store(path: &Path, staged: &Path, config: &Config) -> Result<Mar
 
     keep_token(data_dir, staged)?;
     keep_shared_settings(data_dir, staged)?;
-    pki::holders::keep_exports(&data_dir.join("pki"), &staged.join("pki"))?;
-    Ok(marker)
+    Ok(outcome)
 }
 
 /// A server keeps the settings that it has from the others, as it keeps its configuration. A restore repairs damaged ones.
@@ -189,15 +205,16 @@ fn keep_shared_settings(data_dir: &Path, staged: &Path) -> Result<()> {
 pub async fn verify(path: &Path, config: &Config) -> Result<Revision> {
     let scratch = Scratch::create()?;
     let staged = scratch.0.join("unpacked");
-    let (marker, revision) = stage(path, &staged, 0, config)?;
+    let Staged { marker, revision, .. } = stage(path, &staged, None, config)?;
 
     let checked = checks::check_store(&staged, &marker, config).await;
     checked.with_context(|| format!("{} is not complete", path.display()))?;
     Ok(revision)
 }
 
-/// Makes `staged` a complete state, whose revision is above `used_revision`. Returns the snapshot's marker and revision.
-fn stage(path: &Path, staged: &Path, used_revision: Revision, config: &Config) -> Result<(Marker, Revision)> {
+/// Makes `staged` a complete state. If it is to take the place of this machine's, `replaced` is set: the state then keeps
+/// the machine's [`Protections`], and repeats none of its revisions.
+fn stage(path: &Path, staged: &Path, replaced: Option<&Replaced>, config: &Config) -> Result<Staged> {
     if staged.exists() {
         std::fs::remove_dir_all(staged).with_context(|| format!("delete {}", staged.display()))?;
     }
@@ -208,12 +225,22 @@ fn stage(path: &Path, staged: &Path, used_revision: Revision, config: &Config) -
     checks::check_files(staged, &marker, config)
         .with_context(|| format!("{} cannot be restored", path.display()))?;
 
+    let protections = match replaced {
+        Some(_) => Protections::keep(staged, config)?,
+        None => Protections::default(),
+    };
+
     let revision = etcd::backup::last_revision(&file)?;
+    let join_tokens = replaced.and_then(|replaced| replaced.join_tokens.as_ref());
+    let used_revision = join_tokens.map_or(0, |tokens| tokens.revision);
+    let mut left_out = protections.ended_join_tokens(join_tokens, revision);
+    left_out.push(KeyRange::prefix(CONSOLE_LOGINS));
+
     let options = etcd::backup::RestoreOptions {
         bump_revision: (etcd::leap::revision_after(revision.max(used_revision)) - revision) as u64,
         // Forces clients to list again.
         mark_compacted: true,
-        left_out: Some(KeyRange::prefix(CONSOLE_LOGINS)),
+        left_out,
         ..etcd::backup::RestoreOptions::default()
     };
     let directory = staged.join(life::STORE);
@@ -223,7 +250,7 @@ fn stage(path: &Path, staged: &Path, used_revision: Revision, config: &Config) -
     std::fs::remove_file(&file).with_context(|| format!("delete {}", file.display()))?;
     data_dir::sync(&staged.join("pki"))?;
     data_dir::sync(staged)?;
-    Ok((marker, revision))
+    Ok(Staged { marker, revision, protections })
 }
 
 /// Adds this machine's server token to an unpacked snapshot that lacks one, as the snapshots of Isopod 0.1.0 do. The

@@ -315,3 +315,89 @@ fn a_snapshot_of_another_cluster_is_recognized() {
     pki::Pki::open(&other.join("pki")).unwrap();
     assert!(has_other_authority(snapshot, &other));
 }
+
+/// Makes a new generation of the keys, in which the server token has this password.
+async fn rotate_token(data_dir: &Path, password: &str) {
+    let keyring = pki::keyring::Keyring::single(data_dir);
+    let mut change = keyring.begin(pki::keyring::Wait::Running).await.unwrap();
+    change.publish([(pki::SERVER_PASSWORD.to_owned(), Some(password.to_owned()))].into()).await.unwrap();
+}
+
+fn join_token(id: &str) -> bytes::Bytes {
+    format!("/registry/secrets/kube-system/bootstrap-token-{id}").into()
+}
+
+async fn stored_keys(data_dir: &Path) -> Vec<bytes::Bytes> {
+    let all = RangeRequest::new(KeyRange::prefix(""));
+    let found = with_store(data_dir, async |store| store.range(all).await).await.unwrap();
+    found.kvs.iter().map(|kv| kv.key.clone()).collect()
+}
+
+/// Saves a snapshot of a new cluster that has the server token `old`, and the join tokens `a`, `b` and `c`.
+async fn snapshot_with_tokens(data_dir: &Path) -> PathBuf {
+    pki::Pki::open(&data_dir.join("pki")).unwrap();
+    rotate_token(data_dir, "old").await;
+    with_store(data_dir, async |store| {
+        for id in ["a", "b", "c"] {
+            store.put(etcd::Put::new(join_token(id), "1".into())).await.unwrap();
+        }
+        Saver::new(machine(data_dir), store.clone()).write("early").unwrap().path
+    })
+    .await
+}
+
+fn server_password(data_dir: &Path) -> String {
+    ServerToken::parse(&std::fs::read_to_string(token::file(data_dir)).unwrap()).unwrap().password
+}
+
+#[tokio::test]
+async fn ended_tokens_stay_ended_however_often_the_snapshot_is_restored() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = directory.path();
+    let config = machine(data_dir);
+    let snapshot = snapshot_with_tokens(data_dir).await;
+
+    rotate_token(data_dir, "new").await;
+    with_store(data_dir, async |store| {
+        for id in ["a", "c"] {
+            let change = storage::Change::Delete;
+            let request =
+                storage::WriteRequest { key: join_token(id), expect: storage::Expect::Anything, change };
+            store.write(request).await.unwrap();
+        }
+        store.put(etcd::Put::new(join_token("c"), "another secret".into())).await.unwrap();
+    })
+    .await;
+
+    let plan = Protections::foresee(&snapshot, &config).describe_credentials();
+    assert!(plan[0].ends_with("do not go back: the server token."), "{plan:?}");
+
+    for _ in 0..2 {
+        restore(&snapshot, &config, FORCE).unwrap();
+        assert_eq!(server_password(data_dir), "new");
+        assert_eq!(stored_keys(data_dir).await, [join_token("b")]);
+    }
+
+    // The keys that a restore has moved aside still count.
+    restore(Path::new(RELEASED), &config, FORCE).unwrap();
+    restore(&snapshot, &config, FORCE).unwrap();
+    assert_eq!(server_password(data_dir), "new");
+}
+
+#[tokio::test]
+async fn after_a_purge_a_later_snapshot_still_tells_of_a_rotation() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = directory.path();
+    let snapshot = snapshot_with_tokens(data_dir).await;
+    rotate_token(data_dir, "new").await;
+    with_store(data_dir, async |store| Saver::new(machine(data_dir), store.clone()).write("late").unwrap())
+        .await;
+
+    for name in ["pki", life::STORE] {
+        std::fs::remove_dir_all(data_dir.join(name)).unwrap();
+    }
+    restore(&snapshot, &machine(data_dir), PLAIN).unwrap();
+
+    assert_eq!(server_password(data_dir), "new");
+    assert!(stored_keys(data_dir).await.is_empty());
+}

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail, ensure};
 use host::run_dir;
 use membership::life;
-use snapshots::{Bucket, Config, RestoreOptions, Restored, Scratch};
+use snapshots::{Bucket, Config, Protections, RestoreOptions, Restored, Scratch};
 use terminal::{Consent, Steps, print_line};
 
 use super::{is_in_bucket, is_name};
@@ -37,8 +37,11 @@ pub async fn run(
         snapshots::check_unpacks(&path, &config)?;
     }
 
-    let is_foreign = snapshots::has_other_authority(&path, data_dir);
+    let protections = Protections::foresee(&path, &config);
+    let is_foreign = !protections.keeps_ca() && snapshots::has_other_authority(&path, data_dir);
     let mut steps = steps(file, data_dir, life::has_cluster(data_dir), is_foreign, options);
+    steps.extend(protections.describe_credentials());
+    steps.extend(protections.describe_destinations().filter(|_| !options.rehearse));
     // A pipe can be read only once. Missing keys do not stop a restore: the rest of a cluster is better than none.
     if path.is_file()
         && let Err(error) = snapshots::verify(&path, &config).await
@@ -92,14 +95,15 @@ fn steps(
     let mut steps = vec![format!("Unpack and check {}.", file.display())];
     if is_foreign {
         steps.push(
-            "Replace this cluster with one that has another CA. The snapshot is of ANOTHER CLUSTER, or older than a \
-             revocation of the CA. Present kubeconfigs stop working."
+            "Replace this cluster with one that has another CA. The snapshot is of ANOTHER CLUSTER, or this machine's \
+             keys are damaged. Present kubeconfigs stop working."
                 .into(),
         );
     }
     if has_cluster {
         steps.push(
-            "Move the present objects and keys aside. All changes to them since the snapshot are undone."
+            "Move the present objects and keys aside. All changes to objects since the snapshot are undone, but no \
+             revocation of a kubeconfig, token or key."
                 .into(),
         );
     }

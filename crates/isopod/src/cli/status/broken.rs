@@ -25,7 +25,7 @@ struct Cause {
     /// Such as `the Compose project blog`.
     #[serde(skip_serializing_if = "Option::is_none")]
     deployer: Option<String>,
-    /// For unfinished work: how to continue it, and how to take it back.
+    /// For unfinished work and paused settings: how to continue it, and how to take it back.
     #[serde(skip)]
     advice: Vec<String>,
 }
@@ -72,7 +72,7 @@ impl Broken {
 }
 
 fn advice(step: &why::Step) -> Vec<String> {
-    if !step.is_unfinished_work() {
+    if !step.is_unfinished_work() && step.cause != Some(health::PAUSED_SETTING) {
         return Vec::new();
     }
 

@@ -236,7 +236,13 @@ impl Operator<'_> {
         let first = self.any(&self.cluster.members.clone());
         self.cluster.run(first, &format!("snapshot verify {SNAPSHOT}"));
         let others = self.stop_servers(first);
+        let has_newer_ca = self.known.ca != self.known.snapshot.ca;
         self.go_back(first, "--force", "up", &others);
+
+        // The server has kept its CA, unless it had lost the key.
+        if has_newer_ca {
+            self.known.ca = self.random.random();
+        }
     }
 
     /// Stops all members. Returns them without `first`.

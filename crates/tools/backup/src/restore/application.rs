@@ -23,7 +23,6 @@ use crate::application_data::{ApplicationData, find_application, is_among, read_
 use crate::catalog::Backup;
 use crate::config::Config;
 use crate::index::Index;
-use crate::lineage::Lineage;
 use crate::members::{Members, neighbours};
 
 /// Restores the data of the application `name`: the claims and host paths that the user has `written` on the command
@@ -244,7 +243,7 @@ impl InPlaceRestore<'_> {
         };
 
         with_catalog(config, |restic, catalog| {
-            let source = latest::open(restic, catalog, Some(&Lineage::load(api)?), request, has_all)?;
+            let source = latest::open(restic, catalog, &latest::Known::load(api)?, request, has_all)?;
             if let Some(directory) = &named.to_dir {
                 return rollback::extract(&source, cluster, directory, request, named);
             }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::Check;
 use data_dir::RESTORED_IMAGES;
+use k8s_openapi::api::core::v1::ConfigMap;
 use mounts::Space;
 use recovery::connection::Connection;
 use recovery::executor;
@@ -37,7 +38,7 @@ use super::request::Request;
 use super::sequence::{self, Arrivals};
 use super::source::{Restore, Source};
 use super::versions::Versions;
-use super::{entry, execute, hooks, images, older_images, survey};
+use super::{entry, execute, hooks, images, latest, older_images, survey};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::Config;
 use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
@@ -69,8 +70,11 @@ pub trait Machine {
     fn check_snapshot(&self, snapshot: &Path, force: bool) -> Result<()>;
     /// The directory in which this machine's node will keep volumes, given the backup's `saved` settings.
     fn volumes_dir(&self, saved: &Settings) -> PathBuf;
-    /// Puts the snapshot's state into the data directory. With `force`, a cluster that is there is moved aside.
-    fn restore_snapshot(&self, snapshot: &Path, force: bool) -> Result<()>;
+    /// Isopod's ConfigMaps in `kube-system`, from the store of the stopped server. Empty if that cannot be read.
+    fn stored_records(&self) -> Vec<ConfigMap>;
+    /// Puts the snapshot's state into the data directory, and pauses the destinations among the backup's `saved`
+    /// settings. With `force`, a cluster that is there is moved aside.
+    fn restore_snapshot(&self, snapshot: &Path, saved: &Settings, force: bool) -> Result<()>;
     /// Makes later starts of the server use the backup's server flags in `settings`, except for flags that the machine
     /// sets itself.
     fn adopt(&self, settings: Settings) -> Result<()>;
@@ -248,7 +252,7 @@ pub fn restore_server(
         move_missing(&unpacked.join(FILES), &state_dir.join(FILES))?;
 
         hold_unfilled_host_paths(config, source)?;
-        machine.adopt(settings::portable(saved, &state_dir.join(FILES)))?;
+        machine.adopt(settings::portable(saved.clone(), &state_dir.join(FILES)))?;
 
         let authority = || fs::read(config.data_dir.join("pki/ca.crt")).ok();
         // An agent has the CA too, but is restored because other machines are lost. A repeated restore knows no more
@@ -256,7 +260,7 @@ pub fn restore_server(
         let was_server =
             !machine.is_agent() && read_marker(config)?.is_none_or(|earlier| earlier.keeps_all_nodes);
         let earlier_authority = authority();
-        machine.restore_snapshot(&unpacked.join(SNAPSHOT), request.replaces_cluster())?;
+        machine.restore_snapshot(&unpacked.join(SNAPSHOT), &saved, request.replaces_cluster())?;
 
         let marker = RestoreMarker {
             backup: source.backup.name.clone(),
@@ -448,6 +452,9 @@ fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
 
     let saved = source.copies.iter().map(|copy| &copy.saved.volume);
     advise_on_kept_volumes(&source.backup.name, saved, &plan).iter().for_each(|line| say!("{line}"));
+    for command in latest::restores_of_applications(&latest::backups_after(source, &source.backup.lineage)) {
+        say!("an application has a newer backup of its own. For its files, run: {command}");
+    }
     Ok(())
 }
 

@@ -52,6 +52,9 @@ pub struct Flags {
     /// Let that copy connect to other namespaces and hosts, and keep its Ingresses, host ports and schedules
     #[arg(long, requires = "into")]
     no_isolation: bool,
+    /// Also restore the role bindings that were deleted since the backup
+    #[arg(long, requires = "scope", conflicts_with_all = ["files", "values_of"])]
+    role_bindings: bool,
     /// The node that gets the volumes [default: each volume's own node, or this server's if that is gone]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
@@ -122,6 +125,7 @@ impl Flags {
             namespace: self.namespace,
             into: self.into,
             no_isolation: self.no_isolation,
+            role_bindings: self.role_bindings,
             to: self.to,
             keep_node: self.keep_node,
             keep_path: self.keep_path,
@@ -198,7 +202,7 @@ mod tests {
     fn an_interrupted_restore_is_repeated_with_its_flags_and_the_name_of_its_backup() {
         for flags in [
             "blog -n home --bind-mount /srv/blog --path a.jpg --overwrite",
-            "-n shop --into copy --no-isolation",
+            "-n shop --into copy --no-isolation --role-bindings",
             "-n shop --values-of secret/db",
             "-n shop --claim old-data=data --claim photos --path a.jpg",
             "--to two --keep-node one --keep-path /srv --new-volume shop/db --host-paths=/mnt --partial",

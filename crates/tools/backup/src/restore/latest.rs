@@ -4,25 +4,112 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 use application::advice;
+use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
 use recovery::object::Id;
 use recovery::rebind::find_claim;
+use recovery::records;
 use recovery::typed::Claim;
-use terminal::command;
+use terminal::{CommandLine, command};
 
+use super::plan::Plan;
 use super::request::{Request, Subject, saved_and_target};
 use super::rollback;
 use super::source::Source;
+use crate::application_status;
 use crate::catalog::{Backup, Catalog, LATEST};
 use crate::lineage::Lineage;
 use crate::restic::Restic;
+use crate::status::{self, Status};
 
-/// Opens the backup that the request names, and announces it to the user. `own` is the running cluster's lineage (its
-/// identity in backups), if known.
+/// What a cluster knows of its own backups.
+#[derive(Default)]
+pub struct Known {
+    /// The cluster's identity in backups. `None` if no cluster runs.
+    pub lineage: Option<Lineage>,
+    /// The status of the cluster's backups, and the status of each application's newest backup.
+    statuses: Vec<Status>,
+}
+
+impl Known {
+    pub fn load(api: &Connection) -> Result<Known> {
+        let mut config_maps = Vec::new();
+        for name in [status::CONFIG_MAP, application_status::CONFIG_MAP] {
+            config_maps.extend(records::load(api, name)?);
+        }
+        Ok(Known { lineage: Some(Lineage::load(api)?), ..Known::of_stored(&config_maps) })
+    }
+
+    /// Reads the statuses among some ConfigMaps of the namespace `kube-system`.
+    pub fn of_stored(config_maps: &[ConfigMap]) -> Known {
+        let mut statuses = Vec::new();
+        for config_map in config_maps {
+            match config_map.metadata.name.as_deref() {
+                Some(status::CONFIG_MAP) => statuses.push(Status::stored_in(config_map)),
+                Some(application_status::CONFIG_MAP) => {
+                    statuses.extend(application_status::statuses(config_map).map(|(_, status)| status));
+                }
+                _ => {}
+            }
+        }
+        Known { lineage: None, statuses }
+    }
+
+    /// Fails if `latest` has led to `chosen`, although the cluster has made a newer backup in `repository`, which the
+    /// repository's `catalog` lacks.
+    pub fn check_is_latest(
+        &self,
+        chosen: &Backup,
+        repository: &str,
+        catalog: &Catalog,
+        request: &Request,
+    ) -> Result<()> {
+        let missing =
+            self.statuses.iter().filter_map(|status| status.last_backup_missing_from(repository, catalog));
+        match missing.max() {
+            Some(last) if request.backup == LATEST && last > chosen.began => bail!(
+                "nothing was changed, because the cluster's backup of {} is not in {repository}. If that is on another \
+                 disk, mount it. If another server has a directory of that name, restore there. To restore the older \
+                 backup of {} instead, run: {}",
+                last.strftime("%F %R UTC"),
+                chosen.began.strftime("%F %R UTC"),
+                restore_by_name(chosen, request)
+            ),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The command of `request`, with the name of `backup` in place of `latest`.
+fn restore_by_name(backup: &Backup, request: &Request) -> String {
+    let mut arguments = request.arguments(&backup.name);
+    if let Subject::Files(files) = &request.subject
+        && let Some(directory) = &files.to_dir
+    {
+        arguments.extend(["--to-dir".to_owned(), directory.display().to_string()]);
+    }
+    arguments.extend(request.replaces_cluster().then(|| "--force".to_owned()));
+    advice::isopod(command!("backup restore", ..CommandLine::arguments(arguments)))
+}
+
+/// Opens the backup that the request names, and announces it to the user. Fails if `latest` would mean an older backup
+/// than one that is `known` to the cluster.
 ///
 /// For `latest` with a namespace, this is the newest backup for which `has_all` is true. If there is none, it is the
 /// newest backup of the whole cluster, and the restore then says what that backup lacks.
 pub fn open<'a>(
+    restic: &'a Restic,
+    catalog: &'a Catalog,
+    known: &Known,
+    request: &Request,
+    has_all: impl Fn(&Source<'a>) -> Result<bool>,
+) -> Result<Source<'a>> {
+    let source = choose(restic, catalog, known.lineage.as_ref(), request, has_all)?;
+    known.check_is_latest(source.backup, &restic.location(), catalog, request)?;
+    source.announce(request)
+}
+
+fn choose<'a>(
     restic: &'a Restic,
     catalog: &'a Catalog,
     own: Option<&Lineage>,
@@ -38,48 +125,67 @@ pub fn open<'a>(
                 continue;
             }
 
-            if request.subject == Subject::Namespace
-                && let Some(warning) = check_skipped_backups(&newer, backup)?
-            {
-                terminal::note!("warning: {warning}");
+            if request.subject == Subject::Namespace {
+                check_skipped_backups(&newer, backup, request)?;
             }
-            return source.announce(request);
+            return Ok(source);
         }
     }
-    Source::open(restic, catalog, catalog.select(&request.backup, own)?, request)
+    Source::read(restic, catalog, catalog.select(&request.backup, own)?)
 }
 
-/// Returns a warning if a namespace is restored from `chosen` although single applications have `newer` backups, which
-/// are listed newest first. Returns `None` if no application has a newer backup.
-///
-/// Fails instead of warning if `chosen` is an application's backup too. Such a backup is complete only for an earlier
-/// state of the namespace, so the restore would leave applications out.
-fn check_skipped_backups(newer: &[&Backup], chosen: &Backup) -> Result<Option<String>> {
+/// Fails if `latest` has led to a `plan` that gives a lost volume or host path older files than the backup of a single
+/// application has.
+pub fn check_lost_places(source: &Source<'_>, own: &Lineage, plan: &Plan, request: &Request) -> Result<()> {
+    if request.backup != LATEST {
+        return Ok(());
+    }
+
+    let volumes = plan.lost_volumes.iter().filter_map(|transfer| transfer.saved());
+    let mut keys: Vec<String> = volumes.map(|saved| saved.place.name().to_owned()).collect();
+    keys.extend(plan.paths.iter().map(|(saved, _)| saved.place.key()));
+
+    let mut newer = backups_after(source, own);
+    newer.retain(|backup| keys.iter().any(|key| backup.volumes().contains_key(key.as_str())));
+    check_skipped_backups(&newer, source.backup, request)
+}
+
+/// The backups of the cluster `own` that began after the one that is restored, the newest first.
+pub fn backups_after<'a>(source: &Source<'a>, own: &Lineage) -> Vec<&'a Backup> {
+    let newest_first = source.catalog.finished().rev();
+    newest_first.filter(|backup| backup.began > source.backup.began && backup.is_past_of(own)).collect()
+}
+
+/// The command that restores each single application from its newest among the `backups`, which are listed newest first.
+pub fn restores_of_applications(backups: &[&Backup]) -> Vec<String> {
     let mut newest = BTreeMap::new();
-    for backup in newer {
+    for backup in backups {
         if let Some(application) = backup.application.as_deref().and_then(|label| label.split_once('/')) {
             newest.entry(application).or_insert(&backup.name);
         }
     }
-    if newest.is_empty() {
-        return Ok(None);
-    }
 
     let restore = |((namespace, name), backup): ((&str, &str), &String)| {
-        format!("\n  {}", advice::isopod(command!("backup restore", backup, "-n", namespace, name)))
+        advice::isopod(command!("backup restore", backup, "-n", namespace, name))
     };
-    let commands: String = newest.into_iter().map(restore).collect();
-    let text = format!(
-        "the backups after {} each have only a part of the namespace. These commands restore their applications:{commands}",
-        chosen.name
-    );
+    newest.into_iter().map(restore).collect()
+}
 
-    if !chosen.is_of_whole_cluster() {
-        bail!(
-            "nothing was changed, because {text}\nFor the earlier state, name that backup instead of latest"
-        );
+/// Fails if `latest` has led to `chosen`, although single applications have `newer` backups, which are listed newest
+/// first.
+fn check_skipped_backups(newer: &[&Backup], chosen: &Backup, request: &Request) -> Result<()> {
+    let commands = restores_of_applications(newer);
+    if commands.is_empty() {
+        return Ok(());
     }
-    Ok(Some(text))
+
+    bail!(
+        "nothing was changed, because the backups after {} each have only a part of what is to be restored. For the \
+         earlier state, run:\n  {}\nThese commands restore the applications that have newer backups:\n  {}",
+        chosen.name,
+        restore_by_name(chosen, request),
+        commands.join("\n  ")
+    )
 }
 
 /// Whether the backup has the files, values or namespace that the `request` asks for. It decides which backup `latest`
@@ -148,24 +254,55 @@ mod tests {
         Backup { name: name.into(), application: application.map(Into::into), ..begun }
     }
 
+    fn latest_of_namespace() -> Request {
+        let namespace = Some("a".into());
+        Request { backup: LATEST.into(), subject: Subject::Namespace, namespace, ..Request::default() }
+    }
+
+    fn advised_restores(refusal: anyhow::Error) -> Vec<String> {
+        let text = refusal.to_string();
+        let lines = text.lines().filter_map(|line| line.split_once("isopod backup restore "));
+        lines.map(|(_, arguments)| arguments.to_owned()).collect()
+    }
+
     #[test]
-    fn a_namespaces_restore_never_passes_over_newer_backups_of_its_applications_in_silence() {
+    fn a_namespaces_restore_never_passes_over_newer_backups_of_its_applications() {
         let newer = [backup("4", Some("a/todo")), backup("3", Some("a/notes")), backup("2", Some("a/todo"))];
         let newer: Vec<&Backup> = newer.iter().collect();
-        let commands = |text: String| {
-            let lines = text.lines().filter_map(|line| line.split_once("isopod backup restore "));
-            lines.map(|(_, arguments)| arguments.to_owned()).collect::<Vec<_>>()
-        };
+        let request = latest_of_namespace();
 
-        let warning = check_skipped_backups(&newer, &backup("1", None)).unwrap().unwrap();
-        assert_eq!(commands(warning), ["3 -n a notes", "4 -n a todo"]);
+        for application in [None, Some("a/notes")] {
+            let refusal = check_skipped_backups(&newer, &backup("1", application), &request).unwrap_err();
+            assert_eq!(advised_restores(refusal), ["1 -n a", "3 -n a notes", "4 -n a todo"]);
+        }
+        check_skipped_backups(&[&backup("2", None)], &backup("1", Some("a/notes")), &request).unwrap();
+    }
 
-        let refusal = check_skipped_backups(&newer, &backup("1", Some("a/notes"))).unwrap_err();
-        assert_eq!(commands(refusal.to_string()), ["3 -n a notes", "4 -n a todo"]);
+    #[test]
+    fn latest_is_refused_while_the_repository_lacks_a_newer_backup_of_the_cluster_or_of_an_application() {
+        use crate::catalog::tests::{day, stored};
+        let catalog = Catalog::of([1, 3].map(|number| stored("a", number, "", Some(""))).concat());
+        let (older, newer) = (&catalog.0[0], &catalog.0[1]);
+        let request = latest_of_namespace();
 
-        assert_eq!(
-            check_skipped_backups(&[&backup("2", None)], &backup("1", Some("a/notes"))).unwrap(),
-            None
-        );
+        for name in [status::CONFIG_MAP, application_status::CONFIG_MAP] {
+            let status = serde_json::json!({"lastBackup": day(2), "repositories": ["/r"]}).to_string();
+            let config_map = serde_json::json!({"metadata": {"name": name}, "data": {"status": status}});
+            let known = Known::of_stored(&[recovery::testing::typed(config_map)]);
+
+            let refusal = known.check_is_latest(older, "/r", &catalog, &request).unwrap_err();
+            assert_eq!(advised_restores(refusal), [format!("{} -n a", older.name)]);
+
+            known.check_is_latest(newer, "/r", &catalog, &request).unwrap();
+            known.check_is_latest(older, "/another", &catalog, &request).unwrap();
+            known
+                .check_is_latest(
+                    older,
+                    "/r",
+                    &catalog,
+                    &Request { backup: older.name.clone(), ..request.clone() },
+                )
+                .unwrap();
+        }
     }
 }

@@ -7,7 +7,8 @@ use recovery::wait::Wait;
 
 use super::sequence::{self, Arrivals};
 use super::source::Restore;
-use super::{execute, mounted, plan, survey};
+use super::{execute, latest, mounted, plan, survey};
+use crate::lineage::Lineage;
 
 /// Plans the restore of all lost volumes and host paths in the running cluster, asks the user, and carries the plan
 /// out. `cluster` is the cluster's name in plans.
@@ -16,6 +17,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let contents = survey::contents(source);
     let mut plan =
         plan::decide(&contents, &survey::facts(restore, &contents, None, Vec::new())?, None, request)?;
+    latest::check_lost_places(source, &Lineage::load(api)?, &plan, request)?;
     mounted::check(restore, &plan.mounted)?;
 
     plan.warnings.extend(restore.backup_warning());

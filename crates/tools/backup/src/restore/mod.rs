@@ -36,6 +36,7 @@ mod plan;
 mod project_folders;
 mod provisioning;
 mod request;
+mod role_bindings;
 mod rollback;
 mod running_cluster;
 mod saved_application;
@@ -50,6 +51,7 @@ use ::application::advice;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use flags::Flags;
+use latest::Known;
 use request::{ChosenFiles, Request, Subject};
 pub use rollback::Handover;
 use rollback::Purpose;
@@ -82,9 +84,10 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
         }
         Subject::Files(files @ ChosenFiles { to_dir: Some(directory), .. }) => {
             with_catalog(config, |restic, catalog| {
-                let own_cluster = machine.connect().and_then(|api| Lineage::load(&api)).ok();
+                let known = machine.connect().and_then(|api| Known::load(&api));
+                let known = known.unwrap_or_else(|_| Known::of_stored(&machine.stored_records()));
                 let has_all = |source: &Source<'_>| rollback::has_selected_files(source, request, files);
-                let source = latest::open(restic, catalog, own_cluster.as_ref(), request, has_all)?;
+                let source = latest::open(restic, catalog, &known, request, has_all)?;
                 rollback::extract(&source, cluster, directory, request, files)
             })
         }
@@ -130,7 +133,17 @@ fn whole_cluster(
         advice::isopod("down")
     );
 
-    let source = Source::open(restic, catalog, catalog.select(name, None)?, request)?;
+    let backup = catalog.select(name, None)?;
+    if unfinished.is_none() {
+        Known::of_stored(&machine.stored_records()).check_is_latest(
+            backup,
+            &restic.location(),
+            catalog,
+            request,
+        )?;
+    }
+
+    let source = Source::open(restic, catalog, backup, request)?;
     cluster::check_kept_nodes(&source.index, request)?;
     let occupied = match unfinished {
         Some(_) => occupied::Paths::default(),

@@ -23,7 +23,7 @@ use super::plan::{self, Contents, Plan, Stored, Transfer};
 use super::request::Subject;
 use super::sequence::{self, Arrivals, Counts};
 use super::source::{Restore, Source};
-use super::{execute, hooks, images, isolation, mounted, older_images, survey};
+use super::{execute, hooks, images, isolation, mounted, older_images, role_bindings, survey};
 use crate::files::Selection;
 
 /// Restores the namespace that the request names: the objects and files that it lacks, a copy of it (`--into`), or only
@@ -31,7 +31,7 @@ use crate::files::Selection;
 pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let Restore { source, request, .. } = *restore;
     let from = request.namespace.as_deref().unwrap_or_default();
-    let objects = source.objects_of(from)?;
+    let mut objects = source.objects_of(from)?;
     if objects.is_empty() {
         return Err(explain_absence(source, from));
     }
@@ -43,6 +43,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         restore.recall_readiness(&objects);
         restore.require_resources(&objects);
     }
+    let omitted = role_bindings::omit_revoked(restore, &mut objects)?;
     let mut stored = Stored::new(objects, from, &contents, request)?;
     if request.is_isolated() {
         isolation::allow_api_servers(&mut stored.objects, &api_endpoints(restore.api)?);
@@ -53,7 +54,8 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, wanted)?, wanted);
     }
 
-    let creation = Creation::plan(restore, &contents, stored, &live)?;
+    let mut creation = Creation::plan(restore, &contents, stored, &live)?;
+    creation.plan.notes.extend(omitted);
     if !execute::approve(request.consent, cluster, &creation.plan)? {
         return Ok(());
     }

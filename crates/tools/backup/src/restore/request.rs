@@ -18,6 +18,7 @@ pub struct Request {
     pub namespace: Option<String>,
     pub into: Option<String>,
     pub no_isolation: bool,
+    pub role_bindings: bool,
     pub to: Option<String>,
     pub keep_node: Vec<String>,
     pub keep_path: Vec<PathBuf>,
@@ -183,6 +184,7 @@ impl Request {
         words.extend(self.host_paths.iter().map(|path| format!("--host-paths={}", path.display())));
         let switches = [
             ("--no-isolation", self.no_isolation),
+            ("--role-bindings", self.role_bindings),
             ("--overwrite", self.overwrite),
             ("--partial", self.partial),
         ];

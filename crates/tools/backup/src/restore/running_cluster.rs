@@ -19,7 +19,6 @@ use super::request::{Request, Subject};
 use super::source::{Restore, Source, with_catalog};
 use super::{latest, versions};
 use crate::config::Config;
-use crate::lineage::Lineage;
 use crate::status::Status;
 
 /// The most plans that one restore makes while other commands keep changing the same files. Then the restore fails.
@@ -35,13 +34,14 @@ pub fn with_chosen_backup(
 ) -> Result<()> {
     with_catalog(config, |restic, catalog| {
         let api = connect()?;
-        let own_cluster = Lineage::load(&api)?;
+        let known = latest::Known::load(&api)?;
         let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
-        let source = latest::open(restic, catalog, Some(&own_cluster), request, has_all)?;
+        let source = latest::open(restic, catalog, &known, request, has_all)?;
 
         let backup = source.backup;
         ensure!(
-            request.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
+            request.namespace.is_some()
+                || known.lineage.is_some_and(|own| own.root() == backup.lineage.root()),
             "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
              this cluster: {}, then repeat the command with --force",
             backup.name,
@@ -128,17 +128,6 @@ pub fn with_lock(
     request: &Request,
     act: impl FnOnce(&Restore<'_>) -> Result<()>,
 ) -> Result<()> {
-    let repository = source.restic.location();
-    if request.backup == crate::catalog::LATEST
-        && let Some(last) = Status::load(api)?.last_backup_missing_from(&repository, source.catalog)
-    {
-        terminal::note!(
-            "warning: the cluster's last backup, of {}, is not in {repository} on this machine, so this restores an \
-             older one. If another server has a directory of that name, restore there",
-            last.strftime("%Y-%m-%d %H:%M UTC")
-        );
-    }
-
     let lock = Lock::reserve(api, config.server())?;
     if !request.consent.dry_run {
         if let Some(namespace) = request.scope() {

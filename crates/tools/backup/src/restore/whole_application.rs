@@ -37,7 +37,6 @@ use super::{latest, other_claims, saved_application, survey};
 use crate::application_data::{ApplicationData, find_application, read_applications};
 use crate::catalog::Backup;
 use crate::config::Config;
-use crate::lineage::Lineage;
 use crate::members::Members;
 
 /// Restores the application `name`, which may have been deleted from the cluster, with its data and its missing
@@ -54,9 +53,8 @@ pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, 
     let needs = BackupRequirements::read(api, &live, &wanted)?;
 
     with_catalog(config, |restic, catalog| {
-        let own_cluster = Lineage::load(api)?;
-        let source =
-            latest::open(restic, catalog, Some(&own_cluster), &request, |source| needs.are_met_by(source))?;
+        let known = latest::Known::load(api)?;
+        let source = latest::open(restic, catalog, &known, &request, |source| needs.are_met_by(source))?;
 
         with_health_check(config, api, source, &request, Some(&wanted.name), |restore| {
             // The commands that this restore has waited for may have changed the application.
@@ -282,7 +280,8 @@ impl Work {
             ..share.clone()
         });
 
-        let chosen = self.objects_to_plan(&saved);
+        let mut chosen = self.objects_to_plan(&saved);
+        let omitted = super::role_bindings::omit_revoked(restore, &mut chosen)?;
         if !request.consent.dry_run {
             restore.recall_readiness(&objects.returning);
             restore.require_resources(&objects.returning);
@@ -292,6 +291,7 @@ impl Work {
 
         let mut creation = Creation::plan(restore, &contents, stored, &live)?;
         let plan = &mut creation.plan;
+        plan.notes.extend(omitted);
 
         // A site without files of its own may migrate the restored database, so it needs the backup's image too.
         for workload in Workload::among(&objects.returning)?.iter().filter(|_| self.files.has_places()) {

@@ -174,6 +174,8 @@ pub fn of_server(
         contents.backup,
         data_dir.display()
     ));
+    steps.push("keep the revocations of kubeconfigs, tokens and keys that this machine knows".into());
+    steps.push("pause each repository, bucket or notifier whose settings the server does not get".into());
     steps.push("start the server".into());
 
     steps.extend(nodes.iter().map(|node| match is_kept(node) {

@@ -2,11 +2,10 @@
 
 use anyhow::{Context, Result, ensure};
 use application::advice;
-use k8s_openapi::api::rbac::v1::RoleBinding;
 use recovery::holds;
 use recovery::object::Id;
 use recovery::rebind;
-use recovery::typed::{Claim, Lossless, Namespace, PersistentVolume, Pod};
+use recovery::typed::{Claim, Namespace, PersistentVolume, Pod};
 use recovery::volumes::{LEFT_BEHIND, Volume, has_opted_out, short_hash};
 use recovery::workloads::Workload;
 use serde_json::Value;
@@ -105,8 +104,6 @@ impl Planner<'_> {
                 if !has_node || super::host_paths::used_by([&pod]).is_empty() {
                     object = rebind::unassigned(pod).into();
                 }
-            } else if let Some(binding) = Lossless::<RoleBinding>::of(&object)? {
-                self.warn_of_access(&binding);
             }
             self.warn_of_changes(&object);
             self.add_object(object);
@@ -125,23 +122,6 @@ impl Planner<'_> {
                 advice::kubectl(command!("-n", id.namespace, "delete", id, "--cascade=foreground"))
             ));
         }
-    }
-
-    /// Warns if the restore creates a RoleBinding again. Deleting a RoleBinding is how access is revoked, and a backup
-    /// cannot tell whether the deletion was meant.
-    fn warn_of_access(&mut self, binding: &Lossless<RoleBinding>) {
-        let id = Id::of(binding.json());
-        if self.facts.existing.contains(&id) {
-            return;
-        }
-
-        let subjects: Vec<&str> =
-            binding.subjects.iter().flatten().map(|subject| subject.name.as_str()).collect();
-        self.plan.warnings.push(format!(
-            "{id} gives the role {} to {} again. If that access was revoked, delete it afterwards",
-            binding.role_ref.name,
-            subjects.join(", "),
-        ));
     }
 
     pub(super) fn add_object(&mut self, object: Value) {
