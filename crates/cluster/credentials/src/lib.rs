@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 
 pub mod control;
-pub mod node_access;
 mod operator;
 mod rotation;
 pub mod users;
@@ -45,9 +44,6 @@ pub enum Request {
         label: String,
         url: String,
     },
-    /// Asks whether the access that `AddUser` would grant lets its user become root on a node. The answer is JSON: a
-    /// [`node_access::NodeAccess`] with the reason, or null.
-    NodeAccess(users::Wanted),
     ListUsers,
     RevokeUser {
         name: String,
@@ -77,9 +73,6 @@ impl Operator {
             Request::RotateToken { new } => rotation::token(self, new.as_deref()).await,
             Request::AddUser(wanted) => users::add(self, wanted).await,
             Request::Export { label, url } => users::export(self, label, url).await,
-            Request::NodeAccess(wanted) => {
-                Ok(serde_json::to_string(&users::find_node_access(self, wanted).await?)?)
-            }
             Request::ListUsers => users::list(self),
             Request::RevokeUser { name } => users::revoke(self, name).await,
             Request::Secrets(command) => self.running()?.secrets.perform(&self.keyring, *command).await,

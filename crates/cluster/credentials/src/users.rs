@@ -1,5 +1,6 @@
 //! Kubeconfigs that are listed and can be revoked: the administrator's exported ones, and those of colleagues, whose
-//! certificate has one role bound to it.
+//! certificate has one role bound to it. The API server holds a colleague to Pod Security's `baseline` unless that
+//! binding is a ClusterRoleBinding.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use client::Api;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
-use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use kube::api::{DeleteParams, PostParams};
 use pki::Pki;
 use pki::certificate::{is_plausible, key_id};
@@ -17,7 +18,6 @@ use pki::keyring::Wait;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::node_access::{self, NodeAccess};
 use crate::operator::Operator;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
@@ -59,18 +59,18 @@ impl Wanted {
         Ok(())
     }
 
-    /// The kind and the rules of the role: one of the namespace comes before a cluster role with the same name.
-    async fn find_role(&self, admin: &kube::Client) -> Result<(&'static str, Vec<PolicyRule>)> {
+    /// The kind of the role: one of the namespace comes before a cluster role with the same name.
+    async fn find_role(&self, admin: &kube::Client) -> Result<&'static str> {
         let role = &self.role;
         if let Some(namespace) = &self.namespace {
             let found = Api::<Namespace>::all(admin.clone()).get_opt(namespace).await?;
             found.with_context(|| format!("there is no namespace {namespace}"))?;
-            if let Some(found) = Api::<Role>::namespaced(admin.clone(), namespace).get_opt(role).await? {
-                return Ok(("Role", found.rules.unwrap_or_default()));
+            if Api::<Role>::namespaced(admin.clone(), namespace).get_opt(role).await?.is_some() {
+                return Ok("Role");
             }
         }
         match (Api::<ClusterRole>::all(admin.clone()).get_opt(role).await?, &self.namespace) {
-            (Some(found), _) => Ok(("ClusterRole", found.rules.unwrap_or_default())),
+            (Some(_), _) => Ok("ClusterRole"),
             (None, Some(namespace)) => {
                 bail!("there is no role {role} in {namespace}, and no cluster role of that name")
             }
@@ -83,7 +83,7 @@ impl Wanted {
 pub async fn add(operator: &Operator, wanted: &Wanted) -> Result<String> {
     wanted.validate()?;
     let running = operator.running()?;
-    let (kind, _) = wanted.find_role(&running.admin).await?;
+    let kind = wanted.find_role(&running.admin).await?;
     issue(operator, &running.url, Some(kind), |pki| new_user(wanted, pki, Timestamp::now())).await
 }
 
@@ -167,17 +167,6 @@ async fn issue(
         tracing::info!(user = user.name, role = user.role, namespace = user.namespace, "issued a kubeconfig");
     }
     Ok(kubeconfig)
-}
-
-/// Why the wanted role allows privileged pods, if it does.
-pub async fn find_node_access(operator: &Operator, wanted: &Wanted) -> Result<Option<NodeAccess>> {
-    wanted.validate()?;
-    let admin = &operator.running()?.admin;
-
-    let (_, rules) = wanted.find_role(admin).await?;
-    // A controller fills an aggregated role, such as edit, shortly after its creation.
-    ensure!(!rules.is_empty(), "the role {} has no rules yet", wanted.role);
-    node_access::find(admin, &rules, wanted.namespace.as_deref()).await
 }
 
 fn kubeconfig(pki: &Pki, url: &str, user: &User) -> Result<String> {

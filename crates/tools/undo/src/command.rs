@@ -20,7 +20,7 @@ use tokio::task::block_in_place;
 
 use crate::changes::{self, Changes, Choice, FirstUpdate};
 use crate::error::{Error, cannot};
-use crate::execute::execute;
+use crate::execute::{check_pod_security, execute};
 use crate::plan::Plan;
 use crate::records::Records;
 use crate::survey::survey;
@@ -296,6 +296,7 @@ impl Arguments {
     ) -> anyhow::Result<()> {
         let api = JsonApi::new(kube.clone());
         let mut plan = plan_when_settled(kube, &api, target).await?;
+        check_pod_security(&api, &plan).await?;
         if let Some(workload) = plan.reverts.iter().find(|revert| !images::images(&revert.live).is_empty()) {
             let namespace = recovery::object::namespace(&workload.live);
             plan.labels = application::versions::read_labels(&api, namespace).await;

@@ -4,20 +4,49 @@
 use api::value::Read;
 use application::check::Check;
 use client::JsonApi;
+use client::pod_admission::PodRefusal;
 use recovery::error::Failure;
 use recovery::local_volumes::LocalVolumes;
 use recovery::object::{Id, NAMESPACE, kind};
 use recovery::recreate::managers::hand_back;
+use recovery::recreate::outcome::is_workload;
 use recovery::recreate::{self, Report};
 use recovery::typed::PersistentVolume;
 use recovery::values::has_values;
 use recovery::writes::UNDO_MANAGER;
 use recovery::{rollout, writes};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::error::{Error, cannot};
 use crate::plan::volumes::Directory;
 use crate::plan::{Plan, Revert};
+
+/// Fails if Pod Security would refuse one of the plan's workloads, as it does to a user who is limited to a namespace.
+/// Otherwise the undo would stop after it has removed or changed other objects. All other errors are left to the writes.
+pub async fn check_pod_security(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
+    let creations =
+        plan.objects.iter().filter(|object| is_workload(object)).cloned().map(history::for_applying);
+    let edits = plan.reverts.iter().filter(|revert| is_workload(&revert.live)).map(Revert::desired);
+    let workloads: Vec<Value> = creations.chain(edits).collect();
+    if workloads.is_empty() || api.may(json!({"verb": "create", "resource": "pods"})).await.unwrap_or(false) {
+        return Ok(());
+    }
+
+    for workload in &workloads {
+        if let Err(PodRefusal::PodSecurity(why)) = dry_run(api, workload).await.map_err(PodRefusal::from) {
+            return Err(Error::Refused(format!("nothing was changed: in {}, {why}", Id::of(workload))));
+        }
+    }
+    Ok(())
+}
+
+/// Tries the update of an object that has a UID, or else its creation.
+async fn dry_run(api: &JsonApi, object: &Value) -> Result<Value, client::ApiError> {
+    match object.has("metadata.uid") {
+        true => api.put(&format!("{}?dryRun=All", api.path_of(object).await?), object).await,
+        false => api.post(&format!("{}?dryRun=All", api.collection_of(object).await?), object).await,
+    }
+}
 
 /// Recovers the plan's volumes, deletes, recreates and edits its objects, and restarts pods. Returns the report on the
 /// recreated objects, and stops early, with `Ok`, if one of them has failed. `check` must cover the namespaces of the

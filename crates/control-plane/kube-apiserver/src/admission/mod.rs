@@ -362,6 +362,7 @@ impl Chain {
     async fn check(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         authorization::escalation::check(&self.context.authorizers, request)?;
         options_annotation::check(request)?;
+        pod_security::limited_users::check(&self.context, request).await?;
         pod_certificates::check_answer(&self.context, request)?;
         resource_claims::check(&self.context, request, self.granular_claim_status)?;
         self.run(Step::Validate, VALIDATING, request).await?;
@@ -381,6 +382,7 @@ impl Admission for Chain {
         let began = Instant::now();
         let outcome =
             self.change(request).await.and_then(|()| options_annotation::add_earlier_spelling(request));
+        pod_security::limited_users::mark_delegation(&self.context, request);
         self.context.metrics.step(Step::Admit, request.operation, outcome.is_err(), began.elapsed());
         outcome
     }

@@ -3,6 +3,7 @@
 pub mod abac;
 pub mod configuration;
 pub mod escalation;
+pub(crate) mod limited;
 pub mod node;
 pub mod rbac;
 pub mod reviews;

@@ -4,7 +4,7 @@
 //! and tries the rules found there; nothing is decoded or allocated. When roles or bindings change, the next request
 //! rebuilds the maps, decoding only objects that changed (200 bindings: tens of microseconds).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use apimachinery::object::Encoded;
@@ -18,6 +18,9 @@ use super::rule::PolicyRule;
 use crate::interfaces::{Objects, RequestInfo};
 
 pub const GROUP: &str = "rbac.authorization.k8s.io";
+/// The label of a Role or RoleBinding that a [limited user](super::limited) has written. The rights that these objects
+/// grant are called delegated, and all others are their holder's own.
+pub const DELEGATED_LABEL: &str = "isopod.io/granted-by-limited-user";
 const RESOURCES: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
 
 #[derive(Debug, Default, Deserialize)]
@@ -57,9 +60,14 @@ struct Grant {
     binding: Arc<Encoded>,
     role: Arc<BindingObject>,
     subject: usize,
+    is_delegated: bool,
 }
 
 impl Grant {
+    fn has_own_rule(&self, is_wanted: impl Fn(&PolicyRule) -> bool) -> bool {
+        !self.is_delegated && self.rules.as_deref().unwrap_or_default().iter().any(is_wanted)
+    }
+
     fn describe(&self) -> String {
         let subject = &self.role.subjects.as_deref().unwrap_or_default()[self.subject];
         let subject_name = if subject.kind == "ServiceAccount" {
@@ -100,6 +108,8 @@ struct Index {
     revisions: [u64; 4],
     cluster: Scope,
     namespaces: HashMap<Box<str>, Scope>,
+    /// The namespaces that have had delegated rights since the server's start.
+    delegating: HashSet<Box<str>>,
 }
 
 impl Index {
@@ -162,7 +172,10 @@ impl Rbac {
         if current.revisions == revisions && revisions != [0; 4] {
             return current;
         }
-        let index = Arc::new(build(&*self.objects, revisions, &mut decoded));
+        let mut index = build(&*self.objects, revisions, &mut decoded);
+        index.delegating.extend(current.delegating.iter().cloned());
+
+        let index = Arc::new(index);
         self.index.store(index.clone());
         index
     }
@@ -208,6 +221,41 @@ impl Rbac {
         (rules, missing)
     }
 
+    /// Whether a ClusterRoleBinding names this group.
+    pub(super) fn has_cluster_binding(&self, group: &str) -> bool {
+        self.index().cluster.groups.contains_key(group)
+    }
+
+    /// Whether `namespace` has had delegated rights since the server's start.
+    pub(super) fn has_had_delegations(&self, namespace: &str) -> bool {
+        self.index().delegating.contains(namespace)
+    }
+
+    /// Whether a wanted rule is among the user's own in a namespace (cluster-wide only, when it is empty).
+    pub(super) fn has_own_rule(
+        &self,
+        user: &UserInfo,
+        namespace: &str,
+        is_wanted: impl Fn(&PolicyRule) -> bool,
+    ) -> bool {
+        self.index().grants(user, namespace).any(|grant| grant.has_own_rule(&is_wanted))
+    }
+
+    /// The namespaces in which a wanted rule is among the user's own. The empty name stands for the whole cluster.
+    pub(super) fn scopes_with_own_rule(
+        &self,
+        user: &UserInfo,
+        is_wanted: impl Fn(&PolicyRule) -> bool,
+    ) -> Vec<String> {
+        let index = self.index();
+        let namespaces = index.namespaces.iter().map(|(name, scope)| (&**name, scope));
+        namespaces
+            .chain([("", &index.cluster)])
+            .filter(|(_, scope)| scope.grants(user).any(|grant| grant.has_own_rule(&is_wanted)))
+            .map(|(name, _)| name.to_owned())
+            .collect()
+    }
+
     /// The rules of the role a binding in `namespace` refers to.
     pub fn role_rules(&self, role: &RoleRef, namespace: &str) -> Option<Vec<PolicyRule>> {
         let object = match role.kind.as_str() {
@@ -220,7 +268,8 @@ impl Rbac {
 }
 
 fn build(objects: &dyn Objects, revisions: [u64; 4], decoded: &mut Decoded) -> Index {
-    let mut roles = HashMap::new();
+    let is_labelled = |object: &Encoded| object.attributes.label(DELEGATED_LABEL).is_some();
+    let (mut roles, mut delegated_roles) = (HashMap::new(), HashSet::new());
     for (cluster, resource) in [(true, "clusterroles"), (false, "roles")] {
         for object in objects.list(GROUP, resource, None) {
             let key = (cluster, object.key());
@@ -231,6 +280,9 @@ fn build(objects: &dyn Objects, revisions: [u64; 4], decoded: &mut Decoded) -> I
                     (object.resource_version, role.rules.unwrap_or_default().into())
                 }
             };
+            if is_labelled(&object) {
+                delegated_roles.insert(key.clone());
+            }
             roles.insert(key, entry);
         }
     }
@@ -252,6 +304,10 @@ fn build(objects: &dyn Objects, revisions: [u64; 4], decoded: &mut Decoded) -> I
                 _ => (false, apimachinery::object::object_key(object.namespace(), &role.name)),
             };
             let rules = roles.get(&role_key).map(|(_, rules)| rules.clone());
+            let is_delegated = !cluster && (is_labelled(&object) || delegated_roles.contains(&role_key));
+            if is_delegated {
+                index.delegating.insert(object.namespace().into());
+            }
             let scope = if cluster {
                 &mut index.cluster
             } else {
@@ -263,6 +319,7 @@ fn build(objects: &dyn Objects, revisions: [u64; 4], decoded: &mut Decoded) -> I
                     binding: object.clone(),
                     role: binding.clone(),
                     subject: i,
+                    is_delegated,
                 };
                 match subject.kind.as_str() {
                     "User" => scope.users.entry(subject.name.as_str().into()).or_default().push(grant),

@@ -11,7 +11,7 @@ use apimachinery::validation;
 use async_trait::async_trait;
 use serde_json::{Map, Value, json};
 
-use super::{Chain, Verdict};
+use super::{Chain, Verdict, limited};
 use crate::authentication;
 use crate::interfaces::{Impersonated, Notes, RequestInfo, Reviews};
 use crate::metrics::Families;
@@ -409,7 +409,14 @@ impl Reviews for Answers {
         request: &RequestInfo,
     ) -> Result<Option<Impersonated>, Status> {
         let authorizer = &*self.authorizers;
-        authentication::impersonation::impersonate(authorizer, user, headers, request, &self.families).await
+        let mut found =
+            authentication::impersonation::impersonate(authorizer, user, headers, request, &self.families)
+                .await?;
+
+        if let Some(target) = &mut found {
+            limited::pass_on(&authorizer.rbac, &*self.authenticators.objects, user, &mut target.user)?;
+        }
+        Ok(found)
     }
 }
 

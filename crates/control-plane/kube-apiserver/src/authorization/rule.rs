@@ -48,6 +48,14 @@ impl PolicyRule {
             && (self.resource_names.is_empty() || has(&self.resource_names, &request.name))
     }
 
+    /// Whether the rule allows `verb` on at least one object of `resource`, such as `pods` or `pods/exec`.
+    pub fn allows_some_name(&self, verb: &str, group: &str, resource: &str) -> bool {
+        let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+        has_or_all(&self.verbs, verb)
+            && has_or_all(&self.api_groups, group)
+            && self.resources.iter().any(|r| resource_matches(r, resource, subresource))
+    }
+
     /// How many single permissions the rule grants: the product of its lists.
     pub fn permissions(&self) -> usize {
         let factors = [self.api_groups.len(), self.resources.len(), self.resource_names.len().max(1)];

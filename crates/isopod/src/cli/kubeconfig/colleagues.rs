@@ -1,53 +1,20 @@
 //! The kubeconfigs of colleagues, which the server on this machine issues and revokes.
 
 use anyhow::{Result, ensure};
-use credentials::node_access::NodeAccess;
 use credentials::users::Wanted;
 use credentials::{Request, control};
 use jiff::Timestamp;
 use pki::files::Locked;
 use pki::holders::{Holders, User};
 use serde_json::json;
-use terminal::{Consent, Output, Steps, command, note, print_line};
+use terminal::{Consent, Output, Steps, print_line};
 
 use crate::cli::installation::Installation;
 
 pub async fn issue(installation: &Installation, wanted: Wanted) -> Result<String> {
     let data_dir = installation.data_dir()?;
     installation.announce();
-    let kubeconfig = control::send(data_dir, &Request::AddUser(wanted.clone())).await?;
-
-    let answer = control::send(data_dir, &Request::NodeAccess(wanted.clone())).await;
-    let access = answer.and_then(|text| Ok(serde_json::from_str(&text)?));
-    if let Some(warning) = node_access_warning(&wanted, access) {
-        note!("isopod: warning: {warning}");
-    }
-    Ok(kubeconfig)
-}
-
-fn node_access_warning(wanted: &Wanted, access: Result<Option<NodeAccess>>) -> Option<String> {
-    let Wanted { name, role, .. } = wanted;
-    let namespace = wanted.namespace.as_deref().unwrap_or_default();
-
-    let reason = match access.transpose()? {
-        Ok(NodeAccess::AllNamespaces) => format!("the role {role} applies to all namespaces"),
-        Ok(NodeAccess::ChangesNamespace) => {
-            format!("the role {role} can change the Pod Security level of the namespace {namespace}")
-        }
-        Ok(NodeAccess::NoPodSecurity) => {
-            let label = "pod-security.kubernetes.io/enforce=baseline";
-            let command =
-                ::application::advice::kubectl(command!("label --overwrite namespace", namespace, label));
-            format!(
-                "the namespace {namespace} admits privileged pods. To refuse those, and also pods with host paths or \
-                 host ports, run: {command}"
-            )
-        }
-        Err(error) => {
-            return Some(format!("cannot tell whether {name} can become root on the nodes: {error:#}"));
-        }
-    };
-    Some(format!("{name} can become root on every node, because {reason}"))
+    control::send(data_dir, &Request::AddUser(wanted)).await
 }
 
 pub async fn list(installation: &Installation, output: Output) -> Result<()> {

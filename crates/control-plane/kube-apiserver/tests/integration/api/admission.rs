@@ -1,5 +1,7 @@
 //! What admission and validation must refuse, with a test for each published advisory that concerns them.
 
+mod limited_users;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
