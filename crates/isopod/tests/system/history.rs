@@ -20,9 +20,13 @@ fn history(machine: &Machine, kubeconfig: &Path, line: &str) -> Result<String, S
 
 /// The kubeconfig of a user who may edit this namespace and nothing else.
 pub fn limited_user(namespace: &Namespace<'_>, name: &str) -> PathBuf {
+    user_with_role(namespace, name, "edit")
+}
+
+fn user_with_role(namespace: &Namespace<'_>, name: &str, role: &str) -> PathBuf {
     let cluster = namespace.cluster;
     let mut isopod = cluster.machine.command(crate::sandbox::isopod());
-    isopod.args(["kubeconfig", "--user", name, "--role", "edit", "--namespace", namespace.name]);
+    isopod.args(["kubeconfig", "--user", name, "--role", role, "--namespace", namespace.name]);
     isopod.arg("--data-dir").arg(cluster.data_dir()).arg("--run-dir").arg(cluster.run_dir());
     let path = cluster.directory.join(format!("{name}.yaml"));
     std::fs::write(&path, output(isopod.arg("--write-kubeconfig").arg(cluster.kubeconfig()))).unwrap();
@@ -65,6 +69,19 @@ pub fn tells_each_user_what_they_may_read(cluster: &Cluster) {
     cluster.apply(&as_created);
     assert!(as_alice("secret/key").unwrap().contains("+ (hidden, changed)"));
     assert!(as_alice("secret/key --at now").unwrap_err().contains("no values of Secrets"));
+
+    assert!(
+        kubectl_as_alice("run root --image none --privileged").unwrap_err().contains("enforce=privileged")
+    );
+
+    shop.kubectl("set env deployment/web PASSWORD=puma");
+    shop.kubectl("set env deployment/web PASSWORD-");
+    let viewer = user_with_role(&shop, "victor", "view");
+    let as_viewer = |line: &str| history(&cluster.machine, &viewer, line);
+    let entries = until("the viewer's role", || as_viewer("deployment/web").ok());
+    assert!(entries.contains("env") && !entries.contains("puma"), "{entries}");
+    assert!(as_viewer("web --list").unwrap().contains("changed deployment/web (env)"));
+    assert!(as_alice("deployment/web").unwrap().contains("puma"));
 
     until("a restart and an event among the Deployment's entries", || {
         let entries = as_alice("deployment/web").unwrap();

@@ -1,4 +1,4 @@
-//! Who may see a record: whoever may read its object today.
+//! Who may see a record: whoever may read its object today. Its earlier values are for those who may read Secrets.
 
 use std::collections::HashMap;
 
@@ -55,6 +55,24 @@ impl<'a> Access<'a> {
             || self.may("get", &kind.group, &kind.resource, if is_namespace { name } else { namespace }, name)
     }
 
+    /// Whether the caller may read all Secrets of `namespace`, or of the whole cluster if that is empty.
+    pub fn may_read_secrets(&mut self, namespace: &str) -> bool {
+        self.may("list", "", "secrets", namespace, "") || self.may("get", "", "secrets", namespace, "")
+    }
+
+    /// Whether the caller, who may see the record, also gets the values that its object no longer has.
+    pub fn may_see_values(&mut self, head: &Head) -> bool {
+        self.may_read_secrets("")
+            || self.present_scope(head).is_some_and(|scope| self.may_read_secrets(scope))
+    }
+
+    /// The namespace whose roles apply to a record. They say nothing about an earlier namespace of the same name.
+    fn present_scope<'h>(&self, head: &'h Head) -> Option<&'h str> {
+        let (namespace, uid) = &head.scope;
+        let is_present = !namespace.is_empty() && self.caller.namespace_uid(namespace).as_ref() == Some(uid);
+        is_present.then_some(namespace.as_str())
+    }
+
     /// Who may only get objects sees those that they name, and learns no other names.
     pub fn may_see(&mut self, head: &Head, is_named: bool) -> bool {
         let is_event = head.action == Action::Event;
@@ -65,11 +83,7 @@ impl<'a> Access<'a> {
         {
             return true;
         }
-        // The roles of a namespace say nothing about an earlier one of the same name.
-        let (namespace, uid) = &head.scope;
-        if namespace.is_empty() || self.caller.namespace_uid(namespace).as_ref() != Some(uid) {
-            return false;
-        }
+        let Some(namespace) = self.present_scope(head) else { return false };
         let is_namespace = group.is_empty() && resource == "namespaces";
         !is_namespace && self.may("list", group, resource, namespace, "")
             || (is_named || is_namespace) && self.may("get", group, resource, namespace, &head.name)

@@ -82,10 +82,10 @@ impl Filter {
     fn of_deleted(mut objects: Objects, deletions: &[Entry], name: &str) -> Result<Filter, FindError> {
         let mut seen = BTreeSet::new();
         for entry in deletions {
-            if let Some(object) = &entry.before
+            if let Some(object) = entry.before_or_outline()
                 && seen.insert((&entry.kind, &entry.namespace, &entry.name))
             {
-                objects.add(object);
+                objects.add(&object);
             }
         }
         Ok(Filter { is_deleted: true, ..Filter::new(&derive(&objects), name)? })

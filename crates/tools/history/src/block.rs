@@ -52,13 +52,36 @@ pub struct Blocks {
 
 impl Block {
     pub fn new(origin: Origin, number: u64, records: &[Record]) -> io::Result<Block> {
-        let times = || records.iter().map(|record| record.head.time);
-        Block::spanning(origin, number, [times().min(), times().max()].map(|time| time.unwrap_or(0)), records)
+        let first = records.iter().map(|record| record.head.since()).min();
+        let last = records.iter().map(|record| record.head.time).max();
+        Block::spanning(origin, number, [first, last].map(|time| time.unwrap_or(0)), records)
+    }
+
+    /// The block with further records. If its own are unreadable, it loses them.
+    pub fn with(self, more: Vec<Record>) -> io::Result<Block> {
+        if more.is_empty() {
+            return Ok(self);
+        }
+        let first = more.iter().map(|record| record.head.since()).fold(self.first, Millis::min);
+        let last = more.iter().map(|record| record.head.time).fold(self.last, Millis::max);
+
+        let mut records = self.records().unwrap_or_default();
+        records.extend(more);
+        Block::spanning(self.origin, self.number, [first, last], &records)
+    }
+
+    /// A copy that does not keep the rest of its file in memory.
+    pub fn detached(&self) -> Block {
+        Block::parse(Bytes::copy_from_slice(&self.bytes)).unwrap_or_else(|| self.clone())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
     }
 
     /// The block without some records; `None` if it has none of them. It keeps its number and times even if it is
     /// empty, so that it is not copied again from another server.
-    pub fn without(&self, is_unwanted: impl Fn(&Head) -> bool) -> io::Result<Option<Block>> {
+    pub fn without(&self, mut is_unwanted: impl FnMut(&Head) -> bool) -> io::Result<Option<Block>> {
         // Nothing is served of a block that cannot be read.
         let mut records = self.records().unwrap_or_default();
         let count = records.len();

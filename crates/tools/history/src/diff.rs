@@ -10,6 +10,9 @@ use serde_json::Value;
 use similar::TextDiff;
 
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// Stands for a value that the history does not keep, or does not show to the caller.
+pub const HIDDEN: &str = "(hidden)";
+pub const HIDDEN_AND_CHANGED: &str = "(hidden, changed)";
 /// Longer values are cut in a summary.
 const SHORT_MAX: usize = 60;
 const CONTEXT_LINES: usize = 2;
@@ -31,6 +34,11 @@ impl FieldChange {
     /// Whether the field is the image of a container.
     pub fn is_of_image(&self) -> bool {
         self.path.ends_with("].image")
+    }
+
+    /// Whether the change has only placeholders.
+    pub fn has_no_visible_value(&self) -> bool {
+        self.before.iter().chain(&self.after).all(|value| value == HIDDEN || value == HIDDEN_AND_CHANGED)
     }
 
     /// The old and the new value of a container's image, as people read them. `None` for any other field.

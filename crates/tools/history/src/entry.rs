@@ -1,9 +1,11 @@
 //! What the history answers.
 
+use std::collections::BTreeSet;
+
 use erased::Sort;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::diff::FieldChange;
 
@@ -29,7 +31,7 @@ pub fn console_client(login: &str) -> String {
     client
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Action {
     Created,
@@ -91,9 +93,27 @@ pub struct Entry {
     /// The object as the write found it, if `Query::with_objects` asks for it. A Secret has placeholders for its values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<Value>,
+    /// Whether the caller may not see the object's earlier values. Then `before` is `None`, and `changes` have
+    /// placeholders for the values that the object no longer has.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub values_hidden: bool,
 }
 
 impl Entry {
+    /// `before` or, if that is hidden, an empty object of its kind and name that differs from every other state. Such
+    /// an outline serves to list changes, and must never be written.
+    pub fn before_or_outline(&self) -> Option<Value> {
+        if !self.values_hidden {
+            return self.before.clone();
+        }
+
+        let api_version = if self.group.is_empty() { "v1".to_owned() } else { format!("{}/v1", self.group) };
+        let metadata = json!({"namespace": self.namespace, "name": self.name, "uid": self.uid,
+            "annotations": {"isopod.io/hidden-state": self.revision.to_string()}});
+        Some(json!({"apiVersion": api_version, "kind": self.kind, "metadata": metadata,
+            "spec": {"selector": {}, "template": {}}}))
+    }
+
     /// Whether the write is a reaction of Kubernetes itself, which nobody would mean by "the last change".
     pub fn is_automatic(&self) -> bool {
         let is_component = match self.user.strip_prefix("system:serviceaccount:kube-system:") {
@@ -140,6 +160,36 @@ impl Entry {
     }
 }
 
+/// Entries about some objects of one kind and namespace, which the history has dropped for lack of space.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Omission {
+    /// `Changed` stands for creations too, and `Deleted` for both steps of a deletion.
+    pub action: Action,
+    pub group: String,
+    pub kind: String,
+    pub namespace: String,
+    /// The times of the first and the last of the entries. Others between them may have been kept.
+    pub since: Timestamp,
+    pub until: Timestamp,
+    /// The hashes of the objects' names; `None` for any name.
+    pub names: Option<BTreeSet<u32>>,
+}
+
+impl Omission {
+    /// Whether this object may be among those whose entries were dropped.
+    pub fn may_concern(&self, kind: &str, namespace: &str, name: &str) -> bool {
+        self.kind == kind
+            && self.namespace == namespace
+            && self.names.as_ref().is_none_or(|names| names.contains(&name_hash(name)))
+    }
+}
+
+/// Stands for an object's name in an [`Omission`], and in the index of the files.
+pub(crate) fn name_hash(name: &str) -> u32 {
+    crc32fast::hash(name.as_bytes())
+}
+
 /// The newest entries that match a query, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -152,7 +202,14 @@ pub struct Page {
     /// Whether Secrets are encrypted at rest, so that no entry names one. Set only for `Query::with_objects`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_secrets: bool,
-    /// Why entries may be missing.
+    /// Whether values are hidden because the caller may not read the Secrets of a namespace as it is now. They are also
+    /// hidden in the entries of an earlier namespace of the same name.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_secret_access: bool,
+    /// The entries that would match, had they not been dropped for lack of space. Set only for `Query::with_objects`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub omissions: Vec<Omission>,
+    /// Why entries or values may be missing.
     pub warnings: Vec<String>,
 }
 

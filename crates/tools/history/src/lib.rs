@@ -6,18 +6,23 @@
 //! servers, so that each server has the whole history. `search` answers a [`Query`] with the entries that the caller
 //! may read. [`Client`] sends such queries, and `command` prints the answers.
 //!
+//! When the files are full, `budget` chooses the records to drop, and an `omission` takes their place. `hidden` takes
+//! the earlier values out of the entries of those who may not read Secrets.
+//!
 //! The API server reports the writes in `registry/committed.rs`.
 //!
 //! # Invariants
 //!
 //! - The history is not kept in the cluster's key-value store.
 //! - A request never waits for the history, and never fails because of it.
+//! - An answer tells of each entry that would be in it, had it not been dropped for lack of space.
 
 #![forbid(unsafe_code)]
 
 mod access;
 mod applications;
 mod block;
+mod budget;
 mod changes;
 mod client;
 pub mod command;
@@ -27,9 +32,11 @@ mod diff;
 mod encryption;
 mod entry;
 mod flags;
+mod hidden;
 mod hint;
 mod last_lines;
 mod log;
+mod omission;
 mod past;
 mod query;
 mod record;
@@ -46,9 +53,9 @@ pub use access::{Caller, Kind};
 pub use applications::{Filter as ApplicationFilter, applications};
 pub use changes::{Change, ChangeKind, ChangeState};
 pub use copying::{COPY_PATH, Peer};
-pub use diff::{FieldChange, between as differences};
+pub use diff::{FieldChange, HIDDEN, between as differences};
 pub use encryption::Encryption;
-pub use entry::{Action, Entry, Page, Past, console_client};
+pub use entry::{Action, Entry, Omission, Page, Past, console_client};
 pub use flags::Flags;
 pub use hint::undo_command;
 pub use log::Limits;

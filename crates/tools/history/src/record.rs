@@ -3,10 +3,15 @@
 //! A record is three parts, each after its length in four bytes: the head as JSON, the object, and the bytes in which the
 //! earlier state differs.
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf as _, Bytes};
 use serde::{Deserialize, Serialize};
 
-use crate::entry::Action;
+use crate::entry::{Action, name_hash};
+
+/// The length of a name's hash in a list in JSON.
+const HASH_DIGITS: usize = 11;
 
 /// Milliseconds since 1970.
 pub type Millis = i64;
@@ -51,9 +56,27 @@ pub struct Head {
     /// The UID of the Event, which its repetitions share.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub event: String,
+    /// Set for a gap that is the note of dropped records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dropped: Option<Dropped>,
+}
+
+/// The part of a note that other gaps lack. The time of the note's head is that of the last dropped record.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Dropped {
+    /// `Changed` stands for creations too, and `Deleted` for both steps of a deletion.
+    pub action: Action,
+    pub since: Millis,
+    /// The hashes of the objects' names; `None` for any name.
+    pub names: Option<BTreeSet<u32>>,
 }
 
 impl Head {
+    /// The time of the write or, for a note of dropped records, that of the first.
+    pub fn since(&self) -> Millis {
+        self.dropped.as_ref().map_or(self.time, |dropped| dropped.since)
+    }
+
     /// The group and resource that were written. For an event, `group` is that of the object that it is about.
     pub fn written(&self) -> (&str, &str) {
         (if self.action == Action::Event { "" } else { self.group.as_str() }, self.resource.as_str())
@@ -80,7 +103,7 @@ impl Key<'_> {
     pub fn hash(&self) -> u32 {
         match self {
             Key::Namespace(namespace) => !crc32fast::hash(namespace.as_bytes()),
-            Key::Name(name) => crc32fast::hash(name.as_bytes()),
+            Key::Name(name) => name_hash(name),
             Key::Gap => 1,
         }
     }
@@ -114,7 +137,9 @@ impl Record {
 
     /// About its size in a block, before compression.
     pub fn bytes(&self) -> usize {
-        size_of::<Head>() + self.head.message.len() + self.object.len() + self.earlier.len()
+        let names = self.head.dropped.as_ref().and_then(|dropped| dropped.names.as_ref());
+        let names = names.map_or(0, |names| names.len() * HASH_DIGITS);
+        size_of::<Head>() + self.head.message.len() + names + self.object.len() + self.earlier.len()
     }
 
     pub fn keys(&self) -> impl Iterator<Item = u32> {

@@ -7,11 +7,11 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::{Access, Caller, Kind};
-use crate::entry::{Action, Entry, Page, Past};
+use crate::entry::{Action, Entry, Omission, Page, Past};
 use crate::log::Log;
 use crate::query::{Category, Query};
 use crate::record::{Head, Key, Millis, Record, now, timestamp};
-use crate::{diff, past, select};
+use crate::{diff, hidden, omission, past, select};
 
 /// A page ends early when its changes are larger.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -31,6 +31,8 @@ pub struct Search<'a> {
     kind: Option<Kind>,
     begins: Millis,
     warnings: BTreeSet<String>,
+    /// The notes of dropped records that the last scan has met.
+    notes: Vec<Head>,
     /// Cancelled when nobody waits for the answer any more.
     abandoned: CancellationToken,
 }
@@ -56,7 +58,7 @@ impl<'a> Search<'a> {
             }
         }
         let begins = log.begins().map_err(unreadable)?;
-        Ok(Search { log, query, caller, access, kind, begins, warnings, abandoned })
+        Ok(Search { log, query, caller, access, kind, begins, warnings, notes: Vec::new(), abandoned })
     }
 
     /// Shows `visit` the records from `until` back to `since` in the blocks that have one of `keys`, roughly the newest first.
@@ -72,6 +74,7 @@ impl<'a> Search<'a> {
             keys.insert(Key::Gap.hash());
         }
         since = since.max(self.begins);
+        self.notes.clear();
         for (last, file) in self.log.files_with(&keys, until).map_err(unreadable)? {
             if last < since {
                 break;
@@ -90,7 +93,10 @@ impl<'a> Search<'a> {
                 self.warnings.extend(records.is_err().then(|| DAMAGED.to_owned()));
                 for record in records.into_iter().flatten().rev() {
                     let head = &record.head;
-                    if head.action == Action::Gap && head.time >= since {
+                    if head.dropped.is_some() {
+                        self.notes
+                            .extend((head.time >= since && head.since() <= until).then_some(record.head));
+                    } else if head.action == Action::Gap && head.time >= since {
                         let (from, to) = (&head.message, timestamp(head.time));
                         self.warnings
                             .insert(format!("a server could not record all writes from {from} to {to}"));
@@ -181,6 +187,36 @@ impl<'a> Search<'a> {
             && self.access.may_see(head, is_named)
     }
 
+    /// The dropped records that the last scan would have selected, whoever wrote them.
+    fn omissions(&mut self) -> Vec<Omission> {
+        let mut found = Vec::new();
+        for note in std::mem::take(&mut self.notes) {
+            let Some((omission, head)) = omission::read(note, &self.query.name) else { continue };
+            if self.selects(&Head { user: self.query.user.clone(), ..head }, &HashSet::new()) {
+                found.push(omission);
+            }
+        }
+        found
+    }
+
+    fn view(&mut self, head: &Head) -> View {
+        if !head.action.is_change() || head.action == Action::Created || self.access.may_see_values(head) {
+            return View::Whole;
+        }
+        View::Only((head.action == Action::Changed).then(|| self.present(head)).flatten())
+    }
+
+    /// The object that has the record's name now.
+    fn present(&self, head: &Head) -> Option<Value> {
+        let kind = Kind {
+            group: head.group.clone(),
+            resource: head.resource.clone(),
+            kind: head.kind.clone(),
+            is_namespaced: !head.namespace.is_empty(),
+        };
+        parse(&self.caller.object(&kind, &head.namespace, &head.name)?)
+    }
+
     pub fn page(mut self) -> Result<Page, Status> {
         let owned = self.owned()?;
         let query = self.query.clone();
@@ -197,13 +233,24 @@ impl<'a> Search<'a> {
         let until = query.until.map_or(Millis::MAX, |time| time.as_millisecond()).min(before.0);
         let mut newest =
             Newest { limit: query.limit(), with_objects: query.with_objects, ..Newest::default() };
+        let mut needs_secret_access = false;
         self.scan(keys, (since, until), |search, record, since| {
             let at = (record.head.time, record.head.revision);
             if at < before && newest.wants(at) && search.selects(&record.head, &owned) {
-                newest.add(at, record);
+                let view = search.view(&record.head);
+                needs_secret_access |=
+                    matches!(view, View::Only(_)) && !search.access.may_read_secrets(&record.head.scope.0);
+                newest.add(at, record, &view);
                 *since = newest.cut.map_or(*since, |(time, _)| time);
             }
         })?;
+
+        let omissions = self.omissions();
+        self.warnings.extend(omission::warning(&omissions));
+        if newest.entries.values().any(|(entry, _)| entry.values_hidden) {
+            self.warnings.insert(hidden::REASON.to_owned());
+        }
+
         match &self.kind {
             // Who asks for objects gets the values of Secrets elsewhere.
             Some(kind) if query.with_objects && kind.group.is_empty() && kind.resource == "secrets" => {}
@@ -231,6 +278,8 @@ impl<'a> Search<'a> {
             entries: newest.entries.into_values().rev().map(|(entry, _)| entry).collect(),
             begins: timestamp(self.begins),
             omits_secrets: query.with_objects && self.log.encryption.covers("", "secrets"),
+            needs_secret_access,
+            omissions: if query.with_objects { omissions } else { Vec::new() },
             warnings: self.warnings.into_iter().collect(),
         })
     }
@@ -268,6 +317,25 @@ impl<'a> Search<'a> {
                 earlier = Some(record);
             }
         })?;
+
+        // The state at `at` follows from a record only if no write between the two was dropped.
+        let (from, to) = match (&earlier, &later) {
+            (Some(record), _) => (record.head.time, at),
+            (None, later) => (at, later.as_ref().map_or(Millis::MAX, |record| record.head.time)),
+        };
+        let mut omissions = self.omissions();
+        omissions.retain(|omission| {
+            let (since, until) = (omission.since.as_millisecond(), omission.until.as_millisecond());
+            omission.action.is_change() && from < to && until > from && since <= to
+        });
+        if let Some(warning) = omission::warning(&omissions) {
+            return Err(Status::gone(format!(
+                "{what} is not known as it was at {}: {warning}",
+                timestamp(at)
+            )));
+        }
+
+        let source = earlier.as_ref().or(later.as_ref()).map(|record| record.head.clone());
         let json = match (earlier, later) {
             (Some(Record { head, .. }), _) if head.action == Action::Deleted => {
                 let (deleted, last) = (timestamp(head.time), timestamp(head.time - 1));
@@ -282,17 +350,34 @@ impl<'a> Search<'a> {
                 object.map(|json| json.to_vec())
             }
         };
-        let object = json.and_then(|json| serde_json::from_slice::<Value>(&json).ok());
+        let object = json.and_then(|json| parse(&json));
         let object = object.filter(|object| past::existed(object, at));
         let object =
             object.ok_or_else(|| Status::gone(format!("there was no {what} at {}", timestamp(at))))?;
         let (object, warning) = past::manifest(object);
+
+        if let Some(head) = source.filter(|head| !self.access.may_see_values(head))
+            && self.present(&head).is_none_or(|present| past::manifest(present).0 != object)
+        {
+            return Err(Status::forbidden(&head.resource, &head.group, &name, hidden::REASON));
+        }
         self.warnings.extend(warning);
         Ok(Past { object, warnings: self.warnings.into_iter().collect() })
     }
 }
 
-fn unreadable(error: std::io::Error) -> Status {
+/// Which of a record's values the caller gets.
+enum View {
+    Whole,
+    /// Those that this object still has.
+    Only(Option<Value>),
+}
+
+fn parse(json: &[u8]) -> Option<Value> {
+    serde_json::from_slice(json).ok()
+}
+
+pub fn unreadable(error: std::io::Error) -> Status {
     Status::internal(format!("cannot read the history: {error}"))
 }
 
@@ -333,7 +418,7 @@ impl Newest {
         self.cut.is_none_or(|cut| at > cut)
     }
 
-    fn add(&mut self, at: Position, record: Record) {
+    fn add(&mut self, at: Position, record: Record, view: &View) {
         if !record.head.event.is_empty() {
             let latest = self.events.entry(record.head.event.clone()).or_insert(at);
             if *latest > at {
@@ -342,9 +427,8 @@ impl Newest {
             let replaced = self.entries.remove(&std::mem::replace(latest, at));
             self.bytes -= replaced.map_or(0, |(_, bytes)| bytes);
         }
-        let before = self.with_objects.then(|| record.before()).flatten();
-        let entry =
-            Entry { before: before.and_then(|json| serde_json::from_slice(&json).ok()), ..entry(record) };
+        let before = (self.with_objects && matches!(view, View::Whole)).then(|| record.before()).flatten();
+        let entry = Entry { before: before.and_then(|json| parse(&json)), ..entry(record, view) };
         // Only the ownership of fields changed hands.
         if entry.action == Action::Changed && entry.changes.is_empty() {
             return;
@@ -359,10 +443,14 @@ impl Newest {
     }
 }
 
-fn entry(record: Record) -> Entry {
-    let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).ok();
+fn entry(record: Record, view: &View) -> Entry {
     let before = (record.head.action == Action::Changed).then(|| record.before()).flatten();
     let states = before.and_then(|before| Some((parse(&before)?, parse(&record.object)?)));
+    let changes = states.map(|(before, after)| match view {
+        View::Whole => diff::between(before, after),
+        View::Only(present) => hidden::changes(before, after, present.as_ref()),
+    });
+
     let head = record.head;
     Entry {
         time: timestamp(head.time),
@@ -380,6 +468,7 @@ fn entry(record: Record) -> Entry {
         message: head.message,
         warning: head.warning,
         before: None,
-        changes: states.map(|(before, after)| diff::between(before, after)).unwrap_or_default(),
+        changes: changes.unwrap_or_default(),
+        values_hidden: matches!(view, View::Only(_)),
     }
 }

@@ -10,14 +10,12 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::diff::LAST_APPLIED;
+use crate::diff::{HIDDEN, HIDDEN_AND_CHANGED, LAST_APPLIED};
 use crate::entry::Action;
 use crate::record::{Head, Record};
 
 /// Stands for the API server's own writes, which have no user.
 const API_SERVER: &str = "system:apiserver";
-const HIDDEN: &str = "(hidden)";
-const HIDDEN_AND_CHANGED: &str = "(hidden, changed)";
 /// What their writes say follows from the status of pods.
 const ENDPOINT_CONTROLLERS: [&str; 3] = [
     "system:serviceaccount:kube-system:endpoint-controller",
@@ -120,6 +118,25 @@ impl Write {
             true => Record::changed(head, &hide(&before.body, None)?, hide(&after.body, Some(&before.body))?),
             false => Record::changed(head, &before.body, after.body.clone()),
         })
+    }
+
+    /// Whether the write begins or ends a deletion.
+    pub(crate) fn is_deletion(&self) -> bool {
+        let was_marked = self.before.as_ref().is_some_and(|before| before.attributes.deleting);
+        self.after.as_ref().is_none_or(|after| after.attributes.deleting && !was_marked)
+    }
+
+    /// The head of a record of this write, as far as that shows without reading the object. Most writes of a status
+    /// have no record.
+    pub(crate) fn into_head(self) -> Option<Head> {
+        let object = self.after.clone().or(self.before.clone())?;
+        let action = match (&*self.group, &*self.resource) {
+            ("", "events") => Action::Event,
+            _ if self.is_deletion() => Action::Deleted,
+            _ if self.subresource == "status" => return None,
+            _ => Action::Changed,
+        };
+        Some(self.head(action, &object))
     }
 
     /// Custom resources may have a status without its subresource.

@@ -21,7 +21,7 @@ use crate::encryption::Encryption;
 use crate::log::{Limits, Log};
 use crate::query::Query;
 use crate::record::timestamp;
-use crate::search::Search;
+use crate::search::{Search, unreadable};
 use crate::select::Write;
 use crate::writer::Writer;
 
@@ -36,6 +36,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
 /// A search may read all files, and any user may start one.
 const SEARCHES_MAX: usize = 2;
+/// A search begins again if records have left their files meanwhile.
+const ATTEMPTS_MAX: usize = 4;
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -223,13 +225,20 @@ impl History {
             shared.flush();
             let failing = |since| format!("this server cannot record writes since {}", timestamp(since));
             warnings.extend(shared.writer.lost_since().map(failing));
-            let at = query.at;
-            let search = Search::new(&shared.log, query, &caller, warnings, abandoned)?;
-            let json = match at {
-                Some(at) => serde_json::to_vec(&search.past(at.as_millisecond())?),
-                None => serde_json::to_vec(&search.page()?),
-            };
-            json.map(Bytes::from).map_err(Status::internal)
+
+            for _ in 0..ATTEMPTS_MAX {
+                let rewrites = shared.log.rewrites().map_err(unreadable)?;
+                let search =
+                    Search::new(&shared.log, query.clone(), &caller, warnings.clone(), abandoned.clone())?;
+                let answer = match query.at {
+                    Some(at) => search.past(at.as_millisecond()).map(|past| serde_json::to_vec(&past)),
+                    None => search.page().map(|page| serde_json::to_vec(&page)),
+                };
+                if shared.log.rewrites().map_err(unreadable)? == rewrites {
+                    return answer?.map(Bytes::from).map_err(Status::internal);
+                }
+            }
+            Err(Status::service_unavailable("the history is written too fast to be searched").retry_after(1))
         });
         searching.await.map_err(Status::internal)?
     }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use history::{Entry, Page, Query};
+use history::{Entry, Omission, Page, Query};
 use jiff::Timestamp;
 use recovery::object::{SECRET, kind};
 use recovery::values::WITHHELD;
@@ -13,6 +13,15 @@ use crate::{secrets, timeline};
 
 /// How many history entries one request asks for.
 pub const PAGE_SIZE: usize = 5000;
+
+const NEEDS_SECRET_ACCESS: &str = "nothing was changed: an undo needs earlier values, which are shown only to those who \
+    may read the Secrets of the object's namespace. Ask an administrator to run this command";
+
+/// Whether the write is that of `kubectl rollout restart`. Between outlines, it would pass for a change.
+fn is_restart(entry: &Entry) -> bool {
+    !entry.changes.is_empty()
+        && entry.changes.iter().all(|change| change.path.contains("kubectl.kubernetes.io/restartedAt"))
+}
 
 /// Whether `kind`, spelled as a user would give it to kubectl, means Secrets.
 pub fn names_secrets(kind: &str) -> bool {
@@ -33,6 +42,10 @@ pub struct Records {
     pub secret_gaps: BTreeSet<String>,
     /// True if the history has no entries for Secrets at all, not even with their names.
     pub omits_secrets: bool,
+    /// The entries that the reads so far would have returned, had the history not dropped them for lack of space.
+    pub omissions: Vec<Omission>,
+    /// True if the entries only serve to list changes. Then an outline stands for each state that the user may not see.
+    pub accepts_outlines: bool,
 }
 
 impl Records {
@@ -45,12 +58,17 @@ impl Records {
             secrets_begin: None,
             secret_gaps: BTreeSet::new(),
             omits_secrets: false,
+            omissions: Vec::new(),
+            accepts_outlines: false,
         }
     }
 
     /// Returns all history entries that match `query`, oldest first, each with the object as it was before the write.
     /// Fails if the query is for Secrets and the user may not read their earlier values. For a query of all kinds, such
     /// a user gets Secrets with [`WITHHELD`] as their data.
+    ///
+    /// Also fails if the user may not see the earlier states of the namespace or object that the query names. A query
+    /// of the whole cluster leaves out such entries.
     pub async fn read(&mut self, query: Query) -> Result<Vec<Entry>, Error> {
         let is_required = names_secrets(&query.kind);
         self.read_all(query, is_required).await
@@ -70,7 +88,20 @@ impl Records {
             self.begins = page.begins;
             self.omits_secrets = page.omits_secrets;
             self.warnings.extend(page.warnings);
+            self.omissions.extend(page.omissions);
+
+            let is_specific = !query.namespace.is_empty() || !query.name.is_empty();
+            if page.needs_secret_access && is_specific && !self.accepts_outlines {
+                return Err(Error::Refused(NEEDS_SECRET_ACCESS.into()));
+            }
+
             for mut entry in page.entries {
+                if entry.values_hidden {
+                    if !self.accepts_outlines || is_restart(&entry) {
+                        continue;
+                    }
+                    entry.before = entry.before_or_outline();
+                }
                 if let Some(secret) = entry.before.as_mut().filter(|object| kind(object) == SECRET) {
                     secret["data"] = WITHHELD.into();
                 }

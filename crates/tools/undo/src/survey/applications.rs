@@ -173,6 +173,7 @@ impl Survey<'_> {
         };
         self.moment = to.unwrap_or_else(|| story.entries[position].time - SignedDuration::from_millis(1));
         self.check_reach(&Target { to, ..Target::default() })?;
+        self.check_story_is_known(application, &story, to)?;
 
         let steps = story.steps(position, self.moment, reversal.and_then(|reversal| reversal.only.as_ref()));
         let has_workload = steps.outcome.iter().any(is_workload);
@@ -281,6 +282,15 @@ impl Survey<'_> {
             |object: &Value| !returning.iter().any(|own| includes(own, object) || is_made_by(own, object));
         let deleted = self.deleted_in_namespace_since(namespace, self.moment, is_foreign).await?;
         self.check_reach(target)?;
+
+        // Other applications may be the busy ones. A workload names its ConfigMaps and Secrets, but not its Services.
+        self.note_dropped_deletions(namespace, self.moment, |omission| match omission.kind.as_str() {
+            "ConfigMap" | "Secret" | "Job" => {
+                let mut parts = returning.iter().flat_map(|own| &own.parts);
+                parts.any(|part| omission.may_concern(&part.kind, &part.namespace, &part.name))
+            }
+            other => KINDS.iter().any(|(_, kind)| *kind == other),
+        });
 
         for Application { name, .. } in &deletion.others {
             let undo = advice::isopod(command!("undo -n", namespace, name));

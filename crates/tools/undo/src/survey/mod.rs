@@ -2,6 +2,7 @@
 
 mod applications;
 mod needs;
+mod omissions;
 mod values;
 
 use std::collections::BTreeSet;
@@ -48,17 +49,22 @@ struct Survey<'a> {
     first_deletion: Option<Entry>,
 }
 
-/// Reads the recorded writes and the present state of an application's objects. Also returns the earliest time that the
-/// history covers.
+/// Reads the recorded writes and the present state of an application's objects. Also returns the time from which the
+/// history has all of these writes.
 pub async fn story_of(
     api: &JsonApi,
     records: Records,
     application: &Application,
 ) -> Result<(Story, Timestamp), Error> {
+    let records = Records { accepts_outlines: true, ..records };
     let mut survey =
         Survey { api, records, facts: Facts::default(), moment: Timestamp::MAX, first_deletion: None };
     let (story, _) = survey.read_story(application).await?;
-    Ok((story, survey.records.begins))
+
+    let members = omissions::members(application, &story);
+    let dropped = omissions::last_dropped(&survey.records.omissions, &members);
+    let begins = dropped.map_or(Timestamp::MIN, |(_, time)| time).max(survey.records.begins);
+    Ok((story, begins))
 }
 
 /// Reads from the history and the cluster all facts that the plan for undoing `target` needs.
@@ -158,13 +164,17 @@ impl Survey<'_> {
             if let Some(time) = target.to {
                 deleted
                     .extend(self.deleted_in_namespace_since(&target.name, time, project::is_member).await?);
+                self.note_dropped_deletions(&target.name, time, |_| true);
             }
             return Ok(deleted);
         }
 
         let what = format!("{}/{}", target.kind, target.name);
+        let goal = timeline::goal(&what, &entries, live.as_ref(), target.to);
+        self.check_object_is_known(target, &entries, goal.as_ref().ok())?;
+
         let mut deleted = Vec::new();
-        match timeline::goal(&what, &entries, live.as_ref(), target.to)? {
+        match goal? {
             Goal::Before(write) => deleted = self.return_to(target, &entries, write, live).await?,
             Goal::Unchanged => {
                 self.check_exists(target).await?;
@@ -187,6 +197,7 @@ impl Survey<'_> {
         if let Some(time) = target.to.filter(|_| target.is_namespace()) {
             self.facts.title = format!("Restore what was deleted in {what} since {}:", local(time));
             deleted.extend(self.deleted_in_namespace_since(&target.name, time, |_| false).await?);
+            self.note_dropped_deletions(&target.name, time, |_| true);
         }
         Ok(deleted)
     }
@@ -339,6 +350,9 @@ impl Survey<'_> {
 
         let find = |action| entries.iter().find(|entry| entry.uid == deletion.uid && entry.action == action);
         let end = find(Action::Deleted);
+        self.note_dropped_deletions(&deletion.name, deletion.time, |omission| {
+            end.is_none_or(|end| omission.since <= end.time)
+        });
         let (during, later): (Vec<Entry>, Vec<Entry>) = since.into_iter().partition(|entry| {
             end.is_none_or(|end| entry.revision < end.revision && entry.time < end.time + CLOCK_MARGIN)
         });
@@ -383,6 +397,7 @@ impl Survey<'_> {
         deleted.retain(|object| namespace(object) == scope);
         timeline::take_latest_runs(&mut deleted, &inside);
         self.facts.note_later_writes(&inside, &deleted);
+        self.note_unknown_states(&deleted, &inside, time);
         self.check_secrets_reach(time);
 
         // A Helm release also has objects outside its namespace, such as ClusterRoles.

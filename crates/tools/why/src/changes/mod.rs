@@ -462,14 +462,14 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
             let all =
                 if is_about_selector && !suspects.is_empty() { facts.list(POD, namespace)? } else { &[] };
             suspects.retain(|entry| {
-                let was_selected =
-                    |pod: &Value| {
-                        entry.changes.iter().all(|change| {
-                            change.before.as_ref().and_then(Value::as_str).is_none_or(|old| {
-                                pod.entries("metadata.labels").any(|(_, value)| value == old)
-                            })
+                let was_selected = |pod: &Value| {
+                    entry.changes.iter().all(|change| {
+                        change.before.as_ref().and_then(Value::as_str).is_none_or(|old| {
+                            old == history::HIDDEN
+                                || pod.entries("metadata.labels").any(|(_, value)| value == old)
                         })
-                    };
+                    })
+                };
                 match is_about_selector {
                     true => all.iter().any(was_selected),
                     false => {
@@ -592,6 +592,7 @@ fn describe_field(kind: &str, change: &FieldChange) -> String {
         || [".env", ".args", ".command", "httpHeaders"].iter().any(|part| change.path.contains(part));
     let mut texts = change.before.iter().chain(&change.after).map(Value::to_string).chain([name.to_owned()]);
     if kind == SECRET.name
+        || change.has_no_visible_value()
         || is_setting && texts.any(|text| is_sensitive(&text) || text.contains('@') || text.contains("\\n"))
     {
         return if change.after.is_some() { name.to_owned() } else { format!("{name} removed") };
