@@ -591,9 +591,6 @@ impl Flags {
     pub fn apply(&self, config: &mut Config) -> Result<()> {
         if let Some(emulated) = self.emulated_version {
             config.feature_gates.emulated = emulated;
-            if let Some(warning) = emulated.warning() {
-                tracing::warn!("kubelet: {warning}");
-            }
         }
 
         let has_file = self.config.is_some() || self.config_dir.is_some();

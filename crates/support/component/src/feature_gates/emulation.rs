@@ -9,21 +9,8 @@ use apimachinery::version::Minor;
 pub struct EmulatedVersion(pub Minor);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the emulated version must be {} or {}", Minor::PREVIOUS, Minor::CURRENT)]
+#[error("Isopod can emulate only Kubernetes {} and {}", Minor::PREVIOUS, Minor::CURRENT)]
 pub struct InvalidVersion;
-
-impl EmulatedVersion {
-    /// The version in effect. Upstream goes back three versions; for those, Isopod takes the oldest that it has.
-    pub fn effective(self) -> Minor {
-        self.0.max(Minor::PREVIOUS)
-    }
-
-    pub fn warning(self) -> Option<String> {
-        let (asked, effective) = (self.0, self.effective());
-        (asked != effective)
-            .then(|| format!("Isopod cannot emulate Kubernetes {asked}, and emulates {effective}"))
-    }
-}
 
 /// Upstream's syntax: `1.36` or `kube=1.36`. A patch version, as in `1.36.2`, makes no difference.
 impl FromStr for EmulatedVersion {
@@ -39,6 +26,7 @@ impl FromStr for EmulatedVersion {
 
         let minor = version.trim().trim_start_matches('v').strip_prefix("1.").ok_or(InvalidVersion)?;
         let minor = minor.split_once('.').map_or(minor, |(minor, _)| minor).parse().ok().map(Minor);
-        minor.filter(|minor| *minor <= Minor::CURRENT).map(EmulatedVersion).ok_or(InvalidVersion)
+        let supported = Minor::PREVIOUS..=Minor::CURRENT;
+        minor.filter(|minor| supported.contains(minor)).map(EmulatedVersion).ok_or(InvalidVersion)
     }
 }

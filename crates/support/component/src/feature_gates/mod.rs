@@ -80,7 +80,7 @@ impl FeatureGates {
 
     /// The version of Kubernetes whose APIs and defaults are in effect.
     pub fn version(&self) -> Minor {
-        self.emulated.effective()
+        self.emulated.0
     }
 
     fn gates(&self) -> impl Iterator<Item = Gate> {
@@ -127,9 +127,6 @@ impl FeatureGates {
 
     /// For a component that starts: checks the gates, logs those that it ignores, and registers the metric.
     pub fn activate(&self, component: Component, families: &Families) -> Result<(), GateError> {
-        if let Some(warning) = self.emulated.warning() {
-            tracing::warn!("{component}: {warning}");
-        }
         for ignored in self.check(component)? {
             tracing::warn!("{component}: {ignored}");
         }

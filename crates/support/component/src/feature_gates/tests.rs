@@ -144,21 +144,13 @@ fn an_emulated_version_has_its_own_defaults_and_stages() {
 }
 
 #[test]
-fn the_emulated_version_has_upstreams_syntax() {
+fn the_emulated_version_has_upstreams_syntax_and_must_be_one_that_isopod_has() {
     let parse =
         |value: &str| Flags::try_parse_from(["program", "--emulated-version", value]).map(|f| f.gates);
-    for (value, minor, warns) in [
-        ("1.36", 36, false),
-        ("kube=1.36", 36, false),
-        ("v1.36.2", 36, false),
-        ("1.37", 37, false),
-        ("", 37, false),
-        ("1.34", 36, true),
-    ] {
-        let gates = parse(value).unwrap();
-        assert_eq!((gates.version(), gates.emulated.warning().is_some()), (Minor(minor), warns), "{value}");
+    for (value, minor) in [("1.36", 36), ("kube=1.36", 36), ("v1.36.2", 36), ("1.37", 37), ("", 37)] {
+        assert_eq!(parse(value).unwrap().version(), Minor(minor), "{value}");
     }
-    for value in ["1.38", "2.36", "other=1.36", "latest"] {
+    for value in ["1.34", "1.35", "1.38", "2.36", "other=1.36", "latest"] {
         assert!(parse(value).is_err(), "{value}");
     }
 }
