@@ -87,7 +87,7 @@ pub fn read(bytes: &[u8]) -> Result<File, Problem> {
         Ok(((json, repeated), document)) => (json, repeated, Some(document)),
         // Some JSON escapes are invalid in YAML.
         Err(_) if yaml::is_json(&text) => (text.into_owned().into_bytes(), Vec::new(), None),
-        Err(problem) => return Err(of_yaml(problem)),
+        Err(problem) => return Err(of_yaml(problem.naming_pasted_character(&text))),
     };
     let mut value: Value = serde_json::from_slice(&json).map_err(|e| Problem {
         line: e.line(),
@@ -330,7 +330,7 @@ mod tests {
             ),
             ("labels:\n  a.b/c: yes\n", "line 2: labels.a.b/c: expected a string, found true or false"),
             ("a: 1\nb\n", "line 2: could not find expected ':'"),
-            ("a:\n\tb: 1\n", "line 2: found character that cannot start any token"),
+            ("a:\n\tb: 1\n", "line 2: the line is indented with a tab; use spaces"),
             ("a: *x\n", "line 1: unknown anchor 'x' referenced"),
         ] {
             assert_eq!(decode(text).unwrap_err(), why, "{text}");

@@ -24,6 +24,11 @@ impl Document {
         let line = self.tree.as_ref().and_then(|tree| tree.line_of(path.iter().copied()));
         self.lines_before + line.unwrap_or(1)
     }
+
+    /// The scalar that a path leads to, as it is written.
+    pub fn text_of(&self, path: &[Result<&str, usize>]) -> Option<&str> {
+        self.tree.as_ref()?.text_of(path.iter().copied())
+    }
 }
 
 /// The documents that have more than comments. Text that belongs to no document is an error.
@@ -96,7 +101,7 @@ fn parse(text: &str, lines_before: usize, rest: Rest) -> Result<Document, Proble
         return Ok(Document { value, repeated: Vec::new(), lines_before, tree: tree.ok() });
     }
 
-    let tree = tree.map_err(|error| explain(text, &error))?;
+    let tree = tree.map_err(|error| explain(text, &error.naming_pasted_character(text)))?;
     if rest == Rest::Refused && has_unread_text(text) {
         let message = "text follows the end of the document; check the indentation, or add a line with ---";
         return Err(problem(first_line_where(text, has_unread_text), message));

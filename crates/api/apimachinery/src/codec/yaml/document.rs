@@ -256,17 +256,36 @@ fn compose(stream: &mut Stream<'_>) -> Result<Document, Problem> {
     Ok(Document { nodes, root: Some(0), next: None })
 }
 
+/// How far a path of member names (`Ok`) and indexes (`Err`) leads into a document.
+struct Reached {
+    /// The last value on the way, which is no alias.
+    node: Id,
+    /// Zero-based. For a member, it is the line of the key.
+    line: u32,
+    is_whole_path: bool,
+}
+
 impl Document {
     /// The line, from 1, of the value that a path of member names (`Ok`) and indexes (`Err`) leads to, or of the last
     /// value on the way.
     pub fn line_of<'a>(&self, path: impl Iterator<Item = Result<&'a str, usize>>) -> Option<usize> {
-        let mut at = self.root?;
-        let mut line = self.nodes[at as usize].line;
+        Some(self.follow(path)?.line as usize + 1)
+    }
+
+    /// The scalar at a path as it is written, before YAML makes a number of `0123` or a boolean of `no`.
+    pub fn text_of<'a>(&self, path: impl Iterator<Item = Result<&'a str, usize>>) -> Option<&str> {
+        let reached = self.follow(path).filter(|reached| reached.is_whole_path)?;
+        match &self.nodes[reached.node as usize].kind {
+            Kind::Scalar { text, .. } => Some(text),
+            _ => None,
+        }
+    }
+
+    fn follow<'a>(&self, path: impl Iterator<Item = Result<&'a str, usize>>) -> Option<Reached> {
+        let root = self.root?;
+        let mut reached = Reached { node: root, line: self.nodes[root as usize].line, is_whole_path: true };
         for step in path {
-            while let Kind::Alias { of, .. } = &self.nodes[at as usize].kind {
-                at = *of;
-            }
-            let found = match (&self.nodes[at as usize].kind, step) {
+            let found = match (&self.nodes[reached.node as usize].kind, step) {
                 (Kind::Map(children), Ok(name)) => {
                     let is_it = |key: Id| matches!(&self.nodes[key as usize].kind, Kind::Scalar { text, .. } if text == name);
                     let pair = children.as_chunks().0.iter().rfind(|[key, _]| is_it(*key));
@@ -277,9 +296,13 @@ impl Document {
                 }
                 _ => None,
             };
-            let Some((next, next_line)) = found else { break };
-            (at, line) = (next, next_line);
+            let Some(found) = found else { return Some(Reached { is_whole_path: false, ..reached }) };
+
+            (reached.node, reached.line) = found;
+            if let Kind::Alias { of, .. } = &self.nodes[reached.node as usize].kind {
+                reached.node = *of;
+            }
         }
-        Some(line as usize + 1)
+        Some(reached)
     }
 }

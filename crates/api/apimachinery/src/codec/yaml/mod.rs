@@ -1,6 +1,7 @@
 //! YAML converted to JSON, as upstream reads it: YAML 1.1 scalars, string keys, one document.
 
 mod document;
+mod pasted;
 mod scalar;
 mod to_json;
 mod write;
