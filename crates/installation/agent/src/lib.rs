@@ -73,6 +73,8 @@ pub struct Config {
     /// The agent's flags that come from no configuration file, without the token: each flag's name, with its values.
     /// They are saved, so that `isopod up` can start the agent again.
     pub flags: BTreeMap<String, Vec<String>>,
+    /// The agent's flags from all sources, to which `isopod up --restart` goes back if new ones fail.
+    pub configured: BTreeMap<String, Vec<String>>,
 }
 
 impl Config {
@@ -114,6 +116,7 @@ pub async fn run(config: &Config) -> Result<()> {
     }
 
     run_dir::write_pid(&config.node.run_dir)?;
+    run_dir::write_flags(&config.node.run_dir, run_dir::FLAGS, &config.configured)?;
     let _log_level = run_dir::serve_log_level(&config.node.run_dir);
     let kubeconfig = config.node.pki_dir().join("node.kubeconfig");
     Record::of_this_process(&config.node.data_dir, &kubeconfig, Some(config.node.record()?))

@@ -1,6 +1,7 @@
 //! The run directory records the running server, its startup progress, and what it created on this machine. `up`,
 //! `down`, `status` and the other commands rely only on these records.
 
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::fd::AsRawFd;
@@ -15,6 +16,10 @@ const LOCK: &str = "isopod.lock";
 const PID: &str = "isopod.pid";
 pub const RECORD: &str = "isopod.json";
 const PROGRESS: &str = "progress.json";
+/// The flags that the running server or agent has started with.
+pub const FLAGS: &str = "flags.json";
+/// The flags of an earlier run, to start with after a restart has failed.
+pub const FALLBACK: &str = "fallback.json";
 pub(crate) const LEAVING: &str = "leaving";
 pub const SILENT_NODES: &str = "silent-nodes.json";
 /// The file in which Isopod 0.4.0 kept the pods of silent nodes. No other release writes it; it is only deleted.
@@ -28,6 +33,8 @@ pub const ENTRIES: &[&str] = &[
     PID,
     RECORD,
     PROGRESS,
+    FLAGS,
+    FALLBACK,
     LEAVING,
     SILENT_NODES,
     LOST_PODS,
@@ -201,13 +208,24 @@ pub fn write_pid(run_dir: &Path) -> Result<()> {
     write(&run_dir.join(PID), format!("{}\n", std::process::id()).as_bytes())
 }
 
+/// Writes [`FLAGS`] or [`FALLBACK`]. Only the owner may read them, because flags can be secret.
+pub fn write_flags(run_dir: &Path, name: &str, flags: &BTreeMap<String, Vec<String>>) -> Result<()> {
+    let path = run_dir.join(name);
+    atomic_file::write(&path, serde_json::to_vec(flags)?, 0o600)
+        .with_context(|| format!("write {}", path.display()))
+}
+
+pub fn read_flags(run_dir: &Path, name: &str) -> Option<BTreeMap<String, Vec<String>>> {
+    serde_json::from_slice(&std::fs::read(run_dir.join(name)).ok()?).ok()
+}
+
 /// When the running server or agent was started.
 pub fn started(run_dir: &Path) -> Option<std::time::SystemTime> {
     run_dir.join(PID).metadata().ok()?.modified().ok()
 }
 
 pub fn remove_pid(run_dir: &Path) {
-    for name in [PID, PROGRESS] {
+    for name in [PID, PROGRESS, FLAGS] {
         let _ = std::fs::remove_file(run_dir.join(name));
     }
 }

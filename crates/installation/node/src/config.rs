@@ -42,6 +42,8 @@ pub struct Config {
     pub components: NodeFlags,
     /// Isopod's version, as the node publishes it.
     pub version: String,
+    /// What an agent's configuration has that it cannot follow. The node reports that as a problem.
+    pub mistakes: Vec<String>,
     /// The settings of a server's controller manager that also limit spares.
     pub eviction_rates: liveness::EvictionRates,
     /// What the running server or agent assumes of its machine; `None` before its start.

@@ -234,13 +234,14 @@ pub fn start(
     failover::start(components, settings, &node, &config, clients.kube_proxy.clone(), clients.failover);
     let ready = config.ready.subscribe();
 
-    let checks = Checks::new(|state| match state {
+    let mut checks = Checks::new(|state| match state {
         NodeState::ServiceRules => settings.has(Part::KubeProxy),
         NodeState::PodNetwork => settings.has(Part::Flannel),
         NodeState::Policies => settings.has(Part::NetworkPolicy),
         NodeState::Dns => settings.has(Part::ClusterDns),
         NodeState::Ingress => settings.has(Part::Ingress) && clients.ingress.is_some(),
     });
+    checks.mistakes.clone_from(&settings.mistakes);
     own_faults::start(components, checks.clone(), clients.kubelet.clone(), node.name.clone());
 
     let kubelet_checks = checks.clone();

@@ -30,6 +30,8 @@ const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 pub struct Checks {
     pub ingress: Health,
     pub dns: Health,
+    /// See [`crate::Config::mistakes`].
+    pub mistakes: Vec<String>,
     /// Indexed by [`NodeState`].
     attempts: [Attempts; 5],
     is_on_trial: bool,
@@ -78,6 +80,8 @@ impl Checks {
             OwnFault::Ingress => *self.ingress.is_unresponsive.borrow(),
             OwnFault::Dns => *self.dns.is_unresponsive.borrow(),
             OwnFault::Resolvers => *self.dns.is_upstream_down.borrow(),
+            OwnFault::Configuration if self.mistakes.is_empty() => return Some(Finding::Absent),
+            OwnFault::Configuration => return Some(Finding::Failed(self.mistakes.join("\n"))),
             OwnFault::NotApplied(state) => {
                 return match self.attempts(state).last() {
                     Attempt::Pending => self.is_on_trial.then_some(Finding::NotAttempted),
@@ -246,6 +250,16 @@ mod tests {
         checks.attempts(NodeState::ServiceRules).succeeded();
         assert_eq!(changes(&faulty, &checks, false), [(RULES, Finding::Absent)]);
         assert_eq!(changes(&faulty, &Checks::new(|_| false), false), [(RULES, Finding::Absent)]);
+    }
+
+    #[test]
+    fn mistakes_in_the_configuration_are_written_and_go_with_the_next_clean_start() {
+        let checks = Checks { mistakes: vec!["unknown flag a".into()], ..Checks::default() };
+        let failure = Finding::Failed("unknown flag a".into());
+        assert_eq!(changes(&Node::default(), &checks, false), [(OwnFault::Configuration, failure)]);
+
+        let faulty = node_with(&["ConfigurationIgnored"]);
+        assert_eq!(changes(&faulty, &Checks::default(), false), [(OwnFault::Configuration, Finding::Absent)]);
     }
 
     #[test]

@@ -356,9 +356,18 @@ pub fn parse() -> anyhow::Result<Invocation> {
     let Some(reader) = matches.subcommand_name().and_then(arguments::reader) else { return Ok(invocation) };
 
     let mut settings = Settings::load(Input::new(arguments::written(&matches)?)?, reader);
-    for warning in &settings.warnings {
+    if matches!(invocation.cli.command, Command::Server { command: None, .. } | Command::Agent) {
+        settings = settings.or_fallback();
+    }
+    let refuses_mistakes =
+        matches!(invocation.cli.command, Command::Up { .. } | Command::Config { .. } | Command::Adopt(_));
+    if refuses_mistakes {
+        settings.with_unit()?.refuse_mistakes()?;
+    }
+    for warning in settings.warnings.iter().chain(&settings.mistakes) {
         terminal::note!("isopod: {warning}");
     }
+
     // A command that starts a server or agent reports a wrong level, with the other flags.
     if let Some(level) = settings.value("log-level").and_then(|level| level.parse().ok()) {
         invocation.cli.log.log_level = level;
@@ -491,7 +500,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::Agent => {
             let (flags, _) = settings()?.complete::<AgentFlags>()?;
             ::adopt::check_may_start(&flags.data_dir)?;
-            agent::run(&flags.into_config(up_agent::flags_to_save(settings()?))).await
+            agent::run(&flags.into_config(up_agent::flags_to_save(settings()?), settings()?)).await
         }
         Command::SecretsEncrypt { command } => secrets_encrypt::run(&cluster()?, command).await,
         Command::Certificates { command } => certificates::run(&cluster()?, &command).await,

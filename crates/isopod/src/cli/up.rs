@@ -8,17 +8,19 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use host::run_dir::{self, Progress, Record};
 use host::{process, unit};
 use k8s_openapi::api::core::v1::Node;
 use node::readiness::{client_of, is_ready};
 use terminal::{command, print_line, shell_word};
 
+use crate::cli::down::SERVER_ENDS_WITHIN;
 use crate::cli::installation::{Installation, Local, is_under_sudo};
 use crate::cli::{kubectl_version, node_check, rehearsal, status};
+use crate::settings::catalogue::Catalogue;
 use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly};
-use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
+use crate::settings::{Flags, Input, Part, ServerFlags, Settings, secret_flags};
 
 /// How long `up` waits for a server or an agent to start, or to restart.
 const READY_WITHIN: Duration = Duration::from_secs(120);
@@ -43,8 +45,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
 
     let has_unit = plan.is_none() && flags.nodes.is_none() && flags.has_unit().await;
     if local.first().process().is_some() {
-        warn_about_new_flags(flags, given, plan.is_some()).await;
-        warn_about_edits(settings, &local.first().run_dir);
+        refuse_new_settings(settings, &local.first().run_dir, plan.is_some())?;
     }
     if !has_unit {
         warn(settings.overridden());
@@ -92,6 +93,22 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         return wait_for_running_server(flags, settings, pid).await;
     }
 
+    settings.remove_fallback()?;
+    start_server(flags, settings, KeepFlags::IfRunning).await?;
+    check_started(flags, settings).await
+}
+
+/// When the given flags are saved for later starts.
+#[derive(Clone, Copy, PartialEq)]
+pub enum KeepFlags {
+    /// Also for a server that is not ready in time, and is left running.
+    IfRunning,
+    IfReady,
+}
+
+/// Starts a server where none runs, and waits until it is ready.
+pub async fn start_server(flags: &ServerFlags, settings: &Settings, keep: KeepFlags) -> Result<()> {
+    let given = &settings.given();
     check_given(flags, given)?;
     membership::life::resume(&flags.data_dir)?;
     super::server::preflight::check(flags)?;
@@ -103,36 +120,57 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         warn(node::requirements::warnings(&flags.node_config()));
     }
 
-    if has_unit {
-        let trial = Trial::begin(Path::new(unit::FLAGS), given)?;
+    let keeps_flags = |pid, outcome: &Result<()>| {
+        has_started(&flags.run_dir, pid) && (outcome.is_ok() || keep == KeepFlags::IfRunning)
+    };
+    if flags.has_unit().await {
+        let trial = Trial::begin(Path::new(unit::FLAGS), &saved_for_unit(settings))?;
         warn_about_unit(settings);
         let pid = unit::start().await?;
         print_line!("starting isopod ({}, process {pid}, log: isopod logs)", unit::SERVER);
         let outcome = follow(flags, pid, Log::Journal).await;
-        if has_started(&flags.run_dir, pid) {
+        if keeps_flags(pid, &outcome) {
             trial.confirm();
             save_flags(flags, BTreeMap::new())?;
         } else if !process::alive(pid) {
             // Otherwise systemd would keep restarting it.
             unit::stop(&flags.run_dir, None).await?;
         }
-        outcome?;
-        return finish(&with_cluster_flags(flags, settings)?, settings).await;
+        return outcome;
     }
 
     // The server starts in the current directory, to which the relative paths among its flags refer.
-    let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
-    secret_flags::pass(command.arg("server"), given);
+    let mut command = own_command("server")?;
+    secret_flags::pass(&mut command, given);
     let (pid, log) = spawn(command, flags)?;
     print_line!("starting isopod (process {pid}, log {})", flags.log_file().display());
     let outcome = follow(flags, pid, log).await;
     // Flags that a server did not start with must not spoil the next attempt.
-    if has_started(&flags.run_dir, pid) {
+    if keeps_flags(pid, &outcome) {
         save_flags(flags, lasting(given))?;
         warn(settings.lost_at_next_start(&lasting(given)));
     }
-    outcome?;
+    outcome
+}
+
+/// Checks that a server that [`start_server`] has started works, and prints how to reach it.
+pub async fn check_started(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     finish(&with_cluster_flags(flags, settings)?, settings).await
+}
+
+/// The flags to add to the unit's saved ones. A fallback adds none, because an edit of that file would end it.
+fn saved_for_unit(settings: &Settings) -> BTreeMap<String, Vec<String>> {
+    if settings.input.fallback.is_some() { BTreeMap::new() } else { settings.given() }
+}
+
+/// This program with a subcommand. It inherits no flag's variable, so it has only the flags that are passed to it.
+pub fn own_command(subcommand: &str) -> Result<Command> {
+    let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
+    for variable in Catalogue::new().variables() {
+        command.env_remove(variable);
+    }
+    command.arg(subcommand);
+    Ok(command)
 }
 
 /// Checks the flags that the user has `given` to `isopod up`, before they are saved for later starts. Refuses
@@ -205,48 +243,52 @@ fn warn_about_unit(settings: &Settings) {
     }
 }
 
-/// Warns of each configuration file that has changed since the running server started.
-fn warn_about_edits(settings: &Settings, run_dir: &Path) {
-    let edited = run_dir::started(run_dir).map(|time| settings.edited_since(time)).unwrap_or_default();
-    warn(edited.iter().map(|file| {
-        format!("{} has changed since the server started. To apply it, restart the server", file.display())
-    }));
-}
+/// Fails if the running server lacks some of these settings, since it reads no new ones. `has_nodes` is true for a
+/// cluster of `--nodes`.
+fn refuse_new_settings(settings: &Settings, run_dir: &Path, has_nodes: bool) -> Result<()> {
+    let settings = &settings.with_unit()?;
+    let running = run_dir::read_flags(run_dir, run_dir::FLAGS);
+    let mut new = new_flags(settings, &running.clone().unwrap_or_default())?;
 
-/// Warns of the `given` flags that the running server was not started with. A running server reads no new flags, and a
-/// new flag might be meant to protect the cluster. `has_nodes` is true for a cluster of `--nodes`.
-async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, has_nodes: bool) {
-    let saved = match flags.has_unit().await {
-        true => unit::FLAGS.into(),
-        false => flags.data_dir.join(data_dir::UP_FLAGS),
-    };
-
-    let new = new_flags(given, &saved);
-    if !new.is_empty() {
-        let remedy = match has_nodes {
-            true => "run isopod down, with the same --name or directories, and repeat this command",
-            false => "repeat this command with --restart",
-        };
-        terminal::note!(
-            "isopod: warning: the server is already running, so these flags were not applied: {}. \
-             To apply them, {remedy}",
-            new.join(", ")
-        );
+    // The server of `--nodes` has further flags, so it is compared by the `up` that runs on its own machine.
+    if !has_nodes && running.is_some_and(|running| !settings.are_those_of(&running)) {
+        let edited = run_dir::started(run_dir).map(|time| settings.edited_since(time)).unwrap_or_default();
+        let edited = edited.iter().filter(|file| *file != Path::new(unit::FLAGS));
+        new.extend(edited.map(|file| format!("the edit of {}", file.display())));
     }
+
+    let remedy = match has_nodes {
+        true => "run isopod down, with the same --name or directories, and repeat this command",
+        false => "repeat this command with --restart",
+    };
+    ensure!(
+        new.is_empty(),
+        "the server is running already, so nothing was changed. To apply {}, {remedy}",
+        new.join(", ")
+    );
+    Ok(())
 }
 
-/// The `given` flags, as `--name`, that the file of saved flags at `saved` lacks or has with other values. `--publish`
-/// and the flags that are never saved do not count.
-fn new_flags(given: &BTreeMap<String, Vec<String>>, saved: &Path) -> Vec<String> {
-    let saved = crate::settings::configuration::read(saved, true).unwrap_or_default();
+/// The given flags, as `--name`, whose values are neither those of the `running` server nor what a start without them
+/// would have. The flags that are never saved do not count.
+fn new_flags(settings: &Settings, running: &Flags) -> Result<Vec<String>> {
+    let without = settings.without_given_flags();
+    let (_, with_defaults) = settings.typed::<ServerFlags>()?;
+    let without_with_defaults = without.typed::<ServerFlags>().map(|(_, values)| values).unwrap_or_default();
 
-    lasting(given)
-        .into_iter()
+    let mut new = Vec::new();
+    for (flag, values) in lasting(&settings.given()) {
+        let is_unchanged = running.get(&flag) == Some(&values)
+            || without.values(&flag) == values
+            || with_defaults.get(&flag).is_some_and(|value| without_with_defaults.get(&flag) == Some(value));
+        let is_same_file =
+            flag == "config" && (without.has_read(Path::new(&values[0])) || settings.are_those_of(running));
         // Ports are published on the host, without the server.
-        .filter(|(flag, _)| flag != "publish")
-        .filter(|(flag, values)| !saved.iter().any(|old| old.flag == *flag && old.values == *values))
-        .map(|(flag, _)| format!("--{flag}"))
-        .collect()
+        if !is_unchanged && !is_same_file && flag != "publish" {
+            new.push(format!("--{flag}"));
+        }
+    }
+    Ok(new)
 }
 
 /// Whether the server runs and has not refused its flags.
@@ -291,6 +333,15 @@ pub fn spawn(mut command: Command, flags: &ServerFlags) -> Result<(i32, Log)> {
     }
     let child = command.spawn().context("start isopod in the background")?;
     Ok((child.id() as i32, Log::File(log_begins)))
+}
+
+/// Stops whatever runs with this run directory or is about to, and disables its unit. The pods keep running.
+pub async fn stop_any(run_dir: &Path) -> Result<()> {
+    unit::stop(run_dir, run_dir::server(run_dir)).await?;
+    match run_dir::server(run_dir) {
+        Some(pid) => process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(run_dir) == Some(pid)).await,
+        None => Ok(()),
+    }
 }
 
 /// Where a server or an agent logs to.
@@ -553,21 +604,47 @@ mod tests {
     }
 
     #[test]
-    fn only_flags_that_a_running_server_lacks_are_reported() {
-        let flags = |pairs: &[(&str, &str)]| {
-            pairs.iter().map(|(flag, value)| (flag.to_string(), vec![value.to_string()])).collect()
-        };
+    fn a_running_server_is_refused_the_settings_that_it_lacks() {
+        use crate::settings::{Reader, pairs};
+
         let directory = tempfile::tempdir().unwrap();
-        let saved = directory.path().join("flags.yaml");
-        let first = flags(&[("disable", "ingress"), ("node-name", "a")]);
-        assert_eq!(super::new_flags(&first, &saved), ["--disable", "--node-name"]);
+        let (run_dir, config) = (directory.path(), directory.path().join("config.yaml"));
+        let settings = |line: &str| {
+            let line =
+                format!("data-dir={0} run-dir={0} config={1} {line}", run_dir.display(), config.display());
+            super::Settings::load(
+                super::Input { command_line: pairs(&line), ..Default::default() },
+                Reader::Server,
+            )
+        };
+        let refusal = |line| {
+            super::refuse_new_settings(&settings(line), run_dir, false).err().map(|error| error.to_string())
+        };
 
-        super::keep_flags(&saved, &first).unwrap();
-        assert!(super::new_flags(&first, &saved).is_empty());
+        std::fs::write(&config, "node-name: a").unwrap();
+        let first = settings("disable=ingress");
+        super::keep_flags(&run_dir.join(data_dir::UP_FLAGS), &super::lasting(&first.given())).unwrap();
+        host::run_dir::write_pid(run_dir).unwrap();
+        host::run_dir::write_flags(run_dir, host::run_dir::FLAGS, &first.configured()).unwrap();
 
-        let second =
-            flags(&[("disable", "servicelb"), ("node-name", "a"), ("nodes", "3"), ("publish", "80")]);
-        assert_eq!(super::new_flags(&second, &saved), ["--disable"]);
+        for line in ["", "disable=ingress node-name=a", "https-listen-port=6443 publish=80 token=t"] {
+            assert_eq!(refusal(line), None, "{line}");
+        }
+        let lacking = refusal("disable=servicelb notify-url=https://ntfy.example.org/a").unwrap();
+        assert!(
+            lacking.contains("apply --disable, --notify-url, repeat this command with --restart"),
+            "{lacking}"
+        );
+
+        let save = |text: &str| {
+            std::fs::write(&config, text).unwrap();
+            let later = std::time::SystemTime::now() + std::time::Duration::from_secs(1);
+            std::fs::File::options().write(true).open(&config).unwrap().set_modified(later).unwrap();
+        };
+        save("# A comment changes nothing.\nnode-name: a");
+        assert_eq!(refusal(""), None);
+        save("node-name: a\nbind-address: 127.0.0.1");
+        assert!(refusal("").unwrap().contains("the edit of"));
     }
 
     #[test]

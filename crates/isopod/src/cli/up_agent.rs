@@ -2,18 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-use host::{process, run_dir, unit};
+use host::{run_dir, unit};
 use terminal::print_line;
 
-use super::down::SERVER_ENDS_WITHIN;
 use super::installation::Local;
+use super::restart::FailedRestart;
 use super::server::preflight;
 use super::up::{self, Log};
 use super::{promotion, restart};
-use crate::settings::saved::keep_flags;
+use crate::settings::saved::Trial;
 use crate::settings::{AgentFlags, Flags, Input, LogFlags, ServerFlags, Settings, catalogue, secret_flags};
 
 /// The flags that an agent needs only to join. On an agent, `up` takes them as the request to become a server.
@@ -43,7 +42,8 @@ pub async fn run(local: &Local, flags: &ServerFlags, settings: &Settings, is_res
                 "isopod up did not start the agent (process {pid}). Restart it in the way that it was started"
             );
             check(&flags, &complete).context("the agent was not restarted")?;
-            stop(&flags, pid).await?;
+            replace(&flags, &complete, pid, with_defaults(&settings.without_given_flags(), saved)).await?;
+            return conclude(local);
         }
         Some(pid) => {
             let new = settings.given().into_iter().filter(|(flag, values)| {
@@ -64,15 +64,28 @@ pub async fn run(local: &Local, flags: &ServerFlags, settings: &Settings, is_res
     }
 
     up::warn(complete.overridden());
+    complete.remove_fallback()?;
     start(&flags, &complete).await?;
     conclude(local)
+}
+
+/// Stops the agent `pid`, and starts it with `settings`, or with the `earlier` ones if those fail.
+async fn replace(flags: &ServerFlags, settings: &Settings, pid: i32, earlier: Settings) -> Result<()> {
+    let last_run = run_dir::read_flags(&flags.run_dir, run_dir::FLAGS);
+    stop(flags, pid).await?;
+
+    up::warn(settings.overridden());
+    settings.remove_fallback()?;
+    let Err(failure) = start(flags, settings).await else { return Ok(()) };
+
+    let attempt = FailedRestart { noun: "agent", failure, last_run, settings, earlier };
+    Err(attempt.go_back(async |earlier: Settings| start(&earlier.complete()?.0, &earlier).await).await)
 }
 
 fn check(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let server = settings.value("server").context("an agent needs --server https://SERVER:6443")?;
     membership::discovery::server_url(server)?;
-    flags.node_config().check_flags()?;
-    node::requirements::kubelet_settings(&flags.node_config())
+    node::requirements::check_node(&flags.node_config())
 }
 
 fn conclude(local: &Local) -> Result<()> {
@@ -117,35 +130,30 @@ pub fn with_defaults(settings: &Settings, mut flags: Flags) -> Settings {
 /// Stops the agent, and disables its unit. The pods keep running.
 pub async fn stop(flags: &ServerFlags, pid: i32) -> Result<()> {
     print_line!("stopping the agent (process {pid}); its pods keep running");
-    stop_any(&flags.run_dir).await
-}
-
-/// Stops whatever runs with this run directory or is about to, and disables its unit. The pods keep running.
-pub async fn stop_any(run_dir: &Path) -> Result<()> {
-    unit::stop(run_dir, run_dir::server(run_dir)).await?;
-    match run_dir::server(run_dir) {
-        Some(pid) => process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(run_dir) == Some(pid)).await,
-        None => Ok(()),
-    }
+    up::stop_any(&flags.run_dir).await
 }
 
 /// Starts `isopod agent`, as the installed unit if there is one, and waits until its node is Ready.
 pub async fn start(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let mut given = lasting(settings);
     if flags.has_unit().await {
-        keep_flags(Path::new(unit::FLAGS), &given)?;
+        // An edit of the saved flags would end a fallback.
+        given.retain(|_, _| settings.input.fallback.is_none());
+        let trial = Trial::begin(Path::new(unit::FLAGS), &given)?;
         let pid = unit::start_agent().await?;
         print_line!("starting the agent ({}, process {pid}, log: isopod logs)", unit::AGENT);
-        return up::follow_agent(flags, pid, Log::Journal).await;
+        up::follow_agent(flags, pid, Log::Journal).await?;
+        trial.confirm();
+        return Ok(());
     }
 
-    let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
+    let mut command = up::own_command("agent")?;
     // An agent takes the name of its configuration file only from the variable.
     command.envs(given.remove("config").into_iter().flatten().map(|file| ("ISOPOD_CONFIG_FILE", file)));
     for (flag, directory) in [("data-dir", &flags.data_dir), ("run-dir", &flags.run_dir)] {
         given.insert(flag.to_owned(), vec![directory.display().to_string()]);
     }
-    secret_flags::pass(command.arg("agent"), &given);
+    secret_flags::pass(&mut command, &given);
 
     let (pid, log) = up::spawn(command, flags)?;
     print_line!("starting the agent (process {pid}, log {})", flags.log_file().display());

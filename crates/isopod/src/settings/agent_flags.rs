@@ -54,7 +54,7 @@ pub struct AgentFlags {
 
 impl AgentFlags {
     /// `flags` are those that the agent saves for `isopod up`.
-    pub fn into_config(self, flags: super::Flags) -> agent::Config {
+    pub fn into_config(self, flags: super::Flags, settings: &super::Settings) -> agent::Config {
         let node = node::Config {
             data_dir: self.data_dir,
             run_dir: self.run_dir,
@@ -66,6 +66,7 @@ impl AgentFlags {
             cgroup_root: self.cgroup_root,
             components: self.node,
             version: crate::release::version(),
+            mistakes: settings.mistakes.clone(),
             ..node::Config::default()
         };
 
@@ -77,6 +78,7 @@ impl AgentFlags {
             trash_retention: self.trash_retention,
             node,
             flags,
+            configured: settings.configured(),
         }
     }
 }

@@ -18,6 +18,14 @@ pub const NOT_FOR_SERVERS: [&str; 3] = ["kubeconfig", "context", "discovery-toke
 
 pub struct Catalogue(Vec<Arg>);
 
+/// The flag that an unknown name most resembles.
+pub struct Nearest<'a> {
+    pub name: &'a str,
+    pub variable: &'a OsStr,
+    /// The letters to add, remove, replace or swap. Case does not count, nor does `_` for `-`.
+    pub edits: usize,
+}
+
 impl Catalogue {
     pub fn new() -> Catalogue {
         let groups =
@@ -25,10 +33,47 @@ impl Catalogue {
         Catalogue(groups.into_iter().flatten().collect())
     }
 
+    fn find(&self, name: &str) -> Option<&Arg> {
+        let has_alias = |flag: &Arg| flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name));
+        self.0.iter().find(|flag| flag.get_long() == Some(name) || has_alias(flag))
+    }
+
+    /// False for switches, for numbers, and if there is no such flag.
+    pub fn takes_text(&self, name: &str) -> bool {
+        let other_types = [
+            TypeId::of::<bool>(),
+            TypeId::of::<u8>(),
+            TypeId::of::<u16>(),
+            TypeId::of::<u32>(),
+            TypeId::of::<u64>(),
+            TypeId::of::<usize>(),
+        ];
+        self.find(name)
+            .is_some_and(|flag| other_types.iter().all(|other| flag.get_value_parser().type_id() != *other))
+    }
+
+    /// The flag whose name takes the fewest edits to reach from `name`.
+    pub fn nearest(&self, name: &str) -> Option<Nearest<'_>> {
+        let name = name.to_lowercase().replace('_', "-");
+        let spellings = self.0.iter().flat_map(|flag| {
+            let spellings = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
+            spellings.map(|spelling| Nearest {
+                name: spelling,
+                variable: flag.get_env().unwrap_or_default(),
+                edits: strsim::osa_distance(&name, spelling),
+            })
+        });
+        spellings.min_by_key(|nearest| nearest.edits)
+    }
+
+    /// The variables of all flags.
+    pub fn variables(&self) -> impl Iterator<Item = &OsStr> {
+        self.0.iter().filter_map(Arg::get_env)
+    }
+
     /// A flag's main name, and its values with lists split and paths made absolute. `None` if there is no such flag.
     pub fn normalize(&self, name: &str, values: &[String]) -> Option<(String, Vec<String>)> {
-        let has_alias = |flag: &Arg| flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name));
-        let flag = self.0.iter().find(|flag| flag.get_long() == Some(name) || has_alias(flag))?;
+        let flag = self.find(name)?;
         Some((
             flag.get_long()?.to_owned(),
             values.iter().flat_map(|value| normal_values(flag, value)).collect(),

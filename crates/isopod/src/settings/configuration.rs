@@ -6,6 +6,8 @@ use anyhow::{Context, Result, bail};
 use cluster_settings::formats::yaml::{self, Document};
 use serde_json::Value;
 
+use super::catalogue::Catalogue;
+
 /// A flag's values and the file that sets them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
@@ -29,7 +31,7 @@ pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {
     read_all(files(file, must_exist)?)
 }
 
-/// As [`read`], but a key that a file repeats has its last value.
+/// As [`read`], but a key that a file repeats has its last value, and YAML decides what is a number.
 pub fn read_like_k3s(file: &Path) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for path in files(file, false)? {
@@ -41,14 +43,14 @@ pub fn read_like_k3s(file: &Path) -> Result<Vec<Setting>> {
 
             // The document lacks the earlier values, which a key with `+` would need.
             document.repeated.retain(|repeated| repeated.key.contains('+'));
-            merge_document(&mut settings, &path, &document)
+            merge_document(&mut settings, &path, &document, Scalars::AsYamlReadsThem)
         };
         add().with_context(|| format!("read {}", path.display()))?;
     }
     Ok(settings)
 }
 
-/// A warning if the file has text after its first document. An error would stop a server at its upgrade.
+/// Describes the text after the file's first document, if there is any.
 pub fn ignored_text(file: &Path) -> Option<String> {
     let problem = yaml::after_first(&std::fs::read(file).ok()?)?;
     Some(format!("{}: all settings after the first YAML document are ignored: {problem}", file.display()))
@@ -104,10 +106,22 @@ fn further(directory: &Path) -> Result<Vec<PathBuf>> {
 
 fn merge(settings: &mut Vec<Setting>, file: &Path, bytes: &[u8]) -> Result<()> {
     let Some(document) = yaml::read_first(bytes)? else { return Ok(()) };
-    merge_document(settings, file, &document)
+    merge_document(settings, file, &document, Scalars::AsWritten)
 }
 
-fn merge_document(settings: &mut Vec<Setting>, file: &Path, document: &Document) -> Result<()> {
+/// What a flag that takes text gets for an unquoted `0123` or `no`.
+#[derive(Clone, Copy, PartialEq)]
+enum Scalars {
+    AsWritten,
+    AsYamlReadsThem,
+}
+
+fn merge_document(
+    settings: &mut Vec<Setting>,
+    file: &Path,
+    document: &Document,
+    scalars: Scalars,
+) -> Result<()> {
     if let Some(repeated) = document.repeated.first() {
         bail!("line {}: key {} already set in map", repeated.line, repeated.key);
     }
@@ -115,7 +129,8 @@ fn merge_document(settings: &mut Vec<Setting>, file: &Path, document: &Document)
         Value::Object(entries) => entries,
         Value::Null => return Ok(()),
         _ => bail!(
-            "line {}: expected a map of flag names to values, such as \"node-name: worker-1\"",
+            "line {}: expected a map of flag names to values, such as \"node-name: worker-1\", with a plain space \
+             after the colon",
             document.line_of(&[])
         ),
     };
@@ -126,15 +141,22 @@ fn merge_document(settings: &mut Vec<Setting>, file: &Path, document: &Document)
             None => (name.as_str(), false),
         };
         let flag = flag.trim_start_matches('-').to_owned();
-        let values = match value {
-            Value::Array(values) => values.as_slice(),
+        let items = match value {
+            Value::Array(items) => items.as_slice(),
             // Like an empty list, this clears the value from an earlier file.
             Value::Null => &[],
             value => std::slice::from_ref(value),
         };
-        let values: Result<Vec<String>> = values.iter().map(|value| scalar(&flag, value)).collect();
-        let mut values =
-            values.with_context(|| format!("line {}", document.line_of(&[Ok(name.as_str())])))?;
+
+        let mut values = Vec::new();
+        for (index, item) in items.iter().enumerate() {
+            let path = [Ok(name.as_str()), Err(index)];
+            let path = if value.is_array() { &path[..] } else { &path[..1] };
+            let written = document.text_of(path).filter(|_| scalars == Scalars::AsWritten);
+            values.push(
+                scalar(&flag, item, written).with_context(|| format!("line {}", document.line_of(path)))?,
+            );
+        }
 
         let old = settings.iter().position(|setting| setting.flag == flag).map(|at| settings.remove(at));
         if adds && let Some(old) = old {
@@ -145,10 +167,14 @@ fn merge_document(settings: &mut Vec<Setting>, file: &Path, document: &Document)
     Ok(())
 }
 
-fn scalar(flag: &str, value: &Value) -> Result<String> {
+fn scalar(flag: &str, value: &Value, written: Option<&str>) -> Result<String> {
     match value {
         Value::String(text) => Ok(text.clone()),
-        Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
+        Value::Bool(_) | Value::Number(_) => {
+            let converted = value.to_string();
+            let text = written.filter(|written| *written != converted && Catalogue::new().takes_text(flag));
+            Ok(text.map_or(converted, str::to_owned))
+        }
         _ => bail!("{flag}: expected a string, a number, true, false, or a list of them"),
     }
 }
@@ -195,12 +221,32 @@ mod tests {
     }
 
     #[test]
+    fn a_flag_that_takes_text_gets_it_as_written() {
+        for (line, want) in [
+            ("token: 0123456789", "0123456789"),
+            ("token: 0x1F", "0x1F"),
+            ("token: 1_000e3", "1_000e3"),
+            ("node-name: no", "no"),
+            ("emulated-version: 1.40", "1.40"),
+            ("tls-san: [&a 010, on, *a]", "010,on,010"),
+            ("disable-agent: yes", "true"),
+            ("secrets-encryption: Off", "false"),
+            ("https-listen-port: 6_443", "6443"),
+        ] {
+            assert_eq!(settings(&[line.as_bytes()]).unwrap()[0].1.join(","), want, "{line}");
+        }
+    }
+
+    #[test]
     fn invalid_files_are_reported() {
         for (file, word) in [
             (b"- node-name\n".as_slice(), "a map of flag names"),
             (b"node-name: {a: b}\n", "line 1: node-name: expected"),
             (b"node-name: a\nnode-name: b\n", "node-name"),
             (b"node-name: caf\xe9\n", "UTF-8"),
+            (b"node-name:\xc2\xa0a\ntoken: b\n", "line 1: the line has a no-break"),
+            (b"tls-san:\n\t- a\n", "line 2: the line is indented with a tab"),
+            (b"```yaml\nnode-name: a\n```\n", "line 1: ``` belongs"),
         ] {
             let error = format!("{:#}", settings(&[file]).unwrap_err());
             assert!(error.contains(word), "{error}");

@@ -30,7 +30,28 @@ const COUNTERPARTS: &[(&[&str], &str)] = &[
     (&["embedded-registry"], "Isopod has no registry of its own; copy images with isopod images import"),
     (&["egress-selector-mode"], "leave it out; servers reach kubelets through their agents' tunnels"),
     (&["rootless"], "Isopod's nodes need root"),
+    (
+        &[
+            "alsologtostderr",
+            "enable-pprof",
+            "lb-server-port",
+            "log",
+            "prefer-bundled-bin",
+            "supervisor-metrics",
+            "vmodule",
+        ],
+        "leave it out",
+    ),
 ];
+
+/// Flags without which a server would be less protected than its owner thinks, or have other data.
+const NEVER_SKIPPED: [&str; 5] =
+    ["agent-token", "agent-token-file", "cluster-reset-restore-path", "protect-kernel-defaults", "rootless"];
+
+/// Whether a server may start without this flag of k3s, so that k3s' configuration file can be reused.
+pub fn may_skip(flag: &str) -> bool {
+    counterpart(flag).is_some() && !NEVER_SKIPPED.contains(&flag)
+}
 
 /// A sentence about a flag that Isopod does not know, if k3s has it.
 pub fn counterpart(flag: &str) -> Option<String> {

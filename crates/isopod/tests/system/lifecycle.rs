@@ -63,6 +63,13 @@ pub fn up_restart_applies_flags_and_leaves_pods_alone(cluster: &Cluster) {
         assert_eq!(cluster.server_pid(), pid);
     }
 
+    // Only a start finds out that the kubelet's new port is taken.
+    let other_program = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+    let taken = other_program.local_addr().unwrap().port();
+    let failure = restart(&format!("--kubelet-arg=port={taken}")).unwrap_err();
+    assert!(failure.contains("runs with its earlier settings"), "{failure}");
+    assert_eq!(cluster.kubectl("get --raw /readyz"), "ok");
+
     restart("--kubelet-arg=max-pods=93").unwrap();
     until("the new limit", || {
         (cluster.kubectl("get node node-1 -o jsonpath={.status.capacity.pods}") == "93").then_some(())

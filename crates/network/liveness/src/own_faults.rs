@@ -7,6 +7,8 @@ pub enum OwnFault {
     Ingress,
     Dns,
     Resolvers,
+    /// An agent has started without some of its configuration. A server reports that as a failed task.
+    Configuration,
     /// The last attempt (`component::Attempts`) to apply this state has failed. While a release on trial has yet to
     /// make its first attempt, the condition's status is `Unknown`.
     NotApplied(NodeState),
@@ -36,10 +38,11 @@ impl NodeState {
 }
 
 impl OwnFault {
-    pub const ALL: [OwnFault; 8] = [
+    pub const ALL: [OwnFault; 9] = [
         OwnFault::Ingress,
         OwnFault::Dns,
         OwnFault::Resolvers,
+        OwnFault::Configuration,
         OwnFault::NotApplied(NodeState::ServiceRules),
         OwnFault::NotApplied(NodeState::PodNetwork),
         OwnFault::NotApplied(NodeState::Policies),
@@ -62,6 +65,7 @@ impl OwnFault {
             OwnFault::Ingress => ("IngressUnresponsive", "ingress-unresponsive"),
             OwnFault::Dns => ("ClusterDNSUnresponsive", "dns-unresponsive"),
             OwnFault::Resolvers => ("ResolversUnresponsive", "resolvers-unresponsive"),
+            OwnFault::Configuration => ("ConfigurationIgnored", "configuration"),
             OwnFault::NotApplied(NodeState::ServiceRules) => ("ServiceRulesFailed", "service-rules-failed"),
             OwnFault::NotApplied(NodeState::PodNetwork) => ("PodNetworkFailed", "pod-network-failed"),
             OwnFault::NotApplied(NodeState::Policies) => ("NetworkPoliciesFailed", "policies-failed"),
@@ -79,6 +83,7 @@ impl OwnFault {
                     "No resolver answers Node {node}, so its pods cannot look up names outside the cluster."
                 )
             }
+            OwnFault::Configuration => format!("Agent {node} failed to apply all of its configuration."),
             OwnFault::NotApplied(state) => format!("Node {node} has failed to set up {}.", state.describe()),
         }
     }

@@ -43,6 +43,9 @@ fn problem(node: &Node, fault: OwnFault) -> Option<Step> {
              /etc/resolv.conf or in the settings of cluster DNS. If it is meant to have none, annotate the Node \
              with isopod.io/why-ignore=resolvers-unresponsive.",
         ),
+        OwnFault::Configuration => {
+            step.with(condition.message.lines()).fix("Correct it there, then restart the agent.")
+        }
         OwnFault::NotApplied(state) if condition.status == "Unknown" => {
             let text = format!("Node {name} has not set up {} yet.", state.describe());
             Step { verdict: Verdict::Unknown, text, ..step }
@@ -66,6 +69,7 @@ mod tests {
             ("IngressUnresponsive", "False", None),
             ("ClusterDNSUnresponsive", "True", Some(("dns-unresponsive", Verdict::Broken))),
             ("ResolversUnresponsive", "True", None),
+            ("ConfigurationIgnored", "True", Some(("configuration", Verdict::Broken))),
             ("ServiceRulesFailed", "True", Some(("service-rules-failed", Verdict::Broken))),
             ("IngressFailed", "Unknown", Some(("ingress-failed", Verdict::Unknown))),
         ] {

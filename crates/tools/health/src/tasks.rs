@@ -22,6 +22,11 @@ fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
             "keep the wildcard certificates up to date",
             "See kubectl describe ingressclass isopod. A change of the Secret isopod-acme-dns is tried at once.",
         ),
+        "configuration" => (
+            "configuration",
+            "apply all of its configuration",
+            "Correct it there, then run sudo isopod up --restart.",
+        ),
         "heartbeat" => {
             ("heartbeat", "send its heartbeat", "Check --notify-heartbeat-url, then run isopod notify test.")
         }

@@ -69,6 +69,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
     cluster_flags::prepare(flags, settings)?;
     let shutdown = process::shutdown_on_signal()?;
     run_dir::write_pid(&flags.run_dir)?;
+    run_dir::write_flags(&flags.run_dir, run_dir::FLAGS, &settings.configured())?;
     let _log_level = run_dir::serve_log_level(&flags.run_dir);
     let node = (!flags.disable_agent).then(|| flags.node_config().record()).transpose()?;
     let record = Record::of_this_process(&flags.data_dir, &flags.write_kubeconfig, node);
@@ -138,6 +139,11 @@ async fn serve_on_machine(
     };
     let mut running = config::build(flags, flag_values, settings.of_server(), &assumed)?;
     running.cluster_flags = cluster_flags::config(flags, settings, flags_changed.clone())?;
+    let _problem = (!settings.mistakes.is_empty()).then(|| {
+        let task = running.membership.tasks.register("configuration");
+        task.report(settings.mistakes.clone());
+        task
+    });
     Box::pin(serve(running, initial, started, stop)).await?;
 
     if shutdown.is_cancelled() {

@@ -80,10 +80,8 @@ pub fn check_privileges(flags: &ServerFlags) -> Result<()> {
 /// Reports every problem that would prevent a server with these flags from starting.
 pub fn check(flags: &ServerFlags) -> Result<()> {
     adopt::check_may_start(&flags.data_dir)?;
+
     let mut problems = mistakes(flags);
-    for check in [kubeconfig_is_free, previous_cluster_is_gone] {
-        problems.extend(check(flags).err().map(|error| format!("{error:#}")));
-    }
     problems.extend(can_listen(flags, flags.https_listen_port).err().map(|error| format!("{error:#}")));
     if flags.is_replicated()
         && let Ok(node) = flags.node_ip()
@@ -98,6 +96,21 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
             ));
         }
     }
+
+    for problem in problems_of_machine(flags) {
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
+    report(problems)
+}
+
+/// What this machine lacks for a server with these flags, apart from free ports. A server may be running meanwhile.
+fn problems_of_machine(flags: &ServerFlags) -> Vec<String> {
+    let mut problems = Vec::new();
+    for check in [kubeconfig_is_free, previous_cluster_is_gone] {
+        problems.extend(check(flags).err().map(|error| format!("{error:#}")));
+    }
     if flags.api_vip().is_some() && !privileges::may_configure_network() {
         problems.push(VIP_NEEDS_ROOT.into());
     } else if let Err(error) = super::api_vip::check_free(flags) {
@@ -111,19 +124,18 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
     match machine::assume(&machine) {
         // A cluster that exists cannot change its ranges, and must still start.
         Ok(assumed) => problems.extend(assumed.conflicts.into_iter().filter(|_| machine.is_new)),
-        Err(error) if problems.contains(&format!("{error:#}")) => {}
         Err(error) => problems.push(format!("{error:#}")),
     }
-    report(problems)
+    problems
 }
 
-/// The checks that are possible while the server that is to be replaced still runs, on `present_port` if that is known.
+/// Makes the checks of [`check`] while the server that is to be replaced still runs, on `present_port` if that is known.
 pub fn check_restart(flags: &ServerFlags, present_port: Option<u16>) -> Result<()> {
     check_configuration(flags)?;
-    kubeconfig_is_free(flags)?;
 
     let is_new_port = present_port.is_some_and(|port| port != flags.https_listen_port);
-    can_listen(flags, if is_new_port { flags.https_listen_port } else { 0 })
+    can_listen(flags, if is_new_port { flags.https_listen_port } else { 0 })?;
+    report(problems_of_machine(flags))
 }
 
 /// The checks that are possible while the cluster that is to be adopted still runs.

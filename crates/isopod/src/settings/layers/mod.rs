@@ -3,6 +3,8 @@
 
 mod cluster;
 mod cluster_flags;
+mod fallback;
+mod mistakes;
 mod overrides;
 #[cfg(test)]
 mod tests;
@@ -17,7 +19,7 @@ use data_dir::Marker;
 
 use super::catalogue::{self, Catalogue};
 use super::configuration::{self, Setting};
-use super::{CONFIG, ClusterPaths, ENCRYPTION_FLAG, FlagValues, k3s, secret_flags, shared};
+use super::{CONFIG, ClusterPaths, ENCRYPTION_FLAG, FlagValues, secret_flags, shared};
 
 /// The values of flags, by their long names.
 pub type Flags = BTreeMap<String, Vec<String>>;
@@ -48,6 +50,7 @@ pub enum Origin {
     File(PathBuf),
     FirstStart,
     RunningServer,
+    LastRun,
     /// A default that follows from other settings, such as the directories of a named cluster.
     Derived,
 }
@@ -60,6 +63,7 @@ impl Display for Origin {
             Origin::File(path) => write!(f, "{}", path.display()),
             Origin::FirstStart => f.write_str("the flags saved at the cluster's first start"),
             Origin::RunningServer => f.write_str("the running server"),
+            Origin::LastRun => f.write_str("the flags of the last run"),
             Origin::Derived => f.write_str("the defaults"),
         }
     }
@@ -76,12 +80,18 @@ pub struct Input {
     pub home: Option<PathBuf>,
     /// The flags of the server that has started this command.
     pub running: Option<Flags>,
+    /// The flags of the last run, which replace a configuration that has failed to start.
+    pub fallback: Option<Flags>,
+    /// A sentence for each variable whose name is almost that of a flag's variable.
+    pub misspelt_variables: Vec<String>,
 }
 
 impl Input {
     /// These flags, with the variables of this process.
     pub fn new(command_line: Flags) -> Result<Input> {
-        let variables = Catalogue::new().flags_of_variables(|name| std::env::var_os(name))?;
+        let catalogue = Catalogue::new();
+        let variables = catalogue.flags_of_variables(|name| std::env::var_os(name))?;
+        let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         let may_write = nix::unistd::geteuid().is_root()
             || nix::unistd::access(super::DATA_DIR, nix::unistd::AccessFlags::W_OK).is_ok();
         let running =
@@ -92,6 +102,8 @@ impl Input {
             command_line,
             variables,
             unit: Vec::new(),
+            fallback: None,
+            misspelt_variables: names.filter_map(|name| mistakes::of_variable(&catalogue, &name)).collect(),
             home: std::env::home_dir().filter(|_| !may_write),
         })
     }
@@ -128,6 +140,8 @@ pub struct Settings {
     /// The first file that could not be read. Each command decides whether it can do without.
     pub unread: Option<Unread>,
     pub warnings: Vec<String>,
+    /// What the user has written down and no server can follow. See [`Settings::refuse_mistakes`].
+    pub mistakes: Vec<String>,
     /// The configuration files that were read, each with its drop-in files.
     main_files: Vec<PathBuf>,
     entries: BTreeMap<String, (Vec<String>, Origin)>,
@@ -147,6 +161,7 @@ impl Settings {
             reader,
             unread: None,
             warnings: Vec::new(),
+            mistakes: input.misspelt_variables,
             main_files: Vec::new(),
             entries: BTreeMap::new(),
             cleared: BTreeSet::new(),
@@ -163,6 +178,7 @@ impl Settings {
         settings.add_files(catalogue, configuration::read(file, named_file.is_some()));
         settings.note_main_file(file);
         if reader == Reader::Agent {
+            settings.follow_fallback();
             return settings;
         }
 
@@ -178,6 +194,7 @@ impl Settings {
         if let Some(running) = input.running {
             settings.follow_running_server(running);
         }
+        settings.follow_fallback();
         settings.add_derived([("write-kubeconfig", paths.kubeconfig.display())]);
 
         settings.add_inherited();
@@ -190,10 +207,10 @@ impl Settings {
         settings
     }
 
-    /// Remembers a file that was read, and warns of ignored text in it and in its drop-in files.
+    /// Remembers a file that was read, and notes ignored text in it and in its drop-in files.
     fn note_main_file(&mut self, file: &Path) {
         for path in configuration::files(file, false).unwrap_or_default() {
-            self.warnings.extend(configuration::ignored_text(&path));
+            self.mistakes.extend(configuration::ignored_text(&path));
         }
         self.main_files.push(file.to_owned());
     }
@@ -314,10 +331,7 @@ impl Settings {
             match catalogue.normalize(&flag, &values) {
                 Some((flag, values)) if values.is_empty() => self.cleared.extend([flag]),
                 Some((flag, values)) => known.push((flag, (values, Origin::File(file)))),
-                None => {
-                    let hint = k3s::counterpart(&flag).map(|hint| format!(". {hint}")).unwrap_or_default();
-                    self.warnings.push(format!("{}: unknown flag {flag}, skipping it{hint}", file.display()));
-                }
+                None => self.note_unknown(catalogue, &flag, &file),
             }
         }
         self.add(known);

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use anyhow::Result;
 use host::{unit, unit_variables};
 
-use super::{Catalogue, Flags, Input, Origin, Setting, Settings, configuration};
+use super::{Catalogue, Flags, Input, Origin, Setting, Settings, configuration, mistakes};
 use crate::settings::ClusterPaths;
 
 impl Settings {
@@ -18,12 +18,19 @@ impl Settings {
 
         let name = if agent::has_joined(&self.paths().data_dir) { unit::AGENT } else { unit::SERVER };
         let catalogue = Catalogue::new();
-        let mut unit = Vec::new();
+        let mut input = Input { unit: Vec::new(), ..self.input.clone() };
         for (file, variables) in unit_variables::read(name)? {
             let flags = catalogue.flags_of_variables(|name| Some(variables.get(name.to_str()?)?.into()))?;
-            unit.extend(flags.into_iter().map(|(flag, values)| Setting { flag, values, file: file.clone() }));
+            input.unit.extend(flags.into_iter().map(|(flag, values)| Setting {
+                flag,
+                values,
+                file: file.clone(),
+            }));
+
+            let misspelt = variables.keys().filter_map(|name| mistakes::of_variable(&catalogue, name));
+            input.misspelt_variables.extend(misspelt.map(|mistake| format!("{}: {mistake}", file.display())));
         }
-        Ok(Settings::load(Input { unit, ..self.input.clone() }, self.reader))
+        Ok(Settings::load(input, self.reader))
     }
 
     /// A sentence for each setting in a configuration file, or among the saved flags, that another source overrides.
@@ -69,6 +76,10 @@ impl Settings {
             ))
         };
         saved.iter().filter_map(describe).collect()
+    }
+
+    pub fn has_read(&self, configuration_file: &Path) -> bool {
+        self.main_files.iter().any(|file| file == configuration_file)
     }
 
     /// The configuration files that were edited after a time.

@@ -32,9 +32,7 @@ impl Machine {
 
 #[test]
 fn each_source_overrides_those_after_it() {
-    let machine = Machine::new(
-        "node-name: file\ncluster-domain: file\ntls-san: [a, b]\ndisable-agent: true\nno-such: 1",
-    );
+    let machine = Machine::new("node-name: file\ncluster-domain: file\ntls-san: [a, b]\ndisable-agent: true");
     machine.remember("tls-san=old disable=ingress");
     let variables = pairs("node-name=variable cluster-domain=variable");
     let settings = Settings::load(Input { variables, ..machine.input("node-name=line") }, Reader::Server);
@@ -44,7 +42,51 @@ fn each_source_overrides_those_after_it() {
     assert_eq!(flags.cluster_domain, "variable");
     assert_eq!(flags.tls_san, ["a", "b"]);
     assert!(flags.disable_agent && !flags.has(Part::Ingress));
-    assert!(settings.warnings[0].contains("unknown flag no-such"));
+}
+
+#[test]
+fn an_unknown_setting_is_a_mistake_unless_k3s_has_it_and_it_protects_nothing() {
+    for (config, want) in [
+        ("secrets_encryption: true", "The nearest flag is secrets-encryption"),
+        ("bind-adress: 127.0.0.1", "The nearest flag is bind-address"),
+        ("Notify-URL: https://ntfy.example.org/a", "The nearest flag is notify-url"),
+        ("node-name: a\n---\nsecrets-encryption: true", "remove the --- above it"),
+        ("protect-kernel-defaults: true", "--kubelet-arg protect-kernel-defaults=true"),
+    ] {
+        let settings = Machine::new(config).settings("");
+        let refusal = settings.refuse_mistakes().unwrap_err().to_string();
+        assert!(refusal.contains("config.yaml") && refusal.ends_with(want), "{refusal}");
+        assert!(settings.complete::<ServerFlags>().is_ok(), "a server boots with {config}");
+    }
+
+    let settings = Machine::new("disable-cloud-controller: true").settings("");
+    settings.refuse_mistakes().unwrap();
+    assert!(settings.warnings[0].contains("is a flag of k3s"));
+}
+
+#[test]
+fn the_flags_of_the_last_run_replace_a_failed_configuration_until_that_is_edited() {
+    let machine = Machine::new("tls-san: old\ndisable: []");
+    let (config, run_dir) =
+        (machine.0.path().join("config.yaml"), format!("run-dir={}", machine.0.path().display()));
+    let last_run = machine.settings(&format!("{run_dir} https-listen-port=7443")).configured();
+
+    machine.remember("https-listen-port=7443 node-name=a");
+    assert!(machine.settings(&run_dir).are_those_of(&last_run));
+
+    std::fs::write(&config, "tls-san: new\nbind-address: 192.0.2.9").unwrap();
+    let failed = machine.settings(&run_dir);
+    assert!(!failed.are_those_of(&last_run));
+
+    failed.set_fallback(&last_run).unwrap();
+    let started = failed.or_fallback();
+    assert_eq!(started.configured(), last_run);
+    assert_eq!(started.reload().configured(), last_run);
+    assert!(started.mistakes[0].contains("failed to start"), "{:?}", started.mistakes);
+
+    let later = std::time::SystemTime::now() + std::time::Duration::from_secs(1);
+    std::fs::File::options().write(true).open(&config).unwrap().set_modified(later).unwrap();
+    assert_eq!(machine.settings(&run_dir).or_fallback().value("tls-san"), Some("new"));
 }
 
 #[test]
