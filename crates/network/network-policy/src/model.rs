@@ -471,8 +471,15 @@ fn rule(
     for peer in peers {
         if let Some(block) = &peer.ip_block {
             let parse = |text: &String| parse_range(text.trim());
-            let Some(cidr) = parse(&block.cidr) else { continue };
-            let excepts: Vec<IpNet> = block.except.iter().flatten().filter_map(parse).collect();
+            let excepts: Option<Vec<IpNet>> = block.except.iter().flatten().map(parse).collect();
+            let (Some(cidr), Some(excepts)) = (parse(&block.cidr), excepts) else {
+                tracing::warn!(
+                    namespace,
+                    ?block,
+                    "a NetworkPolicy has an invalid ipBlock, which allows nothing"
+                );
+                continue;
+            };
             rule.blocks.extend(blocks::without(cidr, &excepts));
             rule.blocks_text.push(match excepts.is_empty() {
                 true => cidr.to_string(),

@@ -188,6 +188,11 @@ fn policies_allow_matching_traffic_and_deny_the_rest() {
             "00 02 10 11 12 20 21 22",
         ),
         (
+            "an exception that cannot be read",
+            from(json!([{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.244.0.2/33"]}}])),
+            "00 02 11 12 22",
+        ),
+        (
             "an exception of one rule that another allows",
             from(json!([
             {"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.244.0.2/32"]}}, {"ipBlock": {"cidr": "10.244.0.2/32"}}])),
