@@ -65,8 +65,7 @@ pub fn reach_all_servers_while_the_api_answers(cluster: &Cluster) {
     m.join("c", "--acme-email owner@example.org --acme-directory https://127.0.0.1:1");
 
     let rounds = poll_during(&m, || {
-        let printed = m.run("a", &format!("isopod up --restart --load-balancer-pool {POOL} 2>&1"));
-        assert!(printed.contains("load balancers may get other addresses"), "{printed}");
+        m.run("a", &format!("isopod up --restart --load-balancer-pool {POOL}"));
     });
     assert_eq!(values(&m, "c", "load-balancer-pool").unwrap(), [POOL; 3]);
     assert_eq!(rounds.iter().find(|silent| silent.len() > 1), None, "two servers were down at once");

@@ -3,7 +3,8 @@
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-/// Lists the nodes' ports that the Service holds. It outlasts the addresses, which are gone while no node is ready.
+/// Lists the nodes' ports that the Service holds. It outlasts the addresses, which are gone while no node is ready,
+/// and it keeps the Service on the nodes' addresses when a pool is added.
 pub const HOLDS_PORTS: &str = "isopod.io/HoldsNodePorts";
 /// False while the Service lacks something that it asks for, which the message names. Every Service that got a pool
 /// address from 0.7.0 or later has it.

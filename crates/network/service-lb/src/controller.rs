@@ -234,10 +234,13 @@ impl Controller {
         }
         let nodes = self.nodes.values();
         let slices = |key: &str| self.slices.by_index_typed(SERVICE_INDEX, key);
-        let wants_more =
-            |service: &Service| is_wanted(service) && ports::held(service) != ports::wanted_on_nodes(service);
+        let wants_more = |service: &Service| {
+            is_wanted(service)
+                && self.config.defaults_to_nodes(service)
+                && ports::held(service) != ports::wanted_on_nodes(service)
+        };
         let mut protected = HashMap::new();
-        if self.config.pools.is_empty() && services.iter().any(wants_more) {
+        if services.iter().any(wants_more) {
             let all = self.services.list(None);
             let with_node_ports = all.iter().filter(|o| memmem::find(&o.body, b"\"nodePort\"").is_some());
             protected = self.protected.owners(with_node_ports.filter_map(|o| self.services.decode(o)));
@@ -304,10 +307,10 @@ impl Controller {
         }
 
         self.report(service, outcome.problem());
-        let has_pools = !self.config.pools.is_empty();
+        let is_on_nodes = self.config.is_on_nodes(service, addresses);
         let conditions = Conditions {
-            ports: (!has_pools).then(|| ports::record(service)),
-            request: outcome.problem().map(|why| Err(why.to_owned())).or(has_pools.then_some(Ok(()))),
+            ports: is_on_nodes.then(|| ports::record(service)),
+            request: outcome.problem().map(|why| Err(why.to_owned())).or((!is_on_nodes).then_some(Ok(()))),
         };
         let stored = Conditions::of(service);
         let is_published = addresses.is_empty() || ports::published(service) == ports::wanted(service);

@@ -13,6 +13,7 @@
 //! # Invariants
 //!
 //! - The nodes agree without the API on which of them holds an address.
+//! - A new pool moves no service. A service leaves the nodes' addresses only for a pool address that it names.
 //! - Another controller's address is never replaced.
 //! - A service that does not get what it asks for has the reason in its [`conditions`].
 

@@ -10,6 +10,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::OwnFault;
 
 use crate::allocation::{Outcome, allocate};
+use crate::conditions::Conditions;
 use crate::pool::Pool;
 use crate::ports::{self, FamilyPort};
 use crate::request::{Request, names_pool};
@@ -26,8 +27,36 @@ const PROXY_LABELS: [&str; 2] = ["isopod.local/ingress-proxy", "gateway.networki
 pub struct Config {
     /// TCP ports that belong to the cluster itself on its nodes, with what they are for.
     pub reserved_ports: Vec<(i32, &'static str)>,
-    /// The address pools. Without any, services share the nodes' addresses.
+    /// The address pools. Without any, services share the nodes' addresses. A service that does so keeps them when
+    /// pools are added, until it names an address of a pool.
     pub pools: Vec<Pool>,
+}
+
+impl Config {
+    fn is_in_pool(&self, address: &IpAddr) -> bool {
+        self.pools.iter().any(|pool| pool.contains(*address))
+    }
+
+    /// Whether the service shares the nodes' addresses, unless it gets a pool address that it names.
+    pub(crate) fn defaults_to_nodes(&self, service: &Service) -> bool {
+        // Isopod 0.1.0 recorded only addresses in a Service's status, and no ports.
+        let has = addresses_now(service);
+        let is_from_0_1 = ports::published(service).is_empty() && has.iter().any(|ip| !self.is_in_pool(ip));
+        self.pools.is_empty() || Conditions::of(service).ports.is_some() || is_from_0_1
+    }
+
+    /// Whether `addresses`, which [`plan`] has given the service, are those of the nodes.
+    pub(crate) fn is_on_nodes(&self, service: &Service, addresses: &[IpAddr]) -> bool {
+        self.defaults_to_nodes(service)
+            && !self.named_in_pools(service).iter().any(|ip| addresses.contains(ip))
+    }
+
+    /// The pool addresses that the service asks for.
+    fn named_in_pools(&self, service: &Service) -> Vec<IpAddr> {
+        let mut named = Request::of(service).unwrap_or_default().addresses;
+        named.retain(|address| self.is_in_pool(address));
+        named
+    }
 }
 
 /// Which nodes serve the pool address of a service with `externalTrafficPolicy: Local`.
@@ -139,9 +168,12 @@ pub fn plan(
         let created = s.metadata.creation_timestamp.as_ref().map(|t| t.0);
         (addresses_now(s).is_empty(), created, key(s))
     });
-    if !config.pools.is_empty() {
-        return allocate(&wanted, &config.pools, addresses_taken);
-    }
+
+    let mut for_pools = wanted.clone();
+    for_pools.retain(|s| !config.defaults_to_nodes(s) || !config.named_in_pools(s).is_empty());
+    let mut out = allocate(&for_pools, &config.pools, addresses_taken);
+    // A service gives up the nodes' addresses only once it has the address that it names.
+    wanted.retain(|s| config.is_on_nodes(s, out.get(&key(s)).map(Outcome::addresses).unwrap_or_default()));
 
     let mut taken: HashMap<FamilyPort, String> = HashMap::new();
     for (port, owner) in &config.reserved_ports {
@@ -153,7 +185,6 @@ pub fn plan(
         }
     }
 
-    let mut out = BTreeMap::new();
     for service in wanted {
         let key = key(service);
         let (ports, held, own) =
@@ -183,13 +214,20 @@ pub fn plan(
             serving.flat_map(|n| n.addresses.iter().copied()).filter(is_spoken).collect();
         addresses.sort();
         addresses.dedup();
-        out.insert(key, on_nodes(service, addresses));
+        let obstacle = match out.get(&key).and_then(Outcome::problem) {
+            Some(of_pool) => of_pool,
+            None if config.pools.is_empty() => "the requested address needs --load-balancer-pool",
+            None => "the service names no address of the pools in spec.loadBalancerIP",
+        };
+        let outcome = on_nodes(service, addresses, obstacle);
+        out.insert(key, outcome);
     }
     out
 }
 
-/// The outcome for a service that gets these `addresses` of nodes, whatever address it asks for.
-fn on_nodes(service: &Service, addresses: Vec<IpAddr>) -> Outcome {
+/// The outcome for a service that gets these `addresses` of nodes, whatever address it asks for. `obstacle` says why
+/// it gets no other.
+fn on_nodes(service: &Service, addresses: Vec<IpAddr>, obstacle: &str) -> Outcome {
     let is_met = |request: &Request| {
         if request.addresses.is_empty() {
             return !names_pool(service);
@@ -199,8 +237,7 @@ fn on_nodes(service: &Service, addresses: Vec<IpAddr>) -> Outcome {
     let why = match Request::of(service) {
         _ if addresses.is_empty() => return Outcome::Addresses(addresses),
         Ok(request) if is_met(&request) => return Outcome::Addresses(addresses),
-        Ok(_) => "the requested address needs --load-balancer-pool; the service has the nodes' addresses"
-            .to_owned(),
+        Ok(_) => format!("{obstacle}; the service has the nodes' addresses"),
         Err(invalid) => invalid.to_string(),
     };
     Outcome::NotAsRequested(addresses, why)
@@ -494,6 +531,66 @@ mod tests {
             plan,
             ["192.0.2.200", "2001:db8:: 192.0.2.201", "192.0.2.202", "all addresses of the pools are taken"]
         );
+    }
+
+    #[test]
+    fn a_service_leaves_the_nodes_addresses_only_for_a_pool_address_that_it_names_and_gets() {
+        let nodes = serving(&[node("n1", "192.0.2.1", json!({}))]);
+        let config = Config { pools: vec!["192.0.2.200-192.0.2.209".parse().unwrap()], ..Config::default() };
+        let at = |ip: &str| json!({"ingress": [{"ip": ip, "ports": [{"port": 80, "protocol": "TCP"}]}]});
+        let holds = json!([{"type": HOLDS_PORTS, "message": "80/TCP, IPv4", "status": "True", "reason": "Granted",
+            "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+        let on_nodes = json!({"loadBalancer": at("192.0.2.1"), "conditions": holds});
+        let of_0_1 = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        let naming = |address: &str| json!({"loadBalancerIP": address});
+
+        struct Case<'a> {
+            name: &'a str,
+            spec: Value,
+            status: &'a Value,
+            want: &'a str,
+            problem: &'a str,
+        }
+        let unchanged =
+            || Case { name: "unchanged", spec: json!({}), status: &on_nodes, want: "192.0.2.1", problem: "" };
+        for case in [
+            unchanged(),
+            Case { name: "after no node was ready", status: &json!({"conditions": holds}), ..unchanged() },
+            Case { name: "of 0.1.0", status: &of_0_1, ..unchanged() },
+            Case { name: "with another port", spec: json!({"ports": [{"port": 81}]}), ..unchanged() },
+            Case { name: "names the node", spec: naming("192.0.2.1"), ..unchanged() },
+            Case {
+                name: "names a free address",
+                spec: naming("192.0.2.205"),
+                want: "192.0.2.205",
+                ..unchanged()
+            },
+            Case { name: "names a taken one", spec: naming("192.0.2.200"), problem: "ns/b", ..unchanged() },
+            Case { name: "names a strange one", spec: naming("192.0.2.99"), problem: "pools", ..unchanged() },
+            Case { name: "new", status: &json!({}), want: "192.0.2.201", ..unchanged() },
+            Case {
+                name: "of a removed pool",
+                status: &json!({"loadBalancer": at("198.51.100.200")}),
+                want: "192.0.2.201",
+                ..unchanged()
+            },
+        ] {
+            let mut services = [service("a", case.spec), service("b", json!({}))];
+            services[0].status = serde_json::from_value(case.status.clone()).unwrap();
+            services[1].status = serde_json::from_value(json!({"loadBalancer": at("192.0.2.200")})).unwrap();
+            let outcomes = plan(&services, &nodes, |_| vec![], &config, &HashMap::new(), &BTreeSet::new());
+
+            let (name, outcome) = (case.name, &outcomes["ns/a"]);
+            assert_eq!(outcome.addresses(), [case.want.parse::<IpAddr>().unwrap()], "{name}");
+            assert_eq!(outcome.problem().is_none(), case.problem.is_empty(), "{name}: {outcome}");
+            assert!(outcome.problem().unwrap_or_default().contains(case.problem), "{name}: {outcome}");
+            assert_eq!(
+                config.is_on_nodes(&services[0], outcome.addresses()),
+                case.want == "192.0.2.1",
+                "{name}"
+            );
+            assert_eq!(show(&outcomes["ns/b"]), "192.0.2.200", "{name}");
+        }
     }
 
     #[test]

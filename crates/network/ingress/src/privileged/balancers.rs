@@ -46,7 +46,11 @@ pub async fn sync(
     let mut wanted: BTreeMap<Id, Value> = BTreeMap::new();
     let udp = udp_ports(input);
     for gateway in input.gateways() {
-        let ports = ports(gateway, input.own_addresses, &udp);
+        let mut ports = ports(gateway, input.own_addresses, &udp);
+        // Asking for the proxies' own ports at the nodes' addresses would cost the Service these addresses.
+        if services.get_key_typed(&key(gateway)).is_some_and(|service| shares_nodes(&service)) {
+            ports.retain(|port| !port.is_of_proxies());
+        }
         // An unrelated Service of this name is left alone; the Gateway's status then reports no address.
         let is_free = services
             .raw()
@@ -80,6 +84,12 @@ pub async fn sync(
         }
     }
     outcomes
+}
+
+/// Whether the load balancer keeps the Service on the nodes' addresses, as it does if the Service is older than the pool.
+fn shares_nodes(service: &Service) -> bool {
+    let mut conditions = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "isopod.io/HoldsNodePorts")
 }
 
 fn is_made_for_gateway(attributes: &apimachinery::object::Attributes) -> bool {

@@ -128,6 +128,13 @@ pub struct Port {
     target: u16,
 }
 
+impl Port {
+    /// Whether the proxies themselves listen on this port of the nodes.
+    pub fn is_of_proxies(&self) -> bool {
+        self.protocol == "TCP" && [HTTP_PORT, HTTPS_PORT].contains(&self.number)
+    }
+}
+
 /// The ports of a gateway's service.
 pub fn ports(gateway: &Gateway, own_addresses: bool, udp: &UdpPorts) -> Vec<Port> {
     let mut ports = BTreeMap::new();
