@@ -16,7 +16,8 @@ use crate::report::Report;
 const FILE: &str = "flags.json";
 
 /// Each cluster-wide flag, with the spelling of its default.
-pub const DEFAULTS: [(&str, &str); 9] = [
+pub const DEFAULTS: [(&str, &str); 10] = [
+    ("allow-routing-from", ""),
     ("api-vip", ""),
     ("default-local-storage-path", ""),
     ("disable", ""),

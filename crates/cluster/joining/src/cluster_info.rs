@@ -27,6 +27,9 @@ pub const TRASH_RETENTION_ANNOTATION: &str = "isopod.io/trash-retention";
 /// The annotation of the ConfigMap [`SETTINGS`] that holds the value of `--failover`. Agents of Isopod 0.3.0 and
 /// earlier do not know that flag, and would refuse it in the ConfigMap's data.
 pub const FAILOVER_ANNOTATION: &str = "isopod.io/failover";
+/// The annotation of the ConfigMap [`SETTINGS`] that holds the value of `--allow-routing-from`. Agents of Isopod 0.7.0
+/// and earlier do not know that flag, and would refuse it in the ConfigMap's data.
+pub const ALLOW_ROUTING_ANNOTATION: &str = "isopod.io/allow-routing-from";
 
 /// In a store that comes from a kubeadm cluster, these hold the configuration that kubeadm needs to take over again.
 const KUBEADM_CONFIG_MAPS: [&str; 2] = ["kubeadm-config", "kubelet-config"];
@@ -49,6 +52,8 @@ pub struct Config {
     pub trash_retention: Option<String>,
     /// The value of `--failover`; `None` if it is the default.
     pub failover: Option<&'static str>,
+    /// The networks of `--allow-routing-from`, separated by commas.
+    pub allow_routing_from: String,
 }
 
 /// Applies the config maps that a joining machine reads, and the RBAC rules to join and to read them.
@@ -67,6 +72,10 @@ pub async fn publish(admin: &Client, config: &Config, server: &str, ca: &str) ->
             }
             if let Some(failover) = config.failover {
                 object["metadata"]["annotations"][FAILOVER_ANNOTATION] = json!(failover);
+            }
+            if !config.allow_routing_from.is_empty() {
+                object["metadata"]["annotations"][ALLOW_ROUTING_ANNOTATION] =
+                    json!(config.allow_routing_from);
             }
         }
 

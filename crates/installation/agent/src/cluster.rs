@@ -20,8 +20,9 @@ pub struct Cluster {
     pub flags: Option<BTreeMap<String, Vec<String>>>,
 }
 
-/// A [`Cluster`] as its file stores it. Two flags are kept outside `settings`, where an agent refuses unknown ones
-/// after a downgrade: Isopod 0.2.0 does not know `--trash-retention`, and 0.3.0 does not know `--failover`.
+/// A [`Cluster`] as its file stores it. Some flags are kept outside `settings`, where an agent refuses unknown ones
+/// after a downgrade: Isopod 0.2.0 does not know `--trash-retention`, 0.3.0 `--failover`, and 0.7.0
+/// `--allow-routing-from`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SavedCluster {
@@ -31,6 +32,8 @@ struct SavedCluster {
     trash_retention: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     failover: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    allow_routing_from: Option<String>,
 }
 
 impl Cluster {
@@ -40,9 +43,13 @@ impl Cluster {
 
     pub fn load(data_dir: &Path) -> Option<Cluster> {
         let json = std::fs::read(Cluster::file(data_dir)).ok()?;
-        let SavedCluster { mut cluster, trash_retention, failover } = serde_json::from_slice(&json).ok()?;
+        let SavedCluster { mut cluster, trash_retention, failover, allow_routing_from } =
+            serde_json::from_slice(&json).ok()?;
         cluster.settings.extend(trash_retention.map(|value| (published::TRASH_RETENTION.to_owned(), value)));
         cluster.settings.extend(failover.map(|value| (published::FAILOVER.to_owned(), value)));
+        cluster
+            .settings
+            .extend(allow_routing_from.map(|value| (published::ALLOW_ROUTING_FROM.to_owned(), value)));
         Some(cluster)
     }
 
@@ -50,7 +57,8 @@ impl Cluster {
         let mut cluster = self.clone();
         let trash_retention = cluster.settings.remove(published::TRASH_RETENTION);
         let failover = cluster.settings.remove(published::FAILOVER);
-        let saved = SavedCluster { cluster, trash_retention, failover };
+        let allow_routing_from = cluster.settings.remove(published::ALLOW_ROUTING_FROM);
+        let saved = SavedCluster { cluster, trash_retention, failover, allow_routing_from };
         pki::write_private(&Cluster::file(data_dir), &serde_json::to_string_pretty(&saved)?)
     }
 }

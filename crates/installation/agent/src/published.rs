@@ -5,20 +5,24 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use anyhow::{Result, anyhow};
-use joining::cluster_info::{FAILOVER_ANNOTATION, TRASH_RETENTION_ANNOTATION};
+use joining::cluster_info::{ALLOW_ROUTING_ANNOTATION, FAILOVER_ANNOTATION, TRASH_RETENTION_ANNOTATION};
 use k8s_openapi::api::core::v1::ConfigMap;
 use node::ClusterConfig;
 
-/// The names of the two flags that servers publish as annotations, and not in the config map's data.
+/// The names of the flags that servers publish as annotations, and not in the config map's data.
 pub const TRASH_RETENTION: &str = "trash-retention";
 pub const FAILOVER: &str = "failover";
+pub const ALLOW_ROUTING_FROM: &str = "allow-routing-from";
 
 /// The flags in the config map [`joining::cluster_info::SETTINGS`], by their names.
 pub fn shared_flags(map: ConfigMap) -> BTreeMap<String, String> {
     let mut flags = map.data.unwrap_or_default();
     let mut annotations = map.metadata.annotations.unwrap_or_default();
-    for (flag, annotation) in [(TRASH_RETENTION, TRASH_RETENTION_ANNOTATION), (FAILOVER, FAILOVER_ANNOTATION)]
-    {
+    for (flag, annotation) in [
+        (TRASH_RETENTION, TRASH_RETENTION_ANNOTATION),
+        (FAILOVER, FAILOVER_ANNOTATION),
+        (ALLOW_ROUTING_FROM, ALLOW_ROUTING_ANNOTATION),
+    ] {
         flags.extend(annotations.remove(annotation).map(|value| (flag.to_owned(), value)));
     }
     flags
@@ -41,6 +45,7 @@ fn set(cluster: &mut ClusterConfig, name: &str, value: &str) -> Result<(), Strin
         "cluster-dns" => cluster.cluster_dns = list(value)?,
         "cluster-domain" => cluster.cluster_domain = value.into(),
         "flannel-backend" => cluster.flannel_backend = value.into(),
+        ALLOW_ROUTING_FROM => cluster.allow_routing_from = list(value)?,
         "load-balancer-pool" => cluster.load_balancer_pool = list(value)?,
         "load-balancer-mode" => cluster.load_balancer_mode = Some(one(value)?),
         "default-local-storage-path" if value.is_empty() => return Err("expected a directory".into()),
@@ -67,6 +72,7 @@ fn list<T: FromStr<Err: Display>>(text: &str) -> Result<Vec<T>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Cluster;
 
     #[test]
     fn a_setting_that_the_node_cannot_follow_is_named() {
@@ -76,6 +82,23 @@ mod tests {
             let error = parse_settings(&[(name.into(), value.into())].into()).unwrap_err();
             assert!(error.to_string().contains(name), "{error}");
         }
+    }
+
+    #[test]
+    fn the_stored_networks_reach_the_node_and_are_saved_where_an_earlier_agent_skips_them() {
+        let stored =
+            r#"{"metadata": {"annotations": {"isopod.io/allow-routing-from": "192.0.2.0/24,fd00::/8"}}}"#;
+        let settings = shared_flags(serde_json::from_str(stored).unwrap());
+        assert_eq!(parse_settings(&settings).unwrap().allow_routing_from.len(), 2);
+
+        let (cluster, data_dir) = (Cluster { settings, ..Cluster::default() }, tempfile::tempdir().unwrap());
+        cluster.save(data_dir.path()).unwrap();
+        let saved = std::fs::read(Cluster::file(data_dir.path())).unwrap();
+        assert_eq!(
+            serde_json::from_slice::<serde_json::Value>(&saved).unwrap(),
+            serde_json::json!({"servers": [], "settings": {}, "allowRoutingFrom": "192.0.2.0/24,fd00::/8"})
+        );
+        assert_eq!(Cluster::load(data_dir.path()), Some(cluster));
     }
 
     #[test]

@@ -50,8 +50,17 @@ const RUNS_AFTER: Duration = Duration::from_secs(5);
 
 /// The flags of `up` that are not passed on to the server as given, because each machine gets its own value or because
 /// they are about the host.
-const OWN_FLAGS: [&str; 8] =
-    ["nodes", "publish", "data-dir", "run-dir", "node-name", "node-ip", "cgroup-root", "advertise-address"];
+const OWN_FLAGS: [&str; 9] = [
+    "nodes",
+    "publish",
+    "data-dir",
+    "run-dir",
+    "node-name",
+    "node-ip",
+    "cgroup-root",
+    "advertise-address",
+    "allow-routing-from",
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Family {
@@ -422,6 +431,11 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Ve
     if node.cluster.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
         server.args(["--load-balancer-pool", &plan.load_balancer_pool.join(",")]);
     }
+
+    // The host is no node, and reaches cluster IPs through the first machine.
+    let mut routed: Vec<IpNet> = plan.addresses(0).into_iter().map(IpNet::from).collect();
+    routed.extend(&node.cluster.allow_routing_from);
+    server.args(["--allow-routing-from", &join(&routed)]);
 
     let server = erased::spawn_blocking(move || run(server));
     // With an existing token, agents can start concurrently: they retry until the server responds.

@@ -131,9 +131,22 @@ impl Config {
             "none" => bail!("--flannel-backend none: use --disable flannel for another network plugin"),
             other => bail!("--flannel-backend {other}: choose vxlan, host-gw or wireguard"),
         };
+        config.guard = self.guard_config();
         self.attach_flannel(&mut config);
         place_flannel(&mut config, &self.data_dir, &self.run_dir);
         Ok(config)
+    }
+
+    /// The guard of the pod network starts after a trial from which Isopod 0.7 may return. That release would neither
+    /// update nor remove the guard's rules, which would then lock new nodes out.
+    fn guard_config(&self) -> Option<flannel::GuardConfig> {
+        if host::on_trial::installed_release().is_some_and(|version| version.starts_with("0.7.")) {
+            return None;
+        }
+        Some(flannel::GuardConfig {
+            service_cidrs: self.cluster.service_cidr.clone(),
+            allowed_networks: self.cluster.allow_routing_from.clone(),
+        })
     }
 
     fn pod_network_needs_node_ip(&self) -> bool {
@@ -177,6 +190,15 @@ pub fn trash_retention(text: &str) -> Result<Duration, String> {
     let duration = terminal::duration::parse(text)?;
     // Nodes get the value as one of Go's durations, which count nanoseconds.
     i64::try_from(duration.as_nanos()).map(|_| duration).map_err(|_| "expected at most 292 years".into())
+}
+
+/// Parses a value of `--allow-routing-from`: a network such as `192.0.2.0/24`, or a single address.
+pub fn network(text: &str) -> Result<IpNet, String> {
+    let network: IpNet = text
+        .parse()
+        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
+        .map_err(|_| "expected a network such as 192.0.2.0/24, or an address")?;
+    Ok(network.trunc())
 }
 
 pub fn nth_address(range: &IpNet, n: u32) -> Result<IpAddr> {

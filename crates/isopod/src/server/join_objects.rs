@@ -72,6 +72,7 @@ fn published_settings(node: &node::Config, flag_values: &FlagValues) -> Result<c
         shared_flags: shared.collect(),
         trash_retention: changed_trash_retention(node.cluster.trash_retention),
         failover: node.cluster.failover.unless_default(),
+        allow_routing_from: join(&node.cluster.allow_routing_from),
     })
 }
 

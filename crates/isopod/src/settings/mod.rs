@@ -201,6 +201,10 @@ pub struct ServerFlags {
     /// Network backend between nodes: vxlan, host-gw or wireguard
     #[arg(long, default_value = "vxlan")]
     pub flannel_backend: String,
+    /// Further networks that may connect straight to pods and cluster IPs, such as 192.0.2.0/24 [default: only the
+    /// cluster's own pods and machines]
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK", value_parser = node::config::network)]
+    pub allow_routing_from: Vec<IpNet>,
     /// Address pool that gives each LoadBalancer service its own address, such as 192.0.2.200-192.0.2.220 [default: services
     /// share the nodes' addresses]
     #[arg(long, value_delimiter = ',', value_name = "RANGE")]
@@ -470,7 +474,8 @@ mod tests {
     #[test]
     fn an_agent_makes_of_the_published_settings_what_the_server_makes_of_its_flags() {
         let all = "cluster-cidr=10.1.0.0/16,fd01::/56 service-cidr=10.2.0.0/16 cluster-dns=10.2.0.9 cluster-domain=a.test \
-            flannel-backend=host-gw load-balancer-pool=192.0.2.8-192.0.2.9 load-balancer-mode=spread \
+            flannel-backend=host-gw allow-routing-from=192.0.2.0/24,2001:db8::1/128 \
+            load-balancer-pool=192.0.2.8-192.0.2.9 load-balancer-mode=spread \
             default-local-storage-path=/v trash-retention=5h0m0s failover=upstream disable=traefik,kube-proxy";
         for text in ["", all] {
             let published: FlagValues =

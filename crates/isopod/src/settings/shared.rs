@@ -20,6 +20,7 @@ pub const CLUSTER_WIDE: &[(&str, Spelling)] = &[
     ("trash-retention", |flags| flags.changed_trash_retention().unwrap_or_default()),
     ("failover", |flags| flags.failover.unless_default().unwrap_or_default().to_owned()),
     ("api-vip", |flags| join(flags.api_vip().as_slice())),
+    ("allow-routing-from", |flags| join(&flags.allow_routing_from)),
     ("load-balancer-pool", |flags| join(&flags.load_balancer_pool)),
     ("load-balancer-mode", |flags| match flags.load_balancer_mode {
         Some(service_lb::Mode::Spread) => "spread".into(),

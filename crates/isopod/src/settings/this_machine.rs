@@ -61,6 +61,7 @@ impl ServerFlags {
             cluster_dns: self.cluster_dns.clone(),
             cluster_domain: self.cluster_domain.clone(),
             flannel_backend: self.flannel_backend.clone(),
+            allow_routing_from: self.allow_routing_from.clone(),
             load_balancer_pool: self.load_balancer_pool.clone(),
             default_local_storage_path: self.default_local_storage_path.clone(),
             disable: self.disable.clone(),

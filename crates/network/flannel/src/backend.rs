@@ -105,6 +105,22 @@ pub fn is_tunnel(link: &Link) -> bool {
     }
 }
 
+/// The name of the backend's tunnel for an IP family, if it has one.
+pub fn tunnel_name(backend: Backend, family: Family) -> Option<String> {
+    match backend {
+        Backend::Vxlan { vni, .. } => Some(vxlan_name(vni, family)),
+        Backend::Wireguard(_) => Some(wireguard::device_name(family).to_owned()),
+        Backend::HostGw => None,
+    }
+}
+
+fn vxlan_name(vni: u32, family: Family) -> String {
+    match family {
+        Family::V4 => format!("flannel.{vni}"),
+        Family::V6 => format!("flannel-v6.{vni}"),
+    }
+}
+
 /// The kernel state of a backend for one IP family.
 pub struct Network {
     netlink: Netlink,
@@ -169,11 +185,7 @@ impl Network {
                         all.iter().filter(|n| Family::of(n.addr()) == family && is_reachable(n.addr()));
                     direct.extend(reachable.map(IpNet::trunc));
                 }
-                let name = match family {
-                    Family::V4 => format!("flannel.{vni}"),
-                    Family::V6 => format!("flannel-v6.{vni}"),
-                };
-                let link = ensure_vxlan(&mut netlink, &name, mtu, mac, &wanted)?;
+                let link = ensure_vxlan(&mut netlink, &vxlan_name(vni, family), mtu, mac, &wanted)?;
                 give_address(&mut netlink, link.index, lease)?;
                 (link.index, link.mac.map(End::Vxlan), mtu)
             }

@@ -5,7 +5,7 @@ use cni::nft;
 use netlink::route::Netlink;
 
 use crate::config::Config;
-use crate::{backend, files, host_firewall, masquerade, probe_answers};
+use crate::{backend, files, guard, host_firewall, masquerade, probe_answers};
 
 /// Whether the daemon has set up a pod network on this node that [`cleanup`] has not removed.
 pub fn is_set_up(config: &Config) -> bool {
@@ -37,6 +37,8 @@ pub fn cleanup(config: &Config) -> anyhow::Result<()> {
     for (family, table) in [
         ("ip", masquerade::TABLE),
         ("ip6", masquerade::TABLE),
+        ("ip", guard::TABLE),
+        ("ip6", guard::TABLE),
         ("ip", probe_answers::TABLE),
         ("ip6", probe_answers::TABLE),
         ("ip", cni::HOSTPORT_TABLE),

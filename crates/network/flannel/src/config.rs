@@ -78,6 +78,15 @@ pub struct Tuning {
     pub learning: bool,
 }
 
+/// What the guard protects besides the pod ranges, and whom it admits besides the cluster's own machines.
+#[derive(Clone, Debug, Default)]
+pub struct GuardConfig {
+    /// The Service ranges. Cluster IPs outside them are protected one by one.
+    pub service_cidrs: Vec<IpNet>,
+    /// The networks from which the pod and Service ranges are routed on purpose.
+    pub allowed_networks: Vec<IpNet>,
+}
+
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node_name: String,
@@ -94,6 +103,9 @@ pub struct Config {
     pub public_ipv6: Option<Ipv6Addr>,
     /// Masquerade traffic that leaves the pod network.
     pub ip_masq: bool,
+    /// Keeps other machines from reaching pods and cluster IPs. The client must then be allowed to watch Services and
+    /// EndpointSlices, which upstream's role for flannel does not grant.
+    pub guard: Option<GuardConfig>,
     pub cni_conf_dir: PathBuf,
     /// The directory in which the runtime looks for plugins.
     pub cni_bin_dir: PathBuf,
@@ -123,6 +135,7 @@ impl Config {
             public_ip: None,
             public_ipv6: None,
             ip_masq: true,
+            guard: None,
             cni_conf_dir: "/etc/cni/net.d".into(),
             cni_bin_dir: "/opt/cni/bin".into(),
             subnet_env: "/run/flannel/subnet.env".into(),

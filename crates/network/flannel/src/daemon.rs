@@ -15,6 +15,7 @@ use tracing::Instrument;
 use crate::backend::{self, Network};
 use crate::config::Config;
 use crate::family::Family;
+use crate::guard::Guard;
 use crate::lease::{Node, Peer, SITE_LABEL};
 use crate::links::{Event, Links};
 use crate::rules::Rules;
@@ -48,13 +49,17 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         enqueue.add(delta.object().name().to_owned());
     });
 
+    let mut guard = Guard::new(&config, &client);
     let synced = async {
         if tokio::time::timeout(SERVER_ANSWERS_WITHIN, nodes.synced()).await.is_err()
-            && let Err(error) = start_without_server(&config).await
+            && let Err(error) = start_without_server(&config, guard.as_mut()).await
         {
             tracing::warn!("failed to set up the pod network without a server: {error:#}");
         }
         nodes.synced().await;
+        if let Some(guard) = &guard {
+            guard.synced().await;
+        }
     };
     if shutdown.run_until_cancelled(synced).await.is_none() {
         return Ok(());
@@ -73,6 +78,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         api: client.all(),
         config,
         nodes,
+        guard,
         pod_network: None,
         own_failure: None,
         unrouted: BTreeMap::new(),
@@ -98,6 +104,10 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                 if rules.answers_probes() != answered_probes || had_failed && rules.failure.is_none() {
                     queue.add(daemon.config.node_name.clone());
                 }
+                continue;
+            }
+            Some(()) = guard_changed(daemon.guard.as_mut()) => {
+                daemon.sync_guard().await;
                 continue;
             }
             _ = settings_check.tick() => {
@@ -137,11 +147,21 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     }
 }
 
+/// Waits until the guard has something to do. Returns `None` at once if there is no guard.
+async fn guard_changed(guard: Option<&mut Guard>) -> Option<()> {
+    guard?.changed().await;
+    Some(())
+}
+
 /// Lets static pods start after a boot. There are no routes to the pods of other nodes yet.
-async fn start_without_server(config: &Config) -> anyhow::Result<()> {
+async fn start_without_server(config: &Config, guard: Option<&mut Guard>) -> anyhow::Result<()> {
     let Some((leases, mtu)) = files::last_leases(config).filter(|_| !config.subnet_env.exists()) else {
         return Ok(());
     };
+
+    if let Some(guard) = guard {
+        guard.apply(&leases, &[]).await.context("guarding the pod network")?;
+    }
 
     let mut netlink = Netlink::open().context("opening netlink")?;
     for lease in &leases {
@@ -177,6 +197,7 @@ struct Daemon {
     config: Config,
     api: Api<ApiNode>,
     nodes: Informer<ApiNode>,
+    guard: Option<Guard>,
     pod_network: Option<PodNetwork>,
     /// Why this node's network is not set up or not announced.
     own_failure: Option<String>,
@@ -186,7 +207,8 @@ struct Daemon {
 
 impl Daemon {
     fn report(&self, rules: &Rules) {
-        if let Some(error) = rules.failure.as_ref().or(self.own_failure.as_ref()) {
+        let of_guard = self.guard.as_ref().and_then(|guard| guard.failure.as_ref());
+        if let Some(error) = rules.failure.as_ref().or(of_guard).or(self.own_failure.as_ref()) {
             self.config.attempts.failed(error);
         } else if let Some((node, error)) = self.unrouted.first_key_value() {
             let others = match self.unrouted.len() - 1 {
@@ -198,6 +220,14 @@ impl Daemon {
             ));
         } else if self.pod_network.is_some() {
             self.config.attempts.succeeded();
+        }
+    }
+
+    async fn sync_guard(&mut self) {
+        if let Some(guard) = &mut self.guard
+            && let Err(error) = guard.sync().await
+        {
+            tracing::error!(%error, "failed to update the nftables rules that guard the pod network; will retry");
         }
     }
 
@@ -388,21 +418,28 @@ impl Daemon {
             );
         }
 
-        let mut families = vec![];
+        let mut externals = vec![];
         let mut missing = None;
+        let mut netlink = Netlink::open().context("opening netlink")?;
         for lease in &leases {
+            match backend::find_external(&mut netlink, &config, node, Family::of(lease.addr())) {
+                Ok(external) => externals.push((*lease, external)),
+                Err(error) => missing = Some(error),
+            }
+        }
+
+        if let Some(guard) = &mut self.guard {
+            let external_ips: Vec<_> = externals.iter().map(|(_, external)| external.ip).collect();
+            guard.apply(&leases, &external_ips).await.context("guarding the pod network")?;
+        }
+
+        let mut families = vec![];
+        for (lease, external) in externals {
             let family = Family::of(lease.addr());
             let mut netlink = Netlink::open().context("opening netlink")?;
-            let external = match backend::find_external(&mut netlink, &config, node, family) {
-                Ok(external) => external,
-                Err(error) => {
-                    missing = Some(error);
-                    continue;
-                }
-            };
             forwarding::enable(family, &mut netlink)?;
             let mac = node.tunnel_mac(family);
-            families.push(Network::start(netlink, config.backend, config.tuning, external, *lease, mac)?);
+            families.push(Network::start(netlink, config.backend, config.tuning, external, lease, mac)?);
         }
         match missing {
             Some(error) if families.is_empty() => return Err(error),

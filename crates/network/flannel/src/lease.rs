@@ -164,6 +164,13 @@ impl Node {
         of_kind.filter_map(|a| a.address.parse().ok()).find(|ip| Family::of(*ip) == family)
     }
 
+    /// All addresses from which the node may send to other nodes: those in its status, and those that it announces.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let listed = self.status.addresses.iter().filter(|a| matches!(&*a.kind, "InternalIP" | "ExternalIP"));
+        let announced = Family::ALL.into_iter().filter_map(move |family| self.annotation(family.public_ip()));
+        listed.map(|a| a.address.as_str()).chain(announced).filter_map(|address| address.parse().ok())
+    }
+
     /// The public IP set by an administrator, which overrides the interface's address.
     pub fn public_ip_overwrite(&self, family: Family) -> Option<IpAddr> {
         let ip = self.annotation(&format!("{}-overwrite", family.public_ip()))?.parse().ok()?;

@@ -8,7 +8,7 @@ use crate::wireguard;
 pub const TABLE: &str = "isopod-flannel";
 
 /// The mark of packets kube-proxy takes care of itself.
-const KUBE_PROXY_MARK: &str = "0x4000";
+pub const KUBE_PROXY_MARK: &str = "0x4000";
 
 /// The family of a network's rules.
 pub fn family(network: &IpNet) -> &'static str {

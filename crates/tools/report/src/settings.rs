@@ -6,7 +6,7 @@ use crate::scrub::{self, REMOVED, Secrets};
 const ALLOWED: &str = "
     advertise-address api-vip authorization-mode backup-keep-daily backup-keep-monthly backup-keep-weekly
     backup-schedule-cron backup-upload-limit
-    bind-address cgroup-driver cgroup-root cluster-cidr cluster-dns cluster-domain config
+    allow-routing-from bind-address cgroup-driver cgroup-root cluster-cidr cluster-dns cluster-domain config
     container-runtime-endpoint container-shim controllers cpu-manager-policy default-runtime disable
     disable-admission-plugins durable-writes enable-admission-plugins etcd-snapshot-retention
     etcd-snapshot-schedule-cron eviction-hard eviction-soft evidence-max-size

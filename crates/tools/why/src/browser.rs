@@ -1,6 +1,6 @@
 //! Looks up names and sends GET requests from this machine, without any credentials of the caller.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -110,6 +110,15 @@ pub async fn lookup(host: &str) -> Lookup {
         Ok(Err(error)) if is_denial(&error.to_string()) => Lookup::NoSuchName,
         _ => Lookup::NoAnswer,
     }
+}
+
+/// The address from which this machine sends to `address`; `None` if it has no route there. No packet is sent.
+pub fn source(address: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((address, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 pub async fn get(visit: &Visit) -> Outcome {

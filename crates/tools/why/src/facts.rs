@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 
 use application::items::SMALL_LIST_MAX;
 use application::verdict::{Depth, Observation, Scope, Unfinished, Verdict};
@@ -45,6 +46,8 @@ pub enum Request {
     Proxy(PodName, u16),
     /// The addresses of a host, as this machine resolves it.
     Lookup(String),
+    /// The address from which this machine sends to an address.
+    Source(IpAddr),
     /// A request from this machine.
     Visit(Visit),
     /// A request from the API server to the kubelet of a node.
@@ -70,6 +73,7 @@ pub enum Reply {
     Output(bool, String),
     Report(Box<pod_report::Report>),
     Lookup(Lookup),
+    Source(IpAddr),
     Visit(Box<Outcome>),
     Applications(Listing),
     Verdicts(Box<Observation>),

@@ -104,7 +104,7 @@ async fn send(
 
     let sending = async {
         match &request {
-            Request::Files(_) | Request::Lookup(_) | Request::Visit(_)
+            Request::Files(_) | Request::Lookup(_) | Request::Source(_) | Request::Visit(_)
                 if application::vantage::is_api_only() =>
             {
                 Ok(Reply::Forbidden)
@@ -141,6 +141,7 @@ async fn send(
             Request::Forward(pod, port, text) => forward(&client, pod, *port, text).await,
             Request::Kubelet(node) => kubelet(&api, node).await,
             Request::Lookup(host) => Ok(Reply::Lookup(browser::lookup(host).await)),
+            Request::Source(address) => Ok(browser::source(*address).map_or(Reply::Missing, Reply::Source)),
             Request::Visit(visit) => Ok(Reply::Visit(Box::new(browser::get(visit).await))),
             Request::Proxy(pod, port) => proxy(&client, pod, *port).await,
         }

@@ -1,6 +1,7 @@
 //! A URL: sends the request as a browser would, and explains what came back from the objects.
 //!
 //! For each request, `objects` finds what should take it, `arrival` sends it, and `response` judges the answer.
+//! `unpublished` first checks that nodes admit this machine, if the URL names a pod or a cluster IP.
 //! `redirects` lead to the next request, and `assets` are those that the last page needs. How redirects are followed,
 //! and which status is a failure, is decided in [`application::browser`].
 
@@ -10,6 +11,7 @@ mod objects;
 mod pod_request;
 mod redirects;
 mod response;
+mod unpublished;
 
 use application::browser::{Journey, Url};
 use ingress::explain::Cause;
@@ -44,6 +46,7 @@ pub fn check(chain: &mut Chain<'_>, text: &str, namespace: &str) -> Flow {
 fn follow(chain: &mut Chain<'_>, mut url: Url, namespace: &str) -> Flow {
     let mut journey = Journey::default();
     loop {
+        unpublished::check(chain, &url, namespace)?;
         let target = objects::locate(chain, &url, namespace)?;
         let Some(arrival) = arrival::send(chain, &url, &target, journey.cookie(&url))? else {
             return without_request(chain, &url, &target, namespace);
