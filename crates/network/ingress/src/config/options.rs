@@ -57,7 +57,7 @@ impl Options {
         matches!(self, Options {
             limits: None, pace: None, body_max: None, cors: None, redirect: None, rewrite: None, headers, location: None,
             http2: false, tls: None, connect_within: None, send_within: None, read_within: None, affinity: None,
-            hash_by: None, unlogged: false, buffering: Buffering::UnlessStream, script: None, response_headers,
+            hash_by: None, unlogged: false, buffering: Buffering::Always, script: None, response_headers,
         } if headers.is_empty() && response_headers.is_empty())
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use http_body_util::{BodyExt, Either, Full};
+use http_body_util::{Either, Full};
 use tokio::time::{Sleep, sleep};
 
 use crate::config::options::Pace;
@@ -51,24 +51,6 @@ impl Body {
 
     pub fn watch(&mut self) -> &mut Watch {
         self.watch.get_or_insert_default()
-    }
-
-    /// Whether the body is short, and ends within `time`. The data that this reads is kept.
-    pub async fn ends_within(&mut self, time: Duration) -> Result<bool, Error> {
-        const SHORT_MAX: usize = 64 << 10;
-
-        let mut read = vec![];
-        let reading = async {
-            while read.len() < SHORT_MAX {
-                let Some(frame) = self.source.frame().await else { return Ok(true) };
-                read.extend_from_slice(&frame?.into_data().unwrap_or_default());
-            }
-            Ok(false)
-        };
-        let outcome = tokio::time::timeout(time, reading).await.unwrap_or(Ok(false));
-
-        self.watch().held = read.into();
-        outcome
     }
 
     fn held(&self) -> u64 {

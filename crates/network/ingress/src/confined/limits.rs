@@ -23,9 +23,6 @@ pub const SPOOL_BYTES_MAX: u64 = 16 << 30;
 pub const DISK_FREE_PERCENT_MIN: u64 = 16;
 pub const SPOOL_BYTES_ASSURED: u64 = 256 << 20;
 pub const BUFFERED_WITHIN: Duration = Duration::from_secs(6 * 3600);
-/// A body trickles if it has neither ended nor exceeded this size after this time.
-pub const TRICKLE_BYTES_MAX: u64 = 16 << 10;
-pub const TRICKLES_AFTER: Duration = Duration::from_secs(3);
 /// Clients of one UDP listener.
 pub const FLOWS_MAX: usize = 4096;
 pub const FLOW_IDLE_MAX: Duration = Duration::from_secs(120);

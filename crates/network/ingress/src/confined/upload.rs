@@ -36,10 +36,6 @@ impl Progress {
         Arc::new(Progress(Mutex::new(Stage::Sent(Instant::now()))))
     }
 
-    pub fn is_sent(&self) -> bool {
-        matches!(*self.0.lock(), Stage::Sent(_))
-    }
-
     pub fn is_too_large(&self) -> bool {
         matches!(*self.0.lock(), Stage::TooLarge)
     }
@@ -62,9 +58,9 @@ impl Progress {
 }
 
 pub struct Upload {
-    /// What was read ahead, which goes before the rest of the body.
+    /// The rest of a body that was buffered.
     ahead: Option<Box<Replay>>,
-    /// `None` if all was read ahead.
+    /// `None` once the body is buffered.
     body: Option<Incoming>,
     /// Streams of gRPC are silent for as long as they like.
     may_stall: bool,
@@ -84,20 +80,13 @@ impl Upload {
         progress
     }
 
-    pub fn progress(&mut self) -> Arc<Progress> {
-        match &self.watched {
-            Some((progress, _)) => progress.clone(),
-            None => self.watch(None),
-        }
-    }
-
-    /// Makes the body begin again with what was read of it.
-    pub fn put_back(&mut self, read: Replay, is_whole: bool) {
+    /// Makes the body begin again, after all of it was read.
+    pub fn put_back(&mut self, read: Replay) {
         if let Some((_, left)) = &mut self.watched {
             *left = left.saturating_add(read.remaining());
         }
         self.ahead = (read.remaining() > 0).then(|| Box::new(read));
-        self.body.take_if(|_| is_whole);
+        self.body = None;
     }
 
     fn poll_source(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {

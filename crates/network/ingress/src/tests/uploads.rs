@@ -39,9 +39,8 @@ async fn streams_are_answered_before_they_end() {
 
     for (buffering, method, head) in [
         ("off", "PUT", ""),
-        ("on", "POST", "Content-Type: application/grpc\r\n"),
-        ("", "POST", "Content-Type: application/x-ndjson\r\n"),
-        ("", "POST", ""),
+        ("off", "POST", "Content-Type: application/x-ndjson\r\n"),
+        ("", "POST", "Content-Type: application/grpc\r\n"),
     ] {
         assert_eq!(running.annotate(&api, &[("proxy-request-buffering", buffering)]), "");
         let mut stream = begin(&running, method, head).await;
@@ -53,34 +52,34 @@ async fn streams_are_answered_before_they_end() {
 }
 
 #[tokio::test]
-async fn a_slow_file_is_awaited_and_an_unread_stream_is_no_success() {
+async fn a_slow_upload_of_any_type_arrives_whole_at_the_pod_that_runs_by_then() {
     let (running, mut api) = with_backend().await;
     let (hasty, _heads) = scripted(|_| empty_response("200", "")).await;
     api.serve("one", Value::Null, &[hasty]);
     running.annotate(&api, &[]);
 
-    let mut file = begin(&running, "PUT", "Expect: 100-continue\r\n").await;
-    assert_eq!(status(&read_head(&mut file).await), "100");
-    assert_eq!(status(&read_head(&mut begin(&running, "POST", "").await).await), "411");
+    let mut uploads = vec![];
+    for (method, kind) in [
+        ("PUT", ""),
+        ("POST", ""),
+        ("POST", "Content-Type: text/plain\r\n"),
+        ("POST", "Content-Type: application/x-ndjson\r\n"),
+        ("PATCH", "Content-Type: application/offset+octet-stream\r\n"),
+    ] {
+        let mut upload = begin(&running, method, &format!("{kind}Expect: 100-continue\r\n")).await;
+        assert_eq!(status(&read_head(&mut upload).await), "100");
+        uploads.push(upload);
+    }
 
-    // The pod is replaced during the upload.
+    // The clients pause, and the pod is replaced meanwhile.
+    tokio::time::sleep(Duration::from_secs(4)).await;
     api.serve("one", Value::Null, &[backend("new").await]);
     running.annotate(&api, &[]);
-    let response = exchange(file, "1\r\nc\r\n0\r\n\r\n").await;
-    assert!(body(&response).contains("content-length: 3\n") && response.ends_with("abc"), "{response}");
-}
 
-#[tokio::test]
-async fn a_trickling_post_is_awaited_for_a_server_that_would_discard_it() {
-    let (running, mut api) = with_backend().await;
-    let (apache, mut heads) = scripted(|_| empty_response("200", "Server: Apache/2.4\r\n")).await;
-    api.serve("one", Value::Null, &[apache]);
-    running.annotate(&api, &[]);
-
-    let post = begin(&running, "POST", "").await;
-    assert!(heads.recv().await.unwrap().starts_with("OPTIONS * "));
-    assert_eq!(status(&exchange(post, "1\r\nc\r\n0\r\n\r\n").await), "200");
-    assert_eq!(header(&heads.recv().await.unwrap(), "content-length"), "3");
+    for upload in uploads {
+        let response = exchange(upload, "1\r\nc\r\n0\r\n\r\n").await;
+        assert!(body(&response).contains("content-length: 3\n") && response.ends_with("abc"), "{response}");
+    }
 }
 
 #[tokio::test]

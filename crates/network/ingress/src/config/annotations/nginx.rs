@@ -264,11 +264,7 @@ impl<'a> Reader<'a> {
             headers: self.request_headers(&mut snippets, external_auth.as_mut()),
             response_headers: snippets.response_headers,
             script: snippets.script.map(Arc::new),
-            buffering: match buffers_requests {
-                Some(true) => Buffering::Always,
-                Some(false) => Buffering::Never,
-                None => Buffering::UnlessStream,
-            },
+            buffering: if buffers_requests == Some(false) { Buffering::Never } else { Buffering::Always },
             limits: self.limits(),
             pace: self.pace(),
             body_max: self

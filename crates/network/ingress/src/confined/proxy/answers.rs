@@ -67,8 +67,6 @@ pub enum Problem {
     TooLarge,
     /// A body of unknown length cannot be buffered.
     NoRoom,
-    /// The service has not read a body that was taken for a stream.
-    LengthRequired,
     /// An external name leads where the proxy may not go.
     Forbidden {
         is_node: bool,
@@ -86,11 +84,7 @@ impl Problem {
             Problem::NoRoom => Some(Cause::NoRoom),
             Problem::TimedOut => Some(Cause::Silent),
             Problem::Forbidden { .. } => Some(Cause::ForbiddenAddress),
-            Problem::NoEndpoints
-            | Problem::BrokenBody
-            | Problem::TooLarge
-            | Problem::LengthRequired
-            | Problem::Loop => None,
+            Problem::NoEndpoints | Problem::BrokenBody | Problem::TooLarge | Problem::Loop => None,
         }
     }
 
@@ -122,10 +116,6 @@ impl Problem {
             Problem::NoRoom => (
                 StatusCode::INSUFFICIENT_STORAGE,
                 "no room to buffer the upload: send Content-Length, or turn proxy-request-buffering off",
-            ),
-            Problem::LengthRequired => (
-                StatusCode::LENGTH_REQUIRED,
-                "the service did not read the body: send Content-Length, or turn proxy-request-buffering on",
             ),
             Problem::Forbidden { .. } => (
                 StatusCode::SERVICE_UNAVAILABLE,

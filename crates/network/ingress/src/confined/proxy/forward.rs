@@ -86,9 +86,9 @@ impl Proxy {
         if is_chunked
             && tunnel.is_none()
             && !sending.backend.is_empty()
-            && let Some(wait) = sending.buffering.wait(request.method(), request.headers())
+            && sending.buffering.applies_to(request.method(), request.headers())
         {
-            return Box::pin(self.send_buffered(request, sending, wait)).await;
+            return Box::pin(self.send_buffered(request, sending)).await;
         }
         self.send_as_is(request, tunnel, sending).await
     }
