@@ -13,6 +13,7 @@ mod guards;
 mod hosts;
 mod operation;
 mod peers;
+mod rechecks;
 mod restrictions;
 mod snippets;
 mod uploads;

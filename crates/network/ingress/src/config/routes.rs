@@ -61,6 +61,14 @@ impl Path {
         }
     }
 
+    /// The shortest path that matches, or `/` if that is not known.
+    pub fn front_page(&self) -> &str {
+        match self {
+            Path::Exact(path) | Path::Prefix(path) | Path::Start(path) if !path.is_empty() => path,
+            _ => "/",
+        }
+    }
+
     /// Longer first, then exact ones.
     pub fn rank(&self) -> (usize, bool) {
         match self {
@@ -381,10 +389,14 @@ impl Routes {
         self.backends().flat_map(|backend| backend.endpoints.iter().copied())
     }
 
-    pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
+    /// The rules of all Ingresses.
+    pub fn rules(&self) -> impl Iterator<Item = &Arc<Rule>> {
         let hosts = self.exact.values().chain(self.wildcard.values()).chain(std::iter::once(&self.any));
-        let rules = hosts.flat_map(|host| host.rules.iter().chain(&host.default));
-        rules.chain(self.console.iter().map(|console| &console.rule)).flat_map(|rule| rule.backends())
+        hosts.flat_map(|host| host.rules.iter().chain(&host.default))
+    }
+
+    pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
+        self.rules().chain(self.console.iter().map(|console| &console.rule)).flat_map(|rule| rule.backends())
     }
 
     /// The entries that name a host, the more specific first.

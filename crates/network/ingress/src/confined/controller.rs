@@ -138,7 +138,7 @@ pub async fn serve_and(
     let stopped = shutdown.clone();
     servers.spawn(async move { stopped.run_until_cancelled(datagrams).await.unwrap_or_default() });
     let events = client.recorder("ingress", config.node_name.clone());
-    let failures = failure_events::run(tables.clone(), events, informers.references());
+    let failures = failure_events::run(tables.clone(), workers.clone(), events, informers.references());
     let stopped = shutdown.clone();
     servers.spawn(async move { stopped.run_until_cancelled(failures).await.unwrap_or_default() });
     tracing::info!(http = config.http_port, https = config.https_port, "serving Ingresses");

@@ -14,10 +14,13 @@ use tokio::time::{sleep, timeout};
 use crate::config::failures::{ADDED, CLEARED, Cause, Failure, REPEAT_INTERVAL};
 use crate::config::meters::{self, Id, Meter};
 use crate::confined::proxy::Tables;
+use crate::confined::workers::Workers;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECTS_MAX: usize = 64;
+/// How many rechecks may be under way before no further ones are started.
+const RECHECKS_MAX: usize = 64;
 /// Recorders drop an object's events beyond a rate. Reports stay below it, so that they are delayed and never lost.
 const EVENT_BURST: u32 = 16;
 const EVENT_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -91,8 +94,14 @@ fn message(Failure { cause, source, endpoint }: &Failure) -> String {
 }
 
 /// Runs forever, and has no timer while nothing fails. `find` returns the current revision of an object.
-pub async fn run(tables: Arc<Tables>, events: EventRecorder, find: impl Fn(&Id) -> Option<ObjectReference>) {
+pub async fn run(
+    tables: Arc<Tables>,
+    workers: Arc<Workers>,
+    events: EventRecorder,
+    find: impl Fn(&Id) -> Option<ObjectReference>,
+) {
     let mut reports: BTreeMap<Id, Report> = BTreeMap::new();
+    let mut rechecks = JoinSet::new();
     loop {
         if !reports.values().any(Report::is_active) {
             ADDED.notified().await;
@@ -111,6 +120,22 @@ pub async fn run(tables: Arc<Tables>, events: EventRecorder, find: impl Fn(&Id) 
 
         sleep(INTERVAL).await;
         check_endpoints(&tables).await;
+        start_rechecks(&workers, &mut rechecks, Instant::now()).await;
+    }
+}
+
+/// Adds the rechecks that are due to `running`. A silent backend delays no report, because nothing waits for them.
+async fn start_rechecks(workers: &Workers, running: &mut JoinSet<()>, now: Instant) {
+    while running.try_join_next().is_some() {}
+
+    for meter in meters::with_failures() {
+        if running.len() >= RECHECKS_MAX {
+            return;
+        }
+        for suspect in meter.failures.take_due_suspects(now) {
+            let Ok(worker) = workers.least_busy().await else { return };
+            running.spawn_on(worker.proxy.clone().recheck(meter.clone(), suspect), &worker.runtime);
+        }
     }
 }
 

@@ -6,13 +6,14 @@ mod by_ingress;
 mod by_route;
 mod checks;
 mod forward;
+mod recheck;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use http::{Request, Response, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::sync::Notify;
 
@@ -21,6 +22,7 @@ use self::forward::{Sending, note_outcome, outgoing};
 use crate::config::allowance::Allowance;
 use crate::config::cors::is_preflight;
 use crate::config::entry::Entry;
+use crate::config::failures::Visit;
 use crate::config::gateway::rules::{RequestView, RuleTable};
 use crate::config::headers::{self, Host};
 use crate::config::meters::{self, Meter, UNMATCHED};
@@ -71,6 +73,15 @@ struct Seen<'a> {
 impl<'a> Seen<'a> {
     fn host_name(&self) -> &'a str {
         self.host.map_or("", |host| &host.name)
+    }
+
+    fn visit(&self, request: &HeaderMap) -> Visit<'a> {
+        Visit {
+            host: self.host_name(),
+            scheme: self.entry.scheme(),
+            is_grpc: headers::is_grpc(request),
+            is_recheck: false,
+        }
     }
 
     fn variables<'b, B>(&self, request: &'b Request<B>) -> Variables<'b>
@@ -238,8 +249,9 @@ impl Proxy {
         let (request, tunnel) = outgoing(*request, seen.host, entry);
         let request = Box::new(request);
         let sending = Sending::to(backend, request.headers());
+        let visit = seen.visit(request.headers());
         let outcome = self.send(request, tunnel, sending).await;
-        note_outcome(&rule.meter.failures, backend, &outcome);
+        note_outcome(&rule.meter.failures, backend, visit, &outcome);
         outcome.unwrap_or_else(Problem::response)
     }
 }

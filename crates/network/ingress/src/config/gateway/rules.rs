@@ -282,9 +282,9 @@ impl Rules {
         self.first((layer, port), host, by_name, |_| true)
     }
 
-    fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
+    fn all(&self) -> impl Iterator<Item = &Rule> {
         let lists = self.0.values().flat_map(|h| h.exact.values().chain(h.wildcard.values()).chain([&h.any]));
-        lists.flatten().flat_map(|rule| rule.action.backends())
+        lists.flatten()
     }
 }
 
@@ -319,8 +319,13 @@ impl RuleTable {
         self.by_address.get(&to).map(|gateway| (&self.own[*gateway], to.port()))
     }
 
+    /// The rules of all routes.
+    pub fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.own.iter().chain([&self.shared]).flat_map(Rules::all)
+    }
+
     pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
-        self.own.iter().chain([&self.shared]).flat_map(Rules::backends)
+        self.rules().flat_map(|rule| rule.action.backends())
     }
 }
 

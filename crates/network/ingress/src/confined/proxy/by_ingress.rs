@@ -167,15 +167,8 @@ impl Proxy {
             Either::Left(_) => has_timeout.then(Progress::sent),
             Either::Right(upload) => Some(upload.watch(options.body_max)),
         };
-        let usual = Sending::to(backend, request.headers());
-        let sending = Sending {
-            http2: usual.http2 || options.http2,
-            tls: options.tls.as_ref().or(usual.tls),
-            connect_within: options.connect_within.unwrap_or(usual.connect_within),
-            choice,
-            buffering: options.buffering,
-            ..usual
-        };
+        let sending = Sending { choice, ..Sending::to(backend, request.headers()).with_options(options) };
+        let visit = seen.visit(request.headers());
         let overdue = async {
             match progress.as_ref().filter(|_| has_timeout) {
                 Some(progress) => progress.overdue(options.send_within, options.read_within).await,
@@ -190,7 +183,7 @@ impl Proxy {
         if outcome.is_err() && progress.is_some_and(|progress| progress.is_too_large()) {
             return too_large(rule);
         }
-        note_outcome(&rule.meter.failures, backend, &outcome);
+        note_outcome(&rule.meter.failures, backend, visit, &outcome);
         let mut response = match outcome {
             Ok(response) => response,
             Err(problem) => return problem.response(),

@@ -16,6 +16,7 @@ use super::forward::{Sending, Tunnel, copy, note_outcome, outgoing};
 use super::{Proxy, Seen};
 use crate::config::backend::Backend;
 use crate::config::buffering::Buffering;
+use crate::config::failures::Visit;
 use crate::config::gateway::filters::Mirror;
 use crate::config::gateway::rules::{Action, Rule, Target};
 use crate::confined::download::Body;
@@ -74,6 +75,7 @@ impl Proxy {
             .flat_map(|filters| &filters.mirrors)
             .filter(|mirror| mirror.takes_next())
             .collect();
+        let visit = seen.visit(request.headers());
         let sending = async {
             if !mirrors.is_empty() || action.retry.is_some() {
                 match keep_body(request).await {
@@ -84,12 +86,12 @@ impl Proxy {
             for mirror in mirrors {
                 self.mirror(mirror, copy(&request));
             }
-            self.send_repeatedly(request, tunnel, backend, action).await
+            self.send_repeatedly(request, tunnel, backend, action, visit).await
         };
         let mut response = match action.timeout {
             None => sending.await,
             Some(limit) => timeout(limit, sending).await.unwrap_or_else(|_| {
-                action.meter.failures.timed_out(&backend.name, backend.endpoints.first().copied());
+                note_outcome(&action.meter.failures, backend, visit, &Err(Problem::TimedOut));
                 Problem::TimedOut.response()
             }),
         };
@@ -109,6 +111,7 @@ impl Proxy {
         mut tunnel: Option<Tunnel>,
         backend: &Backend,
         action: &Action,
+        visit: Visit<'_>,
     ) -> Response<Body> {
         let mut left = action.retry.as_ref().map_or(0, |retry| retry.attempts);
         loop {
@@ -123,7 +126,7 @@ impl Proxy {
                 None => sending.await,
                 Some(limit) => timeout(limit, sending).await.unwrap_or(Err(Problem::TimedOut)),
             };
-            note_outcome(&action.meter.failures, backend, &outcome);
+            note_outcome(&action.meter.failures, backend, visit, &outcome);
             let Some(retry) = &action.retry else { return outcome.unwrap_or_else(Problem::response) };
             let failed = match &outcome {
                 Ok(response) => retry.codes.contains(&response.status().as_u16()),

@@ -14,7 +14,7 @@ use super::{Proxy, Seen};
 use crate::config::access::{Access, Refusal};
 use crate::config::client_certificates::Rejection;
 use crate::config::external_auth::ExternalAuth;
-use crate::config::failures::Cause;
+use crate::config::failures::{Cause, Failures, Visit};
 use crate::config::gateway::rules::RequestView;
 use crate::config::headers::{Host, parse_host};
 use crate::config::options::Options;
@@ -24,6 +24,8 @@ use crate::config::steering::{Action, Course, steer};
 use crate::confined::download::Body;
 use crate::confined::pool::Outgoing;
 
+/// The name under which an authentication service's failures are noted.
+pub const AUTH_SOURCE: &str = "auth-url";
 /// For an authentication service's answer, unless the Ingress has a read timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 /// For the body of that answer, which is read only so that its connection can be used again.
@@ -58,6 +60,16 @@ fn refuse(refusal: Refusal) -> Refused {
             response
         }
     })
+}
+
+/// Notes in an Ingress's `failures` whether an authentication service's `status` is a decision.
+pub fn note_decision(failures: &Failures, status: StatusCode, visit: Visit<'_>) {
+    if matches!(status.as_u16(), 200..=299 | 401 | 403) {
+        failures.succeeded(AUTH_SOURCE);
+    } else {
+        failures.failed(Cause::Authentication, AUTH_SOURCE, None);
+        failures.suspect(AUTH_SOURCE, visit);
+    }
 }
 
 impl Proxy {
@@ -99,11 +111,8 @@ impl Proxy {
         let pending = access.check(seen.entry.address, authorization).await.map_err(refuse)?;
         let asked = match &pending {
             Some((auth, _)) => {
-                let within =
-                    rule.options.as_ref().and_then(|options| options.read_within).unwrap_or(ANSWER_WITHIN);
                 let question = auth.question(&seen.variables(request));
-                let asking = Box::pin(timeout(within, self.ask(auth, question, seen, rule)));
-                Some(asking.await.unwrap_or(Err(Problem::TimedOut)))
+                Some(self.consult(auth, question, seen, rule).await)
             }
             None => None,
         };
@@ -117,14 +126,8 @@ impl Proxy {
             return Err(exhausted().into());
         }
         let Some(((auth, challenge), asked)) = pending.zip(asked) else { return Ok(Cookies::default()) };
-        let (status, said) = asked.unwrap_or_else(|problem| {
-            tracing::debug!(?problem, "no answer from an authentication service");
-            (StatusCode::BAD_GATEWAY, HeaderMap::new())
-        });
-        match status.as_u16() {
-            200..=299 | 401 | 403 => rule.meter.failures.succeeded("auth-url"),
-            _ => rule.meter.failures.failed(Cause::Authentication, "auth-url", None),
-        }
+        let (status, said) = asked;
+        note_decision(&rule.meter.failures, status, seen.visit(request.headers()));
         let all = |name| said.get_all(name).into_iter().cloned();
         let cookies =
             Cookies { values: all(&header::SET_COOKIE).collect(), with_errors: auth.always_set_cookie };
@@ -148,6 +151,22 @@ impl Proxy {
         };
         cookies.add_to(&mut refusal);
         Err(refusal.into())
+    }
+
+    /// Returns the status and the headers of the authentication service's answer. Without an answer, the status is 502.
+    pub(super) async fn consult(
+        &self,
+        auth: &ExternalAuth,
+        question: Option<Request<()>>,
+        seen: &Seen<'_>,
+        rule: &Rule,
+    ) -> (StatusCode, HeaderMap) {
+        let within = rule.options.as_ref().and_then(|options| options.read_within).unwrap_or(ANSWER_WITHIN);
+        let asking = Box::pin(timeout(within, self.ask(auth, question, seen, rule)));
+        asking.await.unwrap_or(Err(Problem::TimedOut)).unwrap_or_else(|problem| {
+            tracing::debug!(?problem, "no answer from an authentication service");
+            (StatusCode::BAD_GATEWAY, HeaderMap::new())
+        })
     }
 
     async fn ask(

@@ -20,11 +20,12 @@ use crate::config::backend_tls::BackendTls;
 use crate::config::buffering::Buffering;
 use crate::config::entry::Entry;
 use crate::config::external::Unreachable;
-use crate::config::failures::{Cause, Failures};
+use crate::config::failures::{Cause, Failures, Visit};
 use crate::config::headers::{
     FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PORT, FORWARDED_PROTO, Host, REAL_IP, has_other_coding, is_grpc,
     remove_forged, remove_hop_by_hop, upgrade_wanted,
 };
+use crate::config::options::Options;
 use crate::config::rates::Slot;
 use crate::confined::connecting::{Turns, is_unfinished};
 use crate::confined::download::Body;
@@ -68,6 +69,17 @@ impl<'a> Sending<'a> {
             choice: Choice::InTurn,
             repeat: true,
             buffering: Buffering::default(),
+        }
+    }
+
+    /// Applies the annotations of an Ingress.
+    pub fn with_options(self, options: &'a Options) -> Sending<'a> {
+        Sending {
+            http2: self.http2 || options.http2,
+            tls: options.tls.as_ref().or(self.tls),
+            connect_within: options.connect_within.unwrap_or(self.connect_within),
+            buffering: options.buffering,
+            ..self
         }
     }
 }
@@ -170,24 +182,39 @@ impl Proxy {
     }
 }
 
-/// Notes in a route's `failures` how a request to `backend` went.
-pub fn note_outcome(failures: &Failures, backend: &Backend, outcome: &Result<Response<Body>, Problem>) {
+/// Notes in a route's `failures` how a request to `backend` went. Returns the cause that it has noted, if any.
+pub fn note_outcome(
+    failures: &Failures,
+    backend: &Backend,
+    visit: Visit<'_>,
+    outcome: &Result<Response<Body>, Problem>,
+) -> Option<Cause> {
     let (cause, endpoint) = match outcome {
         Ok(response) => match response.status().as_u16() {
-            500 | 502..=504 => (Some(Cause::ServerError), response.body().endpoint),
-            413 => (Some(Cause::TooLarge), response.body().endpoint),
-            _ => return failures.succeeded(&backend.name),
+            500 | 502..=504 => (Cause::ServerError, response.body().endpoint),
+            413 => (Cause::TooLarge, response.body().endpoint),
+            _ if visit.is_recheck => {
+                failures.front_page_answered(&backend.name);
+                return None;
+            }
+            _ => {
+                failures.succeeded(&backend.name);
+                return None;
+            }
         },
-        Err(Problem::TimedOut) => {
-            return failures.timed_out(&backend.name, backend.endpoints.first().copied());
-        }
         // No endpoint gave a response, so the first stands for all.
-        Err(problem) => (problem.cause(), backend.endpoints.first().copied()),
+        Err(problem) => (problem.cause()?, backend.endpoints.first().copied()),
     };
 
-    if let Some(cause) = cause {
-        failures.failed(cause, &backend.name, endpoint.filter(|_| backend.external.is_none()));
+    let endpoint = endpoint.filter(|_| backend.external.is_none());
+    failures.failed(cause, &backend.name, endpoint);
+    if matches!(outcome, Err(Problem::TimedOut)) {
+        failures.failed(Cause::TooSlow, &backend.name, endpoint);
     }
+    if !cause.is_limit() {
+        failures.suspect(&backend.name, visit);
+    }
+    Some(cause)
 }
 
 fn count_round(request: &mut HeaderMap) -> Result<(), Problem> {
