@@ -58,11 +58,17 @@ pub async fn apply(
     value: &Value,
 ) -> Result<Option<String>> {
     let api = match api(admin, kinds, object).await {
-        Err(error)
-            if object.is_for_helm() && error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) =>
-        {
+        Err(error) if error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) => {
+            if object.is_for_helm() {
+                bail!(
+                    "Helm charts are not enabled. Check that the file is up to date, then run: isopod enable-helm-charts"
+                );
+            }
             bail!(
-                "Helm charts are not enabled. Check that the file is up to date, then run: isopod enable-helm-charts"
+                "the cluster has no kind {} in {}. Check the spelling of kind and apiVersion, or install its \
+                 CustomResourceDefinition",
+                object.kind,
+                object.api_version
             )
         }
         api => api?,

@@ -59,6 +59,19 @@ async fn a_saved_object_is_applied_whether_or_not_it_exists() {
     assert_ne!(created.as_deref(), Some("of-another-cluster"));
 }
 
+#[tokio::test]
+async fn a_misspelt_kind_or_version_is_named_in_plain_words() {
+    let servers = TwoServers::start().await;
+    for (version, kind) in [("apps/v1", "Deploymnet"), ("app/v1", "Deployment"), ("v1", "configmap")] {
+        let value = json!({"apiVersion": version, "kind": kind, "metadata": {"name": "web"}});
+        let object = Applied::of(Path::new("web.yaml"), 1, &value);
+
+        let error = apply(&servers.admin, &mut Kinds::new(), &object, &value).await.unwrap_err();
+        let shown = for_the_status(&error);
+        assert!(shown.starts_with(&format!("the cluster has no kind {kind} in {version}.")), "{shown}");
+    }
+}
+
 #[test]
 fn a_file_has_any_number_of_objects() {
     let names: Vec<String> =
