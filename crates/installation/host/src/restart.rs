@@ -15,9 +15,11 @@ const RESTARTED: &str = "ISOPOD_RESTARTED_PROCESS";
 
 static ORIGIN: OnceLock<Origin> = OnceLock::new();
 
-/// How this process was started. Later it drops variables and leaves its directory, and an upgrade may unlink its program.
+/// How this process was started. Later it hides secret arguments, drops variables and leaves its directory, and an
+/// upgrade may unlink its program.
 pub struct Origin {
     program: Option<PathBuf>,
+    arguments: Vec<OsString>,
     directory: Option<PathBuf>,
     variables: Vec<(OsString, OsString)>,
 }
@@ -26,6 +28,7 @@ impl Origin {
     pub fn capture() -> Origin {
         Origin {
             program: std::env::current_exe().ok(),
+            arguments: std::env::args_os().skip(1).collect(),
             directory: std::env::current_dir().ok(),
             variables: std::env::vars_os().collect(),
         }
@@ -56,12 +59,12 @@ fn children() -> Vec<Pid> {
 
 /// Runs this process's command line again. Returns only if that fails.
 pub fn replace_process(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> anyhow::Error {
-    let Some(Origin { program: Some(program), directory, variables }) = ORIGIN.get() else {
+    let Some(Origin { program: Some(program), arguments, directory, variables }) = ORIGIN.get() else {
         return anyhow!("failed to find the isopod executable. Start the server again with isopod up");
     };
 
     let mut command = Command::new(program);
-    command.args(std::env::args_os().skip(1));
+    command.args(arguments);
     command.envs(variables.iter().cloned()).env(RESTARTED, std::process::id().to_string());
 
     if directory.as_ref().is_none_or(|directory| std::env::set_current_dir(directory).is_err()) {

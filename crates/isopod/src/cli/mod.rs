@@ -337,9 +337,14 @@ fn match_line(definition: &mut clap::Command, line: Vec<OsString>) -> Result<cla
 
 /// Parses this process's command line. A mistake in it, or a request for help, is an error of clap.
 pub fn parse() -> anyhow::Result<Invocation> {
+    let line = std::env::args_os().collect();
+    if let Err(error) = secret_flags::hide_from_process_list() {
+        terminal::note!("isopod: warning: failed to hide the secret flags from the process list: {error}");
+    }
+
     let mut definition = definition();
     definition.build();
-    let matches = match_line(&mut definition, std::env::args_os().collect())?;
+    let matches = match_line(&mut definition, line)?;
     if component_version::handle_flag(&matches)? {
         std::process::exit(0);
     }
