@@ -24,6 +24,7 @@ mod cluster;
 mod command;
 mod container;
 mod convert;
+mod encoding;
 mod engine;
 mod file;
 mod images;

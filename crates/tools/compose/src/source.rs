@@ -10,6 +10,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use api::value::Read;
 use serde_json::{Value, json};
 
+use crate::encoding;
 use crate::file::{FileDefinition, FileReference, Project, Service};
 use crate::includes::Search;
 use crate::model::{Facts, File};
@@ -331,11 +332,26 @@ impl Source {
         Ok(values.next().unwrap_or_default().0)
     }
 
-    /// Reads the secrets and configs that services use, and looks at the sources of bind mounts.
+    /// Fails if Compose has replaced bytes that are not UTF-8 in `text`, which it has printed for `project`.
+    fn check_encoding(&self, project: &Project, text: &str) -> Result<()> {
+        if !text.contains(char::REPLACEMENT_CHARACTER) {
+            return Ok(());
+        }
+
+        // Secrets and configs may be binary.
+        let texts = Project { secrets: Default::default(), configs: Default::default(), ..project.clone() };
+        let files: Vec<PathBuf> = self.own_files(&texts)?.into_iter().map(PathBuf::from).collect();
+        encoding::explain_replacement(&files)
+    }
+
+    /// Reads the secrets and configs that services use, and looks at the sources of bind mounts. Fails if a variable
+    /// that the project uses is not UTF-8.
     pub fn read_files(&self, project: &Project, facts: &mut Facts) -> Result<()> {
+        self.check_encoding(project, &format!("{project:?}"))?;
+
         for (name, service) in &project.services {
             for (section, FileReference { source, .. }) in service.files() {
-                let file = self.file(project.file(section, source));
+                let file = self.file(project, project.file(section, source));
                 let file = file.with_context(|| format!("service {name}: {section}: {source}"))?;
                 facts.files.extend(file.map(|file| (format!("{section}.{source}"), file)));
             }
@@ -352,12 +368,13 @@ impl Source {
         Ok(())
     }
 
-    fn file(&self, definition: FileDefinition) -> Result<Option<File>> {
+    fn file(&self, project: &Project, definition: FileDefinition) -> Result<Option<File>> {
         let text = match (definition.file, definition.environment) {
             (None, None) => definition.content.unwrap_or_default(),
             (None, Some(variable)) => self.variable(&variable)?,
             (Some(path), _) => return read_small_file(Path::new(&path)).context(format!("read {path}")),
         };
+        self.check_encoding(project, &text)?;
         Ok(Some(File { bytes: text.into_bytes(), mode: 0o444, uid: 0, gid: 0 }))
     }
 }
