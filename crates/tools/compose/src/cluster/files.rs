@@ -6,12 +6,14 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use base64::prelude::*;
 use client::JsonApi;
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use terminal::command;
 
 use super::changes::{self, find_live};
 use super::project::Namespace;
+use super::replaced_values;
 use crate::file::{Project, Service};
 use crate::names::{SOURCE_FILE, file_secret};
 use crate::object::{Meta, Object, of_kind};
@@ -60,6 +62,9 @@ async fn change(
     // Another directory, or other variables, may give the same project other passwords.
     ensure!(secret.annotation(SOURCE_FILE) == path, "the last up did not record that path");
     ensure!(starts, "the service is already running");
+
+    let data = [("content".to_owned(), ByteString(file.bytes.clone()))];
+    replaced_values::check(namespace, &[Secret { data: Some(data.into()), ..secret.clone() }]).await?;
     Ok(Some((secret, BASE64_STANDARD.encode(file.bytes))))
 }
 

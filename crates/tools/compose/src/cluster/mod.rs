@@ -20,6 +20,7 @@ pub mod power;
 pub mod preflight;
 pub mod project;
 pub mod ps;
+mod replaced_values;
 pub mod rollout;
 pub mod sharing;
 pub mod sites;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use std::sync::{Arc, OnceLock};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use application::Workload;
 use application::check::Check;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -18,11 +18,11 @@ use super::inheritance::Inheritance;
 use super::project::Namespace;
 use super::rollout::{Change, Member, Rollout};
 use super::state::{self, State, is_stopped};
-use super::{addresses, files, https, kept_images, power, ps, sites, volumes};
+use super::{addresses, files, https, kept_images, power, ps, replaced_values, sites, volumes};
 use crate::file::Dependencies;
 use crate::model::{Plan, Settings, Site, Unit};
 use crate::names::{LAST_COMMAND, REVISION, STOPPED, object_name};
-use crate::object::{Meta, Object, image_in, revision, service_of};
+use crate::object::{Meta, Object, image_in, of_kind, revision, service_of};
 use crate::pins;
 use crate::selection::Services;
 
@@ -80,7 +80,8 @@ impl Manner {
 }
 
 impl Up<'_> {
-    /// Changes nothing. Fails unless all that users have added to the project's objects survives.
+    /// Changes nothing. Fails unless all that users have added to the project's objects survives, and so do
+    /// restored passwords.
     pub async fn checked(mut self) -> Result<Self> {
         let namespace = self.namespace;
         let kept = if self.manner.keeps_existing { namespace.workloads().await? } else { Vec::new() };
@@ -97,6 +98,11 @@ impl Up<'_> {
                 object.name()
             );
         }
+
+        let secrets: Vec<Object> =
+            planned.iter().copied().filter(|object| object.kind == "Secret").cloned().collect();
+        let secrets = of_kind(&secrets)?;
+        replaced_values::check(namespace, &secrets).await.context("nothing was changed")?;
 
         let obsolete = self.obsolete(live.clone(), &kept);
         self.inheritance = Inheritance::check(&namespace.api, &planned, &live, &obsolete).await?;

@@ -28,7 +28,7 @@ use crate::typed::Pod;
 /// The fields in which Secrets and ConfigMaps have their values.
 const FIELDS: [&str; 2] = ["data", "binaryData"];
 /// The annotation on a copy of replaced values that names the Secret or ConfigMap which had those values.
-const COPY_OF: &str = "isopod.io/replaced-values-of";
+pub const COPY_OF: &str = "isopod.io/replaced-values-of";
 /// The annotation on a copy of replaced values that lists the UIDs of the pods which started with those values,
 /// separated by commas.
 const READERS: &str = "isopod.io/replaced-values-readers";
@@ -428,16 +428,16 @@ impl Values {
         }
     }
 
-    /// Returns a sentence for each replacement, with the command that undoes it. A last sentence warns if the next
-    /// `isopod compose up` would overwrite the values from the project's files.
+    /// Returns a sentence for each replacement, with the command that undoes it. For a Compose project, a last
+    /// sentence asks for the same values in its files.
     pub fn ways_back(&self) -> Vec<String> {
         let describe = |(id, copy): &(Id, String)| {
             let command = undo_command(id, copy);
             format!("{id} must match the files. To restore its replaced values, run: {command}")
         };
         let reminder = self.replaces_those_of_a_project().then(|| {
-            "the next isopod compose up takes these values from the project's files again. Put the earlier ones there \
-             first, usually in .env, or the application may be locked out of its data"
+            "isopod compose up stops while the project's files have the replaced values. Put the earlier ones there, \
+             usually in .env"
                 .to_owned()
         });
         self.copies.iter().map(describe).chain(reminder).collect()
