@@ -1,7 +1,7 @@
 //! The annotations, labels and settings that `isopod compose` stores in a project's objects. The projects of every
 //! release since Isopod 0.3.0 must stay readable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::path::Path;
 
@@ -86,6 +86,10 @@ pub struct Settings {
     /// Whether Traefik's labels become Ingresses.
     #[serde(rename = "traefikLabels", skip_serializing_if = "std::ops::Not::not")]
     pub traefik_labels: bool,
+    /// The names of the Ingresses that `up` has made from Traefik's labels. Only `--host traefik` creates one of them
+    /// again after a user has deleted it. `None` if Isopod 0.7.0 or earlier ran the last `up`, and so did not record them.
+    #[serde(rename = "labelIngresses", skip_serializing_if = "Option::is_none")]
+    pub label_ingresses: Option<BTreeSet<String>>,
     /// The inspected properties of the project's images, by image reference.
     pub images: BTreeMap<String, Image>,
     /// The pins of the project's images. The key is a tag among the `images`, and the value is its _pin_: a name that
@@ -232,6 +236,7 @@ mod tests {
             r#"{"project":"shop","origin":"/srv/compose.yaml","directory":"/srv","files":["/srv/.env"],"#,
             r#""filesNode":"old","mounts":["/srv/html"],"node":"new","#,
             r#""sites":[{"service":"web","port":80,"host":"shop.test"}],"traefikLabels":true,"#,
+            r#""labelIngresses":["blog.test"],"#,
             r#""images":{},"pins":{"a":"a@sha256:1"},"replaced":{"a@sha256:0":"sha256:2"}}"#
         );
         let settings: Settings = serde_json::from_str(stored).unwrap();

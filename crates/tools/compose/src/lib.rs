@@ -15,7 +15,7 @@
 //! - The same file gives the same revision in every release, so an upgrade restarts nothing.
 //! - Only objects with the project's label are deleted. Services' claims are deleted only by `down --volumes`, `rm -v`
 //!   and `up -V`.
-//! - A published site is recorded only in its Ingress.
+//! - A site whose Ingress a user has deleted is published again only by a `--host`.
 
 #![forbid(unsafe_code)]
 

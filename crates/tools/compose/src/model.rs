@@ -49,6 +49,8 @@ pub struct Facts {
     pub settings: Settings,
     /// Those of `--host`, or else those that the project has.
     pub sites: Vec<Site>,
+    /// The names of the Ingresses that the project has now.
+    pub ingresses: BTreeSet<String>,
     pub node_address: Option<String>,
     /// The address at which pods reach their node.
     pub host_gateway: Option<String>,
@@ -78,6 +80,13 @@ impl Facts {
     /// The container runtime of the project's node, if that is on this machine and this user can reach it.
     pub fn runtime<M: Machine>(&self, machine: &M) -> Option<M::Runtime> {
         machine.runtime(self.settings.node.as_deref().filter(|_| self.is_local)?)
+    }
+
+    /// Whether this Ingress of a Traefik label is missing although an earlier `up` may have created it. It may have had
+    /// a password or other additions, which the labels do not bring back.
+    pub fn is_deleted(&self, ingress: &str) -> bool {
+        !self.ingresses.contains(ingress)
+            && self.settings.label_ingresses.as_ref().is_none_or(|created| created.contains(ingress))
     }
 
     /// The image that a service is to run, if it was inspected. `reference` is its name in the file.
@@ -149,6 +158,8 @@ pub struct Plan {
     pub network: Vec<Object>,
     /// The hosts in Traefik's labels that need a certificate.
     pub sites: Vec<Site>,
+    /// The names of the Ingresses of Traefik's labels that stay deleted.
+    pub deleted_ingresses: BTreeSet<String>,
     pub units: Vec<Unit>,
     pub findings: BTreeSet<Finding>,
 }

@@ -373,6 +373,11 @@ async fn remove(namespace: &Namespace, plan: &Removal, grace_seconds: Option<u32
     changes::delete(&namespace.api, &pods).await?;
     addresses::remember(namespace, &of_kind(&others)?).await;
     changes::delete(&namespace.api, &others).await?;
+    if !plan.forgets_project
+        && let Err(error) = sites::forget_removed(namespace, &others).await
+    {
+        terminal::note!("note: the next up needs --host to publish the removed sites again: {error:#}");
+    }
 
     plan.claims.iter().for_each(|claim| print_line!("removing the volume {}", claim.name()));
     changes::delete(&namespace.api, &plan.claims).await?;

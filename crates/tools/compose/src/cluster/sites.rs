@@ -1,9 +1,13 @@
 //! Finds a project's sites again. The Ingress of a `--host` is its only record, so no `up` can publish a site again
-//! without the protection that a user has given that Ingress.
+//! without the protection that a user has given that Ingress. Other sites are also known from Traefik's labels or from
+//! the settings of 0.5.0. Once the Ingress of such a site is deleted, only a `--host` publishes the site again.
+
+use std::collections::BTreeSet;
 
 use anyhow::Result;
 use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::{Map, json};
+use terminal::command;
 
 use super::project::Namespace;
 use crate::model::{Facts, Settings, Site};
@@ -23,8 +27,22 @@ fn unrecorded(settings: &Settings, ingresses: &[Ingress]) -> Vec<Site> {
 
 /// Gives `facts` the sites that the last commands have left.
 pub fn add_facts(ingresses: &[Ingress], facts: &mut Facts) {
+    facts.ingresses = ingresses.iter().map(|ingress| ingress.name().to_owned()).collect();
     facts.settings.earlier_sites = unrecorded(&facts.settings, ingresses);
     facts.sites = ingresses.iter().filter_map(site_of).chain(facts.settings.earlier_sites.clone()).collect();
+}
+
+/// Takes the sites of 0.5.0 whose Ingress is gone out of the project.
+pub fn drop_deleted(facts: &mut Facts) {
+    facts.settings.earlier_sites.retain(|site| facts.ingresses.contains(&site.host));
+    for site in facts.sites.extract_if(.., |site| !facts.ingresses.contains(&site.host)) {
+        terminal::note!(
+            "note: {} is not published: its Ingress is gone, and may have had a password or other additions. To publish \
+             it without them, pass {} with the project's other hosts",
+            site.host,
+            command!("--host", site.to_string())
+        );
+    }
 }
 
 /// Puts `sites` in place of the project's. A host of 0.5.0 that stays also stays in the settings, because this command
@@ -46,15 +64,39 @@ pub fn needs_applying(planned: &Object, live: &[Object], settings: &Settings) ->
     !is_in_settings && present.annotation(SITE) != planned.annotation(SITE)
 }
 
-/// Takes the sites of 0.5.0 out of the stored `settings` once their Ingresses record them.
-pub async fn forget_earlier(namespace: &Namespace, settings: &Settings) -> Result<()> {
-    let earlier_sites = unrecorded(settings, &namespace.own().await?);
-    if earlier_sites.len() == settings.earlier_sites.len() {
+/// Updates the stored `settings` after `up` has applied the Ingresses. The sites of 0.5.0 leave them once their Ingresses
+/// record them. The Ingresses of Traefik's labels are listed, with those that stay `deleted`.
+pub async fn record(namespace: &Namespace, settings: &Settings, deleted: &BTreeSet<String>) -> Result<()> {
+    let ingresses: Vec<Ingress> = namespace.own().await?;
+    let earlier_sites = unrecorded(settings, &ingresses);
+
+    let of_labels = ingresses.iter().filter(|ingress| site_of(*ingress).is_none());
+    let names = of_labels.map(|ingress| ingress.name().to_owned()).chain(deleted.iter().cloned());
+    let label_ingresses: Option<BTreeSet<String>> = settings.traefik_labels.then(|| names.collect());
+
+    if earlier_sites.len() == settings.earlier_sites.len() && label_ingresses == settings.label_ingresses {
+        return Ok(());
+    }
+    store(namespace, &Settings { earlier_sites, label_ingresses, ..settings.clone() }).await
+}
+
+/// Lets the next `up` create the Ingresses of Traefik's labels again that are among `removed`, the objects that `down`
+/// has deleted. They had no additions.
+pub async fn forget_removed(namespace: &Namespace, removed: &[Object]) -> Result<()> {
+    let ingresses: Vec<&str> =
+        removed.iter().filter(|object| object.kind == "Ingress").map(Meta::name).collect();
+    if ingresses.is_empty() {
         return Ok(());
     }
 
-    let stored = json!(Settings { earlier_sites, ..settings.clone() }).to_string();
-    namespace.remember(Map::from_iter([(SETTINGS.into(), stored.into())])).await
+    let Some(mut settings) = namespace.settings().await? else { return Ok(()) };
+    let Some(created) = &mut settings.label_ingresses else { return Ok(()) };
+    created.retain(|name| !ingresses.contains(&name.as_str()));
+    store(namespace, &settings).await
+}
+
+async fn store(namespace: &Namespace, settings: &Settings) -> Result<()> {
+    namespace.remember(Map::from_iter([(SETTINGS.into(), json!(settings).to_string().into())])).await
 }
 
 #[cfg(test)]
@@ -76,6 +118,19 @@ mod tests {
         let texts = |sites: &[Site]| sites.iter().map(Site::to_string).collect::<Vec<_>>();
         assert_eq!(texts(&facts.sites), ["my_app:81=a.lan", "web=b.lan"]);
         assert_eq!(texts(&facts.settings.earlier_sites), ["web=b.lan"]);
+    }
+
+    #[test]
+    fn an_earlier_site_whose_ingress_is_gone_is_not_published_again() {
+        let stored =
+            json!({"sites": [{"service": "web", "host": "a.lan"}, {"service": "web", "host": "b.lan"}]});
+        let mut facts = Facts { settings: typed(stored), ..Facts::default() };
+        add_facts(&[typed(json!({"metadata": {"name": "b.lan"}}))], &mut facts);
+        drop_deleted(&mut facts);
+
+        for sites in [&facts.sites, &facts.settings.earlier_sites] {
+            assert_eq!(sites.iter().map(Site::to_string).collect::<Vec<_>>(), ["web=b.lan"]);
+        }
     }
 
     #[test]

@@ -113,11 +113,6 @@ impl Up<'_> {
                 terminal::note!(
                     "note: {id} gets what was added to the other sites of its service: {inherited}"
                 );
-            } else if self.settings.earlier_sites.iter().any(|site| site.host == object.name()) {
-                terminal::note!(
-                    "warning: {id} returns without annotations, because down of 0.5.0 deleted it. If it had a \
-                     password or another protection, add that again"
-                );
             }
         }
         Ok(self)
@@ -149,9 +144,9 @@ impl Up<'_> {
         for object in network {
             self.inheritance.apply(api, object).await?;
         }
-        sites::forget_earlier(namespace, self.settings).await?;
         // A route that has gained a protection which the Ingress lacks must close, even if a service fails to start.
         self.prune(namespace.own::<Ingress>().await?, &kept).await?;
+        sites::record(namespace, self.settings, &self.plan.deleted_ingresses).await?;
 
         let members = self.plan.units.iter().map(|unit| Member {
             workload: owner_among(&kept, &unit.workload).unwrap_or(&unit.workload),

@@ -81,6 +81,7 @@ impl Conversion {
     pub fn add_facts(&self, project: &Project, facts: &mut Facts) -> Result<()> {
         facts.settings.project = project.name.clone();
         if self.hosts.is_empty() {
+            sites::drop_deleted(facts);
             return Ok(());
         }
 
@@ -96,6 +97,11 @@ impl Conversion {
         }
 
         facts.settings.traefik_labels = self.hosts.iter().any(|text| text == "traefik");
+        // Deleted Ingresses are forgotten, so that they are created again.
+        let mut created = facts.settings.label_ingresses.take().unwrap_or_default();
+        created.retain(|name| facts.ingresses.contains(name));
+        facts.settings.label_ingresses = facts.settings.traefik_labels.then_some(created);
+
         sites::replace(facts, named);
         Ok(())
     }

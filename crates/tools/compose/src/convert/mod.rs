@@ -37,6 +37,8 @@ pub fn convert(project: &Project, facts: &Facts) -> Plan {
     namespace.set_label(PROJECT_LABEL, name);
     namespace.set_annotation(SETTINGS, json!(facts.settings).to_string());
     let mut plan = Plan { namespace, findings: keys::check(project), ..Plan::default() };
+    let created = facts.settings.label_ingresses.iter().flatten();
+    plan.deleted_ingresses = created.filter(|name| facts.is_deleted(name)).cloned().collect();
 
     for (name, service) in &project.services {
         let mut draft = Draft::new(project, facts, name, service, &mut plan);

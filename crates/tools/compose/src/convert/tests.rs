@@ -243,6 +243,30 @@ fn only_the_clients_of_a_vpn_are_confined() {
 }
 
 #[test]
+fn a_host_of_traefik_stays_closed_after_one_of_its_ingresses_was_deleted() {
+    let labels = json!({"traefik.http.routers.a.rule": "Host(`a.lan`)",
+        "traefik.http.routers.b.rule": "Host(`a.lan`) && PathPrefix(`/admin`)"});
+
+    for (case, created, live, published) in [
+        ("new labels", json!([]), json!([]), 2),
+        ("a new path", json!(["a.lan"]), json!(["a.lan"]), 2),
+        ("deleted", json!(["a.lan"]), json!([]), 0),
+        ("perhaps deleted under 0.7.0", Value::Null, json!(["a.lan"]), 0),
+    ] {
+        let settings = crate::testing::typed(json!({"traefikLabels": true, "labelIngresses": created}));
+        let facts = Facts { settings, ingresses: crate::testing::typed(live), ..Facts::default() };
+        let plan = plan_with(json!({"a": {"labels": labels, "expose": ["81"]}}), &facts);
+
+        assert_eq!(
+            plan.network.iter().filter(|object| object.kind == "Ingress").count(),
+            published,
+            "{case}"
+        );
+        assert_eq!(plan.deleted_ingresses.len(), usize::from(published == 0), "{case}");
+    }
+}
+
+#[test]
 fn a_host_of_traefik_is_published_on_request_and_only_with_all_its_protection() {
     let ingresses = |is_wanted: bool, option: &str, value: &str| {
         let mut labels = json!({"traefik.http.routers.a.rule": "Host(`a.lan`)",
@@ -252,6 +276,7 @@ fn a_host_of_traefik_is_published_on_request_and_only_with_all_its_protection() 
         labels[format!("traefik.http.{option}")] = json!(value);
         let mut facts = Facts::default();
         facts.settings.traefik_labels = is_wanted;
+        facts.settings.label_ingresses = Some(Default::default());
 
         let plan = plan_with(json!({"a": {"labels": labels, "expose": ["81"]}}), &facts);
         plan.network.into_iter().filter(|object| object.kind == "Ingress").collect::<Vec<_>>()
@@ -439,8 +464,14 @@ fn password_hashes_in_labels_reach_only_secrets() {
         "traefik.frontend.auth.basic": "ada:$apr1$hunter2"});
 
     for (traefik_labels, want) in [(true, vec!["Secret"]), (false, vec![])] {
-        let facts =
-            Facts { settings: Settings { traefik_labels, ..Settings::default() }, ..Facts::default() };
+        let facts = Facts {
+            settings: Settings {
+                traefik_labels,
+                label_ingresses: Some(Default::default()),
+                ..Settings::default()
+            },
+            ..Facts::default()
+        };
         let plan = plan_with(json!({"web": {"labels": labels}}), &facts);
 
         let holders = plan.objects().filter(|object| json!(object).to_string().contains("hunter2"));

@@ -88,7 +88,7 @@ pub fn add(draft: &mut Draft<'_>, exposed: Option<i64>) -> BTreeSet<i64> {
             has_tls(router) == is_secure || !PLAIN_ENTRY_POINTS.contains(&entry_points)
         });
 
-        match routes(draft, &host, matched, exposed) {
+        match routes(draft, &host, matched, exposed).and_then(|routes| unless_deleted(draft, routes)) {
             Ok(routes) => {
                 let is_secure = is_secure || routes.iter().any(|route| route.effects.redirects_to_https);
                 ports.extend(routes.iter().map(|route| i64::from(route.port.get())));
@@ -136,6 +136,19 @@ fn routes(
     Ok(kept)
 }
 
+/// Fails if a user has deleted the Ingress of one of a host's `routes`.
+fn unless_deleted(draft: &mut Draft<'_>, routes: Vec<Route>) -> Result<Vec<Route>> {
+    let names = routes.iter().map(|route| ingress_name(&route.place));
+    let deleted: Vec<String> = names.filter(|name| draft.facts.is_deleted(name)).collect();
+    let Some(first) = deleted.first() else { return Ok(routes) };
+
+    draft.plan.deleted_ingresses.extend(deleted.iter().cloned());
+    bail!(
+        "ingress/{first} is gone, and may have had a password or other additions. To publish the site with only what \
+         its labels say, pass --host traefik again"
+    )
+}
+
 fn route(draft: &Draft<'_>, place: Match, router: &Options, exposed: Option<i64>) -> Result<Route> {
     for key in router.keys().filter(|key| !key.starts_with("tls.domains")) {
         let known = ["rule", "entrypoints", "middlewares", "service", "priority", "tls", "tls.certresolver"];
@@ -181,15 +194,22 @@ fn backend(service: &Service, reference: &str) -> Result<Options> {
     Ok(backends.into_values().next().unwrap_or_default())
 }
 
+/// As in Traefik, a restriction on a path that is not exact covers all paths that begin with its text.
+fn path_type(place: &Match) -> &'static str {
+    if place.is_exact { "Exact" } else { "ImplementationSpecific" }
+}
+
+fn ingress_name(place: &Match) -> String {
+    let Match { host, path, is_exact } = place;
+    if path == "/" && !is_exact {
+        return host.clone();
+    }
+    format!("{host}-{}", digest(&format!("{}{path}", path_type(place))))
+}
+
 fn add_ingress(draft: &mut Draft<'_>, route: &Route, is_secure: bool) {
-    let Match { host, path, is_exact } = &route.place;
-    // As in Traefik, a restriction on such a path covers all that begin with its text.
-    let kind = if *is_exact { "Exact" } else { "ImplementationSpecific" };
-    let name = if path == "/" && !is_exact {
-        host.clone()
-    } else {
-        format!("{host}-{}", digest(&format!("{kind}{path}")))
-    };
+    let Match { host, path, .. } = &route.place;
+    let (name, kind) = (ingress_name(&route.place), path_type(&route.place));
 
     let mut annotations = route.effects.annotations.clone();
     if let Some(users) = &route.effects.users {
