@@ -72,6 +72,10 @@ pub fn projects_share_names_volumes_and_a_vpn(cluster: &Cluster) {
         assert_eq!(until(host, || get("client", host)).trim(), "Metropolis");
     }
     shell("client", "nslookup -type=a player. 127.0.0.11").unwrap();
+    let looked_up = |service: &str| {
+        shell(service, "timeout 3 nslookup -type=a example.test. 127.0.0.11 2>&1; true").unwrap()
+    };
+    assert!(looked_up("client").contains("REFUSED") && !looked_up("vpn").contains("REFUSED"));
     shell("vpn", "true </dev/net/tun").unwrap();
     shell("client", "cat /sys/fs/cgroup/pids.max /sys/fs/cgroup/pids/pids.max | grep -x 50").unwrap();
 

@@ -12,6 +12,7 @@ use hickory_proto::rr::rdata::opt::EdnsCode;
 use hickory_proto::rr::{DNSClass, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncodable;
 use parking_lot::RwLock;
+use pod_options::NO_FORWARDING_DSCP;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -388,6 +389,13 @@ pub async fn serve_udp(socket: Socket, shared: Arc<Shared>, shutdown: Cancellati
             First::Nothing => {}
             First::Reply(reply) => {
                 let _ = socket.send(&reply, &peer).await;
+            }
+            // After a refusal, the client asks its next resolver, which is behind its tunnel.
+            First::Wait(pending) if peer.dscp == NO_FORWARDING_DSCP => {
+                let refusal = shared.reply(&pending.request, ResponseCode::Refused);
+                if let Some(reply) = shared.encode(&pending.request, refusal) {
+                    let _ = socket.send(&reply, &peer).await;
+                }
             }
             First::Wait(pending) => {
                 if by_age.len() >= WAITING_MAX {

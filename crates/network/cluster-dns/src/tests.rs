@@ -86,7 +86,10 @@ fn question(name: &str, kind: RecordType, edns: Option<u16>) -> Vec<u8> {
 }
 
 fn query_udp(server: SocketAddr, bytes: &[u8]) -> Option<Message> {
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    query_from(&UdpSocket::bind("127.0.0.1:0").unwrap(), server, bytes)
+}
+
+fn query_from(socket: &UdpSocket, server: SocketAddr, bytes: &[u8]) -> Option<Message> {
     socket.set_read_timeout(Some(Duration::from_millis(1500))).unwrap();
     // Responses must come from the queried address.
     socket.connect(server).unwrap();
@@ -112,6 +115,29 @@ fn query_tcp(server: SocketAddr, bytes: &[u8]) -> Message {
 fn show(reply: &Message) -> String {
     let answers: Vec<String> = reply.answers.iter().map(|r| r.data.to_string()).collect();
     format!("{} {}", reply.metadata.response_code, answers.join(","))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_query_of_a_vpns_client_is_forwarded() {
+    let listen = vec!["127.0.0.1:0".parse().unwrap()];
+    let config = Config { upstreams: vec![resolver().await], ..Config::new(listen) };
+    let shared = Arc::new(shared(&config, Arc::new(RwLock::new(index(1)))).unwrap());
+    let mut tasks = JoinSet::new();
+    let bound = serve(&config.listen, shared.clone(), &mut tasks, &CancellationToken::new()).await.unwrap();
+
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let traffic_class = i32::from(pod_options::NO_FORWARDING_DSCP << 2);
+    nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::Ipv4Tos, &traffic_class).unwrap();
+
+    for (name, want) in [
+        ("web.default.svc.cluster.local", ResponseCode::NoError),
+        ("example.com", ResponseCode::Refused),
+        ("ext.default.svc.cluster.local", ResponseCode::Refused),
+    ] {
+        let reply = query_from(&socket, bound[0], &question(name, RecordType::A, None)).unwrap();
+        assert_eq!(reply.metadata.response_code, want, "{name}");
+    }
+    assert_eq!(shared.counts.forwarded.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

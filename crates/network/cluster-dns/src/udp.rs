@@ -1,4 +1,4 @@
-//! A UDP socket that answers from the address that the query was sent to.
+//! A UDP socket that answers from the address that the query was sent to, and reports each query's DSCP.
 //!
 //! On a node with several addresses the kernel would choose the answer's source by route; a client, and the address
 //! translation in between, waits for one from the address that it queried.
@@ -16,14 +16,14 @@ use tokio::net::UdpSocket;
 
 pub struct Socket {
     socket: UdpSocket,
-    /// Bound to every address.
-    any: bool,
 }
 
 /// The client, and the address of ours that it used.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     pub address: SocketAddr,
+    /// The Differentiated Services code point in the header of the client's packet.
+    pub dscp: u8,
     at: Option<At>,
 }
 
@@ -36,14 +36,19 @@ enum At {
 impl Socket {
     pub async fn bind(address: SocketAddr) -> io::Result<Socket> {
         let socket = privsep::bind_udp(address).await?;
-        let any = address.ip().is_unspecified();
-        if any {
+        if address.ip().is_unspecified() {
             match address.ip() {
                 IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,
                 IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?,
             }
         }
-        Ok(Socket { socket, any })
+
+        // An IPv6 socket may get IPv4 packets too.
+        setsockopt(&socket, sockopt::IpRecvTos, &true)?;
+        if address.is_ipv6() {
+            setsockopt(&socket, sockopt::Ipv6RecvTClass, &true)?;
+        }
+        Ok(Socket { socket })
     }
 
     pub fn local_address(&self) -> io::Result<SocketAddr> {
@@ -51,16 +56,13 @@ impl Socket {
     }
 
     pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Peer)> {
-        if !self.any {
-            let (n, address) = self.socket.recv_from(buffer).await?;
-            return Ok((n, Peer { address, at: None }));
-        }
         let fd = self.socket.as_raw_fd();
         let read = || -> io::Result<(usize, Peer)> {
-            let mut control = cmsg_space!(libc::in6_pktinfo, libc::in_pktinfo);
+            let mut control = cmsg_space!(libc::in6_pktinfo, libc::in_pktinfo, libc::c_int);
             let mut parts = [IoSliceMut::new(buffer)];
             let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control), MsgFlags::empty())?;
             let mut at = None;
+            let mut traffic_class = 0;
             for part in message.cmsgs()? {
                 match part {
                     ControlMessageOwned::Ipv4PacketInfo(info) => {
@@ -72,12 +74,14 @@ impl Socket {
                         }));
                     }
                     ControlMessageOwned::Ipv6PacketInfo(info) => at = Some(At::V6(info)),
+                    ControlMessageOwned::Ipv4Tos(class) => traffic_class = class,
+                    ControlMessageOwned::Ipv6TClass(class) => traffic_class = class as u8,
                     _ => {}
                 }
             }
             let address = message.address.as_ref().and_then(socket_address);
             let address = address.ok_or_else(|| io::Error::other("a datagram from nowhere"))?;
-            Ok((message.bytes, Peer { address, at }))
+            Ok((message.bytes, Peer { address, dscp: traffic_class >> 2, at }))
         };
         let mut read = read;
         self.socket.async_io(Interest::READABLE, &mut read).await

@@ -32,6 +32,10 @@ pub const ANNOTATION: &str = "isopod.io/pod-options";
 /// The annotation on the Service of a member (a workload of a Compose project) that lists its [`Nameserver`]s as JSON.
 /// They resolve names outside the cluster for the member's pods.
 pub const NAMESERVERS: &str = "isopod.io/nameservers";
+/// The DSCP with which the kubelet marks the DNS queries of a VPN's clients. Cluster DNS forwards no such query, because it
+/// would ask from outside the tunnel. The address cannot tell, since the VPN shares it and must resolve its own server.
+/// RFC 2474 reserves this value for local use.
+pub const NO_FORWARDING_DSCP: u8 = 0b00_0111;
 /// The name of the `flexVolume` driver that mounts the device given in the volume's option `device`. The mount options
 /// come from the key `options` of the volume's Secret.
 pub const MOUNT_DRIVER: &str = "isopod.io/mount";

@@ -24,14 +24,11 @@ pub fn add(draft: &mut Draft<'_>) -> Vec<Nameserver> {
 
     let addresses = read_servers(draft);
     let is_vpn = is_vpn(draft.service) && has_clients(draft);
-    if is_vpn {
-        let text = match addresses.is_empty() {
-            true => "lookups go past the tunnel, unless you set dns or the VPN replaces /etc/resolv.conf",
-            false => {
-                "to keep lookups in the tunnel, only these servers are asked. They do not know the services"
-            }
-        };
-        draft.note("dns", text);
+    if is_vpn && !addresses.is_empty() {
+        draft.note(
+            "dns",
+            "to keep lookups in the tunnel, only these servers are asked. They do not know the services",
+        );
     }
 
     // Cluster DNS asks from outside a tunnel, and cannot tell the containers on the host's network apart.

@@ -4,8 +4,9 @@ use api::value::{Read, Write};
 use pod_options::{JOINED_SANDBOX, Options};
 use serde_json::{Value, json};
 
+pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// A VPN points the resolver of its clients into the tunnel by writing to its own file.
-const NETWORK_FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
+const NETWORK_FILES: [&str; 2] = [RESOLV_CONF, "/etc/hosts"];
 
 pub fn add_limits(spec: &mut Value, options: &Options) {
     if let Some(limit) = options.pids_limit {
@@ -35,6 +36,11 @@ pub fn add_limits(spec: &mut Value, options: &Options) {
 /// The path of the container's network namespace.
 pub fn network(spec: &Value) -> Option<&str> {
     spec.list("linux.namespaces").iter().find(|namespace| namespace["type"] == "network")?["path"].as_str()
+}
+
+/// The node's path of the file that the container has at `destination`.
+pub fn mount_source<'a>(spec: &'a Value, destination: &str) -> Option<&'a str> {
+    spec.list("mounts").iter().find(|mount| mount["destination"] == destination)?["source"].as_str()
 }
 
 pub fn joined_sandbox(spec: &Value) -> Option<&str> {

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use pod_options::NO_FORWARDING_DSCP;
 
 pub const INTERFACE: &str = "eth0";
 /// Docker's resolver, which many configurations of nginx and HAProxy name.
@@ -67,17 +68,20 @@ pub fn translation(resolver: Option<IpAddr>, addresses: &[FixedAddress]) -> Stri
 }
 
 /// Lets only the processes in `cgroup` open connections through the pod's interface, except to the `direct` ranges.
-/// `own` are that interface's addresses.
+/// `own` are that interface's addresses. The other processes' queries to `cluster_dns` are marked, so that they are not
+/// forwarded.
 ///
 /// It depends on no state of the tunnel, so there is no moment in a start or crash at which a client gets past it.
-pub fn kill_switch(cgroup: &str, own: &[IpNet], direct: &[IpNet]) -> String {
+pub fn kill_switch(cgroup: &str, own: &[IpNet], direct: &[IpNet], cluster_dns: &[IpAddr]) -> String {
+    let accept_owner: Vec<String> = (1..=CGROUP_LEVELS_MAX)
+        .map(|level| format!("socket cgroupv2 level {level} \"{cgroup}\" accept"))
+        .collect();
+
     let mut rules = vec![format!("oifname != {INTERFACE} accept"), "ip daddr 127.0.0.0/8 accept".into()];
     for range in own.iter().chain(direct) {
         rules.push(format!("{} daddr {} accept", family(range.addr()), range.trunc()));
     }
-    rules.extend(
-        (1..=CGROUP_LEVELS_MAX).map(|level| format!("socket cgroupv2 level {level} \"{cgroup}\" accept")),
-    );
+    rules.extend(accept_owner.clone());
 
     // The connections of a tunnel that has gone are established too, but have its address.
     for address in own.iter().map(IpNet::addr) {
@@ -89,5 +93,16 @@ pub fn kill_switch(cgroup: &str, own: &[IpNet], direct: &[IpNet]) -> String {
 
     // What remains has no process, such as neighbour discovery and WireGuard's handshakes.
     rules.extend(["meta l4proto tcp drop".into(), "meta skuid >= 0 drop".into()]);
-    table("isopod-vpn", &[("output", "filter hook output priority 0", &rules)])
+
+    // Cluster DNS cannot see the mark of a TCP connection.
+    let mut lookups = vec!["th dport != 53 accept".to_owned()];
+    lookups.extend(accept_owner);
+    for resolver in cluster_dns {
+        let ip = family(*resolver);
+        lookups.push(format!("{ip} daddr {resolver} udp dport 53 {ip} dscp set {NO_FORWARDING_DSCP}"));
+        lookups.push(format!("{ip} daddr {resolver} tcp dport 53 tcp flags syn reject with tcp reset"));
+    }
+
+    let hook = "filter hook output priority 0";
+    table("isopod-vpn", &[("output", hook, &rules), ("lookups", hook, &lookups)])
 }

@@ -1,6 +1,8 @@
 //! The option `networkOf`. A client keeps its own pod, but its container runs in the network namespace of its owner.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::IpAddr;
 
 use anyhow::{Context, Result};
 use cri::CONTAINER_NAME_LABEL;
@@ -19,6 +21,11 @@ use crate::runtime::drain::stop_for_restart;
 
 /// nft looks for cgroups below this directory.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+/// The resolver that a VPN's clients ask through the tunnel, unless the VPN names its own. A tunnel rarely leads to the
+/// node's resolvers.
+const TUNNEL_RESOLVER: &str = "1.1.1.1";
+/// The most that is read of a `resolv.conf`, which its container may have filled with anything.
+const RESOLV_CONF_BYTES_MAX: u64 = 64 << 10;
 
 fn is_owner(pod: &Pod, wanted: &NetworkOwner, client: &Pod) -> bool {
     spec::namespace(pod) == wanted.project.as_deref().unwrap_or(spec::namespace(client))
@@ -58,25 +65,52 @@ pub async fn join(context: &PodContext, wanted: &NetworkOwner, client: &mut Valu
         let directory = context.deps.resources.cgroups.pod_dir("unified", &owner.pod);
         let cgroup = directory.as_deref().and_then(|path| path.strip_prefix(CGROUP_ROOT).ok()?.to_str());
         let cgroup = cgroup.context("a VPN's clients need a node on which cgroup v2 is mounted")?.to_owned();
-        let confined = in_network(&theirs, move || confine(&cgroup, &vpn)).await;
+        let cluster_dns = context.deps.config.cluster_dns.clone();
+        let confined = in_network(&theirs, move || confine(&cgroup, &vpn, &cluster_dns)).await;
         confined.with_context(|| format!("confine the container to the tunnel of {}", wanted.service))?;
+
+        // A file that the owner mounts itself is the user's.
+        if !mount_paths(&owner.pod).contains(&oci::RESOLV_CONF)
+            && let Some(file) = oci::mount_source(&theirs, oci::RESOLV_CONF)
+        {
+            add_tunnel_resolver(file, &context.deps.config.cluster_dns)
+                .with_context(|| format!("add a resolver to the resolv.conf of {}", wanted.service))?;
+        }
     }
 
-    let main = spec::spec(&context.pod).containers.iter().take(1);
-    let mounts: Vec<&str> = main
-        .flat_map(|main| main.volume_mounts.iter().flatten())
-        .map(|mount| mount.mount_path.as_str())
-        .collect();
-    oci::join(client, &theirs, &container.sandbox, &mounts)
+    oci::join(client, &theirs, &container.sandbox, &mount_paths(&context.pod))
         .context("a container on the host's network cannot join another")
 }
 
+/// The paths at which the pod's main container mounts volumes.
+fn mount_paths(pod: &Pod) -> Vec<&str> {
+    let main = spec::spec(pod).containers.iter().take(1);
+    main.flat_map(|main| main.volume_mounts.iter().flatten()).map(|mount| mount.mount_path.as_str()).collect()
+}
+
+/// Adds [`TUNNEL_RESOLVER`] to a `resolv.conf` that names only cluster DNS, which gives a VPN's clients no outside names.
+/// The file is changed in place, because containers have mounted it.
+fn add_tunnel_resolver(path: &str, cluster_dns: &[IpAddr]) -> io::Result<()> {
+    let mut file = File::options().read(true).append(true).open(path)?;
+    let mut bytes = Vec::new();
+    (&file).take(RESOLV_CONF_BYTES_MAX).read_to_end(&mut bytes)?;
+
+    let text = String::from_utf8_lossy(&bytes);
+    let servers: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("nameserver")).collect();
+    let is_cluster_dns =
+        |server: &&str| server.trim().parse().is_ok_and(|address: IpAddr| cluster_dns.contains(&address));
+    if servers.is_empty() || !servers.iter().all(is_cluster_dns) {
+        return Ok(());
+    }
+    file.write_all(format!("\nnameserver {TUNNEL_RESOLVER}\n").as_bytes())
+}
+
 /// Runs in the VPN's network namespace.
-fn confine(cgroup: &str, vpn: &Vpn) -> io::Result<()> {
+fn confine(cgroup: &str, vpn: &Vpn, cluster_dns: &[IpAddr]) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     let link = netlink.link(rules::INTERFACE)?.ok_or_else(|| io::Error::other("the pod has no interface"))?;
     let direct = [&vpn.services[..], &vpn.bypass[..]].concat();
-    cni::nft::apply(&rules::kill_switch(cgroup, &netlink.addresses(link.index)?, &direct))?;
+    cni::nft::apply(&rules::kill_switch(cgroup, &netlink.addresses(link.index)?, &direct, cluster_dns))?;
 
     // In Docker, other containers are on the link, so a tunnel's default route does not take their traffic.
     let routes = netlink.routes()?;
@@ -132,4 +166,32 @@ pub fn needs_fresh_network(pod: &Pod, observed: &Observed) -> bool {
     });
     can_change_it
         && observed.newest(&container.name).is_some_and(|run| run.sandbox == sandbox.id && run.exited())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tunnels_resolver_is_added_once_and_never_beside_the_vpns_own() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, added) in [
+            ("search shop.svc.cluster.local\nnameserver 10.96.0.10\noptions ndots:5", 1),
+            ("nameserver 127.0.0.1\n", 0),
+            ("", 0),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            for _ in 0..2 {
+                add_tunnel_resolver(file.path().to_str().unwrap(), &[[10, 96, 0, 10].into()]).unwrap();
+            }
+
+            let written = std::fs::read_to_string(&file).unwrap();
+            assert!(written.starts_with(text), "{written}");
+            assert_eq!(
+                written.lines().filter(|line| *line == "nameserver 1.1.1.1").count(),
+                added,
+                "{written}"
+            );
+        }
+    }
 }
