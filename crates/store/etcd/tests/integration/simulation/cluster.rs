@@ -13,12 +13,13 @@ use storage::{Error, Event, KeyRange};
 use tokio::task::AbortHandle;
 
 use super::history::plain;
+use super::links::Link;
 use super::network::{Dice, Life, Port, Wires};
-use crate::support::{FakeDisk, small};
+use crate::support::{FakeDisk, put, small};
 
 pub const TICK: Duration = Duration::from_millis(20);
 const ELECTION_TICKS: usize = 10;
-const FIRST: [u64; 3] = [1, 2, 3];
+pub const FIRST: [u64; 3] = [1, 2, 3];
 /// How long clients and changes of the members wait.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// One of the clients' keys.
@@ -34,12 +35,18 @@ pub enum Fault {
     /// Cuts one connection in one direction.
     Cut,
     Lose,
+    /// A member's links become steadily slow.
+    Distance,
     Heal,
     Crash,
     /// The process stands still, and its clock with it.
     Pause,
     /// The clock runs ahead by so many ticks at once.
     Jump,
+    /// The clock runs too fast or too slowly from now on.
+    Skew,
+    /// A client sends many large writes at once.
+    Greed,
     SlowDisk,
     FullDisk,
     Members,
@@ -52,12 +59,15 @@ impl Fault {
             Fault::Isolate { both_ways: false },
             Fault::Cut,
             Fault::Lose,
+            Fault::Distance,
             Fault::Heal,
             Fault::Heal,
             Fault::Crash,
             Fault::Crash,
             Fault::Pause,
             Fault::Jump,
+            Fault::Skew,
+            Fault::Greed,
             Fault::SlowDisk,
             Fault::FullDisk,
             Fault::Members,
@@ -78,6 +88,7 @@ struct Member {
 pub struct Cluster {
     wires: Wires,
     dice: Dice,
+    options: Options,
     members: Arc<Mutex<BTreeMap<u64, Member>>>,
     next: Arc<Mutex<u64>>,
     /// Members that had a first start, which is the only one with an empty disk.
@@ -92,16 +103,22 @@ async fn succeeds(change: impl Future<Output = Result<(), Error>>) -> bool {
     matches!(tokio::time::timeout(CALL_TIMEOUT, change).await, Ok(Ok(())))
 }
 
-fn options() -> Options {
-    let lease_checkpoint_interval = Duration::from_secs(4);
-    let patient_prefix = Some(PATIENT_PREFIX);
-    Options { tasks: true, read_timeout: CALL_TIMEOUT, lease_checkpoint_interval, patient_prefix, ..small() }
-}
-
 impl Cluster {
     pub async fn start(wires: Wires, dice: Dice) -> Cluster {
-        let begun = Arc::new(Mutex::new(FIRST.into()));
-        let cluster = Cluster { wires, dice, members: Arc::default(), next: Arc::new(Mutex::new(4)), begun };
+        let lease_checkpoint_interval = Duration::from_secs(4);
+        let options = Options { read_timeout: CALL_TIMEOUT, lease_checkpoint_interval, ..small() };
+        Cluster::start_with(wires, dice, options).await
+    }
+
+    pub async fn start_with(wires: Wires, dice: Dice, options: Options) -> Cluster {
+        let cluster = Cluster {
+            wires,
+            dice,
+            options: Options { tasks: true, patient_prefix: Some(PATIENT_PREFIX), ..options },
+            members: Arc::default(),
+            next: Arc::new(Mutex::new(4)),
+            begun: Arc::new(Mutex::new(FIRST.into())),
+        };
         for id in FIRST {
             cluster.begin(id, FakeDisk::default(), &FIRST).await;
         }
@@ -110,7 +127,8 @@ impl Cluster {
 
     /// Starts a member on a disk. A new member bootstraps with the members in `first`, or starts empty to be added later.
     async fn begin(&self, id: u64, disk: FakeDisk, first: &[u64]) {
-        let engine = Engine::open(Arc::new(disk.clone()), options()).expect("a disk opens after a crash");
+        let engine =
+            Engine::open(Arc::new(disk.clone()), self.options.clone()).expect("a disk opens after a crash");
         if engine.owner().is_none() && !first.is_empty() {
             let records = first.iter().map(|id| record(*id).change()).collect();
             engine.meta_write(None, records).await.unwrap().unwrap();
@@ -121,6 +139,8 @@ impl Cluster {
             alive: alive.clone(),
             gate: Arc::default(),
             slow: Arc::default(),
+            // No two clocks are the same.
+            tick: Arc::new(Mutex::new(TICK.mul_f64(0.9 + self.dice.below(20) as f64 / 100.0))),
         };
         let begin = Begin {
             owner: Owner { member: id, cluster: 7 },
@@ -134,11 +154,10 @@ impl Cluster {
         engine.replicate(begin).await.expect("a member begins");
         self.wires.connect(id, life.clone());
         let ticking = {
-            let (life, dice) = (life.clone(), self.dice.clone());
+            let life = life.clone();
             tokio::spawn(async move {
-                // No two clocks are the same.
-                let tick = TICK.mul_f64(0.9 + dice.below(20) as f64 / 100.0);
                 loop {
+                    let tick = *life.tick.lock();
                     tokio::time::sleep(tick).await;
                     if life.wake().await.is_none() {
                         return;
@@ -207,6 +226,13 @@ impl Cluster {
         &self.dice
     }
 
+    /// Lets a member's clock run up to a third too fast or too slowly.
+    pub fn skew_clock(&self, id: u64) {
+        if let Some(member) = self.members.lock().get(&id) {
+            *member.life.tick.lock() = TICK * (75 + self.dice.below(76) as u32) / 100;
+        }
+    }
+
     pub async fn inflict(&self, fault: Fault) {
         let Some(id) = self.dice.pick(&self.running()) else { return self.restart().await };
         let others: Vec<u64> = self.all().into_iter().filter(|other| *other != id).collect();
@@ -225,6 +251,20 @@ impl Cluster {
                 }
             }
             Fault::Lose => self.wires.lose(2 + self.dice.below(20)),
+            Fault::Distance => {
+                for other in others {
+                    self.wires.slow_down(id, other, Link::draw(&self.dice));
+                }
+            }
+            Fault::Skew => self.skew_clock(id),
+            Fault::Greed => {
+                let Some(engine) = self.engine(id) else { return };
+                tokio::spawn(async move {
+                    let value = "x".repeat(1000);
+                    let writes = futures::future::join_all((0..20).map(|_| put(&engine, "/greedy", &value)));
+                    let _ = tokio::time::timeout(CALL_TIMEOUT, writes).await;
+                });
+            }
             Fault::Heal => {
                 self.wires.heal();
                 self.restart().await;
@@ -314,7 +354,7 @@ impl Cluster {
     }
 
     /// Restarts crashed members.
-    async fn restart(&self) {
+    pub async fn restart(&self) {
         let down: Vec<(u64, FakeDisk)> = {
             let members = self.members.lock();
             let down = members.iter().filter(|(_, member)| member.engine.is_none());

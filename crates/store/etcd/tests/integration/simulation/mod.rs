@@ -2,8 +2,9 @@
 //!
 //! Everything runs as tasks of one runtime whose clock advances only when all tasks are idle, and every choice is drawn
 //! from the seed, so that a seed always gives the same run. Meanwhile connections are cut (also in one direction only),
-//! members pause, crash and lose what their disks had not synced, disks run full, clocks go wrong, and members come and
-//! go. At the end everything that clients saw is checked against the history that the cluster agreed on ([`history`]).
+//! links become slow, members pause, crash and lose what their disks had not synced, disks run full, clocks go wrong,
+//! a client is greedy, and members come and go. At the end everything that clients saw is checked against the history
+//! that the cluster agreed on ([`history`]). [`progress`] checks how soon a cluster on slow links answers.
 //!
 //! `cargo test` runs a few seeds. More of them, from FIRST on:
 //!
@@ -16,7 +17,9 @@ mod cluster;
 mod failover;
 mod gathering;
 mod history;
+mod links;
 mod network;
+mod progress;
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -77,9 +80,10 @@ fn run(seed: u64) -> u64 {
     })
 }
 
-#[test]
-fn every_history_is_linearizable() {
-    let (first, count) = (number("ISOPOD_SIMULATION_FIRST", 1), number("ISOPOD_SIMULATION_SEEDS", 8));
+/// Runs the seeds that the environment asks for, or else the first `usual_count`, and fails if one of them panics.
+fn run_seeds(usual_count: u64, run: impl Fn(u64) + Sync) {
+    let first = number("ISOPOD_SIMULATION_FIRST", 1);
+    let count = number("ISOPOD_SIMULATION_SEEDS", usual_count);
     let begun = std::time::Instant::now();
     let next = AtomicU64::new(first);
     let failed = std::sync::Mutex::new(Vec::new());
@@ -100,12 +104,19 @@ fn every_history_is_linearizable() {
         }
     });
     let failed = failed.into_inner().unwrap();
-    let (passed, answered) = (count - failed.len() as u64, ANSWERED.load(Ordering::Relaxed));
-    eprintln!("{passed} of {count} seeds passed in {:?}, with {answered} calls answered", begun.elapsed());
+    eprintln!("{} of {count} seeds passed in {:?}", count - failed.len() as u64, begun.elapsed());
     assert!(
         failed.is_empty(),
         "seeds {failed:?} failed; run one with ISOPOD_SIMULATION_SEEDS=1 ISOPOD_SIMULATION_FIRST=SEED"
     );
+}
+
+#[test]
+fn every_history_is_linearizable() {
+    run_seeds(8, |seed| {
+        run(seed);
+    });
+    eprintln!("{} calls were answered", ANSWERED.load(Ordering::Relaxed));
 }
 
 #[test]

@@ -8,13 +8,18 @@ use std::time::Duration;
 use etcd::cluster::transfer::Sending;
 use etcd::cluster::{Network, RaftMessage, WeakEngine};
 use etcd::{Engine, Snapshot};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::Value;
 use storage::Error;
 use tokio::sync::Notify;
 
+use super::links::{Connection, Link};
 use crate::support::Random;
+
+/// The size of a message without entries.
+const HEADER_BYTES: usize = 20;
 
 /// The run's source of randomness.
 #[derive(Clone)]
@@ -80,6 +85,8 @@ pub struct Life {
     pub gate: Arc<Gate>,
     /// The added disk latency.
     pub slow: Arc<Mutex<Duration>>,
+    /// The true time between two ticks of the member's clock.
+    pub tick: Arc<Mutex<Duration>>,
 }
 
 #[derive(Default)]
@@ -90,6 +97,10 @@ struct State {
     losing: u64,
     /// No message is delayed for longer than a few milliseconds.
     fast: bool,
+    /// The slow links, by sender and receiver.
+    links: BTreeMap<(u64, u64), Link>,
+    /// The connections that carry Raft's messages over slow links, by sender and receiver.
+    connections: BTreeMap<(u64, u64), Connection>,
 }
 
 #[derive(Clone)]
@@ -115,6 +126,10 @@ impl Wires {
         self.state.lock().losing = one_in;
     }
 
+    pub fn slow_down(&self, a: u64, b: u64, link: Link) {
+        self.state.lock().links.extend([((a, b), link), ((b, a), link)]);
+    }
+
     pub fn without_long_delays(self) -> Wires {
         self.state.lock().fast = true;
         self
@@ -124,13 +139,37 @@ impl Wires {
         let mut state = self.state.lock();
         state.cut.clear();
         state.losing = 0;
+        state.links.clear();
     }
 
-    /// Waits for the network delay; `None` if the message is lost.
+    /// Sends a message that has a connection of its own, and waits for its arrival; `None` if it is lost.
     async fn travel(&self, from: u64, to: u64) -> Option<Engine> {
+        let link = self.state.lock().links.get(&(from, to)).copied();
+        match link {
+            Some(link) => Connection::default().send(link, HEADER_BYTES, &self.dice).await,
+            None => self.usual_delay().await,
+        }
+        self.arrive(from, to).await
+    }
+
+    /// Sends a Raft message. The future completes when it has reached the receiver's machine.
+    fn send(&self, from: u64, message: &RaftMessage) -> BoxFuture<'static, ()> {
+        let link = self.state.lock().links.get(&(from, message.to)).copied();
+        let Some(link) = link else { return self.usual_delay().boxed() };
+
+        let bytes = HEADER_BYTES + message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        let mut state = self.state.lock();
+        state.connections.entry((from, message.to)).or_default().send(link, bytes, &self.dice).boxed()
+    }
+
+    fn usual_delay(&self) -> tokio::time::Sleep {
         let late = self.dice.one_in(50) && !self.state.lock().fast;
         let millis = if late { self.dice.below(300) } else { self.dice.below(5) };
-        tokio::time::sleep(Duration::from_micros(millis * 1000 + 50)).await;
+        tokio::time::sleep(Duration::from_micros(millis * 1000 + 50))
+    }
+
+    /// The receiver of a message that has travelled; `None` if the message is lost.
+    async fn arrive(&self, from: u64, to: u64) -> Option<Engine> {
         let life = {
             let state = self.state.lock();
             let is_lost =
@@ -174,8 +213,10 @@ impl Network for Port {
         }
         for message in messages {
             let (wires, from) = (self.wires.clone(), self.from);
+            let travelled = wires.send(from, &message);
             tokio::spawn(async move {
-                if let Some(engine) = wires.travel(from, message.to).await {
+                travelled.await;
+                if let Some(engine) = wires.arrive(from, message.to).await {
                     let _ = engine.step(vec![message]).await;
                 }
             });
