@@ -31,6 +31,7 @@ use crate::record::RecordRef;
 use crate::recovery;
 use crate::replica::Network;
 use crate::request::{Alarm, AlarmKind, DeleteRange, Op, Put, Query, Txn, TxnOutcome};
+use crate::round_trips::RoundTrips;
 use crate::shared::{Counts, Leadership, Shared};
 pub use crate::snapshot::HashKv;
 use crate::snapshot::Snapshot;
@@ -135,6 +136,7 @@ impl Engine {
             member: options.member_id.into(),
             replicated: AtomicBool::new(false),
             leadership: watch::channel(Leadership::default()).0,
+            round_trips: RoundTrips::default(),
             answers: OnceLock::new(),
             about: OnceLock::new(),
             removed: watch::channel(false).0,

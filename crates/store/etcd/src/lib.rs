@@ -81,6 +81,7 @@ pub(crate) mod recovery;
 pub mod remote;
 mod replica;
 pub mod request;
+mod round_trips;
 pub mod rpc;
 pub mod server;
 mod shared;

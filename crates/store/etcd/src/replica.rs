@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use raft::eraftpb::MessageType;
 use serde_json::Value;
 use storage::Error;
 
@@ -15,6 +16,12 @@ pub(crate) const NOT_IN_SYNC: &str = "can only promote a learner member which is
 
 /// A Raft message.
 pub type RaftMessage = raft::eraftpb::Message;
+
+/// Whether a message may be long. Such messages get a connection of their own, so that heartbeats, votes and the
+/// confirmations of reads never wait behind them.
+pub fn is_bulk(message: &RaftMessage) -> bool {
+    matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgPropose)
+}
 
 /// The transport between members.
 pub trait Network: Send + Sync + 'static {
@@ -37,7 +44,8 @@ pub struct Begin {
     pub network: Arc<dyn Network>,
     /// The heartbeat interval: the time between calls of [`Engine::tick`](crate::Engine::tick).
     pub tick: Duration,
-    /// The election timeout in ticks, randomized up to twice this value.
+    /// The election timeout in ticks, randomized up to twice this value. It grows between distant members, as
+    /// [`WeakEngine::measure_round_trips`](crate::cluster::WeakEngine::measure_round_trips) finds them.
     pub election_ticks: usize,
     /// The seed for election timeouts and proposal IDs. It must differ on every start.
     pub seed: u64,

@@ -16,6 +16,7 @@ use crate::leases::Timers;
 use crate::options::Options;
 use crate::recovery::Owner;
 use crate::request::AlarmKind;
+use crate::round_trips::RoundTrips;
 use crate::state::State;
 
 /// State shared by the log thread and the engine's handles.
@@ -59,6 +60,7 @@ pub(crate) struct Shared {
     /// Set once this is a member of a cluster.
     pub replicated: AtomicBool,
     pub leadership: watch::Sender<Leadership>,
+    pub round_trips: RoundTrips,
     /// The handler for peer requests that the store does not handle.
     pub answers: OnceLock<Answers>,
     /// What the embedding program adds to this member's reports.

@@ -142,7 +142,7 @@ impl Engine {
         }
     }
 
-    fn network(&self) -> Result<Arc<dyn Network>, Error> {
+    pub(super) fn network(&self) -> Result<Arc<dyn Network>, Error> {
         self.network.read().clone().ok_or_else(|| Error::Unavailable(NO_LEADER.into()))
     }
 

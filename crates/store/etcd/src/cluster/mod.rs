@@ -29,6 +29,10 @@
 //! **Reads** are linearizable: they wait until this member has applied what was committed when they arrived (Raft's ReadIndex,
 //! one request for all waiting readers). Serializable reads and watches are answered from the member's own state.
 //!
+//! **Distance.** A retry never invalidates the answer to an earlier attempt, and a transfer that makes progress has no
+//! deadline. Each member measures its round trips to the others, and timeouts that could expire before an answer grow
+//! with them.
+//!
 //! **Leases** expire at the leader. Their remaining TTLs are checkpointed in the log, and a new leader resumes from
 //! those.
 //!
@@ -55,6 +59,7 @@
 //! ```
 
 pub mod check;
+mod distance;
 mod handle;
 pub mod identity;
 pub mod peers;
@@ -65,7 +70,8 @@ pub mod transfer;
 pub use crate::members;
 pub use crate::raft_log::codec;
 pub use crate::recovery::Owner;
-pub use crate::replica::{Begin, Network, RaftMessage};
+pub use crate::replica::{Begin, Network, RaftMessage, is_bulk};
+pub use crate::round_trips::ROUND_TRIP_MAX;
 pub use crate::shared::{Leadership, Role};
 pub use handle::{Change, WeakEngine};
 pub use report::Report;

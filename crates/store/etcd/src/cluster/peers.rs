@@ -1,8 +1,9 @@
 //! Members' connections to each other, over TCP or TLS.
 //!
 //! A connection begins with a line of JSON that names sender, receiver and purpose, which is answered with a line. Then
-//! come Raft's messages, one way only (each member keeps a connection to each other one); or requests and their
-//! responses; or a snapshot. Each has a little-endian length prefix. If both lines say `sums`, which Isopod 0.1.0 never
+//! come Raft's messages, one way only (each member keeps two connections to each other one, see [`is_bulk`]); or
+//! requests and their responses; or a snapshot. Each has a little-endian length prefix.
+//! If both lines say `sums`, which Isopod 0.1.0 never
 //! sends, each batch of Raft's messages ends with its CRC-32.
 
 use std::collections::HashMap;
@@ -26,7 +27,7 @@ use tokio_util::task::TaskTracker;
 use transport::accept::Connections;
 
 use super::transfer::Sending;
-use super::{Network, Owner, RaftMessage, WeakEngine, codec};
+use super::{Network, Owner, RaftMessage, WeakEngine, codec, is_bulk};
 use crate::Engine;
 use crate::members::{self, Record};
 use crate::snapshot::Snapshot;
@@ -39,8 +40,10 @@ const WRITE_BYTES: usize = 256 << 10;
 const FRAME_MAX: usize = 512 << 20;
 /// The maximum length of a connection's first line.
 const LINE_MAX: u64 = 1 << 20;
+/// For each of the handshakes of TCP and TLS, beyond two round trips if those are known.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection whose writes stall for this long is closed, so that a healed network is used at once.
+/// The kernel closes a connection on which nothing is acknowledged for this long, so that a healed network is used at
+/// once. Writes have no deadline of their own: on a narrow link, a long message would be given up again and again.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const RETRY: Backoff = Backoff::exact(Duration::from_millis(50), Duration::from_millis(500));
 /// How often a removal that the majority contradicts is checked again.
@@ -54,6 +57,12 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 type Connection = BufStream<Box<dyn Stream>>;
+
+/// The ends of the queues of Raft's messages to one member. Each queue has its own connection.
+struct Queues<End> {
+    urgent: End,
+    bulk: End,
+}
 
 /// The TLS configuration of peer connections.
 #[derive(Clone, Default)]
@@ -69,7 +78,7 @@ pub struct Peers {
     security: Security,
     /// Peer URLs to use until the member records are available.
     known: Mutex<HashMap<u64, Vec<String>>>,
-    links: Mutex<HashMap<u64, mpsc::Sender<RaftMessage>>>,
+    links: Mutex<HashMap<u64, Queues<mpsc::Sender<RaftMessage>>>>,
     idle: Mutex<HashMap<u64, Vec<Connection>>>,
     /// Notified when a member answers that this one was removed.
     refused: tokio::sync::Notify,
@@ -132,10 +141,10 @@ async fn read_line(stream: &mut Connection) -> std::io::Result<Value> {
         .map_err(|_| std::io::Error::other("the peer is not a member of a compatible version"))
 }
 
-async fn connect(url: &str, security: &Security) -> anyhow::Result<Connection> {
+async fn connect(url: &str, security: &Security, timeout: Duration) -> anyhow::Result<Connection> {
     let (scheme, authority) = url.split_once("://").ok_or_else(|| anyhow::anyhow!("{url} is no URL"))?;
     let authority = authority.trim_end_matches('/');
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(authority)).await??;
+    let stream = tokio::time::timeout(timeout, TcpStream::connect(authority)).await??;
     transport::socket::tune(&stream, SILENCE_MAX);
     let silence = u32::try_from(SILENCE_MAX.as_millis())?;
     nix::sys::socket::setsockopt(&stream, nix::sys::socket::sockopt::TcpUserTimeout, &silence)?;
@@ -146,13 +155,13 @@ async fn connect(url: &str, security: &Security) -> anyhow::Result<Connection> {
         security.client.as_ref().ok_or_else(|| anyhow::anyhow!("{url} needs a peer certificate"))?;
     let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned())?;
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(name, stream)).await??;
+    let stream = tokio::time::timeout(timeout, connector.connect(name, stream)).await??;
     Ok(BufStream::new(Box::new(stream)))
 }
 
 /// Fetches the cluster ID and member list from the member at `url`.
 pub async fn ask_members(url: &str, security: &Security) -> anyhow::Result<(u64, Vec<Record>)> {
-    let mut stream = connect(url, security).await?;
+    let mut stream = connect(url, security, CONNECT_TIMEOUT).await?;
     write_line(&mut stream, &json!({ "for": "members" })).await?;
     let answer = tokio::time::timeout(CALL_TIMEOUT, read_line(&mut stream)).await??;
     let members = answer["members"].as_array().into_iter().flatten().filter_map(Record::from_json).collect();
@@ -373,7 +382,8 @@ impl Peers {
     }
 
     async fn greet(&self, url: &str, member: u64, what: &str) -> anyhow::Result<(Connection, bool)> {
-        let mut stream = connect(url, &self.security).await?;
+        let round_trip = self.engine().and_then(|engine| engine.round_trip(member)).unwrap_or_default();
+        let mut stream = connect(url, &self.security, CONNECT_TIMEOUT + 2 * round_trip).await?;
         let Owner { member: from, cluster } = *self.owner.lock();
         write_line(
             &mut stream,
@@ -392,19 +402,26 @@ impl Peers {
     }
 
     /// Sends messages to one peer for as long as it is a member.
-    async fn link(self: Arc<Peers>, member: u64, mut messages: mpsc::Receiver<RaftMessage>) {
+    async fn link(self: Arc<Peers>, member: u64, mut queues: Queues<mpsc::Receiver<RaftMessage>>) {
         let (mut delays, mut reached) = (RETRY.delays(), true);
         loop {
+            let connecting =
+                futures::future::try_join(self.reach(member, "letters"), self.reach(member, "letters"));
             let connected = tokio::select! {
                 () = self.shutdown.cancelled() => return,
-                connected = self.reach(member, "letters") => connected,
+                connected = connecting => connected,
             };
             match connected {
-                Ok((stream, sums)) => {
+                Ok(((urgent, sums), (bulk, _))) => {
                     tracing::info!(member = format!("{member:x}"), "connected to a member");
                     delays.reset();
                     reached = true;
-                    if !self.carry(stream, sums, &mut messages).await {
+                    let goes_on = tokio::select! {
+                        () = self.shutdown.cancelled() => false,
+                        goes_on = Peers::carry(urgent, sums, &mut queues.urgent) => goes_on,
+                        goes_on = Peers::carry(bulk, sums, &mut queues.bulk) => goes_on,
+                    };
+                    if !goes_on {
                         return;
                     }
                 }
@@ -431,21 +448,15 @@ impl Peers {
                 () = tokio::time::sleep(delays.next_delay()) => {}
             }
             // Drop the queued messages, which are stale by now.
-            while messages.try_recv().is_ok() {}
+            while queues.urgent.try_recv().is_ok() || queues.bulk.try_recv().is_ok() {}
         }
     }
 
     /// Writes messages until the connection breaks; false when there will be no more.
-    async fn carry(
-        &self,
-        mut stream: Connection,
-        sums: bool,
-        messages: &mut mpsc::Receiver<RaftMessage>,
-    ) -> bool {
+    async fn carry(mut stream: Connection, sums: bool, messages: &mut mpsc::Receiver<RaftMessage>) -> bool {
         let mut buffer = Vec::new();
         loop {
             let message = tokio::select! {
-                () = self.shutdown.cancelled() => return false,
                 // The peer never sends on this connection, so a completed read means that it closed.
                 _ = stream.read_u8() => return true,
                 message = messages.recv() => message,
@@ -461,9 +472,8 @@ impl Peers {
             if sums {
                 append_sum(&mut buffer);
             }
-            match tokio::time::timeout(SILENCE_MAX, write_frame(&mut stream, &buffer)).await {
-                Ok(Ok(())) => {}
-                _ => return true,
+            if write_frame(&mut stream, &buffer).await.is_err() {
+                return true;
             }
             if buffer.capacity() > 4 * WRITE_BYTES {
                 buffer = Vec::new();
@@ -485,7 +495,7 @@ impl Peers {
             }
         });
         while let Some(frame) = frames.recv().await {
-            tokio::time::timeout(4 * SILENCE_MAX, write_frame(&mut stream, &frame?)).await??;
+            write_frame(&mut stream, &frame?).await?;
         }
         reading.await?;
         write_frame(&mut stream, &[]).await?;
@@ -535,13 +545,16 @@ impl Network for Peers {
         for message in messages {
             let to = message.to;
             let link = links.entry(to).or_insert_with(|| {
-                let (sender, receiver) = mpsc::channel(MESSAGES_MAX);
+                let (urgent, urgent_receiver) = mpsc::channel(MESSAGES_MAX);
+                let (bulk, bulk_receiver) = mpsc::channel(MESSAGES_MAX);
                 if let Some(peers) = self.me.upgrade().filter(|_| !self.shutdown.is_cancelled()) {
-                    self.tasks.spawn_on(peers.link(to, receiver), &self.runtime);
+                    let queues = Queues { urgent: urgent_receiver, bulk: bulk_receiver };
+                    self.tasks.spawn_on(peers.link(to, queues), &self.runtime);
                 }
-                sender
+                Queues { urgent, bulk }
             });
-            let _ = link.try_send(message);
+            let queue = if is_bulk(&message) { &link.bulk } else { &link.urgent };
+            let _ = queue.try_send(message);
         }
     }
 

@@ -371,6 +371,8 @@ impl Replication {
                 engine.tick();
             }
         });
+        let measuring = self.engine.downgrade().measure_round_trips();
+        self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(measuring));
         self.publish(owner.member, identity);
         Ok(())
     }

@@ -6,12 +6,13 @@
 
 mod election;
 mod gathering;
+mod probes;
+mod reads;
 mod reset;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, HardState, MessageType};
 use raft::{RawNode, Ready, SnapshotStatus, StateRole};
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use self::election::{Election, draw};
 use self::gathering::Gathering;
+use self::reads::Reads;
 use super::entries::Entries;
 use super::{Failure, Log, Message, Proposal, answer};
 use crate::checkpoint::{self, Mark, Position};
@@ -45,8 +47,6 @@ const WAITING_MAX: usize = 50_000;
 const MESSAGE_BYTES: u64 = 1 << 20;
 /// The maximum number of unacknowledged messages per member.
 const IN_FLIGHT_MAX: usize = 256;
-/// The retry interval of a ReadIndex request, in ticks.
-const READ_AGAIN_TICKS: u64 = 3;
 
 /// How long a write may take beyond two election timeouts, as in etcd.
 const REQUEST_MILLISECONDS: u64 = 5000;
@@ -61,17 +61,6 @@ struct Waiting {
     /// The term of the leader that received the proposal.
     term: u64,
     until: u64,
-}
-
-/// Pending linearizable reads.
-#[derive(Default)]
-struct Reads {
-    arrived: Vec<oneshot::Sender<Result<(), Error>>>,
-    /// The in-flight ReadIndex request: its ID, its tick and its readers.
-    confirming: Option<(u64, u64, Vec<oneshot::Sender<Result<(), Error>>>)>,
-    /// Readers waiting for their read index to be applied.
-    confirmed: Vec<(u64, Vec<oneshot::Sender<Result<(), Error>>>)>,
-    number: u64,
 }
 
 /// A membership change and its updates to the member records.
@@ -101,8 +90,6 @@ pub(super) struct Replica {
     held: Vec<(Proposal, u64)>,
     reads: Reads,
     ticks: u64,
-    election_ticks: u64,
-    election_timeout: Duration,
     request_ticks: u64,
     /// The hard state that the log holds.
     written: HardState,
@@ -156,10 +143,8 @@ impl Replica {
             waiting: BTreeMap::new(),
             next_id: draw(&mut random) << 32,
             held: Vec::new(),
-            reads: Reads::default(),
+            reads: Reads::new(draw(&mut random) << 32),
             ticks: 0,
-            election_ticks: config.election_tick as u64,
-            election_timeout: begin.tick * config.election_tick as u32,
             request_ticks: (REQUEST_MILLISECONDS / begin.tick.as_millis().max(1) as u64)
                 + 2 * config.election_tick as u64,
             written,
@@ -168,7 +153,7 @@ impl Replica {
             snapshots_sent: Vec::new(),
             last_contact: BTreeMap::new(),
             strict: begin.strict,
-            election: Election::new(config.election_tick as u64, random),
+            election: Election::new(begin.tick, config.election_tick as u64, random),
             gathering: Gathering::default(),
         };
         replica.election.draw_timeout(&mut replica.node);
@@ -319,7 +304,8 @@ impl Replica {
         let voters = members::configuration(self.shared.state.read().meta()).voters;
         let answers = |member: u64| {
             let last_contact = self.last_contact.get(&member).copied();
-            member == raft.id || last_contact.is_some_and(|at| at + 2 * self.election_ticks > self.ticks)
+            member == raft.id
+                || last_contact.is_some_and(|at| at + 2 * self.election.timeout_in_heartbeats() > self.ticks)
         };
         let answering = voters.iter().filter(|member| answers(**member)).count();
         let healthy = match change.get_change_type() {
@@ -360,7 +346,8 @@ impl Replica {
             self.end_gathering();
         }
         if self.blocked.is_none() {
-            self.election.tick(&mut self.node);
+            let round_trip = self.shared.round_trips.for_election(&self.node.store().members.voters);
+            self.election.tick(&mut self.node, round_trip);
         }
         let timed_out = || Error::Unavailable(TIMED_OUT.into());
         while let Some(first) = self.waiting.first_entry()
@@ -372,45 +359,22 @@ impl Replica {
         for (proposal, _) in self.held.extract_if(.., |(_, until)| *until <= now) {
             refuse(proposal, timed_out());
         }
-        if self.reads.confirming.as_ref().is_some_and(|(_, at, _)| *at + READ_AGAIN_TICKS <= now) {
-            self.retry_read_index();
-        }
-        // Drop cancelled reads.
-        self.reads.arrived.retain(|reader| !reader.is_closed());
+        self.reads.drop_cancelled();
     }
 
-    /// Retries the ReadIndex request, whose recipient may no longer respond.
-    fn retry_read_index(&mut self) {
-        if let Some((_, _, readers)) = self.reads.confirming.take() {
-            self.reads.arrived.splice(0..0, readers);
-        }
-    }
-
-    /// Sends one ReadIndex request for all waiting readers.
+    /// Sends one ReadIndex request for all waiting readers, if that is due.
     fn request_read_index(&mut self) {
-        if self.reads.confirming.is_some() || self.reads.arrived.is_empty() || self.node.raft.leader_id == 0 {
-            return;
+        if self.node.raft.leader_id != 0
+            && let Some(number) = self.reads.next_request(self.ticks)
+        {
+            self.node.read_index([self.node.raft.id.to_le_bytes(), number.to_le_bytes()].concat());
         }
-        self.reads.number += 1;
-        let number = self.reads.number;
-        self.reads.confirming = Some((number, self.ticks, std::mem::take(&mut self.reads.arrived)));
-        self.node.read_index([self.node.raft.id.to_le_bytes(), number.to_le_bytes()].concat());
     }
 
     fn confirmed(&mut self, states: Vec<raft::ReadState>) {
         for state in states {
-            let number = state.request_ctx.last_chunk::<8>().map(|n| u64::from_le_bytes(*n));
-            if let Some((_, _, readers)) = self.reads.confirming.take_if(|(id, ..)| Some(*id) == number) {
-                self.reads.confirmed.push((state.index, readers));
-            }
-        }
-    }
-
-    /// Wakes readers whose entry is applied.
-    fn wake(&mut self, applied: u64) {
-        for (_, readers) in self.reads.confirmed.extract_if(.., |(index, _)| *index <= applied) {
-            for reader in readers {
-                let _ = reader.send(Ok(()));
+            if let Some(number) = state.request_ctx.last_chunk::<8>() {
+                self.reads.confirm(u64::from_le_bytes(*number), state.index);
             }
         }
     }
@@ -473,8 +437,7 @@ impl Log {
                     batch.push(proposal);
                 }
                 // Raft must not be stepped while a `Ready` is still pending.
-                Message::Raft(_) | Message::Transfer(_) | Message::Unreachable(_) | Message::Received(_)
-                    if blocked => {}
+                Message::Raft(_) | Message::Transfer(_) | Message::Unreachable(_) if blocked => {}
                 Message::Reconfigure(change) if blocked => {
                     let _ = change.reply.send(Applied::Refused(self.disk_failure()));
                 }
@@ -486,6 +449,7 @@ impl Log {
                         }
                         bytes += message.entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
                         replica.last_contact.insert(message.from, replica.ticks);
+                        probes::end_if_accepted(&mut replica.node, &message);
                         if let Some(message) = replica.gather(message) {
                             replica.election.step(&mut replica.node, message);
                         }
@@ -494,7 +458,7 @@ impl Log {
                 Message::Tick => {
                     replica.tick();
                 }
-                Message::Read(reply) => replica.reads.arrived.push(reply),
+                Message::Read(reply) => replica.reads.add(reply),
                 Message::Reconfigure(change) => replica.reconfigure(change),
                 Message::Transfer(to) => {
                     replica.end_gathering();
@@ -503,7 +467,9 @@ impl Log {
                 Message::Unreachable(member) => replica.node.report_unreachable(member),
                 Message::SnapshotSent(member, arrived) => replica.snapshots_sent.push((member, arrived)),
                 // Only one snapshot at a time.
-                Message::Received(received) if replica.received.is_some() => self.discard(*received),
+                Message::Received(received) if blocked || replica.received.is_some() => {
+                    self.discard(*received)
+                }
                 Message::Received(received) => {
                     let message = received.message.clone();
                     replica.received = Some(received);
@@ -608,7 +574,7 @@ impl Log {
             "{}",
             if replica.leads() { "this member is now the leader" } else { "the leader changed" }
         );
-        replica.retry_read_index();
+        replica.reads.ask_again();
     }
 
     /// Leases expire only at the leader; a new leader resumes from their checkpointed TTLs. It must first apply its own
@@ -619,7 +585,7 @@ impl Log {
             let noted = lease.remaining_seconds > 0;
             let left = if noted { lease.remaining_seconds } else { lease.ttl_seconds };
             // A renewal at the previous leader may not have reached the log.
-            timers.set(*id, seconds(left) + replica.election_timeout, noted, now);
+            timers.set(*id, seconds(left) + replica.election.timeout(), noted, now);
         }
         drop((state, timers));
         self.shared.timers_changed.notify_one();
@@ -646,7 +612,7 @@ impl Log {
         self.send(replica, light.take_messages());
         self.apply_entries(replica, light.take_committed_entries())?;
         replica.node.advance_apply();
-        replica.wake(self.index);
+        replica.reads.wake(self.index);
         Ok(None)
     }
 
@@ -742,7 +708,7 @@ impl Log {
         }
         if led_from > 0 {
             replica.give_up_before(led_from);
-            replica.retry_read_index();
+            replica.reads.ask_again();
         }
         if changed {
             let (id, members) = (replica.node.raft.id, &replica.node.store().members);
@@ -767,6 +733,7 @@ impl Log {
         let mut plain = Vec::with_capacity(messages.len());
         for mut message in messages {
             if message.get_msg_type() != MessageType::MsgSnapshot {
+                probes::shorten(&replica.node, &mut message);
                 plain.push(message);
                 continue;
             }

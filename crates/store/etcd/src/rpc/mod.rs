@@ -62,7 +62,7 @@ impl Default for Limits {
     }
 }
 
-/// How long a stopping member waits for the leadership transfer.
+/// How long a stopping member waits for the leadership transfer, beyond the three round trips that it takes.
 const HAND_OVER: Duration = Duration::from_millis(500);
 
 /// Bytes beyond the largest request that a message may have, as gRPC's own limit in etcd.
@@ -162,7 +162,8 @@ impl Member {
         });
         for other in others {
             let handing = self.engine.transfer_lead(other.id);
-            if let Ok(Ok(())) = tokio::time::timeout(HAND_OVER, handing).await {
+            let limit = HAND_OVER + 3 * self.engine.round_trip(other.id).unwrap_or_default();
+            if let Ok(Ok(())) = tokio::time::timeout(limit, handing).await {
                 return;
             }
         }

@@ -176,7 +176,8 @@ impl Cluster {
                 }
             })
         };
-        let tasks = vec![ticking.abort_handle(), leases.abort_handle()];
+        let measuring = tokio::spawn(engine.downgrade().measure_round_trips());
+        let tasks = vec![ticking.abort_handle(), leases.abort_handle(), measuring.abort_handle()];
         let member = Member { disk, engine: Some(engine), life, tasks };
         self.members.lock().insert(id, member);
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etcd::cluster::transfer::Sending;
-use etcd::cluster::{Network, RaftMessage, WeakEngine};
+use etcd::cluster::{Network, RaftMessage, WeakEngine, is_bulk};
 use etcd::{Engine, Snapshot};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -99,8 +99,8 @@ struct State {
     fast: bool,
     /// The slow links, by sender and receiver.
     links: BTreeMap<(u64, u64), Link>,
-    /// The connections that carry Raft's messages over slow links, by sender and receiver.
-    connections: BTreeMap<(u64, u64), Connection>,
+    /// The connections that carry Raft's messages over slow links, by sender, receiver and [`is_bulk`].
+    connections: BTreeMap<(u64, u64, bool), Connection>,
 }
 
 #[derive(Clone)]
@@ -159,7 +159,12 @@ impl Wires {
 
         let bytes = HEADER_BYTES + message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         let mut state = self.state.lock();
-        state.connections.entry((from, message.to)).or_default().send(link, bytes, &self.dice).boxed()
+        state
+            .connections
+            .entry((from, message.to, is_bulk(message)))
+            .or_default()
+            .send(link, bytes, &self.dice)
+            .boxed()
     }
 
     fn usual_delay(&self) -> tokio::time::Sleep {
