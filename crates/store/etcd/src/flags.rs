@@ -6,6 +6,7 @@ mod file;
 mod peers;
 mod security;
 mod unsupported;
+mod variables;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -138,6 +139,9 @@ pub struct Flags {
     pub accepted: Accepted,
     #[command(flatten)]
     pub without_effect: unsupported::WithoutEffect,
+    // Last, because it changes the flags above.
+    #[command(flatten)]
+    pub variables: variables::Variables,
 }
 
 /// Flags that change nothing here.

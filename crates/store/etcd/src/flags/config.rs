@@ -61,6 +61,7 @@ impl Flags {
             quota_bytes: self.quota_bytes(),
             progress_interval: self.watch_progress_notify_interval.max(Duration::from_millis(100)),
             certificate_users: self.client_cert_auth,
+            learners_max: self.peers.max_learners,
         };
         Ok(Config {
             name: self.name.clone(),

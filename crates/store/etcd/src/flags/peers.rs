@@ -21,12 +21,15 @@ pub struct PeerFlags {
     /// Milliseconds between a leader's heartbeats
     #[arg(long, env = "ETCD_HEARTBEAT_INTERVAL", default_value_t = 100)]
     pub heartbeat_interval: u64,
-    /// Milliseconds without a heartbeat from the leader before a member starts an election
+    /// Milliseconds without a heartbeat from the leader before a member starts an election; at least five round trips are used
     #[arg(long, env = "ETCD_ELECTION_TIMEOUT", default_value_t = 1000)]
     pub election_timeout: u64,
     /// Reject membership changes that would endanger the quorum
     #[arg(long, env = "ETCD_STRICT_RECONFIG_CHECK", default_value_t = true, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub strict_reconfig_check: bool,
+    /// Learners that the cluster may have at a time
+    #[arg(long, alias = "experimental-max-learners", env = "ETCD_MAX_LEARNERS", default_value_t = 1)]
+    pub max_learners: usize,
     /// Start a single-member cluster from this member's data
     #[arg(long, env = "ETCD_FORCE_NEW_CLUSTER", default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub force_new_cluster: bool,

@@ -68,7 +68,6 @@ const OF_ETCD: &[&str] = &[
     "experimental-enable-v2v3",
     "experimental-peer-skip-client-san-verification",
     "listen-client-http-urls",
-    "max-learners",
     "peer-cert-allowed-cn",
     "peer-cert-allowed-hostname",
     "peer-client-cert-file",
@@ -121,8 +120,6 @@ pub struct Alone {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
     Flag,
-    /// An older name of the flag.
-    Alias,
     /// A flag of etcd's that is not supported.
     Unsupported,
     Unknown,
@@ -138,10 +135,8 @@ impl Names {
 
     pub fn look_up(&self, name: &str) -> Known {
         let is_alias = |flag: &Arg| flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name));
-        if self.0.get_arguments().any(|flag| flag.get_long() == Some(name)) {
+        if self.0.get_arguments().any(|flag| flag.get_long() == Some(name) || is_alias(flag)) {
             Known::Flag
-        } else if self.0.get_arguments().any(is_alias) {
-            Known::Alias
         } else if OF_ETCD.contains(&name) {
             Known::Unsupported
         } else {
@@ -155,7 +150,7 @@ impl Names {
             Known::Unsupported if !is_off(value) => {
                 bail!("{written}: --{name} is not supported")
             }
-            known => Ok(matches!(known, Known::Flag | Known::Alias)),
+            known => Ok(known == Known::Flag),
         }
     }
 }
@@ -165,12 +160,8 @@ impl Names {
 pub fn check_environment(variables: impl Iterator<Item = (String, String)>) -> Result<()> {
     let mut names = None;
     for (variable, value) in variables {
-        let Some(rest) = variable.strip_prefix("ETCD_") else { continue };
-        let name = rest.to_ascii_lowercase().replace('_', "-");
+        let Some(name) = super::variables::flag_name(&variable) else { continue };
         let names = names.get_or_insert_with(Names::new);
-        if names.look_up(&name) == Known::Alias {
-            bail!("{variable}: this flag has a new name, and only that is read from the environment");
-        }
         if !names.admit(&name, &value, &variable)? && names.look_up(&name) == Known::Unknown {
             tracing::warn!(variable, "etcd ignores an unrecognized environment variable");
         }
@@ -192,7 +183,7 @@ mod tests {
             ("ETCD_NAME", "a", false),
             ("ETCD_ENABLE_PPROF", "true", false),
             ("ETCD_SERVICE_HOST", "10.0.0.1", false),
-            ("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s", true),
+            ("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s", false),
             ("ETCDCTL_API", "3", false),
             ("WAL_DIR", "/w", false),
         ] {

@@ -310,7 +310,8 @@ impl Replica {
         let answering = voters.iter().filter(|member| answers(**member)).count();
         let healthy = match change.get_change_type() {
             ConfChangeType::RemoveNode => !answers(change.node_id) || answering > 1 + (voters.len() - 1) / 2,
-            _ => answering == voters.len(),
+            // The new member counts as down. As in etcd, that holds for a learner too.
+            _ => voters.len() == 1 || answering > voters.len().div_ceil(2),
         };
         if healthy { Ok(()) } else { Err("unhealthy cluster") }
     }

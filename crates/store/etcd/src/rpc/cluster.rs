@@ -12,9 +12,6 @@ use crate::cluster::identity::first_eight;
 use crate::cluster::{Change, Owner};
 use crate::members::Record;
 
-/// Learners that a cluster may have at a time, as in etcd.
-const LEARNERS_MAX: usize = 1;
-
 /// How many times to poll for a membership change, 10 ms apart.
 const SETTLING: usize = 100;
 
@@ -108,7 +105,7 @@ impl Member {
         }
         let voters: Vec<&Record> = records.iter().filter(|record| !record.learner).collect();
         if request.is_learner {
-            if records.len() - voters.len() >= LEARNERS_MAX {
+            if records.len() - voters.len() >= self.limits.learners_max {
                 return Err(failure::TOO_MANY_LEARNERS.into());
             }
         } else if self.strict() && !enough_started(&voters, true) {

@@ -48,6 +48,8 @@ pub struct Limits {
     pub progress_interval: Duration,
     /// Whether a client certificate's common name is a user.
     pub certificate_users: bool,
+    /// Learners that the cluster may have at a time.
+    pub learners_max: usize,
 }
 
 impl Default for Limits {
@@ -58,6 +60,7 @@ impl Default for Limits {
             quota_bytes: 2 << 30,
             progress_interval: Duration::from_secs(600),
             certificate_users: false,
+            learners_max: 1,
         }
     }
 }

@@ -115,6 +115,7 @@ async fn a_member_is_configured_field_by_field() {
             quota_bytes: 0,
             progress_interval: Duration::from_secs(600),
             certificate_users: false,
+            learners_max: 1,
         },
         retention: Retention::Everything,
         streams_max: 100,

@@ -356,3 +356,32 @@ async fn a_member_with_a_damaged_cluster_id_takes_the_others_for_strangers() {
         member.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_are_added_while_the_enlarged_cluster_has_a_quorum() {
+    let directory = tempfile::tempdir().unwrap();
+    let (names, urls) = (["a", "b", "c", "d", "e"], free(14));
+    let (clients, peers, spare) = (&urls[..5], &urls[5..10], &urls[10..]);
+    let initial = initial(&names, peers);
+    let mut members = Vec::new();
+    for i in 0..5 {
+        let more = [initial.as_str(), "--max-learners=2"];
+        members.push(begin(directory.path(), names[i], (&clients[i], &peers[i]), &more).await.unwrap());
+    }
+    let first = members[0].member();
+    until("all have started", async || first.engine.members().iter().all(|record| record.started())).await;
+    let add = async |url: &String, learner| first.add_member(vec![url.clone()], learner).await;
+
+    members.pop().unwrap().stop().await;
+    // By then the leader has heard nothing of the stopped member for two election timeouts.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    until("a learner is added", async || add(&spare[0], true).await.is_ok()).await;
+    until("a second learner is added", async || add(&spare[1], true).await.is_ok()).await;
+    assert!(add(&spare[2], true).await.unwrap_err().message().contains("too many learner"));
+    until("a voter is added", async || add(&spare[3], false).await.is_ok()).await;
+
+    drop(first);
+    for member in members {
+        member.stop().await;
+    }
+}
