@@ -63,6 +63,11 @@ pub fn parse_name(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix("checkpoint-")?, 16).ok()
 }
 
+/// The name of a checkpoint while it is written.
+pub fn temporary_name(index: u64) -> String {
+    format!("{}.tmp", name(index))
+}
+
 /// Writes a checkpoint, which is valid only after [`Writer::finish`].
 pub struct Writer {
     file: Box<dyn AppendFile>,
@@ -77,7 +82,7 @@ pub struct Writer {
 
 impl Writer {
     pub fn begin(disk: &dyn Disk, position: Position, header: &Header) -> io::Result<Writer> {
-        let temporary = format!("{}.tmp", name(position.index));
+        let temporary = temporary_name(position.index);
         let mut writer = Writer {
             file: disk.append_to(&temporary, 0)?,
             temporary,
@@ -167,7 +172,9 @@ pub fn write(disk: &dyn Disk, state: &RwLock<State>, position: Position, header:
         from = next;
         Some(records)
     });
+    // An unfinished file would fill a full disk further.
     write_chunks(disk, position, header, chunks)
+        .inspect_err(|_| drop(disk.remove(&temporary_name(position.index))))
 }
 
 /// Writes a checkpoint of records as they come: sorted by key, versions of one key oldest first.

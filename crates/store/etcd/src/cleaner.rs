@@ -104,6 +104,13 @@ impl<'a> DataWriter<'a> {
         Ok(())
     }
 
+    /// Removes the finished files, to which nothing may refer. The cleaner removes any that remain after a restart.
+    pub fn remove_created(&mut self) {
+        for (name, _) in self.created.drain(..) {
+            let _ = self.disk.remove(&name.to_string());
+        }
+    }
+
     /// Makes all that was added durable.
     pub fn finish(&mut self) -> io::Result<()> {
         self.flush()?;

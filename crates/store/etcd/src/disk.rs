@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use mounts::Space;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The bytes written between syncs, so that a log sync never waits behind a large one.
@@ -25,6 +26,16 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes creations and removals durable.
     fn sync(&self) -> io::Result<()>;
+
+    /// How full the disk is; `None` if that is unknown.
+    fn space(&self) -> Option<Space> {
+        None
+    }
+
+    /// Makes a file without content take `len` bytes of the disk; creates it when it is missing.
+    fn allocate(&self, name: &str, len: u64) -> io::Result<()> {
+        self.append_to(name, 0)?.append(&vec![0; len as usize])
+    }
 }
 
 /// A file to read from.
@@ -117,6 +128,19 @@ impl Disk for Directory {
 
     fn sync(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
+    }
+
+    fn space(&self) -> Option<Space> {
+        Space::of(&self.path).ok().filter(|space| space.bytes > 0)
+    }
+
+    fn allocate(&self, name: &str, len: u64) -> io::Result<()> {
+        let path = self.path.join(name);
+        let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
+        if len <= file.metadata()?.len() {
+            return file.set_len(len);
+        }
+        Ok(nix::fcntl::posix_fallocate(&file, 0, len.try_into().map_err(io::Error::other)?)?)
     }
 }
 

@@ -252,6 +252,11 @@ impl Engine {
         let transacted = if txn.is_read_only() {
             self.linearize().await?;
             self.shared.state.read().read(&txn, &self.shared.files)?
+        } else if self.shared.options.frees_disk && txn.reads_history() {
+            // Its outcome would depend on how far each member has compacted.
+            let why =
+                "a store that compacts early takes no transaction that writes and reads a past revision";
+            return Err(Error::Unavailable(why.into()));
         } else {
             match self.propose(Command::Txn(txn)).await? {
                 Applied::Transacted(transacted) => transacted,

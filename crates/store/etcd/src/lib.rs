@@ -22,6 +22,7 @@
 //! - `VERSION` holds `2`. Once the member has been part of a cluster, it holds `3` and the IDs of the member and the
 //!   cluster. A directory of another version is refused.
 //! - `LOCK` keeps a second process out.
+//! - `reserve.tmp` holds room for freeing space on a full disk (`log/room`), and no data.
 //! - `log-<file>-<first index>`: [`frame`]s of commands, in the order of the log. The commands' values stay in these
 //!   files. The last file may end in zeros (`log/zeros`).
 //! - `data-<file>`: frames of puts, whose values the cleaner copied out of other files.

@@ -11,10 +11,12 @@
 //! and a few files, and most values are written only once.
 //!
 //! For a small store, even a few files are a large overhead. So each compaction also ends the current file early, and
-//! is followed by one pass of the cleaner if dead data exceeds the live data.
+//! is followed by one pass of the cleaner if dead data exceeds the live data. On a disk that runs low, all
+//! of this happens sooner ([`room`]).
 
 mod entries;
 mod replicated;
+mod room;
 #[cfg(test)]
 mod tests;
 mod zeros;
@@ -45,6 +47,7 @@ use crate::state::{Applied, State};
 
 use replicated::Replica;
 pub(crate) use replicated::{NOT_LEADER, Received, Reconfigure, TIMED_OUT, change};
+use room::Room;
 use zeros::Zeros;
 
 /// How many compacted events are swept (dropped from memory) between two batches of writes. After a large batch, the
@@ -143,6 +146,7 @@ struct Log {
     /// The length of the current log file, without the zeros that may have been written ahead of its last frame.
     file_len: u64,
     zeros: Zeros,
+    room: Room,
     /// The index of the last log entry that was appended and applied.
     index: u64,
     /// The log position of the latest checkpoint; `None` if there is no checkpoint yet.
@@ -160,7 +164,7 @@ struct Log {
     /// True if the versions that a compaction made unreachable have all been dropped from memory, and the log thread
     /// has not yet considered reclaiming their disk space.
     just_compacted: bool,
-    /// When background tasks may be tried again after one has failed. `None` if none has failed.
+    /// When background tasks may be tried again after one has failed. `None` if the last one succeeded.
     retry_at: Option<Instant>,
     /// The numbers of the files whose live values a pass of the cleaner failed to copy out. The cleaner skips them
     /// until the next defragmentation.
@@ -224,6 +228,7 @@ pub(crate) fn start(
         file_number: name.file(),
         file_len: len,
         zeros: Zeros::default(),
+        room: Room::default(),
         index,
         checkpoint,
         checkpoint_bytes,
@@ -465,7 +470,12 @@ impl Log {
     /// Appends the frame in `self.buffer` to the log, and makes it durable. A failed append is truncated. After a
     /// failed sync the disk's content is unknown, so that is fatal to the engine.
     fn append(&mut self) -> Result<(), Failure> {
-        if let Err(error) = self.file.append(&self.buffer) {
+        let appended = if self.room.is_lent {
+            Err(nix::errno::Errno::ENOSPC.into())
+        } else {
+            self.file.append(&self.buffer)
+        };
+        if let Err(error) = appended {
             let refused = Error::Unavailable(format!("append to the log: {error}"));
             if self.shared.files.disk_health.refused(&refused, error.kind(), self.buffer.len()) {
                 tracing::error!(
@@ -473,6 +483,9 @@ impl Log {
                     "failed to append to etcd's write-ahead log; writes are refused until the disk accepts \
                      data again"
                 );
+            }
+            if self.shared.files.disk_health.is_full() && !self.room.is_lent {
+                self.room.refused();
             }
             return Err(match self.trim() {
                 Ok(()) => Failure::Refused(refused),
@@ -575,21 +588,26 @@ impl Log {
             // It is unknown which entries are committed until the replica starts.
             return;
         }
-        self.sweep();
-        self.bound_history();
-        if !self.removed.is_empty() && self.checkpoint_at.elapsed() > REMOVED_FILE_GRACE {
+        if !self.removed.is_empty()
+            && (self.room.is_tight || self.checkpoint_at.elapsed() > REMOVED_FILE_GRACE)
+        {
             self.shared.files.close(&std::mem::take(&mut self.removed));
         }
+        self.check_room();
+        self.sweep();
+        self.bound_history();
 
-        let file_bytes_max = match self.just_compacted && self.task.is_none() && self.may_retry() {
-            true => self.small_file_bytes(),
-            false => self.shared.options.segment_bytes,
+        let file_bytes_max = match self.task.is_none() && self.may_retry() {
+            true if self.is_file_wasteful() => 1,
+            true if self.just_compacted => self.small_file_bytes(),
+            _ => self.shared.options.segment_bytes,
         };
         let done = self.roll(file_bytes_max).and_then(|()| self.begin_task());
         if let Err(error) = done {
             tracing::warn!(%error, "failed to start reclaiming space in etcd's data directory");
             self.refuse_defragmenting(&format!("clean up the data directory: {error}"));
         }
+        self.settle_reserve();
     }
 
     /// The length below which a file counts as small: such a log file is not ended early, and small files are merged.
@@ -721,7 +739,8 @@ impl Log {
         if !grown && !is_defragmenting && (self.files.len() == 1 || !self.may_retry()) {
             return Ok(());
         }
-        if is_defragmenting && !self.shared.state.read().is_swept() {
+        let is_low = self.room.is_low;
+        if (is_defragmenting || is_low) && !self.shared.state.read().is_swept() {
             return Ok(());
         }
         let segment_bytes = options.segment_bytes;
@@ -738,7 +757,7 @@ impl Log {
         let empty_bytes: u64 = closed.iter().filter(|(_, _, used)| *used == 0).map(|(_, len, _)| len).sum();
         let min_bytes_to_free = segment_bytes / 2;
         let frees = empty_bytes >= min_bytes_to_free.max(self.checkpoint_bytes)
-            || (empty_bytes > 0 && (is_defragmenting || self.just_cleaned));
+            || (empty_bytes > 0 && (is_defragmenting || is_low || self.just_cleaned));
         if grown || frees {
             self.just_compacted = just_compacted;
             return self.begin_checkpoint(empty);
@@ -747,7 +766,7 @@ impl Log {
         // Many values are superseded soon after they are written, so delaying cleaning is worth some space.
         let (len, used) = closed.iter().fold((0, 0), |(l, u), (_, len, used)| (l + len, u + used));
         let small = just_compacted.then(|| self.small_file_bytes());
-        let wasteful = len - used.min(len) > used.max(small.unwrap_or(2 * segment_bytes));
+        let wasteful = is_low || len - used.min(len) > used.max(small.unwrap_or(2 * segment_bytes));
         let mut victims: Vec<(u32, u64, u64)> = closed
             .into_iter()
             .filter(|_| is_defragmenting || wasteful)
@@ -763,10 +782,11 @@ impl Log {
             .collect();
 
         victims.sort_unstable_by_key(|(_, len, used)| (used * 1000 / len.max(&1), *used));
+        let copied_max = if is_low { segment_bytes / 2 } else { CLEAN_BYTES_MAX };
         let mut copied = 0;
         victims.retain(|(_, _, used)| {
             copied += used;
-            copied <= CLEAN_BYTES_MAX || copied == *used
+            copied <= copied_max || copied == *used
         });
 
         if victims.is_empty() && just_compacted && wasteful && empty_bytes > 0 {
@@ -802,6 +822,7 @@ impl Log {
             .chain(empty.iter().filter_map(|number| self.files.get(number)).map(|(name, _)| name.to_string()))
             .collect();
 
+        self.lend_reserve();
         let shared = self.shared.clone();
         self.run_in_background(move || {
             let result = checkpoint::write(&*shared.disk, &shared.state, position, &header);
@@ -832,6 +853,7 @@ impl Log {
     fn begin_cleaning(&mut self, victims: Vec<u32>) -> io::Result<()> {
         let names: Vec<FileName> =
             victims.iter().filter_map(|number| self.files.get(number)).map(|(name, _)| *name).collect();
+        self.lend_reserve();
         let (shared, next_file) = (self.shared.clone(), self.next_file.clone());
         self.run_in_background(move || Message::Cleaned(cleaner::clean(&shared, &names, &next_file)))?;
         self.task = Some(Task::Clean { victims });
@@ -865,6 +887,8 @@ impl Log {
                     self.checkpoint_bytes = bytes;
                 }
                 self.forget(empty);
+                self.retry_at = None;
+                self.room.check_soon();
             }
             Err(error) => self.failed_task("write a checkpoint", &error),
         }
@@ -898,7 +922,10 @@ impl Log {
                 self.publish_size();
             }
             Err(error) => {
-                self.uncleanable.extend(victims);
+                // On a low disk, the pass has most likely lacked room, which says nothing about its files.
+                if !self.room.is_low || matches!(error, Error::Corrupt(_)) {
+                    self.uncleanable.extend(victims);
+                }
                 self.failed_task("reclaim space", &error);
             }
         }

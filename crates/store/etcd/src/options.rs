@@ -29,6 +29,9 @@ pub struct Options {
     pub cache_bytes: usize,
     /// Events kept for watchers before the engine compacts by itself; 0 leaves compaction to the caller.
     pub history_events_max: usize,
+    /// Whether the engine compacts early when its disk runs low, and reserves the room to recover from a full one. Each
+    /// member does so on its own, so a transaction that writes and also reads a past revision is then refused.
+    pub frees_disk: bool,
     /// Events in one batch of a watch.
     pub watch_batch_events: usize,
     /// Bytes of keys and values in one batch of a watch.
@@ -62,6 +65,7 @@ impl Default for Options {
             checkpoint_bytes: 16 << 20,
             cache_bytes: 8 << 20,
             history_events_max: 100_000,
+            frees_disk: false,
             watch_batch_events: 1024,
             watch_batch_bytes: 8 << 20,
             quota_bytes: 0,

@@ -199,6 +199,15 @@ impl Txn {
         })
     }
 
+    /// Whether a branch reads at a given revision.
+    pub(crate) fn reads_history(&self) -> bool {
+        self.ops().any(|op| match op {
+            Op::Range(query) => query.revision.is_some(),
+            Op::Put(_) | Op::DeleteRange(_) => false,
+            Op::Txn(txn) => txn.reads_history(),
+        })
+    }
+
     /// Bytes that the larger branch would add; 0 when no branch puts anything. Counted as etcd's quota does.
     pub(crate) fn cost(&self) -> u64 {
         let branch = |ops: &[Op]| ops.iter().map(Op::cost).sum::<u64>();

@@ -220,7 +220,14 @@ impl<'a> Writing<'a> {
     pub fn finish(mut self) -> std::io::Result<(Vec<RecordRef>, Vec<(FileName, u64)>)> {
         self.data.finish()?;
         self.records.sort_unstable_by(|a, b| a.key.cmp(&b.key).then(a.position().cmp(&b.position())));
-        Ok((self.records, std::mem::take(&mut self.data.created)))
+        Ok((std::mem::take(&mut self.records), std::mem::take(&mut self.data.created)))
+    }
+}
+
+impl Drop for Writing<'_> {
+    /// Each interrupted transfer would otherwise leave files that fill the disk further.
+    fn drop(&mut self) {
+        self.data.remove_created();
     }
 }
 

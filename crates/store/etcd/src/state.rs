@@ -148,6 +148,8 @@ pub struct State {
     meta_version: u64,
     live_keys: usize,
     bytes_in_use: u64,
+    /// The part of `bytes_in_use` that is the keys' present values.
+    live_bytes: u64,
     /// Live bytes per file: values and their log overhead.
     file_use: HashMap<u32, u64>,
     /// Revisions pinned by readers, with reference counts: sweeping must leave them readable. Pins affect only what
@@ -180,6 +182,7 @@ impl Default for State {
             meta_version: 0,
             live_keys: 0,
             bytes_in_use: 0,
+            live_bytes: 0,
             file_use: HashMap::new(),
             pins: Mutex::default(),
             changes: 0,
@@ -264,6 +267,7 @@ impl State {
         let latest = history.newest()?;
         let key = latest.key.clone();
         if !latest.is_tombstone() {
+            self.live_bytes += latest.cost();
             self.live_keys += 1;
             if let Some(lease) = self.leases.get_mut(&latest.lease) {
                 lease.keys.insert(key.clone());
@@ -304,6 +308,27 @@ impl State {
 
     pub fn bytes_in_use(&self) -> u64 {
         self.bytes_in_use
+    }
+
+    /// The bytes in use that a compaction at the present revision would free.
+    pub fn history_bytes(&self) -> u64 {
+        self.bytes_in_use - self.live_bytes
+    }
+
+    /// Compacts, outside the log, so that at most `kept_bytes` of replaced versions remain. Returns the revision,
+    /// unless there is nothing to compact.
+    pub(crate) fn compact_keeping(&mut self, kept_bytes: u64) -> Option<Revision> {
+        let mut bytes = 0;
+        let mut uncompacted =
+            self.events.iter().rev().take_while(|event| event.mod_revision > self.compacted);
+        let newest_too_old = uncompacted.find(|event| {
+            let replaced = self.keys.get(&event.key[..]).and_then(|history| history.before(event.position()));
+            bytes += replaced.map_or(0, |version| version.cost());
+            bytes > kept_bytes
+        });
+
+        self.compacted = newest_too_old?.mod_revision;
+        Some(self.compacted)
     }
 
     pub fn file_use(&self) -> &HashMap<u32, u64> {
@@ -455,6 +480,7 @@ impl State {
             lease,
             (value.len, value.crc, place),
         ));
+        self.live_bytes = self.live_bytes + record.cost() - previous.map_or(0, |replaced| replaced.cost());
         if value.len > 0 && value.bytes.len() == value.len as usize {
             self.fresh.push(Fresh { record, key: key.clone(), value: value.bytes.clone() });
         }
@@ -465,6 +491,7 @@ impl State {
             lease.keys.remove(&previous.key);
         }
         self.live_keys -= 1;
+        self.live_bytes -= previous.cost();
         self.remember(Record::tombstone(previous.key.clone(), self.revision + 1, self.changes));
     }
 

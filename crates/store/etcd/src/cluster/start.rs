@@ -42,6 +42,7 @@ pub struct Peering {
     /// How often the members' data is compared; 0 is never.
     pub compare: Duration,
     /// Events kept for watchers before the store compacts by itself; 0 leaves compaction to clients, as in etcd.
+    /// Any other number also turns [`Options::frees_disk`](crate::Options::frees_disk) on.
     pub history_events_max: usize,
     /// See [`Options::patient_prefix`](crate::Options::patient_prefix).
     pub patient_prefix: Option<&'static str>,

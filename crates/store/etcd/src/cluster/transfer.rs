@@ -11,6 +11,7 @@ use crate::checkpoint::{self, Mark, Position};
 use crate::command::{put_bytes, put_i64, take_bytes, take_i64};
 use crate::frame;
 use crate::log::Received;
+use crate::record::RecordRef;
 use crate::shared::Shared;
 use crate::snapshot::{Snapshot, Version, Writing};
 use crate::state::{Header, State};
@@ -110,19 +111,40 @@ pub(crate) fn receive(
         }
     }
     let (records, files) = writing.finish().map_err(failed)?;
-    for (name, _) in &files {
-        shared.files.open(*name).map_err(failed)?;
-    }
     let metadata = message.get_snapshot().get_metadata();
     let mark = Some(Mark { term: metadata.term, newest_term: message.term, vote: 0 });
     let revision = header.revision;
     let position = Position { index: metadata.index, revision, file: 0, offset: 0, mark };
-    let mut checkpoint = checkpoint::Writer::begin(&*shared.disk, position, &header).map_err(failed)?;
-    for chunk in records.chunks(RECORDS_IN_CHUNK) {
-        checkpoint.add(chunk).map_err(failed)?;
+    let checkpoint = match begin_checkpoint(shared, position, &header, &records) {
+        Ok(checkpoint) => checkpoint,
+        Err(error) => {
+            // The files would fill a full disk further.
+            let names = files.iter().map(|(name, _)| name.to_string());
+            for name in names.chain([checkpoint::temporary_name(position.index)]) {
+                let _ = shared.disk.remove(&name);
+            }
+            return Err(failed(error));
+        }
+    };
+    for (name, _) in &files {
+        shared.files.open(*name).map_err(failed)?;
     }
-    checkpoint.sync().map_err(failed)?;
     shared.disk_bytes.fetch_add(files.iter().map(|(_, len)| len).sum(), Ordering::Relaxed);
     let state = State::restored(header, records);
     Ok(Received { message, state, checkpoint, revision, files })
+}
+
+/// Writes all of a checkpoint but its end.
+fn begin_checkpoint(
+    shared: &Shared,
+    position: Position,
+    header: &Header,
+    records: &[RecordRef],
+) -> std::io::Result<checkpoint::Writer> {
+    let mut checkpoint = checkpoint::Writer::begin(&*shared.disk, position, header)?;
+    for chunk in records.chunks(RECORDS_IN_CHUNK) {
+        checkpoint.add(chunk)?;
+    }
+    checkpoint.sync()?;
+    Ok(checkpoint)
 }

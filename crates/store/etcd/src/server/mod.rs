@@ -155,6 +155,7 @@ pub async fn prepare_member(config: Config, peering: Peering) -> Result<Prepared
         member_id: given.member_id,
         lease_ttl_seconds_min: LEASE_SECONDS_MIN,
         history_events_max: peering.history_events_max,
+        frees_disk: peering.history_events_max > 0,
         patient_prefix: peering.patient_prefix,
         // etcd's request timeout.
         read_timeout: Duration::from_secs(5) + 2 * peering.election,

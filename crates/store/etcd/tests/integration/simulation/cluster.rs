@@ -219,6 +219,10 @@ impl Cluster {
         self.members.lock().get(&id)?.engine.clone()
     }
 
+    pub fn disk(&self, id: u64) -> FakeDisk {
+        self.members.lock()[&id].disk.clone()
+    }
+
     pub fn syncs(&self, id: u64) -> u64 {
         self.members.lock()[&id].disk.0.lock().syncs
     }

@@ -18,6 +18,7 @@ mod failover;
 mod gathering;
 mod history;
 mod links;
+mod low_disk;
 mod network;
 mod progress;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use etcd::disk::{AppendFile, Disk, ReadFile};
+use etcd::disk::{AppendFile, Disk, ReadFile, Space};
 use etcd::{Engine, Options};
 use parking_lot::Mutex;
 use storage::{Change, Error, Expect, KeyRange, RangeRequest, Store, WriteOutcome, WriteRequest};
@@ -24,6 +24,10 @@ pub struct Files {
     removed: BTreeMap<String, Fake>,
     /// The longest that a file may become.
     pub capacity: Option<usize>,
+    /// The most that all files may take together.
+    pub size: Option<usize>,
+    /// The files that were opened for reading. A removed one takes room until it is closed.
+    readers: Vec<Weak<FakeRead>>,
     /// Appends, syncs and other changes still allowed; each fails after that, as if the power had gone.
     pub steps_left: Option<u64>,
     pub steps: u64,
@@ -69,6 +73,20 @@ impl Fake {
 }
 
 impl Files {
+    /// The bytes of all files that exist or are open.
+    pub fn used(&mut self) -> usize {
+        self.readers.retain(|reader| reader.strong_count() > 0);
+        let open = self.readers.iter().filter_map(Weak::upgrade).map(|reader| reader.0.clone());
+        let all = self.files.values().map(|file| file.bytes.clone()).chain(open);
+        let distinct: BTreeMap<_, _> = all.map(|bytes| (Arc::as_ptr(&bytes), bytes)).collect();
+        distinct.values().map(|bytes| bytes.lock().len()).sum()
+    }
+
+    fn free(&mut self) -> Option<usize> {
+        let size = self.size?;
+        Some(size.saturating_sub(self.used()))
+    }
+
     fn step(&mut self) -> io::Result<()> {
         self.steps += 1;
         match &mut self.steps_left {
@@ -146,9 +164,15 @@ impl Disk for FakeDisk {
         Ok(self.names())
     }
     fn open(&self, name: &str) -> io::Result<Arc<dyn ReadFile>> {
-        let files = self.0.lock();
+        let mut files = self.0.lock();
         let file = files.files.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(FakeRead(file.bytes.clone())))
+        let reader = Arc::new(FakeRead(file.bytes.clone()));
+        files.readers.push(Arc::downgrade(&reader));
+        Ok(reader)
+    }
+    fn space(&self) -> Option<Space> {
+        let mut files = self.0.lock();
+        Some(Space { free_bytes: files.free()? as u64, bytes: files.size? as u64, ..Space::default() })
     }
     fn append_to(&self, name: &str, len: u64) -> io::Result<Box<dyn AppendFile>> {
         let mut files = self.0.lock();
@@ -197,10 +221,12 @@ impl FakeAppend {
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
         let mut files = self.disk.0.lock();
         let capacity = files.capacity.unwrap_or(usize::MAX);
+        let free = files.free().unwrap_or(usize::MAX);
         files.step()?;
 
         let file = files.files.get_mut(&self.name).ok_or(io::ErrorKind::NotFound)?;
         let mut to = file.bytes.lock();
+        let capacity = capacity.min(to.len().saturating_add(free));
         let room = capacity.saturating_sub(self.end).min(bytes.len());
         let len = to.len().max(self.end + room);
         to.resize(len, 0);
