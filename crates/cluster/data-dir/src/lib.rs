@@ -26,6 +26,9 @@ pub const BEFORE_REJOIN: &str = "before-rejoin";
 /// The subdirectory with the recorded changes that `isopod history` shows.
 pub const HISTORY: &str = "history";
 
+/// The subdirectory with the audit log of a server that cannot use the path that another server has set.
+pub const AUDIT_LOG: &str = "audit-log";
+
 /// The subdirectory with the lock and cache of `isopod backup`, and with the configuration files that it has restored.
 pub const BACKUP_STATE: &str = "backup-state";
 
@@ -64,6 +67,7 @@ pub const ENTRIES: &[&str] = &[
     "server-token",
     pki::keyring::DIRECTORY,
     "volumes",
+    AUDIT_LOG,
     BACKUP_STATE,
     CLUSTER_SETTINGS,
     HISTORY,

@@ -19,6 +19,9 @@ pub struct About {
     pub installed: Option<String>,
     /// The cluster-wide flags that it runs with.
     pub settings: Settings,
+    /// A digest of the protections that it runs with, such as its audit policy. `None` for 0.7.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protections: Option<String>,
     /// Whether it restarts by itself when they change. False for 0.6.0.
     pub follows_flags: bool,
     /// Whether it serves the published console. False for 0.6.0.
@@ -43,6 +46,7 @@ impl About {
             version: Some(config.version.clone()),
             installed: config.installed_version.clone(),
             settings: config.shared_flags.clone(),
+            protections: config.protections.digest.clone(),
             follows_flags: true,
             serves_console: true,
             last_snapshot: (config.last_snapshot)(),

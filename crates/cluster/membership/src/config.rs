@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use jiff::Timestamp;
 
 use crate::capacity::Gauge;
@@ -51,6 +52,7 @@ pub struct Config {
     pub shared_flags: Settings,
     /// Those of them that the user has not set here, and that a join takes from the cluster.
     pub inherits: BTreeSet<String>,
+    pub protections: Protections,
 
     /// Returns when this server's newest snapshot was saved.
     pub last_snapshot: Arc<dyn Fn() -> Option<Timestamp> + Send + Sync>,
@@ -61,6 +63,17 @@ pub struct Config {
     /// What this server reports of its limits.
     pub capacity: Gauge,
     pub progress: Progress,
+}
+
+/// A server's settings for admission, audit, authentication and the like, as far as other servers see them.
+#[derive(Clone, Default)]
+pub struct Protections {
+    /// The settings of its own that it shows to a cluster that it joins. They have only the digests of files.
+    pub offer: Settings,
+    /// A digest of the settings that it runs with.
+    pub digest: Option<String>,
+    /// Refuses a new server that would serve with other settings. It gets that server's `offer`, which 0.7.0 lacks.
+    pub check_join: Option<Arc<dyn Fn(Option<&Settings>) -> Result<(), Status> + Send + Sync>>,
 }
 
 /// Reports to the user who waits for the server to start.
@@ -107,6 +120,7 @@ impl Config {
             fixed_flags: Settings::new(),
             shared_flags: Settings::new(),
             inherits: BTreeSet::new(),
+            protections: Default::default(),
             last_snapshot: Arc::new(|| None),
             tasks: Tasks::new("a".into()),
             expiries: Expiries::default(),

@@ -151,8 +151,17 @@ fn joining(config: &Config) -> Joining {
     let disabled = settings.get("disable").map(String::as_str).unwrap_or_default();
     let disable = disabled.split_terminator(',').map(String::from).collect();
     let inherits = config.inherits.iter().cloned().collect();
+    let marker = life::marker_to_rejoin(&config.data_dir).unwrap_or_default();
 
-    Joining { name: config.name.clone(), url: config.peer_url(), disable, settings, inherits }
+    Joining {
+        name: config.name.clone(),
+        url: config.peer_url(),
+        disable,
+        settings,
+        inherits,
+        protections: Some(config.protections.offer.clone()),
+        returns: life::has_had_others(&marker),
+    }
 }
 
 /// Whether the error is permanent.

@@ -32,6 +32,6 @@ pub mod tasks;
 pub mod token;
 pub mod version;
 
-pub use config::{Config, ENCRYPTION_FLAG, PEER_PORT, Progress, Settings, url};
+pub use config::{Config, ENCRYPTION_FLAG, PEER_PORT, Progress, Protections, Settings, url};
 pub use life::{is_member, store_version};
 pub use store::{check_resettable, follow_members, keyring_members, open, reset, take_seat};

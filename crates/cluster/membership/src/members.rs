@@ -41,6 +41,12 @@ pub struct Joining {
     /// Those of them whose values it takes from the cluster.
     #[serde(default)]
     pub inherits: Vec<String>,
+    /// Its own protections, from [`crate::Protections::offer`]. 0.7.0 does not send this field.
+    #[serde(default)]
+    pub protections: Option<Settings>,
+    /// Whether it has been a member before. The cluster may then have overridden its protections.
+    #[serde(default)]
+    pub returns: bool,
 }
 
 /// Asks whether a join would succeed.
@@ -109,6 +115,10 @@ impl Servers {
     }
 
     fn check_flags(&self, joining: &Joining) -> Result<(), Status> {
+        if let Some(check) = self.config.protections.check_join.as_ref().filter(|_| !joining.returns) {
+            check(joining.protections.as_ref())?;
+        }
+
         let mut theirs = joining.settings.clone();
         theirs.insert("disable".into(), joining.disable.join(","));
         theirs.retain(|flag, _| !joining.inherits(flag));

@@ -20,6 +20,8 @@ pub const SA_PUBLIC: &str = "sa.pub";
 pub const SECRETS_ENCRYPTION: &str = "secrets-encryption.json";
 /// The settings that all servers share, with their passwords.
 pub const CLUSTER_SETTINGS: &str = "settings.json";
+/// The settings for admission, audit and authentication that all servers share, with their files.
+pub const PROTECTIONS: &str = "protections.json";
 /// The secret part of the server token.
 pub const SERVER_PASSWORD: &str = "server-password";
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::authority::{NEXT, PREVIOUS_KEYS, SHORTCUTS, VOUCHED};
-use super::files::{CLIENT_CA, CLUSTER_SETTINGS, Changes, Locked, make_directory};
+use super::files::{CLIENT_CA, CLUSTER_SETTINGS, Changes, Locked, PROTECTIONS, make_directory};
 use super::{SA_KEY, SA_PUBLIC, SERVER_PASSWORD, fingerprint, holders, random_text};
 
 pub(super) const FILE: &str = "generation.json";
@@ -15,7 +15,7 @@ pub(super) const FILE: &str = "generation.json";
 /// Every cluster has these.
 const REQUIRED: [&str; 5] = ["ca.crt", "ca.key", "front-proxy-ca.crt", "front-proxy-ca.key", SA_KEY];
 /// Shared if they exist.
-const OPTIONAL: [&str; 11] = [
+const OPTIONAL: [&str; 12] = [
     SA_PUBLIC,
     "etcd-ca.crt",
     "etcd-ca.key",
@@ -26,6 +26,7 @@ const OPTIONAL: [&str; 11] = [
     PREVIOUS_KEYS,
     CLIENT_CA,
     CLUSTER_SETTINGS,
+    PROTECTIONS,
     holders::FILE,
 ];
 

@@ -200,7 +200,10 @@ fn other_shared_files(directory: &Locked, generation: &Generation) -> Changes {
     special.extend([SECRETS_ENCRYPTION, CLUSTER_SETTINGS, holders::FILE].map(str::to_owned));
 
     let names = generation.published().keys().filter(|name| !special.contains(name));
-    names.filter_map(|name| read_published(directory, generation, name.clone())).collect()
+    names
+        .filter(|name| !name.ends_with(".json") || directory.read_json::<serde::de::IgnoredAny>(name).is_ok())
+        .filter_map(|name| read_published(directory, generation, name.clone()))
+        .collect()
 }
 
 fn lists(holders: &Holders, user: &User) -> bool {
@@ -285,6 +288,21 @@ mod tests {
 
     fn users(keys: &Path) -> Vec<String> {
         Pki::open(keys).unwrap().holders().users.iter().map(|user| user.name.clone()).collect()
+    }
+
+    #[test]
+    fn later_protections_outlast_a_restore_unless_their_file_is_damaged() {
+        use crate::files::PROTECTIONS;
+
+        let cluster = Cluster::new();
+        set_file(&cluster.keys, PROTECTIONS, "[1]");
+        let snapshots = ["intact", "damaged"].map(|name| cluster.snapshot(name));
+
+        for (snapshot, (later, want)) in snapshots.iter().zip([("[2]", "[2]"), ("[2", "[1]")]) {
+            set_file(&cluster.keys, PROTECTIONS, later);
+            keep(&cluster.keys, snapshot).unwrap();
+            assert_eq!(std::fs::read_to_string(snapshot.join(PROTECTIONS)).unwrap(), want);
+        }
     }
 
     fn rotate_ca(keys: &Path) {

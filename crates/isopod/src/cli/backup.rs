@@ -278,6 +278,7 @@ impl backup::Server for ThisServer {
         let sources = self.installation.settings();
         let mut settings = sources.of_cluster()?.map_or_else(|| sources.of_server(), |cluster| cluster.flags);
         sources.apply_cluster_flags(&mut settings);
+        sources.leave_protections_to_snapshot(&mut settings);
 
         // The server may have inherited this path from the cluster, and a restore needs it before it has unpacked the
         // snapshot.

@@ -548,6 +548,10 @@ fn check_configuration(installation: &Installation) -> anyhow::Result<()> {
         }
     }
 
+    for warning in settings.warnings_about_protections()? {
+        terminal::note!("isopod: warning: {warning}");
+    }
+
     let (flags, _) = server::startable(settings).complete::<ServerFlags>()?;
     server::preflight::check_configuration(&flags)?;
     if !flags.disable_agent {

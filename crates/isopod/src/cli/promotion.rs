@@ -136,6 +136,7 @@ async fn check(
     preflight::check(flags)?;
     let config = membership::Config {
         inherits: settings.left_to_cluster(),
+        protections: settings.offer_to_cluster(),
         ..ServerParts::of_start(settings)?.membership()?
     };
     ensure!(

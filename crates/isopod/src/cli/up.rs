@@ -120,6 +120,7 @@ pub async fn start_server(flags: &ServerFlags, settings: &Settings, keep: KeepFl
         warn(node::requirements::warnings(&flags.node_config()));
     }
 
+    settings.remember_protections()?;
     let keeps_flags = |pid, outcome: &Result<()>| {
         has_started(&flags.run_dir, pid) && (outcome.is_ok() || keep == KeepFlags::IfRunning)
     };

@@ -3,6 +3,8 @@
 //! A server publishes only flags with which it has become ready, so a start that fails changes nothing. The others then
 //! restart in place, one at a time, and only if they would start again. A server that was stopped learns of the change
 //! when its store opens, and restarts before it serves.
+//!
+//! The same holds for the [`Protections`], which a single server publishes too, for its snapshots.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,12 +18,15 @@ use data_dir::Marker;
 use etcd::rpc::Member;
 use futures::StreamExt as _;
 use host::{on_trial, progress};
+use membership::about::About;
 use membership::flags;
 use membership::tasks::{Reporter, Tasks};
+use pki::keyring::Keyring;
 use storage::{Change, Expect, KeyRange, RangeRequest, Revision, Store, WriteOutcome, WriteRequest};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::protections::{self, Compared, Protections};
 use super::restart_turn::Turn;
 use super::store::Opened;
 
@@ -39,10 +44,13 @@ const READY_POLL: Duration = Duration::from_millis(100);
 pub struct Config {
     pub data_dir: PathBuf,
     pub server: String,
+    /// Whether the cluster may have other servers. If not, only the protections are followed.
+    pub has_others: bool,
     /// The flags that this server's configuration sets.
     pub own: Values,
     /// The flags that this server runs with.
     pub running: Values,
+    pub protections: protections::Config,
     /// Fails unless this process would start again, and with other flags. It blocks.
     pub check_restart: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     /// Cancelling it stops the server, and starts this process again.
@@ -56,9 +64,11 @@ pub struct ClusterFlags {
     /// `None` with an external datastore.
     member: Option<Arc<Member>>,
     turn: Turn,
+    protections: Protections,
 }
 
 /// The outcome of comparing this server's flags with the store's.
+#[derive(Default)]
 struct Synchronized {
     report: Report,
     must_restart: bool,
@@ -68,18 +78,43 @@ struct Synchronized {
     revision: Revision,
 }
 
+impl Synchronized {
+    /// Adds the outcome for the protections.
+    fn add(&mut self, protections: Compared) {
+        self.report.sources.extend(protections.report.sources);
+        self.report.warnings.extend(protections.report.warnings);
+        self.report.is_pending |= protections.report.is_pending;
+        self.must_restart |= protections.must_restart;
+        self.is_held |= protections.is_held;
+        self.has_published_edits |= protections.has_published;
+    }
+}
+
 impl ClusterFlags {
-    pub fn new(config: Config, opened: &Opened) -> ClusterFlags {
+    pub fn new(config: Config, opened: &Opened, keyring: &Arc<Keyring>) -> ClusterFlags {
         let turn = Turn { server: config.server.clone(), store: opened.store.clone() };
-        ClusterFlags { config, store: opened.store.clone(), member: opened.member.clone(), turn }
+        let protections =
+            Protections::new(config.protections.clone(), keyring.clone(), opened.member.clone());
+        ClusterFlags { config, store: opened.store.clone(), member: opened.member.clone(), turn, protections }
     }
 
-    /// Whether a starting server has outdated flags, and must restart before it serves. No failure stops the start:
-    /// the running server tries again.
+    /// Whether a starting server has outdated flags, and must restart before it serves. No failure with the
+    /// cluster-wide flags stops the start: the running server tries again.
     pub async fn must_restart_first(&self) -> bool {
         self.write_report(&Report::default());
-        match self.synchronize(false).await {
-            Ok(synchronized) => {
+        let flags = self.synchronize(false).await;
+
+        // If the server cannot use the cluster's protections, its next start fails with the reason.
+        let Some(protections) =
+            self.protections.synchronize(false).await.ok().filter(|now| !now.must_restart)
+        else {
+            tracing::info!("the cluster has other protections; starting again with them");
+            return true;
+        };
+
+        match flags {
+            Ok(mut synchronized) => {
+                synchronized.add(protections);
                 self.write_report(&synchronized.report);
                 let restarts = synchronized.must_restart && self.check_restart().await.is_ok();
                 if restarts {
@@ -98,6 +133,7 @@ impl ClusterFlags {
 
     /// Follows the cluster's flags. The API server must be ready.
     pub fn start(self, components: &mut Supervisor, tasks: &Tasks) {
+        self.protections.follow_keys();
         let context = (self, tasks.register(TASK));
         components.keep_running("cluster-flags", move |shutdown| {
             let (this, task) = context.clone();
@@ -138,23 +174,29 @@ impl ClusterFlags {
         self.turn.end().await?;
         let is_ready = progress::is_ready();
         let mut state = self.synchronize(is_ready).await?;
+        let protections = self.protections.synchronize(is_ready).await?;
+        let problems = protections.problems.clone();
+        state.add(protections);
         *awaits_others |= state.has_published_edits;
 
         let obstacle = if state.must_restart { Some(self.restart_in_turn().await?) } else { None };
         let mut pause = (state.is_held || obstacle.is_some()).then_some(LATER);
         state.report.is_pending &= obstacle.is_none();
         state.report.warnings.extend(obstacle.clone());
-        task.report(obstacle);
+        // The others cannot follow protections that only this server has.
+        let digest = problems.is_empty().then_some(self.config.protections.running.digest.as_str());
+        task.report(obstacle.into_iter().chain(problems));
 
         if *awaits_others {
-            *awaits_others = self.add_followers(&mut state.report).await?;
+            *awaits_others = self.add_followers(digest, &mut state.report).await?;
             let interval = if state.report.restarting.is_empty() { LATER } else { SOON };
             pause = awaits_others.then_some(interval).or(pause);
         }
         self.write_report(&state.report);
 
         tokio::select! {
-            changed = self.changed(state.revision) => changed?,
+            changed = self.changed(state.revision), if self.config.has_others => changed?,
+            () = self.protections.changed() => {}
             () = until_ready(), if !is_ready => {}
             () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
@@ -163,7 +205,11 @@ impl ClusterFlags {
 
     /// Copies the cluster's flags to the disk, and publishes this server's edits if it `is_ready` with them.
     async fn synchronize(&self, is_ready: bool) -> Result<Synchronized> {
-        let Config { data_dir, own, running, .. } = &self.config;
+        let Config { data_dir, has_others, own, running, .. } = &self.config;
+        if !has_others {
+            return Ok(Synchronized::default());
+        }
+
         let (stored, expect, revision) = self.read().await?;
         let copy = self.member.as_deref().map(flags::read_copy).unwrap_or_default();
         let mut local = self.local(stored.as_ref(), &copy);
@@ -266,16 +312,16 @@ impl ClusterFlags {
         tokio::task::spawn_blocking(move || check()).await?
     }
 
-    /// Adds the running servers that do not serve with this server's flags yet. Returns whether there are any.
-    async fn add_followers(&self, report: &mut Report) -> Result<bool> {
+    /// Adds the running servers that do not serve with this server's flags yet, or with the protections of
+    /// `digest`. Returns whether there are any.
+    async fn add_followers(&self, digest: Option<&str>, report: &mut Report) -> Result<bool> {
         let Some(member) = &self.member else { return Ok(false) };
         let servers = flags::servers(member).await;
         let restarting = self.turn.holder().await?;
 
         let mut has_followers = false;
         for (name, about) in servers {
-            let behind =
-                about.filter(|about| flags::differences(&self.config.running, &about.settings).is_some());
+            let behind = about.filter(|about| self.is_behind(about, digest));
             if behind.is_none() && restarting.as_ref() != Some(&name) {
                 continue;
             }
@@ -288,6 +334,12 @@ impl ClusterFlags {
             }
         }
         Ok(has_followers)
+    }
+
+    /// Whether the server with this report runs with other flags than this one, or without the protections of `digest`.
+    fn is_behind(&self, about: &About, digest: Option<&str>) -> bool {
+        flags::differences(&self.config.running, &about.settings).is_some()
+            || about.protections.as_deref().zip(digest).is_some_and(|(theirs, own)| theirs != own)
     }
 
     /// The cluster's flags, what a write must expect, and the store's revision.
@@ -350,13 +402,21 @@ mod tests {
         let config = Config {
             data_dir: directory.path().to_owned(),
             server: "b".into(),
+            has_others: true,
             own: Values::new(),
             running: Values::new(),
+            protections: protections::Config::new(
+                Default::default(),
+                Default::default(),
+                Arc::new(|| anyhow::Ok(())),
+            ),
             check_restart: Arc::new(|| anyhow::Ok(())),
             restart: CancellationToken::new(),
         };
         let turn = Turn { server: "b".into(), store: store.clone() };
-        let server = ClusterFlags { config, store: store.clone(), member: None, turn };
+        let keyring = Arc::new(Keyring::single(directory.path()));
+        let protections = Protections::new(config.protections.clone(), keyring, None);
+        let server = ClusterFlags { config, store: store.clone(), member: None, turn, protections };
 
         let (stored, expect, _) = server.read().await.unwrap();
         let stored = stored.unwrap();

@@ -29,6 +29,7 @@ mod notifications;
 mod own_node;
 mod paused_settings;
 mod problems;
+pub mod protections;
 mod restart_turn;
 mod routes;
 mod serve;

@@ -77,7 +77,7 @@ pub async fn serve(
 
     let has_outdated_flags = async {
         let Some(flags) = config.cluster_flags.clone() else { return false };
-        ClusterFlags::new(flags, &opened).must_restart_first().await
+        ClusterFlags::new(flags, &opened, &keyring).must_restart_first().await
     };
     let must_return = tokio::select! {
         () = &mut stop => true,
@@ -315,7 +315,8 @@ impl Server<'_> {
         self.start_manifests(&mut components, &admin);
         self.settings.start(&mut components, self.keyring.clone(), &config.membership.tasks);
         if let Some(flags) = config.cluster_flags.clone() {
-            ClusterFlags::new(flags, self.opened).start(&mut components, &config.membership.tasks);
+            ClusterFlags::new(flags, self.opened, &self.keyring)
+                .start(&mut components, &config.membership.tasks);
         }
         self.start_notifications(&mut components, &api.handle, &admin);
         let tasks = &config.membership.tasks;

@@ -1,8 +1,9 @@
 //! Flags of the control plane's components, set through `isopod server` and `up`: `--kube-apiserver-arg event-ttl=2h`.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::{ArgMatches, Args, FromArgMatches as _};
 use component::feature_gates::Component;
+use kube_apiserver::{AuthenticationFlags, AuthorizationFlags, security};
 use node::flags::{NodeFlags, ReservedFlags, parse, warn_of_ignored};
 
 /// Flags of the components of the control plane.
@@ -127,9 +128,31 @@ fn make_optional(serving: &mut Option<component::flags::Serving>) {
     }
 }
 
+/// Fails if the API server would reject the values of `--kube-apiserver-arg`, or the files of its protections.
+pub fn check_api_server(given: &ControlPlaneFlags, node_ports: Option<&str>) -> Result<()> {
+    let flags = kube_apiserver::Flags::from_arg_matches(&given.kube_apiserver_matches(node_ports)?)?;
+    flags.check_given()?;
+    flags.audit.audit_policy_file.as_deref().map(kube_apiserver::audit::read_policy).transpose()?;
+    check_access(&flags.authentication, &flags.authorization)
+}
+
+/// Fails if the API server would reject these flags, or the files that they name.
+pub fn check_access(authentication: &AuthenticationFlags, authorization: &AuthorizationFlags) -> Result<()> {
+    let mut security = security::Config::default();
+    authentication.apply(None, &mut security)?;
+    authorization.apply(&["Node", "RBAC"], &mut security)?;
+
+    if let Some(security::Authentication::File { path, config, .. }) = &security.authentication
+        && let Some(error) = config.validate(&[]).first()
+    {
+        bail!("{}: {error}", path.display());
+    }
+    Ok(())
+}
+
 /// Fails if a component would reject its flags, and warns about those that it ignores.
 pub fn check(given: &ControlPlaneFlags, node_ports: Option<&str>) -> Result<()> {
-    kube_apiserver::Flags::from_arg_matches(&given.kube_apiserver_matches(node_ports)?)?.check_given()?;
+    check_api_server(given, node_ports)?;
     given.kube_controller_manager(vec![], vec![])?;
     given.kube_scheduler(vec![])?;
 

@@ -71,11 +71,10 @@ pub fn reach_all_servers_while_the_api_answers(cluster: &Cluster) {
     assert_eq!(rounds.iter().find(|silent| silent.len() > 1), None, "two servers were down at once");
     assert!(SERVERS.iter().all(|name| rounds.concat().contains(name)), "the client has missed a restart");
 
-    // A name for the API is not cluster-wide, so a kubeconfig for it names the servers that lack it.
+    // A name for the API reaches every server's certificate.
     m.run("b", "isopod up --restart --tls-san api.home.arpa");
     let printed = m.run("b", "isopod kubeconfig export --address api.home.arpa 2>&1 >/dev/null");
-    let lacks_name = |server: usize| printed.contains(&format!("server at {}:", m.machines[server].address));
-    assert_eq!([0, 1, 2].map(lacks_name), [true, false, true], "{printed}");
+    assert!(!printed.contains("server at "), "{printed}");
 
     // The server a misses a change, and its saved flag does not revert it.
     m.crash(&["a"]);

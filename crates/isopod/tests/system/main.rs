@@ -53,6 +53,7 @@ mod pods_api;
 mod private_ca;
 mod programs;
 mod projected_certificates;
+mod protections;
 mod recovery;
 mod recovery_with_nodes;
 mod remote;
@@ -157,6 +158,7 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "shared_settings_flags_reach_all_servers_while_the_api_answers",
         cluster_flags::reach_all_servers_while_the_api_answers,
     ),
+    ("shared_settings_protections_hold_on_every_server", protections::hold_on_every_server),
     ("recovery_joins_resume_and_flags_must_agree", recovery::joins_resume_and_flags_must_agree),
     (
         "edge_the_console_outlives_a_server_and_belongs_to_no_tenant",

@@ -73,7 +73,10 @@ pub fn restore(path: &Path, config: &Config, options: RestoreOptions) -> Result<
     } else {
         let names = Names::read(&staged, &saved.flags)?;
         notes.extend(names.keep_node_name(&mut flags, config, is_new_machine));
-        notes.extend(names.keep_tls_san(&mut flags, config));
+        // Since 0.8.0, the API's names are among the shared protections.
+        if !cluster_settings::protections::exist(&staged) {
+            notes.extend(names.keep_tls_san(&mut flags, config));
+        }
     }
 
     // The mark of a rehearsal is written before the state is moved in, so no interruption leaves a copy without it.

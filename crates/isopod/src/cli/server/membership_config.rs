@@ -38,6 +38,7 @@ pub fn membership_config_at(flags: &ServerFlags, address: IpAddr) -> Result<Conf
         fixed_flags: flags.fixed()?,
         shared_flags: flags.shared(),
         inherits: Default::default(),
+        protections: Default::default(),
         last_snapshot: Arc::new(last_snapshot),
         tasks: membership::tasks::Tasks::new(flags.node_name()?),
         expiries: Default::default(),

@@ -49,7 +49,11 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
         )?),
     };
 
-    let config = membership::Config { inherits: settings.left_to_cluster(), ..membership_config(flags)? };
+    let config = membership::Config {
+        inherits: settings.left_to_cluster(),
+        protections: settings.offer_to_cluster(),
+        ..membership_config(flags)?
+    };
     if flags.cluster_reset {
         let revision = membership::reset(&config).await?;
         print_line!(
@@ -66,7 +70,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
 
     // The immutable settings of the cluster to join are not known yet.
     data_dir::claim(&flags.data_dir, &if joins { BTreeMap::new() } else { flags.fixed()? })?;
-    cluster_flags::prepare(flags, settings)?;
+    cluster_flags::prepare(flags, settings, joins)?;
     let shutdown = process::shutdown_on_signal()?;
     run_dir::write_pid(&flags.run_dir)?;
     run_dir::write_flags(&flags.run_dir, run_dir::FLAGS, &settings.configured())?;
@@ -139,6 +143,9 @@ async fn serve_on_machine(
     };
     let mut running = config::build(flags, flag_values, settings.of_server(), &assumed)?;
     running.cluster_flags = cluster_flags::config(flags, settings, flags_changed.clone())?;
+    if let Some(shared) = &running.cluster_flags {
+        running.membership.protections = shared.protections.for_membership();
+    }
     let _problem = (!settings.mistakes.is_empty()).then(|| {
         let task = running.membership.tasks.register("configuration");
         task.report(settings.mistakes.clone());

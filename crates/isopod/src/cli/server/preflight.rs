@@ -260,9 +260,7 @@ fn is_dns_subdomain(name: &str) -> bool {
 
 /// Reads what the server will read, so that a mistake is reported at once.
 fn files_are_usable(flags: &ServerFlags) -> Result<()> {
-    let mut security = kube_apiserver::security::Config::default();
-    flags.authentication.apply(None, &mut security)?;
-    flags.authorization.apply(&["Node", "RBAC"], &mut security)?;
+    component_flags::check_access(&flags.authentication, &flags.authorization)?;
     flags.encryption.config()?;
     super::config::audit(flags)?;
     super::config::datastore(flags)?;

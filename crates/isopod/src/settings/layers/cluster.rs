@@ -64,6 +64,7 @@ impl Settings {
     pub(super) fn effective(&self) -> Flags {
         let mut flags = self.select(|_| true);
         self.apply_cluster_flags(&mut flags);
+        self.apply_protections(&mut flags);
 
         // The server and `config check` report damaged settings, which must not stop the commands that repair them.
         let Ok(Some(mut cluster)) = self.of_cluster() else { return flags };

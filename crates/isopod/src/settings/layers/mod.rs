@@ -6,6 +6,7 @@ mod cluster_flags;
 mod fallback;
 mod mistakes;
 mod overrides;
+mod protections;
 #[cfg(test)]
 mod tests;
 
