@@ -28,6 +28,7 @@ mod mounted;
 mod namespace;
 mod occupied;
 mod older_images;
+mod original;
 mod other_claims;
 mod other_images;
 mod own_storage;
@@ -149,6 +150,7 @@ fn whole_cluster(
         Some(_) => occupied::Paths::default(),
         None => {
             machine.check_restorable(force)?;
+            original::check_is_stopped(&source)?;
             occupied::on_this_machine(&source, config, request)?
         }
     };
