@@ -197,6 +197,11 @@ pub fn start_for_cluster(
             ingress::private_ca::run(config.clone(), issuer.clone(), shutdown)
         });
 
+        let keeper = admin.clone();
+        components.keep_running("ingress-restrictions", move |shutdown| {
+            ingress::keep_restrictions(keeper.clone(), shutdown)
+        });
+
         let admin = admin.clone();
         components.keep_running("ingress-hosts", move |shutdown| {
             ingress::record_hosts(admin.clone(), report_sites.clone(), shutdown)

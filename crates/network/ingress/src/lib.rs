@@ -35,7 +35,8 @@
 //! `status` and the issuers of certificates, `acme` and `private_ca`, run in the server. So does `host_recorder`, the
 //! only writer of `claims/record`. From that record, proxies, Gateway statuses, issuers and `explain` learn which
 //! namespace owns a host. `host_recorder` also reports to service-lb whether sites need ports 80 and 443.
-//! `name_publisher` tells proxies and issuers the `server_names`.
+//! `name_publisher` tells proxies and issuers the `server_names`, and `restriction_keeper` copies ingress-nginx's
+//! ConfigMap.
 //!
 //! # Invariants
 //!
@@ -72,6 +73,7 @@ pub use privileged::gate::new_gate;
 pub use privileged::host_recorder::record_hosts;
 pub use privileged::name_publisher::publish_server_names;
 pub use privileged::private_ca;
+pub use privileged::restriction_keeper::keep_restrictions;
 pub use privileged::stale_reports::clear_stale_reports;
 pub use privileged::status::{run as run_status, run_with as run_status_with};
 pub use standalone::run;

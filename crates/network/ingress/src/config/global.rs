@@ -19,6 +19,10 @@ const USUAL_NAMES: [&str; 2] = ["ingress-nginx-controller", "nginx-configuration
 /// A ConfigMap elsewhere may be a tenant's, who must not restrict or intercept the requests of others.
 pub const TRUSTED_NAMESPACES: [&str; 2] = [USUAL_NAMESPACE, "kube-system"];
 
+/// The only key of the server's copy if several ConfigMaps have restrictions. Its value names them. Like every unknown
+/// key with this prefix, it closes all Ingresses.
+pub const SEVERAL_ORIGINALS: &str = "block-for-several-config-maps";
+
 const NGINX: &str = "nginx.ingress.kubernetes.io";
 const OWN: &str = "ingress.isopod.local";
 const SETTING: &str = "the IngressClass's annotation ingress.isopod.local/nginx-config-map";
@@ -90,6 +94,15 @@ fn data(map: &ConfigMap) -> Data<'_> {
     entries.filter(|(_, value)| !value.is_empty() && boolean(value) != Some(false)).collect()
 }
 
+/// Whether a ConfigMap has a key that restricts requests.
+pub fn restricts(map: &ConfigMap) -> bool {
+    data(map).iter().any(|(key, value)| Key::of(key, value) != Key::Other)
+}
+
+fn several_config_maps(ids: &str) -> String {
+    format!("ingress-nginx has several ConfigMaps ({ids}): set {SETTING} to one, or to none")
+}
+
 fn keys(data: &Data<'_>, is_wanted: impl Fn(Key) -> bool) -> String {
     data.keys().copied().filter(|key| is_wanted(Key::of(key, data[key]))).collect::<Vec<_>>().join(", ")
 }
@@ -99,7 +112,9 @@ pub fn apply(maps: &[ConfigMap], settings: &mut Settings, ingresses: &mut [Ingre
     let Some((id, data)) = choose(maps, settings) else { return };
 
     let unenforceable = keys(&data, |key| key == Key::Unenforceable);
-    if !unenforceable.is_empty() {
+    if let Some(ids) = data.get(SEVERAL_ORIGINALS) {
+        settings.unenforceable.push(several_config_maps(ids));
+    } else if !unenforceable.is_empty() {
         settings.unenforceable.push(format!(
             "ingress-nginx's ConfigMap {id} has {unenforceable}, which cannot be enforced: remove that, or set {SETTING} to none"
         ));
@@ -142,7 +157,7 @@ fn choose<'a>(maps: &'a [ConfigMap], settings: &mut Settings) -> Option<(String,
         let id = format!("{namespace}/{name}");
         let data = data(map);
 
-        let restricts = data.iter().any(|(key, value)| Key::of(key, value) != Key::Other);
+        let restricts = restricts(map);
         let is_found = named.is_empty() && is_of_nginx(namespace, name, label.map(String::as_str));
         let is_trusted = is_found && TRUSTED_NAMESPACES.contains(&namespace);
         if named.contains(&id) || is_trusted && restricts {
@@ -166,9 +181,7 @@ fn choose<'a>(maps: &'a [ConfigMap], settings: &mut Settings) -> Option<(String,
     }
     if chosen.len() > 1 {
         let ids = chosen.into_keys().collect::<Vec<_>>().join(", ");
-        settings
-            .unenforceable
-            .push(format!("ingress-nginx has several ConfigMaps ({ids}): set {SETTING} to one, or to none"));
+        settings.unenforceable.push(several_config_maps(&ids));
         return None;
     }
 

@@ -13,6 +13,7 @@ mod issuing;
 pub mod name_publisher;
 pub mod private_ca;
 mod proxy_service;
+pub mod restriction_keeper;
 pub mod stale_reports;
 pub mod status;
 

@@ -38,6 +38,7 @@ async fn global_restrictions_are_enforced_or_close_the_ingress() {
         (&[("force-ssl-redirect", "true")], &[], "308 "),
         (&[("enable-modsecurity", "false"), ("use-gzip", "true")], &[], "200 GlobalRestrictions"),
         (&[("block-user-agents", "~*bot")], &[], "503 AccessNotEnforceable"),
+        (&[(global::SEVERAL_ORIGINALS, "a/map,b/map")], &[], "503 AccessNotEnforceable"),
         (&[("block-cidrs", "office")], &[], "503 AccessNotEnforceable"),
         (&[near, ("use-forwarded-headers", "true")], &[], "503 AccessNotEnforceable GlobalRestrictions"),
     ] {
