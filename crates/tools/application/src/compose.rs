@@ -99,6 +99,26 @@ pub struct Settings {
     /// until its image is garbage-collected.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub replaced: BTreeMap<String, String>,
+    /// The restrictions of the project's Traefik service. They stay after that service has left the file, since the
+    /// Ingress that replaces it must keep them. `None` if the project has had no such service.
+    #[serde(rename = "traefikEntryPoints", skip_serializing_if = "Option::is_none")]
+    pub entry_points: Option<EntryPoints>,
+}
+
+/// What Traefik's own configuration requires of all requests at its entry points. The keys of the maps are the names of
+/// entry points in lower case, such as `websecure`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct EntryPoints {
+    /// The middlewares that precede those of each router, such as `auth@docker`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub middlewares: BTreeMap<String, Vec<String>>,
+    /// The name of the TLS options, which may require clients' certificates.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tls_options: BTreeMap<String, String>,
+    /// Why the configuration could not be read, so that any entry point may have further restrictions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreadable: Option<String>,
 }
 
 impl Settings {

@@ -26,6 +26,7 @@ mod container;
 mod convert;
 mod encoding;
 mod engine;
+mod entry_points;
 mod file;
 mod images;
 mod includes;
@@ -38,6 +39,7 @@ mod object;
 mod pins;
 mod selection;
 mod source;
+mod sudo;
 #[cfg(test)]
 mod testing;
 mod time_limit;

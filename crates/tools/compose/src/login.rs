@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use api::value::Read;
 use base64::prelude::*;
-use nix::unistd::{Uid, User};
+use nix::unistd::User;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 
@@ -45,8 +45,7 @@ fn canonical(server: &str) -> &str {
 fn files() -> Vec<(PathBuf, Option<User>)> {
     let below =
         |variable: &str, file: &str| std::env::var_os(variable).map(|base| PathBuf::from(base).join(file));
-    let uid = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
-    let caller = uid.and_then(|uid| User::from_uid(Uid::from_raw(uid)).ok().flatten());
+    let caller = crate::sudo::caller();
     if let Some(file) = below("DOCKER_CONFIG", "config.json") {
         return vec![(file, caller)];
     }

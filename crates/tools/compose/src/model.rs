@@ -11,7 +11,7 @@ use crate::machine::Machine;
 use crate::names::object_name;
 use crate::object::Object;
 
-pub use application::compose::{Image, Launch, Settings, Site};
+pub use application::compose::{EntryPoints, Image, Launch, Settings, Site};
 
 /// The content of a secret or a config.
 #[derive(Clone, Debug)]
@@ -64,6 +64,8 @@ pub struct Facts {
     pub volumes: Vec<KnownVolume>,
     /// The workloads of the node's other projects, by each of their names.
     pub containers: BTreeMap<String, Vec<Workload>>,
+    /// The restrictions of the Traefik services that the node's other projects have or had.
+    pub other_entry_points: Vec<EntryPoints>,
     /// By section and name, as `secrets.password`. Directories and large files are left out, and mounted instead.
     pub files: BTreeMap<String, File>,
     /// The sources of bind mounts that exist and are not directories.
@@ -93,6 +95,11 @@ impl Facts {
     pub fn image(&self, service: &str, reference: &str) -> Option<&Image> {
         let images = &self.settings.images;
         self.kept_images.get(service).and_then(|kept| images.get(kept)).or_else(|| images.get(reference))
+    }
+
+    /// The restrictions of the Traefik that has served the project's labels: its own, or else those of other projects.
+    pub fn entry_points(&self) -> &[EntryPoints] {
+        self.settings.entry_points.as_ref().map_or(self.other_entry_points.as_slice(), std::slice::from_ref)
     }
 
     /// The name that always means that image.

@@ -80,15 +80,25 @@ pub async fn check(namespace: &Namespace, plan: &Plan, facts: &Facts) -> Result<
     Ok(())
 }
 
+/// Fails if files with these `services` would remove one of the `workloads`, which came from the other files at
+/// `origin`. A command that `removes` nothing fails only if the files share no service.
+///
 /// Unrelated files get one project name if they are in the same directory, or in directories of the same name.
-pub fn check_same_application(workloads: &[Workload], services: &[String], origin: &str) -> Result<()> {
-    let running: Vec<&str> = workloads.iter().map(Meta::name).collect();
-    let keeps_any = services.iter().any(|service| running.contains(&object_name(service).as_str()));
+pub fn check_same_application(
+    workloads: &[Workload],
+    services: &[String],
+    origin: &str,
+    removes: bool,
+) -> Result<()> {
+    let mut orphans: Vec<&str> = workloads.iter().map(Meta::name).collect();
+    orphans.retain(|name| services.iter().all(|service| object_name(service) != *name));
+
+    let keeps_any = orphans.len() < workloads.len();
     ensure!(
-        running.is_empty() || origin.is_empty() || keeps_any,
+        orphans.is_empty() || origin.is_empty() || keeps_any && !removes,
         "nothing was changed: a project of this name runs {} from {origin}. \
-         Choose another name with -p, or replace it with --remove-orphans",
-        running.join(", ")
+         Name all of its files with -f, choose another name with -p, or replace it with --remove-orphans",
+        orphans.join(", ")
     );
     Ok(())
 }
@@ -200,8 +210,15 @@ mod tests {
     #[test]
     fn an_unrelated_file_does_not_replace_a_project() {
         let running = ["my-db", "web"].map(|name| testing::workload(json!({"metadata": {"name": name}})));
-        assert!(check_same_application(&running, &["wiki".into()], "/a.yaml").is_err());
-        assert!(check_same_application(&running, &["my_db".into()], "/a.yaml").is_ok());
-        assert!(check_same_application(&[], &["wiki".into()], "/a.yaml").is_ok());
+        for (services, may_up, may_run) in [
+            (&["wiki"][..], false, false),
+            (&["wiki", "my_db"], false, true),
+            (&["wiki", "my_db", "web"], true, true),
+        ] {
+            let services: Vec<String> = services.iter().map(ToString::to_string).collect();
+            assert_eq!(check_same_application(&running, &services, "/a.yaml", true).is_ok(), may_up);
+            assert_eq!(check_same_application(&running, &services, "/a.yaml", false).is_ok(), may_run);
+        }
+        assert!(check_same_application(&[], &["wiki".into()], "/a.yaml", true).is_ok());
     }
 }

@@ -25,12 +25,16 @@ fn is_in_its_project(object: &impl Meta) -> bool {
     object.label(PROJECT_LABEL) == object.namespace()
 }
 
-/// Adds the volumes and containers of the projects on the node in `facts`.
+/// Adds the volumes, containers and entry points of the projects on the node in `facts`.
 pub async fn survey(namespace: &Namespace, facts: &mut Facts) -> Result<()> {
     let api = &namespace.api;
-    let near =
-        all_projects(api).await?.into_iter().filter(|(_, settings)| settings.node == facts.settings.node);
-    let mut projects: BTreeMap<String, String> = near.map(|(other, _)| (other.name, other.project)).collect();
+    let mut projects: BTreeMap<String, String> = BTreeMap::new();
+    for (other, settings) in all_projects(api).await? {
+        if settings.node == facts.settings.node && other.name != namespace.name {
+            facts.other_entry_points.extend(settings.entry_points);
+            projects.insert(other.name, other.project);
+        }
+    }
     projects.insert(namespace.name.clone(), namespace.project.clone());
 
     for claim in api.list_objects::<PersistentVolumeClaim>(&Selection::all()).await? {

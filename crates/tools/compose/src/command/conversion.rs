@@ -7,6 +7,7 @@ use crate::cluster::project::Namespace;
 use crate::cluster::sites;
 use crate::cluster::survey::survey;
 use crate::convert::convert;
+use crate::entry_points;
 use crate::file::Project;
 use crate::images;
 use crate::machine::{Machine, Runtime};
@@ -79,6 +80,9 @@ pub fn plan(project: &Project, chosen: &Services, facts: &Facts) -> Result<Plan>
 
 impl Conversion {
     pub fn add_facts(&self, project: &Project, facts: &mut Facts) -> Result<()> {
+        let earlier = facts.settings.entry_points.take().filter(|_| self.hosts != ["none"]);
+        facts.settings.entry_points = entry_points::read(project).or(earlier);
+
         facts.settings.project = project.name.clone();
         if self.hosts.is_empty() {
             sites::drop_deleted(facts);

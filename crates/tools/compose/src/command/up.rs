@@ -28,6 +28,11 @@ use crate::object::{Meta, image_in, service_of};
 use crate::pins;
 use crate::selection::{self, Services};
 use crate::source::Source;
+use crate::sudo;
+
+/// The step of the plan for the first `--host traefik`, if no project on the node has had a Traefik service.
+const UNKNOWN_TRAEFIK: &str = "Publish the routes in Traefik's labels without any login or allow-list that Traefik has for \
+    a whole entry point. To keep those, add Traefik's service to the project.";
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("wait_timeout", |flag| flag.alias("timeout")))]
@@ -62,7 +67,7 @@ pub struct UpFlags {
     copy_volumes: bool,
     #[command(flatten)]
     patience: Patience,
-    /// Replace the project's services even if they all came from another file
+    /// Remove the services that the file does not name, even if they came from another file
     #[arg(long)]
     remove_orphans: bool,
     #[command(flatten)]
@@ -254,6 +259,7 @@ impl Request<'_> {
         let is_local = facts.is_local;
         ensure!(facts.settings.node.is_some(), "the cluster has no node");
         ensure!(is_local || !self.copy_volumes, "--copy-volumes must run on the project's node");
+        let served_labels = facts.settings.traefik_labels;
         self.conversion.add_facts(project, &mut facts)?;
         source.read_files(&part, &mut facts)?;
 
@@ -261,7 +267,8 @@ impl Request<'_> {
         let mut workloads = namespace.workloads().await?;
         workloads.retain(|workload| !workload.is_one_off());
         if facts.settings.origin != source.origin()? && !self.remove_orphans {
-            preflight::check_same_application(&workloads, &all_services, &facts.settings.origin)?;
+            let removes = self.one_off.is_none();
+            preflight::check_same_application(&workloads, &all_services, &facts.settings.origin, removes)?;
         }
         if self.one_off.is_some() {
             all_services.extend(workloads.iter().map(|workload| service_of(workload).to_owned()));
@@ -283,7 +290,10 @@ impl Request<'_> {
 
         let renewal = Renewal::find(&namespace, project, &self.renewed, &self.chosen).await?;
         let warning = warning_without_root(&part, &facts, runtime.is_some());
-        let warnings: Vec<String> = renewal.steps().chain(warning).collect();
+        let mut warnings: Vec<String> = renewal.steps().chain(warning).collect();
+        if facts.settings.traefik_labels && !served_labels && facts.entry_points().is_empty() {
+            warnings.push(UNKNOWN_TRAEFIK.to_owned());
+        }
         let is_dry_run = self.consent.dry_run;
         let mut pending = Vec::new();
         if is_dry_run && let Some(runtime) = &runtime {
@@ -450,11 +460,19 @@ impl Request<'_> {
                         &format!("the node is another machine. If {path} is there too, pass --node"),
                     );
                 } else if facts.is_local
-                    && !mount.creates_source()
                     && !mount.is_engine_socket()
                     && Path::new(path).try_exists().is_ok_and(|exists| !exists)
                 {
-                    refuse("volumes", &format!("{path} does not exist"));
+                    if let Some(meant) = sudo::callers_path(Path::new(path)) {
+                        let advice = format!(
+                            "{path} does not exist, but {} does. Under sudo, ~, $HOME and $USER are root's. Write the \
+                             full path, or create {path}",
+                            meant.display()
+                        );
+                        refuse("volumes", &advice);
+                    } else if !mount.creates_source() {
+                        refuse("volumes", &format!("{path} does not exist"));
+                    }
                 }
             }
         }

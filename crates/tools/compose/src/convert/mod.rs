@@ -10,6 +10,7 @@ mod network;
 mod ports;
 mod process;
 mod resolver;
+mod secret_labels;
 mod security;
 mod shared_network;
 mod storage;

@@ -302,6 +302,67 @@ fn a_host_of_traefik_is_published_on_request_and_only_with_all_its_protection() 
 }
 
 #[test]
+fn a_router_gets_the_restrictions_of_its_entry_point_or_is_not_published() {
+    let on_secure = |middleware: &str| json!({"middlewares": {"websecure": [middleware]}});
+
+    for (entry_points, named, own, want) in [
+        (on_secure("auth@docker"), "websecure", "", "login"),
+        (on_secure("auth@docker"), "", "", "login"),
+        (on_secure("auth@docker"), "websecure", "auth", "login"),
+        (on_secure("auth@docker"), "web", "", "open"),
+        (on_secure("authelia@file"), "websecure", "", "unpublished"),
+        (json!({"tlsOptions": {"websecure": "mtls@file"}}), "websecure", "", "unpublished"),
+        (json!({"unreadable": "it is in a volume"}), "web", "", "unpublished"),
+    ] {
+        let labels = json!({"traefik.http.routers.a.rule": "Host(`a.lan`)",
+            "traefik.http.routers.a.entrypoints": named, "traefik.http.routers.a.middlewares": own,
+            "traefik.http.middlewares.auth.basicauth.users": "ada:hash"});
+
+        for is_own in [true, false] {
+            let settings = json!({"traefikLabels": true, "labelIngresses": [],
+                "traefikEntryPoints": is_own.then_some(&entry_points)});
+            let facts = Facts {
+                settings: crate::testing::typed(settings),
+                other_entry_points: vec![crate::testing::typed(entry_points.clone())],
+                ..Facts::default()
+            };
+            let plan = plan_with(json!({"a": {"labels": labels, "expose": ["81"]}}), &facts);
+
+            let outcome = match plan.network.iter().find(|object| object.kind == "Ingress") {
+                None => "unpublished",
+                Some(site) if site.annotation("nginx.ingress.kubernetes.io/auth-secret").is_empty() => "open",
+                Some(_) => "login",
+            };
+            assert_eq!(outcome, want, "{entry_points} {named} {own}");
+        }
+    }
+}
+
+#[test]
+fn labels_that_look_secret_become_no_annotations() {
+    for (name, value, is_kept) in [
+        ("homepage.widget.password", "a", false),
+        ("homepage.widgets.0.apiKey", "a", false),
+        ("example.com/tokens", "a", false),
+        ("db.pass", "a", false),
+        ("traefik.http.middlewares.a.headers.customrequestheaders.Authorization", "a", false),
+        ("monitor.url", "postgres://ada:a@db/shop", false),
+        ("monitor.url", "https://shop.test/ping?api_key=a", false),
+        ("proxy.users", "ada:$2y$05$a", false),
+        ("job.command", "mysqldump -pcorrect-horse", false),
+        ("homepage.href", "https://shop.test/@ada?page=1", true),
+        ("traefik.http.routers.keycloak.rule", "Host(`a.lan`)", true),
+        ("isopod.io/vpn-bypass", "10.0.0.0/8", true),
+        ("pre.hook.backup.velero.io/command", "PGPASSWORD=$A pg_dump", true),
+    ] {
+        let plan =
+            plan(json!({"a": {"labels": {name: value}, "environment": {"DB_PASSWORD": "correct-horse"}}}));
+        let annotations = plan.units[0].manifest.body.at("spec.template.metadata.annotations");
+        assert_eq!(annotations[name] == value, is_kept, "{name}: {value}");
+    }
+}
+
+#[test]
 fn a_missing_docker_socket_is_left_out_with_advice() {
     let socket = json!({"type": "bind", "source": "/run/docker.sock", "target": "/s"});
     let facts = Facts { is_local: true, ..Facts::default() };

@@ -6,6 +6,7 @@ use pod_options::{EARLIER_ANNOTATION, HOST_ACCESS, Options};
 use serde_json::{Value, json};
 
 use super::draft::{Draft, push};
+use super::secret_labels::may_hold_secret;
 use crate::file::Service;
 use crate::model::Unit;
 use crate::names::{CONDITIONS, DEPENDS_ON, REVISION, REVISION_IMAGE, SERVICE_LABEL, digest, object_name};
@@ -14,8 +15,6 @@ use crate::pins;
 
 /// The commands of base images. What they run is up to their arguments.
 const INTERPRETERS: [&str; 6] = ["sh", "bash", "node", "bun", "python", "python3"];
-/// Parts of the labels with which Traefik, also in version 1, and Caddy take users and their password hashes.
-const LOGIN_LABELS: [&str; 5] = ["basicauth", "basic_auth", "digestauth", "auth.basic", "auth.digest"];
 
 pub fn finish(mut draft: Draft<'_>) {
     if is_awaited(&draft, "service_healthy") && !draft.has_health_check {
@@ -169,20 +168,17 @@ fn runs_server_of_image(draft: &Draft<'_>) -> bool {
     has_server && keeps_program && draft.service.entrypoint.is_none()
 }
 
-/// Whether a label sets up a proxy's password check. Annotations are open to users who may not read Secrets.
-fn configures_login(label: &str) -> bool {
-    let label = label.to_lowercase();
-    LOGIN_LABELS.iter().any(|part| label.contains(part))
-}
-
 fn template(draft: &mut Draft<'_>) -> Value {
     let mut annotations = json!({});
     for (key, entries) in [("labels", &draft.service.labels), ("annotations", &draft.service.annotations)] {
         for (name, value) in entries {
-            if key == "labels" && configures_login(name) {
+            if key == "labels" && may_hold_secret(draft.service, name, value) {
                 let is_for_ingress = draft.facts.settings.traefik_labels && name.starts_with("traefik.http.");
                 if !is_for_ingress {
-                    draft.note(key, format!("{name} is left out: it may hold password hashes"));
+                    draft.note(
+                        key,
+                        format!("{name} is left out: it may hold a secret, which the role view could read"),
+                    );
                 }
                 continue;
             }

@@ -1,10 +1,12 @@
 //! Turns Traefik's labels into Ingresses, for `--host traefik`.
 //!
-//! It takes that flag because Traefik's own configuration, which is not read, may protect all of its routes.
+//! It takes that flag because Traefik's own configuration may protect all of its routes, and is known only if Traefik
+//! is or was a service of a project.
 //!
 //! *Invariant:* a service is published on a host with all of its routers there, or not at all. Otherwise an open router
 //! would take the requests of a protected one.
 
+mod entry_points;
 mod headers;
 mod labels;
 mod middlewares;
@@ -99,7 +101,7 @@ pub fn add(draft: &mut Draft<'_>, exposed: Option<i64>) -> BTreeSet<i64> {
                     host,
                 }));
             }
-            Err(error) => draft.note("labels", format!("{host} is not published: {error}")),
+            Err(error) => draft.note("labels", format!("{host} is not published: {error:#}")),
         }
     }
     ports
@@ -161,7 +163,9 @@ fn route(draft: &Draft<'_>, place: Match, router: &Options, exposed: Option<i64>
         "the entry point {entry_points} may be a private one"
     );
 
-    let mut effects = middlewares::effects(draft.project, get(router, "middlewares"))?;
+    let used: Vec<&str> = items(entry_points).filter(|name| is_usual(*name)).collect();
+    let list = entry_points::middlewares(draft, &used, get(router, "middlewares"))?;
+    let mut effects = middlewares::effects(draft.project, &list)?;
     let mut port = exposed.and_then(|port| NonZeroU16::new(port.try_into().ok()?));
     for (key, value) in backend(draft.service, get(router, "service"))? {
         match (key.trim_start_matches("loadbalancer."), value.as_str()) {
