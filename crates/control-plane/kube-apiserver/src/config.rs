@@ -32,6 +32,8 @@ pub struct Config {
     pub serves_resource_metrics: bool,
     /// The most requests that one HTTP/2 connection may have open.
     pub http2_streams_max: u32,
+    /// The most bytes of responses and watch events that may wait for all clients together.
+    pub unread_bytes_max: usize,
     pub browsers: Browsers,
     pub tls_min_version: tls::Version,
     /// TLS 1.2 cipher suites by their Go names; empty for all secure ones.
@@ -72,6 +74,7 @@ impl Config {
             goaway_chance: 0.0,
             serves_resource_metrics: true,
             http2_streams_max: 250,
+            unread_bytes_max: 256 << 20,
             browsers: Browsers::default(),
             tls_min_version: tls::Version::default(),
             tls_cipher_suites: Vec::new(),

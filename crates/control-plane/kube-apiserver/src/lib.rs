@@ -19,7 +19,7 @@
 //! - `security` builds authentication, authorization and admission from the configuration, and `reload` takes new
 //!   certificates and CAs while the server runs.
 //! - `flow_control` is API Priority and Fairness, and its `bulk` makes lists and new watches give way to other
-//!   requests.
+//!   requests. `backlog` limits the memory that waits for clients to read it.
 //! - `audit` records requests, and `encryption` wraps the store.
 //! - `census` counts which values the objects of a resource hold, such as the cluster IPs of Services, without scanning
 //!   all objects again.
@@ -73,6 +73,7 @@ pub mod allocators;
 pub mod audit;
 pub mod authentication;
 pub mod authorization;
+pub mod backlog;
 pub mod bootstrap;
 pub mod cache;
 mod census;

@@ -17,6 +17,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::aggregation::Aggregator;
 use crate::audit::Audit;
+use crate::backlog::Backlog;
 use crate::config::Config;
 use crate::discovery::documents::Documents;
 use crate::encryption::Encrypted;
@@ -91,6 +92,7 @@ pub struct Server {
     pub reading: Arc<Semaphore>,
     pub writing: Arc<Semaphore>,
     pub flow_control: Arc<FlowControl>,
+    pub backlog: Arc<Backlog>,
     /// The timeout of requests other than watches and streams.
     pub request_timeout: Duration,
     pub audit: Option<Arc<Audit>>,
@@ -140,6 +142,7 @@ impl Server {
             reading: Arc::new(Semaphore::new(config.flow_control.reading_max as usize)),
             writing: Arc::new(Semaphore::new(config.flow_control.writing_max as usize)),
             flow_control,
+            backlog: Backlog::new(config.unread_bytes_max),
             request_timeout: config.request_timeout,
             audit,
             encrypted,

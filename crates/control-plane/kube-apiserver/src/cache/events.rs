@@ -143,12 +143,29 @@ impl WatchBatch {
         self.seen.as_ref().map_or(self.frames.len(), |seen| seen.len())
     }
 
+    /// The address of the frames, which all watchers of this batch share.
+    pub(super) fn address(&self) -> usize {
+        self.frames.as_ptr().addr()
+    }
+
     pub fn get(&self, i: usize) -> Option<(EventKind, &Frame)> {
         match &self.seen {
             None => self.frames.get(i).map(|frame| (frame.event.kind, frame)),
             Some(seen) => seen.get(i).map(|(place, kind)| (*kind, &self.frames[*place as usize])),
         }
     }
+}
+
+/// The memory that frames keep in use: each has an object, and usually an encoded copy of it.
+pub(super) fn memory_of(frames: &[Frame]) -> usize {
+    size_of_val(frames) + frames.iter().map(|frame| 2 * frame.event.object.body.len()).sum::<usize>()
+}
+
+/// As [`write_json_event`], in pieces that share the object's bytes.
+pub fn json_event_pieces(kind: EventKind, object: &Encoded) -> [Bytes; 5] {
+    let [before, version, after] = object.parts();
+    let head = format!("{{\"type\":\"{}\",\"object\":", kind.name());
+    [head.into(), before, version, after, Bytes::from_static(b"}\n")]
 }
 
 /// Appends `{"type":…,"object":…}` and a line end.

@@ -1,7 +1,7 @@
 //! The events that are on their way to one watcher.
 //!
 //! A large cluster has a watch for each mounted object on each node, and nearly all of them are idle. An empty mailbox
-//! takes about 100 bytes, where a channel of the runtime takes 1,600.
+//! takes about 130 bytes, where a channel of the runtime takes 1,600.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,24 +10,36 @@ use std::task::{Poll, Waker};
 use parking_lot::Mutex;
 
 use super::events::WatchBatch;
+use crate::backlog::{Account, Claim, LARGE_BYTES};
 
 /// Events that a watcher may lag behind before it is cut off.
 const LAG_MAX: usize = 4096;
 /// A mailbox that has grown beyond this many batches frees its memory when it is empty.
 const IDLE_CAPACITY_MAX: usize = 4;
 
+struct Queued {
+    batch: WatchBatch,
+    claim: Option<Claim>,
+}
+
 #[derive(Default)]
 struct Mailbox {
-    batches: VecDeque<WatchBatch>,
+    batches: VecDeque<Queued>,
     /// The number of events in `batches`.
     events: usize,
     is_closed: bool,
     waker: Option<Waker>,
+    /// Counts the events that wait for a client on the network.
+    account: Option<Arc<Account>>,
+    /// The claim for the batch that was taken last, which the watcher keeps until it asks for the next.
+    reading: Option<Claim>,
 }
 
 impl Mailbox {
     fn take(&mut self) -> Option<WatchBatch> {
-        let batch = self.batches.pop_front()?;
+        drop(self.reading.take());
+        let Queued { batch, claim } = self.batches.pop_front()?;
+        self.reading = claim;
         self.events -= batch.events();
         if self.batches.is_empty() {
             self.batches.shrink_to(IDLE_CAPACITY_MAX);
@@ -45,14 +57,19 @@ pub(super) fn new() -> (Sender, Receiver) {
 pub(super) struct Sender(Arc<Mutex<Mailbox>>);
 
 impl Sender {
-    /// Returns false, and sends nothing, if the watcher lags too much.
-    pub(super) fn send(&self, batch: WatchBatch) -> bool {
+    /// Returns false, and sends nothing, if the watcher lags too much. `bytes` is the memory that the batch keeps in use.
+    pub(super) fn send(&self, batch: WatchBatch, bytes: usize) -> bool {
         let mut mailbox = self.0.lock();
         if mailbox.events > 0 && mailbox.events + batch.events() > LAG_MAX {
             return false;
         }
+
+        // The usual case costs no claim: a small batch for a watcher that waits for it.
+        let is_counted = mailbox.waker.is_none() || bytes >= LARGE_BYTES;
+        let account = mailbox.account.as_ref().filter(|_| is_counted);
+        let claim = account.map(|account| account.claim_shared(batch.address(), bytes));
         mailbox.events += batch.events();
-        mailbox.batches.push_back(batch);
+        mailbox.batches.push_back(Queued { batch, claim });
 
         let waker = mailbox.waker.take();
         drop(mailbox);
@@ -88,6 +105,10 @@ impl Receiver {
             Poll::Pending
         });
         tokio::task::coop::cooperative(receiving).await
+    }
+
+    pub(super) fn count_in(&self, account: Arc<Account>) {
+        self.0.lock().account = Some(account);
     }
 
     pub(super) fn try_receive(&self) -> Option<WatchBatch> {

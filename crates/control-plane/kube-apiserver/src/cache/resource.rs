@@ -21,6 +21,7 @@ use super::past::LaterPast;
 use super::ring::Ring;
 pub use super::subscribers::Matches;
 use super::subscribers::{Subscriber, Subscribers};
+use crate::backlog::Account;
 
 /// The estimated time that it takes to wake one watcher and send it its pending events.
 const WATCHER_TURN: Duration = Duration::from_micros(8);
@@ -653,6 +654,11 @@ pub struct Watcher {
 }
 
 impl Watcher {
+    /// Counts the events that wait for this watcher in the account of its client's connection.
+    pub fn count_in(&self, account: Arc<Account>) {
+        self.receiver.count_in(account);
+    }
+
     /// Waits for the next event. `None` means that the watch has ended: the watcher was cut off (as for falling too far
     /// behind), or the cache was rebuilt or closed.
     pub async fn next(&mut self) -> Option<Next<'_>> {

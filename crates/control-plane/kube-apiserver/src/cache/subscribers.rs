@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use apimachinery::object::Attributes;
 
-use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
+use super::events::{CachedEvent, EventKind, Frame, WatchBatch, memory_of};
 use super::mailbox;
 
 /// Decides which objects a watcher sees.
@@ -66,6 +66,7 @@ impl Subscribers {
     /// Sends each watcher the events that it selects, and returns how many watchers got any.
     pub(super) fn notify(&mut self, frames: &Arc<[Frame]>) -> u32 {
         let (mut notified, mut ended) = (0, Vec::new());
+        let bytes = memory_of(frames);
         let mut offer = |id: &u64, places: Option<&[u32]>| {
             let Some(subscriber) = self.by_id.get(id) else { return };
             let kind_for = |event: &CachedEvent| subscriber.kind_for(event);
@@ -75,7 +76,7 @@ impl Subscribers {
             };
 
             notified += u32::from(seen.is_some());
-            if seen.is_some_and(|seen| !subscriber.sender.send(seen)) {
+            if seen.is_some_and(|seen| !subscriber.sender.send(seen, bytes)) {
                 ended.push(*id);
             }
         };

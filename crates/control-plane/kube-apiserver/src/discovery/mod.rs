@@ -163,6 +163,7 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
             server.metrics.render(&mut out);
             server.metrics.render_connections(&mut out, crate::server::CONNECTIONS_MAX);
             server.flow_control.render(&mut out);
+            server.backlog.render(&mut out);
             health::render(server, &mut out);
             health::render_store_size(server, &mut out).await;
             let sources: Vec<_> = server.metric_sources.read().iter().map(|source| source()).collect();

@@ -78,7 +78,7 @@ impl Level {
         self.nominal.store(spec.nominal, Ordering::Relaxed);
         self.lendable.store(spec.lendable, Ordering::Relaxed);
         self.borrows_max.store(spec.borrows_max, Ordering::Relaxed);
-        self.queues.lock().set(spec.queues, spec.hand_size, spec.queue_length_max);
+        self.queues.lock().set(spec.queues, spec.hand_size, spec.queue_length_max, spec.nominal);
     }
 }
 
@@ -132,6 +132,24 @@ pub struct Permit {
     waited: Duration,
     /// Whether the request is exempt, and so holds no seats.
     exempt: bool,
+    turn: Option<Turn>,
+}
+
+/// The right of a list or a new watch to send its objects; released on drop. Unlike seats, it lasts while the client
+/// reads.
+pub struct Turn {
+    control: Arc<FlowControl>,
+    level: Arc<Level>,
+    /// `None` in a level without queues, which does not limit turns.
+    queue: Option<usize>,
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let Some(queue) = self.queue else { return };
+        self.level.queues.lock().end_turn(queue);
+        self.control.dispatch_at(&self.control.state.load(), &self.level);
+    }
 }
 
 impl Permit {
@@ -140,8 +158,9 @@ impl Permit {
         self.waited
     }
 
-    pub fn is_exempt(&self) -> bool {
-        self.exempt
+    /// The turn of a list or watch, unless it is exempt.
+    pub fn take_turn(&mut self) -> Option<Turn> {
+        self.turn.take()
     }
 }
 
@@ -248,12 +267,19 @@ impl FlowControl {
         let Some(level) = state.levels.get(&class.level) else { return (ids, Ok(None)) };
         let Some(level_metrics) = state.level_metrics.get(class.name()) else { return (ids, Ok(None)) };
         if state.classes.levels.get(&class.level).is_some_and(|l| l.exempt) {
-            return (ids, Ok(Some(self.permit(level, level_metrics, None, 1, Duration::ZERO, true))));
+            return (
+                ids,
+                Ok(Some(self.permit(level, level_metrics, None, Demand::Seats(1), Duration::ZERO, true))),
+            );
         }
         let nominal = level.nominal.load(Ordering::Relaxed);
         let most = ((f64::from(nominal) * SEATS_FRACTION) as u32).clamp(1, SEATS_MAX);
         let seats = u32::try_from(objects.div_ceil(OBJECTS_PER_SEAT)).unwrap_or(u32::MAX).clamp(1, most);
-        let demand = if info.verb == "watch" { Demand::Watch } else { Demand::Seats(seats) };
+        let demand = match info.verb.as_str() {
+            "watch" => Demand::Watch,
+            "list" => Demand::List(seats),
+            _ => Demand::Seats(seats),
+        };
         let flow = class.flow(user, info);
         (ids, Box::pin(self.enter(&state, level, level_metrics, demand, flow)).await.map(Some))
     }
@@ -263,13 +289,16 @@ impl FlowControl {
         level: &Arc<Level>,
         level_metrics: &Arc<LevelMetrics>,
         queue: Option<usize>,
-        seats: u32,
+        demand: Demand,
         waited: Duration,
         exempt: bool,
     ) -> Permit {
+        let seats = demand.seats();
         level_metrics.began(seats, waited);
+
+        let turn = demand.needs_turn().then(|| Turn { control: self.clone(), level: level.clone(), queue });
         let (control, level, level_metrics) = (self.clone(), level.clone(), level_metrics.clone());
-        Permit { control, level, level_metrics, queue, seats, since: Instant::now(), waited, exempt }
+        Permit { control, level, level_metrics, queue, seats, since: Instant::now(), waited, exempt, turn }
     }
 
     async fn enter(
@@ -281,8 +310,8 @@ impl FlowControl {
         flow: u64,
     ) -> Result<Permit, Status> {
         let (since, seats) = (Instant::now(), demand.seats());
-        let permit = |queue| self.permit(level, level_metrics, queue, seats, since.elapsed(), false);
-        let (receiver, queue) = {
+        let permit = |queue| self.permit(level, level_metrics, queue, demand, since.elapsed(), false);
+        let (receiver, queue, has_room) = {
             let mut queues = level.queues.lock();
             let limit = state.limit(level);
             let executing = level.executing.load(Ordering::Acquire);
@@ -294,7 +323,7 @@ impl FlowControl {
                     drop(queues);
                     return Ok(permit(queue));
                 }
-                Entered::Waits(queue) => (receiver, queue),
+                Entered::Waits(queue) => (receiver, queue, idle),
                 Entered::Full => {
                     drop(queues);
                     // A level without queues rejects for its concurrency limit, not for a full queue.
@@ -305,13 +334,18 @@ impl FlowControl {
             }
         };
         level_metrics.waits(seats);
+        if has_room {
+            // The requests ahead of this one may wait only for turns.
+            self.dispatch_at(state, level);
+        }
+
         // Cancellation drops the receiver, and releases any seats dispatched concurrently.
         let mut waiting = Waiting {
             control: self.clone(),
             level: level.clone(),
             level_metrics: level_metrics.clone(),
             queue,
-            seats,
+            demand,
             receiver: Some(receiver),
         };
         let outcome = match &mut waiting.receiver {
@@ -349,12 +383,13 @@ impl FlowControl {
             let limit = state.limit(level);
             let executing = level.executing.load(Ordering::Acquire);
             let fits = |seats: u32| executing == 0 || executing + seats <= limit;
-            let Some((queue, seats, sender)) = queues.next(fits) else { return };
+            let Some((queue, demand, sender)) = queues.next(fits) else { return };
+            let seats = demand.seats();
             level.executing.fetch_add(seats, Ordering::AcqRel);
             if sender.send(()).is_err() {
                 // The queued request was cancelled.
                 level.executing.fetch_sub(seats, Ordering::AcqRel);
-                queues.done(queue, seats, Duration::ZERO);
+                queues.cancel(queue, demand);
             }
         }
     }
@@ -391,19 +426,19 @@ struct Waiting {
     level: Arc<Level>,
     level_metrics: Arc<LevelMetrics>,
     queue: usize,
-    seats: u32,
+    demand: Demand,
     receiver: Option<oneshot::Receiver<()>>,
 }
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.level_metrics.waits_no_more(self.seats);
+        self.level_metrics.waits_no_more(self.demand.seats());
         let Some(mut receiver) = self.receiver.take() else { return };
         receiver.close();
         // Dispatched and cancelled concurrently: release the seats.
         if receiver.try_recv().is_ok() {
-            self.level.executing.fetch_sub(self.seats, Ordering::AcqRel);
-            self.level.queues.lock().done(self.queue, self.seats, Duration::ZERO);
+            self.level.executing.fetch_sub(self.demand.seats(), Ordering::AcqRel);
+            self.level.queues.lock().cancel(self.queue, self.demand);
         } else {
             self.level.queues.lock().sweep(self.queue, |sender| sender.is_closed());
         }
@@ -508,6 +543,21 @@ mod tests {
             text.contains("apiserver_flowcontrol_nominal_limit_seats{priority_level=\"small\"} 2"),
             "{text}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_list_that_is_cancelled_as_it_gets_its_turn_gives_the_turn_back() {
+        let control = control(5);
+        let small = UserInfo::new("small", &[]);
+        let list = RequestInfo { verb: "list".into(), ..info() };
+        let turn = control.admit(&small, &list, 1).await.1.unwrap().unwrap().take_turn();
+
+        let mut cancelled = Box::pin(control.admit(&small, &list, 1));
+        assert!(futures::poll!(&mut cancelled).is_pending());
+        drop(turn);
+        drop(cancelled);
+
+        assert!(futures::poll!(Box::pin(control.admit(&small, &list, 1))).is_ready());
     }
 
     #[tokio::test]

@@ -4,6 +4,9 @@
 //! Each queue has a second line for watches, without a limit. After a restart all clients send their watches at once,
 //! and refusing one costs nearly as much as starting it, again and again. A watch that waits needs no more memory than
 //! one that is open.
+//!
+//! A list or a new watch also needs a turn, which it keeps while its client reads. A flow can have about half as many
+//! turns as its level has seats. Other requests pass those that wait for a turn, so no client's reading delays them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,8 +14,11 @@ use std::time::Duration;
 /// The estimated duration of a request, used only for ordering.
 const EXPECTED_SECONDS: f64 = 0.06;
 
+/// A level has as many turns as this number of flows can take. That bounds the work after a restart.
+const FULL_HANDS_MAX: usize = 4;
+
 struct Waiter<T> {
-    seats: u32,
+    demand: Demand,
     token: T,
 }
 
@@ -24,12 +30,14 @@ struct Queue<T> {
     /// When, in virtual time, the queue's next request may begin.
     start: f64,
     executing: u32,
+    /// The number of lists and watches that have a turn.
+    turns: usize,
 }
 
 impl<T> Default for Queue<T> {
     fn default() -> Queue<T> {
         let (waiting, watches) = Default::default();
-        Queue { waiting, watches, was_watch: false, start: 0.0, executing: 0 }
+        Queue { waiting, watches, was_watch: false, start: 0.0, executing: 0, turns: 0 }
     }
 }
 
@@ -46,13 +54,25 @@ impl<T> Queue<T> {
         self.waiting.is_empty() || !self.was_watch && !self.watches.is_empty()
     }
 
-    fn front(&self) -> Option<&Waiter<T>> {
-        if self.is_watch_next() { self.watches.front() } else { self.waiting.front() }
+    /// The request that is next. Without a free turn, that is the first request that needs none.
+    fn front(&self, has_free_turn: bool) -> Option<&Waiter<T>> {
+        if has_free_turn && self.is_watch_next() {
+            return self.watches.front();
+        }
+        self.waiting.get(self.first_waiting(has_free_turn)?)
     }
 
-    fn pop(&mut self) -> Option<Waiter<T>> {
-        self.was_watch = self.is_watch_next();
-        if self.was_watch { self.watches.pop_front() } else { self.waiting.pop_front() }
+    /// Removes the request that [`Queue::front`] returns.
+    fn pop(&mut self, has_free_turn: bool) -> Option<Waiter<T>> {
+        self.was_watch = has_free_turn && self.is_watch_next();
+        if self.was_watch {
+            return self.watches.pop_front();
+        }
+        self.waiting.remove(self.first_waiting(has_free_turn)?)
+    }
+
+    fn first_waiting(&self, has_free_turn: bool) -> Option<usize> {
+        self.waiting.iter().position(|waiter| has_free_turn || !waiter.demand.needs_turn())
     }
 }
 
@@ -60,6 +80,8 @@ impl<T> Queue<T> {
 #[derive(Clone, Copy)]
 pub enum Demand {
     Seats(u32),
+    /// A list, which takes this many seats.
+    List(u32),
     /// The beginning of a watch, which takes one seat.
     Watch,
 }
@@ -67,9 +89,13 @@ pub enum Demand {
 impl Demand {
     pub fn seats(self) -> u32 {
         match self {
-            Demand::Seats(seats) => seats,
+            Demand::Seats(seats) | Demand::List(seats) => seats,
             Demand::Watch => 1,
         }
+    }
+
+    pub fn needs_turn(self) -> bool {
+        matches!(self, Demand::List(_) | Demand::Watch)
     }
 }
 
@@ -82,11 +108,24 @@ pub struct Queues<T> {
     /// Virtual time: when the request that was dispatched last began.
     now: f64,
     waiting: usize,
+    /// The turns that are taken in all queues.
+    turns: usize,
+    /// The most turns of one queue.
+    queue_turns_max: usize,
 }
 
 impl<T> Default for Queues<T> {
     fn default() -> Queues<T> {
-        Queues { queues: Vec::new(), open: 0, hand_size: 1, length_max: 0, now: 0.0, waiting: 0 }
+        Queues {
+            queues: Vec::new(),
+            open: 0,
+            hand_size: 1,
+            length_max: 0,
+            now: 0.0,
+            waiting: 0,
+            turns: 0,
+            queue_turns_max: 1,
+        }
     }
 }
 
@@ -98,19 +137,27 @@ pub enum Entered {
 }
 
 impl<T> Queues<T> {
-    /// Sets the number of queues (0 disables queuing), the hand size and the queue length limit.
-    pub fn set(&mut self, queues: usize, hand_size: usize, length_max: usize) {
+    /// Sets the number of queues (0 disables queuing), the hand size, the queue length limit and the level's seats.
+    pub fn set(&mut self, queues: usize, hand_size: usize, length_max: usize, seats: u32) {
         // Queues in use stay until they are empty; their requests are dispatched as usual.
         if queues > self.queues.len() {
             self.queues.resize_with(queues, Queue::default);
         } else {
-            while self.queues.len() > queues && self.queues.last().is_some_and(Queue::is_idle) {
+            while self.queues.len() > queues
+                && self.queues.last().is_some_and(|queue| queue.is_idle() && queue.turns == 0)
+            {
                 self.queues.pop();
             }
         }
         self.open = queues;
         self.hand_size = hand_size.clamp(1, queues.max(1));
         self.length_max = length_max;
+        self.queue_turns_max = (seats as usize).div_ceil(2 * self.hand_size).max(1);
+    }
+
+    fn has_free_turn(&self, i: usize) -> bool {
+        self.queues[i].turns < self.queue_turns_max
+            && self.turns < FULL_HANDS_MAX * self.hand_size * self.queue_turns_max
     }
 
     pub fn waiting(&self) -> usize {
@@ -123,21 +170,22 @@ impl<T> Queues<T> {
         dealt.into_iter().min_by_key(|i| {
             let queue = &self.queues[*i];
             let ahead = match demand {
-                Demand::Seats(_) => queue.waiting.iter().map(|w| w.seats as usize).sum(),
                 Demand::Watch => queue.watches.len(),
+                _ => queue.waiting.iter().map(|w| w.demand.seats() as usize).sum(),
             };
-            (ahead + queue.executing as usize, *i)
+            let lacks_turn = demand.needs_turn() && queue.turns >= self.queue_turns_max;
+            (lacks_turn, ahead + queue.executing as usize, *i)
         })
     }
 
-    /// Submits a request: it runs immediately if there is room and nothing is queued ahead of it.
+    /// Submits a request: it runs immediately if there is room and nothing is queued ahead of it. If it waits
+    /// although there is room, the caller must try [`Queues::next`].
     pub fn enter(&mut self, flow: u64, demand: Demand, room: bool, token: T) -> Entered {
-        let seats = demand.seats();
         let Some(chosen) = self.choose(flow, demand) else {
             return if room { Entered::Runs(None) } else { Entered::Full };
         };
-        if room && self.waiting == 0 {
-            self.begin(chosen, seats);
+        if room && self.waiting == 0 && (!demand.needs_turn() || self.has_free_turn(chosen)) {
+            self.begin(chosen, demand);
             return Entered::Runs(Some(chosen));
         }
 
@@ -146,39 +194,65 @@ impl<T> Queues<T> {
             queue.start = queue.start.max(self.now);
         }
         match demand {
-            Demand::Watch => queue.watches.push_back(Waiter { seats, token }),
-            Demand::Seats(_) if queue.waiting.len() >= self.length_max => return Entered::Full,
-            Demand::Seats(_) => queue.waiting.push_back(Waiter { seats, token }),
+            Demand::Watch => queue.watches.push_back(Waiter { demand, token }),
+            _ if queue.waiting.len() >= self.length_max => return Entered::Full,
+            _ => queue.waiting.push_back(Waiter { demand, token }),
         }
         self.waiting += 1;
         Entered::Waits(chosen)
     }
 
-    fn begin(&mut self, i: usize, seats: u32) {
+    fn begin(&mut self, i: usize, demand: Demand) {
+        let seats = demand.seats();
         let queue = &mut self.queues[i];
         let start = queue.start.max(self.now);
         self.now = start;
         queue.start = start + f64::from(seats) * EXPECTED_SECONDS;
         queue.executing += seats;
+
+        if demand.needs_turn() {
+            queue.turns += 1;
+            self.turns += 1;
+        }
     }
 
     /// The next request to dispatch, if it fits, preceded in the result by the queue it came from.
-    pub fn next(&mut self, fits: impl Fn(u32) -> bool) -> Option<(usize, u32, T)> {
-        let finish = |q: &Queue<T>| q.front().map(|w| q.start + f64::from(w.seats) * EXPECTED_SECONDS);
-        let (i, _) = self
-            .queues
-            .iter()
-            .enumerate()
-            .filter_map(|(i, q)| Some((i, finish(q)?)))
+    pub fn next(&mut self, fits: impl Fn(u32) -> bool) -> Option<(usize, Demand, T)> {
+        let (i, _) = (0..self.queues.len())
+            .filter_map(|i| Some((i, self.next_finish(i)?)))
             .min_by(|a, b| a.1.total_cmp(&b.1))?;
+        let has_free_turn = self.has_free_turn(i);
+
         // A wide request blocks those behind it; otherwise it would starve.
-        if !fits(self.queues[i].front()?.seats) {
+        if !fits(self.queues[i].front(has_free_turn)?.demand.seats()) {
             return None;
         }
-        let waiter = self.queues[i].pop()?;
+        let waiter = self.queues[i].pop(has_free_turn)?;
         self.waiting -= 1;
-        self.begin(i, waiter.seats);
-        Some((i, waiter.seats, waiter.token))
+        self.begin(i, waiter.demand);
+        Some((i, waiter.demand, waiter.token))
+    }
+
+    /// When, in virtual time, the next request of queue `i` would finish.
+    fn next_finish(&self, i: usize) -> Option<f64> {
+        let queue = &self.queues[i];
+        let seats = queue.front(self.has_free_turn(i))?.demand.seats();
+        Some(queue.start + f64::from(seats) * EXPECTED_SECONDS)
+    }
+
+    /// Frees the turn of a list or watch from queue `i`.
+    pub fn end_turn(&mut self, i: usize) {
+        let Some(queue) = self.queues.get_mut(i) else { return };
+        queue.turns -= 1;
+        self.turns -= 1;
+    }
+
+    /// Frees all that a request got which was cancelled just as it was dispatched.
+    pub fn cancel(&mut self, i: usize, demand: Demand) {
+        self.done(i, demand.seats(), Duration::ZERO);
+        if demand.needs_turn() {
+            self.end_turn(i);
+        }
     }
 
     /// Records the completion of a request from queue `i`.
@@ -240,7 +314,7 @@ mod tests {
     #[test]
     fn flows_take_turns() {
         let mut queues = Queues::default();
-        queues.set(8, 1, 50);
+        queues.set(8, 1, 50, 10);
         // One flow sends twenty requests before another sends two.
         for i in 0..20 {
             assert!(matches!(queues.enter(1, Demand::Seats(1), false, ("greedy", i)), Entered::Waits(1)));
@@ -257,7 +331,7 @@ mod tests {
     #[test]
     fn wide_requests_are_not_overtaken() {
         let mut queues = Queues::default();
-        queues.set(1, 1, 50);
+        queues.set(1, 1, 50, 10);
         queues.enter(0, Demand::Seats(5), false, "wide");
         queues.enter(0, Demand::Seats(1), false, "narrow");
         assert!(queues.next(|seats| seats <= 2).is_none());
@@ -270,7 +344,7 @@ mod tests {
     #[test]
     fn a_crowd_of_watches_is_neither_refused_nor_keeps_other_requests_out() {
         let mut queues = Queues::default();
-        queues.set(1, 1, 2);
+        queues.set(1, 1, 2, 10);
         for _ in 0..1000 {
             assert!(matches!(queues.enter(0, Demand::Watch, false, "watch"), Entered::Waits(0)));
         }
@@ -284,6 +358,42 @@ mod tests {
         assert_eq!(queues.waiting(), 0);
     }
 
+    /// Sends 2,000 watches and lists of a flow, and returns how many get a turn.
+    fn flood(queues: &mut Queues<&'static str>, flow: u64) -> usize {
+        let demands = [Demand::Watch, Demand::List(1)].into_iter().cycle().take(2000);
+        for demand in demands {
+            queues.enter(flow, demand, false, "flood");
+        }
+        std::iter::from_fn(|| queues.next(|_| true)).count()
+    }
+
+    #[test]
+    fn one_flow_leaves_turns_for_the_others() {
+        let mut queues = Queues::default();
+        queues.set(128, 6, 50, 240);
+        assert_eq!(flood(&mut queues, 0), 120);
+
+        // This flow shares five of its six queues with the flood.
+        queues.enter(6, Demand::List(1), true, "list");
+        assert_eq!(queues.next(|_| true).unwrap().2, "list");
+    }
+
+    #[test]
+    fn other_requests_pass_those_that_wait_for_a_turn() {
+        let mut queues = Queues::default();
+        queues.set(8, 1, 2000, 10);
+        assert_eq!((0..8).map(|flow| flood(&mut queues, flow)).sum::<usize>(), 20);
+
+        queues.enter(0, Demand::Seats(1), true, "lease");
+        assert_eq!(queues.next(|_| true).unwrap().2, "lease");
+        assert!(queues.next(|_| true).is_none());
+
+        // A free turn goes to a flow that has had none.
+        queues.end_turn(0);
+        assert_eq!(queues.next(|_| true).unwrap().0, 4);
+        assert!(queues.next(|_| true).is_none());
+    }
+
     #[test]
     fn a_level_without_queues_refuses_watches_too() {
         assert!(matches!(Queues::default().enter(0, Demand::Watch, false, ()), Entered::Full));
@@ -292,10 +402,10 @@ mod tests {
     #[test]
     fn a_removed_queue_is_drained_and_takes_no_new_requests() {
         let mut queues = Queues::default();
-        queues.set(1, 1, 50);
+        queues.set(1, 1, 50, 10);
         queues.enter(0, Demand::Seats(1), false, "early");
 
-        queues.set(0, 1, 50);
+        queues.set(0, 1, 50, 10);
         assert!(matches!(queues.enter(0, Demand::Seats(1), false, "late"), Entered::Full));
         assert_eq!(queues.next(|_| true).unwrap().2, "early");
     }

@@ -3,6 +3,7 @@
 use apimachinery::status::{FieldError, Status};
 use apimachinery::user::UserInfo;
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use http::{HeaderMap, Method, Uri, header};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -11,6 +12,7 @@ use super::Body;
 use super::negotiation::{self, Accept, Encoding};
 use super::request_info::Query;
 use super::revocation::{self, SessionCredentials};
+use crate::backlog::Account;
 use crate::encode::decoding::{self, Shape, Strictness};
 use crate::encode::patching::PatchKind;
 use crate::interfaces::{Notes, RequestInfo};
@@ -32,6 +34,8 @@ pub struct Call {
     pub impersonator: String,
     /// The client's address; none for components in this process.
     pub peer: Option<std::net::IpAddr>,
+    /// Counts what waits for the client's connection; none for callers in this process.
+    pub account: Option<std::sync::Arc<Account>>,
     pub body: Body,
     pub upgrade: Option<hyper::upgrade::OnUpgrade>,
     /// The chain that a client from the network has presented. It may be empty, or not the one that identifies `user`.
@@ -54,11 +58,17 @@ impl Call {
         RequestLabels::new(&self.method, &self.headers, &self.query, &self.info)
     }
 
-    /// Resolves when the upgraded connection has to end: at `shutdown`, or when its credentials are revoked.
+    /// Resolves when the upgraded connection has to end: at `shutdown`, when its credentials are revoked, or when too
+    /// much waits for its client.
     pub fn session_end(&mut self, shutdown: CancellationToken) -> impl Future<Output = ()> + Send + use<> {
         let revoked = revocation::revoked(self.session_credentials.take(), self.user.name.clone());
+        let account = self.account.clone();
         async move {
-            shutdown.run_until_cancelled(revoked).await;
+            tokio::select! {
+                () = shutdown.cancelled() => {}
+                () = revoked => {}
+                Some(()) = OptionFuture::from(account.as_deref().map(Account::closing)) => {}
+            }
         }
     }
 

@@ -32,6 +32,7 @@ use super::body::Body;
 use super::filters::{self, Caller, Unauthenticated};
 use super::negotiation::Accept;
 use super::respond;
+use crate::backlog::Account;
 use crate::server::{CONNECTIONS_MAX, Server};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,7 +78,10 @@ pub async fn serve(
     grace: Duration,
 ) {
     let serve = |stream| connection(stream, admitting.clone(), server.clone(), shutdown.clone()).boxed();
-    Connections::new(CONNECTIONS_MAX).serve(listener, "the API server", &shutdown, grace, serve).await;
+    tokio::select! {
+        () = Connections::new(CONNECTIONS_MAX).serve(listener, "the API server", &shutdown, grace, serve) => {}
+        never = server.backlog.enforce_limit() => match never {},
+    }
 }
 
 async fn connection(
@@ -112,9 +116,11 @@ async fn connection(
         .peer_certificates()
         .map(|certs| certs.iter().map(|c| c.to_vec()).collect())
         .unwrap_or_default();
+    let account = server.backlog.open();
     tokio::select! {
+        () = account.closing() => {}
         () = revoked(admitting, &certificates) => tracing::debug!(?peer, "closed a connection after a revocation"),
-        () = requests(stream, certificates.clone(), peer, server.clone(), shutdown) => {}
+        () = requests(stream, certificates.clone(), peer, account.clone(), server.clone(), shutdown) => {}
     }
 }
 
@@ -141,6 +147,7 @@ async fn requests(
     stream: TlsStream<TcpStream>,
     certificates: Arc<[Vec<u8>]>,
     peer: Option<SocketAddr>,
+    account: Arc<Account>,
     server: Arc<Server>,
     shutdown: CancellationToken,
 ) {
@@ -154,13 +161,14 @@ async fn requests(
         if is_http2 && chance > 0.0 && rand::random::<f64>() < chance {
             of_requests.leaving.cancel();
         }
-        let (server, certificates, ending) = (server.clone(), certificates.clone(), of_requests.clone());
+        let (server, ending) = (server.clone(), of_requests.clone());
+        let caller =
+            Caller::Wire { certificates: certificates.clone(), peer, account: Some(account.clone()) };
         async move {
             let request = request.map(|body| match is_http2 {
                 true => Body::Inbound(Inbound::new(body)),
                 false => Body::Incoming(body),
             });
-            let caller = Caller::Wire { certificates, peer };
             let answer = if is_http2 && takes_long(request.method(), request.uri()) {
                 let answering = async move { filters::handle(&server, request, caller).await };
                 match AbortOnDropHandle::new(tokio::spawn(answering)).await {

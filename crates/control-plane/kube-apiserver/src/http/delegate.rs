@@ -77,7 +77,7 @@ impl Delegate {
     pub async fn call(&self, request: Request<Body>) -> Response<Body> {
         let query = Query::parse(request.uri().query());
         let info = request_info::parse(request.method(), request.uri().path(), &query);
-        let caller = Caller::Wire { certificates: self.certificates.clone(), peer: None };
+        let caller = Caller::Wire { certificates: self.certificates.clone(), peer: None, account: None };
 
         let response = if request.headers().contains_key(header::UPGRADE) {
             let answered = Box::pin(through_pipe(self.server.clone(), request, caller)).await;

@@ -20,8 +20,9 @@ use super::body::Body;
 use super::negotiation::{self, Accept};
 use super::request_info::{self, Query};
 use super::revocation::SessionCredentials;
-use super::{compression, respond, streaming, websocket};
+use super::{compression, respond, streaming, unread, websocket};
 use crate::authentication::returning_node;
+use crate::backlog::Account;
 use crate::cache::collection::is_indexed;
 use crate::discovery;
 use crate::flow_control::{Permit, bulk};
@@ -51,8 +52,9 @@ static PRIORITY_LEVEL: HeaderName = HeaderName::from_static("x-kubernetes-pf-pri
 pub enum Caller {
     /// A component in this process, which needs no authentication.
     Known(UserInfo),
-    /// A network client that is not authenticated yet, with its TLS certificate chain and its address.
-    Wire { certificates: Arc<[Vec<u8>]>, peer: Option<SocketAddr> },
+    /// A network client that is not authenticated yet, with its TLS certificate chain, its address and the account of
+    /// its connection.
+    Wire { certificates: Arc<[Vec<u8>]>, peer: Option<SocketAddr>, account: Option<Arc<Account>> },
 }
 
 /// A response extension that marks the client as anonymous or unauthenticated.
@@ -94,6 +96,10 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         impersonator: String::new(),
         peer: match &caller {
             Caller::Wire { peer, .. } => peer.map(|p| p.ip()),
+            Caller::Known(_) => None,
+        },
+        account: match &caller {
+            Caller::Wire { account, .. } => account.clone(),
             Caller::Known(_) => None,
         },
         body,
@@ -147,8 +153,9 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         let tasks = &server.kubelets.tasks;
         let ending = call.session_end(server.registry.ending.clone());
         let watch = call.info.verb == "watch";
-        response = websocket::carry(&call.headers, upgrade, response, watch, tasks, ending)
-            .unwrap_or_else(|status| respond::status(&status, Accept::default()));
+        response =
+            websocket::carry(&call.headers, upgrade, count_as_unread(&call, response), watch, tasks, ending)
+                .unwrap_or_else(|status| respond::status(&status, Accept::default()));
     } else if compress && !live {
         response = compression::compress(response);
     } else if compress
@@ -183,7 +190,18 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     if call.deprecated {
         server.metrics.deprecated(&call.request_labels());
     }
-    if call.routed { count_in_metrics(server, &call, response, started) } else { response }
+    if call.routed {
+        response = count_in_metrics(server, &call, response, started);
+    }
+    count_as_unread(&call, response)
+}
+
+/// Counts a response to a network client in the server's backlog. It counts for the real caller, who must not escape
+/// the limit by impersonating many users.
+fn count_as_unread(call: &Call, response: Response<Body>) -> Response<Body> {
+    let Some(account) = &call.account else { return response };
+    account.set_user(if call.impersonator.is_empty() { &call.user.name } else { &call.impersonator });
+    unread::counted(response, account)
 }
 
 /// Tracks a response while it is streamed, and records the request in the metrics when it is dropped.
@@ -353,9 +371,8 @@ async fn answer(
         _slot = Some(slot.inspect_err(|_| call.turned_away(&server.metrics))?);
     }
 
-    let is_bulk = matches!(call.info.verb.as_str(), "list" | "watch");
-    let bulk_permit = permit.take_if(|permit| is_bulk && !permit.is_exempt());
-    if bulk_permit.is_some() {
+    let turn = permit.as_mut().and_then(Permit::take_turn);
+    if turn.is_some() {
         bulk::give_way().await;
     }
     let _at_work = (!long).then(|| {
@@ -393,8 +410,8 @@ async fn answer(
         return Err(Status::timeout("request did not complete within the allotted timeout", 0));
     };
 
-    match bulk_permit {
-        Some(permit) => Ok(bulk::hold_while_sending(response?, permit)),
+    match turn {
+        Some(turn) => Ok(bulk::hold_while_sending(response?, turn)),
         None => response,
     }
 }

@@ -12,6 +12,7 @@ pub mod request_info;
 pub mod respond;
 pub mod revocation;
 pub mod streaming;
+pub(crate) mod unread;
 pub(crate) mod websocket;
 
 pub use body::Body;

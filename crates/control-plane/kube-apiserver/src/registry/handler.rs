@@ -156,7 +156,9 @@ async fn serve_entry(
                 let show = call.show(entry, registry)?;
                 ListOptions::check(&call.query)?;
                 let options = WatchOptions::parse(&call.query)?;
-                Box::pin(registry.watch(entry, &selection, &options, show.accept, show.include)).await
+                let account = call.account.clone();
+                Box::pin(registry.watch(entry, &selection, &options, show.accept, show.include, account))
+                    .await
             }
             _ => Box::pin(verbs::delete_collection(registry, entry, call, &selection)).await,
         };

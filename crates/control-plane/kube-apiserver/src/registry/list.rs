@@ -21,6 +21,7 @@ use crate::http::Body;
 use crate::http::negotiation::{Encoding, View};
 use crate::http::request_info::Query;
 use crate::http::respond;
+use crate::http::unread::Retained;
 
 /// Bytes a chunk of a streamed list grows to.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -380,7 +381,12 @@ pub async fn response(show: Show<'_>, page: Page) -> Result<Response<Body>, Stat
             false => format!("{{\"kind\":{},\"apiVersion\":{},", json!(show.entry.kind), json!(api_version)),
             true => String::new(),
         };
+        // An object that the cache has too takes no memory of its own.
+        let own = page.items.iter().filter(|object| Arc::strong_count(object) == 1);
+        let retained = size_of_val(&page.items[..]) + own.map(|object| object.body.len()).sum::<usize>();
+
         let mut response = Response::new(stream_items(head.into_bytes(), item_head.into_bytes(), page.items));
+        response.extensions_mut().insert(Retained(retained));
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         return Ok(response);
     }
@@ -390,7 +396,11 @@ pub async fn response(show: Show<'_>, page: Page) -> Result<Response<Body>, Stat
     {
         let lengths = messages.iter().map(Bytes::len);
         let head = protobuf::list_head(&api_version, &kind, &metadata, lengths);
+        let own = messages.iter().filter(|message| message.is_unique());
+        let retained = size_of_val(&messages[..]) + own.map(Bytes::len).sum::<usize>();
+
         let mut response = Response::new(stream_messages(head, messages));
+        response.extensions_mut().insert(Retained(retained));
         let content_type = HeaderValue::from_static(Encoding::Protobuf.content_type());
         response.headers_mut().insert(header::CONTENT_TYPE, content_type);
         return Ok(response);

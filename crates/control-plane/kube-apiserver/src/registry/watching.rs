@@ -1,6 +1,7 @@
 //! Watches over HTTP: the present state if requested, then changes, bookmarks, an end.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use super::output::{IncludeObject, Show};
 use super::redefinition::definition_changed;
 use super::selection::Selection;
 use super::{Entry, Registry, encoding};
-use crate::cache::events::write_json_event;
+use crate::backlog::Account;
+use crate::cache::events::{json_event_pieces, write_json_event};
 use crate::cache::{EventKind, Frame, Next, Start, Unwatchable, Watcher};
 use crate::encode;
 use crate::http::Body;
@@ -38,7 +40,7 @@ const STATE_WAIT_MAX: Duration = Duration::from_secs(3);
 const TIMEOUT_MIN: Duration = Duration::from_secs(1800);
 /// Longer timeouts would overflow the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Bytes of initial events in one chunk.
+/// Small events are copied into chunks of this size. Larger events are sent from the bytes that all watches share.
 const CHUNK_BYTES: usize = 64 << 10;
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
@@ -146,8 +148,13 @@ impl Encoder {
         self.object(kind, &frame.event.object_for(kind)).map(Cow::Owned)
     }
 
+    /// Whether the client gets the object's stored bytes.
+    fn is_verbatim(&self, object: &Encoded) -> bool {
+        self.verbatim && self.entry.strategy.is_current(object)
+    }
+
     fn object(&mut self, kind: EventKind, object: &Encoded) -> Option<Bytes> {
-        if self.verbatim && self.entry.strategy.is_current(object) {
+        if self.is_verbatim(object) {
             let mut out = Vec::with_capacity(object.body.len() + 96);
             write_json_event(&mut out, kind, object);
             return Some(out.into());
@@ -201,6 +208,8 @@ struct Progress {
     watcher: Watcher,
     encoder: Encoder,
     initial: std::vec::IntoIter<Arc<Encoded>>,
+    /// The pieces of a large event, which are sent before anything else.
+    large_event: VecDeque<Bytes>,
     /// The bookmark that ends the initial events is still to be sent.
     initial_end: Option<u64>,
     until: Instant,
@@ -213,12 +222,21 @@ impl Progress {
     /// The next bytes; `None` at the end.
     async fn step(&mut self) -> Option<Bytes> {
         loop {
+            if let Some(piece) = self.large_event.pop_front() {
+                return Some(piece);
+            }
             if self.encoder.ended {
                 return None;
             }
             if self.initial.len() > 0 {
                 let mut out = Vec::new();
                 for object in self.initial.by_ref() {
+                    if object.body.len() >= CHUNK_BYTES && self.encoder.is_verbatim(&object) {
+                        let [head, rest @ ..] = json_event_pieces(EventKind::Added, &object);
+                        out.extend_from_slice(&head);
+                        self.large_event.extend(rest);
+                        break;
+                    }
                     if let Some(bytes) = self.encoder.object(EventKind::Added, &object) {
                         out.extend_from_slice(&bytes);
                     }
@@ -256,7 +274,7 @@ impl Progress {
             };
             self.sent = self.sent.max(frame.event.revision);
             let Some(line) = self.encoder.event(kind, frame) else { continue };
-            if waiting == 0 {
+            if waiting == 0 || line.len() >= CHUNK_BYTES {
                 return Some(line.into_owned());
             }
             // Events that are already queued are sent in the same write.
@@ -266,9 +284,12 @@ impl Progress {
                 && let Some(Next { kind, frame, .. }) = self.watcher.ready()
             {
                 self.sent = self.sent.max(frame.event.revision);
-                if let Some(line) = self.encoder.event(kind, frame) {
-                    lines.extend_from_slice(&line);
+                let Some(line) = self.encoder.event(kind, frame) else { continue };
+                if line.len() >= CHUNK_BYTES {
+                    self.large_event.push_back(line.into_owned());
+                    break;
                 }
+                lines.extend_from_slice(&line);
             }
             return Some(lines.into());
         }
@@ -310,6 +331,7 @@ impl Registry {
         options: &WatchOptions,
         accept: Accept,
         include: IncludeObject,
+        account: Option<Arc<Account>>,
     ) -> Result<Response<Body>, Status> {
         let cache = self.cache_of(entry)?;
         let initial = options.send_initial_events;
@@ -327,6 +349,9 @@ impl Registry {
         let body =
             match cache.watch(&selection.prefix(), selection.matcher(), selection.required_field(), start) {
                 Ok(mut watcher) => {
+                    if let Some(account) = account {
+                        watcher.count_in(account);
+                    }
                     let timeout = options.timeout.unwrap_or_else(|| {
                         TIMEOUT_MIN
                             + Duration::from_millis(rand::random::<u64>() % TIMEOUT_MIN.as_millis() as u64)
@@ -350,6 +375,7 @@ impl Registry {
                     let bookmark_at = options.bookmarks.then(|| next_bookmark(Instant::now(), until));
                     let progress = Progress {
                         initial: selected.into_iter(),
+                        large_event: VecDeque::new(),
                         initial_end: (initial == Some(true) && options.bookmarks).then_some(revision),
                         timer: Box::pin(tokio::time::sleep_until(bookmark_at.unwrap_or(until))),
                         until,

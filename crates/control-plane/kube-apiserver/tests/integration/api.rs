@@ -2,6 +2,7 @@
 
 mod admission;
 mod admission_manifests;
+mod greedy_clients;
 mod health;
 mod interference;
 mod limits;

@@ -70,9 +70,9 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-type Stream = tokio_rustls::client::TlsStream<tokio::net::TcpStream>;
+pub(super) type Stream = tokio_rustls::client::TlsStream<tokio::net::TcpStream>;
 
-async fn negotiate(cluster: &Cluster, protocol: &str) -> Stream {
+pub(super) async fn negotiate(cluster: &Cluster, protocol: &str) -> Stream {
     let mut config = kube::Config::new(format!("https://{}", cluster.handle.address()).parse().unwrap());
     config.accept_invalid_certs = true;
     let mut tls = config.rustls_client_config().unwrap();

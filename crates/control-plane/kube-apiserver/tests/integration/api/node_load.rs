@@ -6,7 +6,7 @@ use crate::common::raw::{ADMIN, NODE};
 use crate::common::{Cluster, WAIT, client, cluster_on, engine};
 
 /// The sum of the samples whose line begins with `name` and contains `label`.
-async fn metric(cluster: &Cluster, name: &str, label: &str) -> f64 {
+pub(super) async fn metric(cluster: &Cluster, name: &str, label: &str) -> f64 {
     let text = cluster.send(ADMIN, "GET /metrics", &[], &Value::Null).await.text;
     let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(label));
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
