@@ -11,7 +11,7 @@ use report::{Config, Setting, Source};
 use terminal::print_line;
 
 use crate::cli::installation::{Installation, Local};
-use crate::settings::{CONFIG, configuration, runtime_flags};
+use crate::settings::{CONFIG, configuration, runtime_flags, secret_flags};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -164,6 +164,17 @@ fn add_process(config: &mut Config, directory: &Path) {
     };
     add(format!("command line of process {pid}"), "cmdline", flags_of_command_line);
     add(format!("environment of process {pid}"), "environ", flags_of_environment);
+
+    // The command line hides its secrets, and the report must know them to remove them from the logs.
+    let saved = run_dir::read_flags(directory, run_dir::FLAGS).unwrap_or_default();
+    for (flag, values) in saved.into_iter().filter(|(flag, _)| secret_flags::is_secret(flag.as_bytes())) {
+        let origin = format!("flags of process {pid}");
+        config.settings.extend(values.into_iter().map(|value| Setting {
+            origin: origin.clone(),
+            flag: flag.clone(),
+            value,
+        }));
+    }
 }
 
 fn flags_of_command_line(line: &str) -> Vec<(String, String)> {

@@ -69,7 +69,8 @@ pub fn hide_from_process_list() -> io::Result<()> {
     memory.write_all_at(&hidden, address)
 }
 
-fn is_secret(word: &[u8]) -> bool {
+/// Whether `word` names a secret flag, with or without its dashes.
+pub fn is_secret(word: &[u8]) -> bool {
     let name = str::from_utf8(word).unwrap_or_default().trim_start_matches('-');
     SECRET.iter().any(|(secret, _)| *secret == name) || OTHER_SECRETS.contains(&name)
 }
