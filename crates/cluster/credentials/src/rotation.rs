@@ -210,7 +210,8 @@ pub async fn token(operator: &Operator, new: Option<&str>) -> Result<String> {
     }
     change.publish([(SERVER_PASSWORD.to_owned(), Some(password))].into()).await?;
     let done = format!(
-        "replaced the server token and the servers' node tokens; the new ones are in {} and {}",
+        "replaced the server token and the servers' node tokens; the new ones are in {} and {}. If you upload \
+         snapshots, keep a copy of the new server token: the old one opens only those from before",
         membership::token::file(&operator.data_dir).display(),
         node_token::file(&operator.data_dir).display()
     );

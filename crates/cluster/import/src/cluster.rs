@@ -199,5 +199,5 @@ async fn encryption_rules(path: &Path) -> Result<Rules> {
         tasks: Default::default(),
         epoch: Default::default(),
     };
-    Rules::start(&std::fs::read(path)?, &context).await
+    Rules::start(&std::fs::read(path)?, None, &context).await
 }

@@ -26,6 +26,8 @@ pub struct About {
     pub follows_flags: bool,
     /// Whether it serves the published console. False for 0.6.0.
     pub serves_console: bool,
+    /// Whether its flags forbid Isopod to begin encrypting Secrets with a key of its own.
+    pub declines_encryption: bool,
     pub last_snapshot: Option<Timestamp>,
     /// Why its latest snapshot was not saved or uploaded.
     pub snapshot_failure: Option<String>,
@@ -49,6 +51,7 @@ impl About {
             protections: config.protections.digest.clone(),
             follows_flags: true,
             serves_console: true,
+            declines_encryption: config.declines_encryption,
             last_snapshot: (config.last_snapshot)(),
             snapshot_failure: Marker::read(&config.data_dir)
                 .ok()

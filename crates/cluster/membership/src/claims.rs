@@ -15,6 +15,8 @@ pub enum Subject {
     Objects,
     /// The ACME directory from which it would order wildcard certificates.
     AcmeDirectory,
+    /// The fingerprints of all client certificates that it has had, which its deletion revokes.
+    Certificates,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +42,7 @@ fn key(subject: Subject, server: &str) -> String {
         Subject::Names => "names",
         Subject::Objects => "objects",
         Subject::AcmeDirectory => "acme-directory",
+        Subject::Certificates => "certificates",
     };
     format!("/registry/isopod-claims/{subject}/{server}")
 }
@@ -53,6 +56,19 @@ impl Claims {
             let change = Change::Put { value, lease: 0 };
             self.store.write(WriteRequest { key, expect: Expect::Anything, change }).await?;
         }
+        Ok(())
+    }
+
+    /// Adds to this server's claims.
+    pub async fn add(&self, subject: Subject, mut claimed: BTreeSet<String>) -> Result<(), Error> {
+        claimed.extend(self.read(subject, &self.name).await?.unwrap_or_default());
+        self.set(subject, &claimed).await
+    }
+
+    /// Deletes the claims of a server that was removed.
+    pub(crate) async fn forget(&self, subject: Subject, server: &str) -> Result<(), Error> {
+        let key = key(subject, server).into();
+        self.store.write(WriteRequest { key, expect: Expect::Anything, change: Change::Delete }).await?;
         Ok(())
     }
 
@@ -79,7 +95,11 @@ impl Claims {
         Ok(all)
     }
 
-    async fn read(&self, subject: Subject, server: &str) -> Result<Option<BTreeSet<String>>, Error> {
+    pub(crate) async fn read(
+        &self,
+        subject: Subject,
+        server: &str,
+    ) -> Result<Option<BTreeSet<String>>, Error> {
         let response = self.store.range(RangeRequest::new(KeyRange::key(key(subject, server)))).await?;
         Ok(response.kvs.first().and_then(|kv| serde_json::from_slice(&kv.value).ok()))
     }

@@ -45,6 +45,8 @@ pub struct Config {
     pub may_have_others: bool,
     pub durable_writes: bool,
     pub encryption_provider_config: Option<PathBuf>,
+    /// Whether its flags forbid Isopod to begin encrypting Secrets with a key of its own.
+    pub declines_encryption: bool,
 
     /// The flags that are immutable once the cluster exists.
     pub fixed_flags: Settings,
@@ -117,6 +119,7 @@ impl Config {
             may_have_others: false,
             durable_writes: true,
             encryption_provider_config: None,
+            declines_encryption: false,
             fixed_flags: Settings::new(),
             shared_flags: Settings::new(),
             inherits: BTreeSet::new(),

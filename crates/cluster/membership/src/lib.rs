@@ -9,15 +9,18 @@
 //! servers' cluster-wide flags, and [`claims`] records each server's names and manifests in the store. Through the
 //! store's peer connections, servers report their version and [`health`] to each other.
 //!
+//! When a server is deleted, the others end its credentials ([`removal`]), and it erases the keys ([`erasure`]).
+//!
 //! # Invariants
 //!
-//! - A store is moved aside, never deleted.
+//! - A store is moved aside, and never deleted unless the cluster proves that it has deleted this server.
 
 pub mod about;
 pub mod capacity;
 pub mod claims;
 mod config;
 pub mod discovery;
+pub mod erasure;
 pub mod expiries;
 pub mod flags;
 pub mod health;
@@ -27,6 +30,7 @@ pub mod life;
 pub mod members;
 mod peer_port;
 mod protocol;
+pub mod removal;
 mod store;
 pub mod tasks;
 pub mod token;

@@ -12,7 +12,7 @@
 //! | any with a replicated store | `--cluster-reset` | `Member` |
 //!
 //! A single server has no stage, and neither has a directory of Isopod 0.1.0, which recorded none, until its next
-//! start. A store is never deleted: it is moved aside, and only once its replacement is certain.
+//! start. No step deletes a store: it is moved aside, and only once its replacement is certain.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -110,9 +110,10 @@ fn decide(marker: &Marker, store: Option<Store>, has_server_flag: bool) -> Resul
         (Some(Stage::Replacing { .. }), _) => bail!("another command is replacing this server's store"),
         (Some(Stage::Rejoining { .. }), _) => true,
         (Some(Stage::Joining), store) => store != Some(Store::Used),
+        // Also without a store, which it may have erased: only a rejoin undoes a removal.
+        (Some(Stage::Removed), _) => return Err(removal()),
         // A member that has lost its store would otherwise begin an empty cluster with the keys of the old.
         (_, Some(Store::Missing | Store::Empty)) => has_server_flag || !marker.peers.is_empty(),
-        (Some(Stage::Removed), _) => return Err(removal()),
         (Some(Stage::Member | Stage::Restored), _) => false,
         (None, None) => has_server_flag && !has(JOINED),
         (None, Some(Store::Used)) if has_server_flag && !has(JOINED) && !has(REPLICATED) => bail!(
@@ -318,7 +319,7 @@ mod tests {
             (Some(Stage::Member), "cluster-init", true, Some(Used), false, Ok(false)),
             (Some(Stage::Member), "cluster-init", true, Some(Missing), false, Ok(true)),
             (Some(Stage::Removed), "server", true, Some(Used), true, Err("isopod server rejoin")),
-            (Some(Stage::Removed), "server", true, Some(Missing), true, Ok(true)),
+            (Some(Stage::Removed), "server", true, Some(Missing), true, Err("isopod server rejoin")),
             (rejoining(), "cluster-init", true, Some(Used), false, Ok(true)),
             (Some(Stage::Restored), "", false, Some(Used), true, Ok(false)),
         ] {

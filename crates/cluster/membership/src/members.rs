@@ -13,12 +13,15 @@ use http::Method;
 use pki::keyring::{self, Keyring};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use storage::Store;
 use terminal::command;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::claims::Claims;
 pub use crate::health::Server;
 use crate::protocol::read;
+use crate::removal::Ending;
 use crate::store::{label, remember_peers};
 use crate::{Config, Settings, flags, health};
 
@@ -76,8 +79,24 @@ pub struct Removal {
     pub name: String,
 }
 
+/// Asks what the removal of a server would do, and is answered with [`Consequences`]. Isopod 0.7.0 refuses it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemovalCheck {
+    /// The server's name.
+    pub check: String,
+}
+
+/// What the removal of a server does besides ending its membership, its Node and its certificates.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Consequences {
+    /// Whether the other servers get new administrator certificates too, so that copies of their kubeconfigs end.
+    pub ends_all_kubeconfigs: bool,
+}
+
 pub struct Servers {
     config: Config,
+    store: Arc<dyn Store>,
     /// `None` with an external datastore.
     member: Option<Arc<Member>>,
     /// Weak, because the keyring holds the API server, which holds this.
@@ -87,9 +106,15 @@ pub struct Servers {
 }
 
 impl Servers {
-    pub fn new(config: &Config, member: Option<Arc<Member>>, keyring: &Arc<Keyring>) -> Servers {
+    pub fn new(
+        config: &Config,
+        store: Arc<dyn Store>,
+        member: Option<Arc<Member>>,
+        keyring: &Arc<Keyring>,
+    ) -> Servers {
         Servers {
             config: config.clone(),
+            store,
             member,
             keyring: Arc::downgrade(keyring),
             changing: Mutex::default(),
@@ -104,7 +129,10 @@ impl Servers {
                 Ok(Check { check, listens: true }) => value(&self.check_with_connection(&check).await?),
                 Err(_) => value(&self.admit(read(&body)?).await?),
             },
-            Method::DELETE => value(&self.remove(read(&body)?).await?),
+            Method::DELETE => match read::<RemovalCheck>(&body) {
+                Ok(RemovalCheck { check }) => value(&self.check_removal(&check).await?),
+                Err(_) => value(&self.remove(read(&body)?).await?),
+            },
             _ => Err(Status::no_such_method()),
         }
     }
@@ -186,39 +214,89 @@ impl Servers {
         Ok(Joined { files, settings, encryption, initial })
     }
 
-    async fn remove(&self, removal: Removal) -> Result<Vec<Server>, Status> {
-        let Some(member) = &self.member else { return self.leave_out(&removal.name).await };
-        let _one = self.changing.lock().await;
-        let mut records = member.engine.members().into_iter();
-        let Some(record) =
-            records.find(|record| record.name == removal.name || record.peer_urls.contains(&removal.name))
-        else {
-            return Err(Status::not_found("servers", "isopod.io", &removal.name));
-        };
+    fn claims(&self) -> Result<Claims, Status> {
+        let keyring =
+            self.keyring.upgrade().ok_or_else(|| Status::service_unavailable("the server is stopping"))?;
+        let name = self.config.name.clone();
+        Ok(Claims { name, store: self.store.clone(), member: self.member.clone(), keyring })
+    }
 
-        let refused = |why: &str| Status::conflict("servers", "isopod.io", &removal.name, why);
+    /// The member of the replicated store with this name or peer URL.
+    fn find(&self, name: &str) -> Option<Record> {
+        let mut records = self.member.as_ref()?.engine.members().into_iter();
+        records.find(|record| record.name == name || record.peer_urls.iter().any(|url| url == name))
+    }
+
+    /// What must end with a server. It may be a former one, which a reset or a restore has left without membership.
+    async fn plan_ending(&self, claims: &Claims, name: &str) -> Result<Ending, Status> {
+        let record = self.find(name);
+        let name = record.as_ref().map_or_else(|| name.to_owned(), label);
+        let ending = Ending::plan(&self.config, claims, name).await.map_err(Status::internal)?;
+
+        let is_present = record.is_some() || ending.is_present(claims).await.map_err(Status::internal)?;
+        if !is_present && !ending.has_credentials() {
+            return Err(Status::not_found("servers", "isopod.io", &ending.server));
+        }
+        Ok(ending)
+    }
+
+    async fn check_removal(&self, name: &str) -> Result<Consequences, Status> {
+        let ending = self.plan_ending(&self.claims()?, name).await?;
+        Ok(Consequences { ends_all_kubeconfigs: ending.new_admin.is_some() })
+    }
+
+    async fn remove(&self, removal: Removal) -> Result<Vec<Server>, Status> {
+        let claims = self.claims()?;
+        let _one = self.changing.lock().await;
+        let ending = self.plan_ending(&claims, &removal.name).await?;
+
+        // First, because a server that has removed itself can write nothing.
+        ending.announce(&*self.store).await.map_err(Status::internal)?;
+        if let Err(refusal) = self.end_membership(&claims, &ending).await {
+            if let Err(error) = ending.withdraw(&*self.store).await {
+                tracing::warn!(server = ending.server, %error, "failed to withdraw a refused removal, which will expire");
+            }
+            return Err(refusal);
+        }
+        tracing::info!(server = ending.server, "removed a server from the cluster");
+
+        if ending.server != self.config.name {
+            ending.await_done(&*self.store).await.map_err(Status::internal)?;
+        }
+        self.list_remaining(&claims.keyring).await
+    }
+
+    async fn end_membership(&self, claims: &Claims, ending: &Ending) -> Result<(), Status> {
+        let name = &ending.server;
+        let refused = |why: &str| Status::conflict("servers", "isopod.io", name, why);
+        let Some(member) = &self.member else {
+            // With an external datastore, the server gets no more keys, and therefore stops.
+            if ending.is_present(claims).await.map_err(Status::internal)? {
+                claims.keyring.leave_out(name).await.map_err(|error| refused(&error.to_string()))?;
+            }
+            return Ok(());
+        };
+        let Some(record) = self.find(name) else { return Ok(()) };
+
         with_retries(|| member.member_remove(record.id)).await.map_err(|why| refused(why.message()))?;
-        tracing::info!(server = record.name, "removed a server from the cluster");
         // At once, because a server that stops now must not take its being alone for damage.
         if let Err(error) = remember_peers(&self.config, &member.engine.members(), member.header.member_id) {
             tracing::warn!(data_dir = %self.config.data_dir.display(), "failed to save the list of servers in the data directory: {error:#}");
         }
-        self.list().await
+        Ok(())
     }
 
-    /// Removes a server that uses an external datastore: it gets no more keys, and therefore stops.
-    async fn leave_out(&self, name: &str) -> Result<Vec<Server>, Status> {
-        let keyring =
-            self.keyring.upgrade().ok_or_else(|| Status::service_unavailable("the server is stopping"))?;
-        let refused = |error: keyring::Error| Status::conflict("servers", "isopod.io", name, error);
-        keyring.leave_out(name).await.map_err(refused)?;
-        tracing::info!(server = name, "removed a server from the cluster");
+    async fn list_remaining(&self, keyring: &Keyring) -> Result<Vec<Server>, Status> {
+        if self.member.is_some() {
+            return self.list().await;
+        }
+
         let server = |state: keyring::ServerState| Server {
             name: state.server.name,
             answers: state.running,
             ..Server::default()
         };
-        Ok(keyring.servers().await.map_err(refused)?.into_iter().map(server).collect())
+        Ok(keyring.servers().await.map_err(Status::internal)?.into_iter().map(server).collect())
     }
 }
 

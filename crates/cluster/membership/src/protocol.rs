@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// Rises with each release that adds a form of request.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 /// The reason in the refusal of a request of a later version.
 const UNKNOWN_REQUEST: &str = "UnknownRequest";
 

@@ -115,7 +115,7 @@ fn given_text(config: &Config) -> Result<String> {
     let text = match &config.token {
         Some(token) => token.clone(),
         None if config.token_file.is_none() && !path.exists() => bail!(
-            "--server needs the cluster's server token: pass the file server-token in the data directory of a server with \
+            "a join needs the cluster's server token: pass the file server-token in the data directory of a server with \
              --token or --token-file"
         ),
         None => read_file(&path)?,
@@ -223,6 +223,25 @@ pub fn prepare(config: &Config, pki: &Pki) -> Result<()> {
         pki::write_private(&path, &password)?;
     }
     write(data_dir, pki.ca_certificate(), &password)
+}
+
+/// As [`password`], but first gives a single server without a token a random one.
+pub fn password_or_new(data_dir: &Path) -> Result<Option<String>> {
+    let pki = Pki::open(&data_dir.join("pki"))?;
+    let path = pki.path(SERVER_PASSWORD);
+    let others_may_have_one = super::is_member(data_dir) || Keyring::was_shared(data_dir);
+    if files::read(&path)?.is_none() && !others_may_have_one {
+        pki::write_private(&path, &random_password())?;
+    }
+    password(data_dir, &pki)
+}
+
+/// The passwords of the token that the flags name, and of the one in the data directory. Changes nothing.
+pub fn passwords_at_hand(data_dir: &Path, token: Option<&str>, token_file: Option<&Path>) -> Vec<String> {
+    let own = file(data_dir);
+    let in_files = token_file.into_iter().chain([own.as_path()]).filter_map(|path| read_file(path).ok());
+    let texts = token.map(|text| text.trim().to_owned()).into_iter().chain(in_files);
+    texts.map(|text| ServerToken::parse(&text).map_or(text, |token| token.password)).collect()
 }
 
 /// The password of the cluster's token, if it has one. Keeps the file `server-token` up to date.

@@ -159,6 +159,12 @@ pub fn public_key(certificate: &str) -> Option<Vec<u8>> {
     inspect(certificate, |parsed| Some(parsed.public_key().subject_public_key.data.to_vec()))
 }
 
+/// The hexadecimal SHA-256 of the first certificate.
+pub fn fingerprint(certificate: &str) -> Option<String> {
+    let (_, pem) = parse_x509_pem(certificate.as_bytes()).ok()?;
+    Some(crate::fingerprint(&pem.contents))
+}
+
 /// Identifies the key of the first certificate. A CA keeps it when its certificate is renewed.
 pub fn key_id(bundle: &str) -> String {
     crate::fingerprint(&public_key(bundle).unwrap_or_default())

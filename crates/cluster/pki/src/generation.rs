@@ -8,15 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use super::authority::{NEXT, PREVIOUS_KEYS, SHORTCUTS, VOUCHED};
 use super::files::{CLIENT_CA, CLUSTER_SETTINGS, Changes, Locked, PROTECTIONS, make_directory};
-use super::{SA_KEY, SA_PUBLIC, SERVER_PASSWORD, fingerprint, holders, random_text};
+use super::{SA_KEY, SA_PUBLIC, SECRETS_ENCRYPTION, SERVER_PASSWORD, fingerprint, holders, random_text};
 
 pub(super) const FILE: &str = "generation.json";
 
 /// Every cluster has these.
 const REQUIRED: [&str; 5] = ["ca.crt", "ca.key", "front-proxy-ca.crt", "front-proxy-ca.key", SA_KEY];
 /// Shared if they exist.
-const OPTIONAL: [&str; 12] = [
+const OPTIONAL: [&str; 13] = [
     SA_PUBLIC,
+    SECRETS_ENCRYPTION,
     "etcd-ca.crt",
     "etcd-ca.key",
     SERVER_PASSWORD,

@@ -1,5 +1,7 @@
 //! Who holds a certificate that can be revoked: the servers' administrator, its exported kubeconfigs, and colleagues.
 
+use std::collections::BTreeSet;
+
 use anyhow::Result;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,9 @@ pub struct Holders {
     /// The administrators' names in the cluster that was adopted. Their certificates are revoked with Isopod's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub adopted_admins: Vec<String>,
+    /// The fingerprints of the client certificates of servers that were deleted.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub revoked: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +107,19 @@ mod tests {
     fn stored_holders_are_written_back_unchanged() {
         let holders: Holders = serde_json::from_str(STORED).unwrap();
         assert_eq!(serde_json::json!(holders), STORED.parse::<serde_json::Value>().unwrap());
+    }
+
+    #[test]
+    fn a_server_replaces_only_those_of_its_certificates_that_are_revoked() {
+        let directory = tempfile::tempdir().unwrap();
+        let certificates = || crate::Pki::open(directory.path()).unwrap().client_certificates().unwrap();
+        let before = certificates();
+        let revoked = before.first().unwrap();
+
+        let stored = format!(r#"{{"admin": null, "users": [], "revoked": ["{revoked}"]}}"#);
+        std::fs::write(directory.path().join(FILE), stored).unwrap();
+
+        assert_eq!(Vec::from_iter(before.difference(&certificates())), [revoked]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub mod revocations;
 mod tests;
 mod text;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -191,6 +191,12 @@ impl Pki {
         self.leaf_of(&self.front_proxy_ca, "", "front-proxy-client", &subject)
     }
 
+    /// The fingerprints of the certificates with which this server calls API servers, kubelets and extension servers.
+    pub fn client_certificates(&self) -> Result<BTreeSet<String>> {
+        let pairs = [self.admin()?, self.kubelet_client()?, self.front_proxy_client()?];
+        Ok(pairs.iter().filter_map(|pair| certificate::fingerprint(&pair.certificate)).collect())
+    }
+
     /// Issues this server's peer certificate for the replicated store, unless a usable certificate exists. Creates the
     /// store's CA first if the store was never replicated.
     pub fn store_peer(&self, name: &str, address: IpAddr) -> Result<()> {
@@ -229,6 +235,8 @@ impl Pki {
                 && certificate::organizations(&pair.certificate)
                     .is_some_and(|own| own == subject.organizations)
                 && certificate::is_signed_by(&pair.certificate, &ca.certificate)
+                && certificate::fingerprint(&pair.certificate)
+                    .is_some_and(|own| !self.holders.revoked.contains(&own))
             {
                 return Ok(pair);
             }

@@ -219,6 +219,8 @@ fn remaining_holders(mut present: Holders, saved: &Holders, cas: &[String], kins
         lists(saved, user) || user.export_label().is_some() && is_trusted
     });
 
+    present.revoked.extend(saved.revoked.iter().cloned());
+
     // Either side may have revoked the other's administrator.
     if kinship == Kinship::Diverged && present.admin != saved.admin {
         present.with_new_admin()

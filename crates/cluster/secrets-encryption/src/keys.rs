@@ -80,9 +80,24 @@ impl Keys {
         self.0.len() > 1
     }
 
+    /// Whether unencrypted secrets can be read, as they can until the first rotation has ended.
+    pub fn allows_plain(&self) -> bool {
+        self.0.contains(&Provider::Identity {})
+    }
+
+    /// The key of a rotation that has begun: the active one, or else the one that was added last.
+    pub fn begun(&self) -> Option<&Key> {
+        self.active().or(match self.0.last()? {
+            Provider::Identity {} => None,
+            Provider::Secretbox { keys: [key] } => Some(key),
+        })
+    }
+
     /// The first step: servers can read what `key` encrypts.
     pub fn add(&mut self, key: &Key) {
-        self.0.push(key.provider());
+        if !self.0.contains(&key.provider()) {
+            self.0.push(key.provider());
+        }
     }
 
     /// The second: they encrypt with it.
@@ -144,6 +159,21 @@ mod tests {
         keys.keep_only(&second).unwrap();
         assert!(keys.activate(&first).is_err());
         assert_eq!(names(&keys), "b");
+    }
+
+    #[test]
+    fn the_first_rotation_continues_with_its_key_wherever_it_was_interrupted() {
+        let (mut keys, first) = (Keys::parse(None).unwrap(), key("a"));
+        assert_eq!(keys.begun(), None);
+
+        keys.add(&first);
+        assert_eq!((keys.begun(), keys.allows_plain()), (Some(&first), true));
+        keys.activate(&first).unwrap();
+        keys.add(&first);
+        assert_eq!((names(&keys).as_str(), keys.begun()), ("a plain", Some(&first)));
+
+        keys.keep_only(&first).unwrap();
+        assert!(!keys.allows_plain());
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Encrypts the Secrets in the store with a key that Isopod manages, for `isopod secrets-encrypt` and
-//! `--secrets-encryption`.
+//! Encrypts the Secrets in the store with a key that Isopod manages: by default in the built-in store, and for
+//! `isopod secrets-encrypt` and `--secrets-encryption`.
 //!
-//! Turning encryption on is a rotation from no key to the first key. All servers apply each step of a rotation, through
+//! A new cluster has its key before its store ([`create_first_key`]). In another, turning encryption on is a rotation from no key to the first key. All servers apply each step of a rotation, through
 //! `pki::keyring`, before the next step begins. So no server ever reads a Secret that is encrypted with a key it lacks.
 
 #![forbid(unsafe_code)]
@@ -57,28 +57,57 @@ pub fn file_with_new_key() -> String {
     Keys::only(&Key::generate()).text()
 }
 
+/// Gives a cluster that has no store yet its key, unless an interrupted start has done so.
+pub async fn create_first_key(data_dir: &Path) -> Result<()> {
+    if read_keys(data_dir)?.begun().is_some() {
+        return Ok(());
+    }
+
+    let key = Key::generate();
+    note_erased(data_dir, &key)?;
+    // As a generation of the shared files, so that the loss of the file stops the server.
+    let keyring = Keyring::single(data_dir);
+    let mut change = keyring.begin(Wait::All).await?;
+    Ok(change.publish([(FILE.to_owned(), Some(Keys::only(&key).text()))].into()).await?)
+}
+
+/// Whether the encryption was never turned on, or that was interrupted.
+pub fn allows_plain(data_dir: &Path) -> Result<bool> {
+    Ok(read_keys(data_dir)?.allows_plain())
+}
+
 /// Whether Secrets are encrypted with a key that Isopod manages (in [`FILE`]), and no rotation is under way.
 pub fn has_settled_key(data_dir: &Path) -> Result<bool> {
     let keys = read_keys(data_dir)?;
     Ok(keys.active().is_some() && !keys.is_rotating())
 }
 
-/// The API server's encryption configuration with the keys that Isopod manages, for use when the user has no
-/// configuration of their own. While there is no key, it stores Secrets unencrypted.
-pub fn config(data_dir: &Path) -> Result<encryption::Config> {
-    Ok(encryption::Config { text: read_keys(data_dir)?.text().into_bytes(), follow: None })
+/// The API server's encryption configuration. Without the user's `own`, it has the keys that Isopod manages, and stores
+/// Secrets unencrypted while there is no key. With `own`, these keys still decrypt the Secrets that they have encrypted.
+pub fn config(data_dir: &Path, own: Option<encryption::Config>) -> Result<encryption::Config> {
+    let keys = read_keys(data_dir)?;
+    let text = keys.text().into_bytes();
+    Ok(match own {
+        Some(own) => encryption::Config { earlier: keys.begun().map(|_| text), ..own },
+        None => encryption::Config::new(text),
+    })
 }
 
 /// Defragments the store to remove the earlier versions of Secrets from its files, unless that was already done for
 /// `key`. The rotation to `key` has compacted those versions.
 async fn erase_once(engine: &Engine, data_dir: &Path, key: &Key) -> Result<()> {
-    let directory = data_dir.join(keyring::DIRECTORY);
-    if files::read(&directory.join(ERASED))?.is_some_and(|name| name == key.name) {
+    if files::read(&data_dir.join(keyring::DIRECTORY).join(ERASED))?.is_some_and(|name| name == key.name) {
         return Ok(());
     }
 
     engine.linearize().await?;
     engine.defragment().await.context("remove earlier versions of secrets from the store's files")?;
+    note_erased(data_dir, key)
+}
+
+/// Records that the store's files have no version of a Secret from before `key`.
+fn note_erased(data_dir: &Path, key: &Key) -> Result<()> {
+    let directory = data_dir.join(keyring::DIRECTORY);
     pki::make_directory(&directory)?;
     pki::write_private(&directory.join(ERASED), &key.name)
 }
@@ -128,7 +157,15 @@ impl Secrets {
         match keys.active().filter(|_| !keys.is_rotating()).cloned() {
             // A large store takes longer than the keyring waits for one attempt.
             Some(key) => erased::spawn(async move { self.erase_before(&key).await }).await?,
-            None => Ok(()),
+            None => self.forget_erasure(),
+        }
+    }
+
+    /// A restore can bring back the middle of a rotation whose end this server has seen before.
+    fn forget_erasure(&self) -> Result<()> {
+        match std::fs::remove_file(self.data_dir.join(keyring::DIRECTORY).join(ERASED)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed.context("delete the marker of erased Secrets"),
         }
     }
 
@@ -143,7 +180,7 @@ impl Secrets {
         match command {
             Command::Status => self.status().await,
             Command::Enable if self.is_enabled()? => self.status().await,
-            Command::Enable | Command::RotateKeys => self.rotate(keyring).await,
+            Command::Enable | Command::RotateKeys => self.rotate(keyring, Key::generate()).await,
         }
     }
 
@@ -156,7 +193,7 @@ impl Secrets {
     pub async fn require(&self, keyring: &Keyring) -> Result<()> {
         let began = Instant::now();
         while !self.is_managed || read_keys(&self.data_dir)?.active().is_none() {
-            let Err(error) = self.rotate(keyring).await else { break };
+            let Err(error) = self.rotate(keyring, Key::generate()).await else { break };
             if !is_transient(&error) || began.elapsed() > STARTED_WITHIN {
                 return Err(error).context("--secrets-encryption");
             }
@@ -164,6 +201,12 @@ impl Secrets {
             tokio::time::sleep(TRY_AGAIN_AFTER).await;
         }
         Ok(())
+    }
+
+    /// Turns the encryption on, or continues that after an interruption.
+    pub async fn turn_on(&self, keyring: &Keyring) -> Result<()> {
+        let key = read_keys(&self.data_dir)?.begun().cloned().unwrap_or_else(Key::generate);
+        self.rotate(keyring, key).await.map(drop)
     }
 
     /// Begins a change of the keys on all servers. Fails if Isopod does not manage the keys, if a server cannot take
@@ -175,11 +218,10 @@ impl Secrets {
         Ok(change)
     }
 
-    /// Encrypts all Secrets with a new key, and then drops the old keys. Returns the text to print.
-    async fn rotate(&self, keyring: &Keyring) -> Result<String> {
+    /// Encrypts all Secrets with `key`, and then drops the old keys. Returns the text to print.
+    async fn rotate(&self, keyring: &Keyring, key: Key) -> Result<String> {
         let mut change = self.begin(keyring).await?;
         let store = self.store()?;
-        let key = Key::generate();
         publish_step(&mut change, |keys| {
             keys.add(&key);
             Ok(())
@@ -257,10 +299,15 @@ fn is_transient(error: &anyhow::Error) -> bool {
     )
 }
 
-/// Makes one step of a rotation: changes the keys with `edit`, and publishes them to all servers.
+/// Makes one step of a rotation: changes the keys with `edit`, and publishes them to all servers, unless an interrupted
+/// rotation has made this step.
 async fn publish_step(change: &mut Change<'_>, edit: impl FnOnce(&mut Keys) -> Result<()>) -> Result<()> {
-    let mut keys = Keys::parse(change.read(FILE)?.as_deref())?;
+    let before = Keys::parse(change.read(FILE)?.as_deref())?;
+    let mut keys = before.clone();
     edit(&mut keys)?;
+    if keys == before {
+        return Ok(());
+    }
     Ok(change.publish([(FILE.to_owned(), Some(keys.text()))].into()).await?)
 }
 
@@ -308,6 +355,21 @@ mod tests {
         leave_compacted_secret().await;
         erase_once(&engine, data_dir.path(), &key).await.unwrap();
         assert!(has_secret(), "a later start rewrote the files again");
+    }
+
+    #[tokio::test]
+    async fn a_new_cluster_gets_one_key_whose_loss_stops_the_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = directory.path();
+        pki::Pki::open(&data_dir.join("pki")).unwrap();
+
+        create_first_key(data_dir).await.unwrap();
+        let first = read_keys(data_dir).unwrap();
+        create_first_key(data_dir).await.unwrap();
+        assert!(has_settled_key(data_dir).unwrap() && read_keys(data_dir).unwrap() == first);
+
+        std::fs::remove_file(data_dir.join("pki").join(FILE)).unwrap();
+        assert!(pki::Pki::open(&data_dir.join("pki")).is_err());
     }
 
     #[test]

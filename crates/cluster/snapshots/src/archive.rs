@@ -121,7 +121,7 @@ pub fn write(path: &Path, store: BackupFile, entries: Entries) -> io::Result<()>
     archive.into_inner()?.finish()?.commit()
 }
 
-fn header(size: u64) -> Header {
+pub fn header(size: u64) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(EntryType::Regular);
     header.set_mode(0o600);

@@ -14,6 +14,12 @@ pub struct Config {
     pub kubeconfig: PathBuf,
     /// Isopod's version.
     pub version: String,
+    /// Whether that version is on trial, and an earlier one may have to read what it uploads.
+    pub is_on_trial: bool,
+    /// `--token`, which may open a sealed snapshot.
+    pub token: Option<String>,
+    pub token_file: Option<PathBuf>,
+    pub backup_password_file: Option<PathBuf>,
 
     pub node_name: String,
     /// Whether the node name is configured, rather than taken from the host name.

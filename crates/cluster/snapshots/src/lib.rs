@@ -2,7 +2,7 @@
 //!
 //! A running server's [`Saver`] writes snapshots to a directory, on a schedule and on request, and copies them to an S3
 //! [`Bucket`]. A [`Series`] decides which old snapshots are deleted. [`restore()`] replaces the state of a stopped
-//! server with a snapshot.
+//! server with a snapshot. `seal` encrypts the snapshots that leave the server.
 //!
 //! Retention keeps old snapshots if `inventory` shows that the cluster was emptied since. `s3` sends and retries the
 //! requests that `rusty-s3` signs.
@@ -25,6 +25,7 @@ mod restore;
 mod retention;
 mod s3;
 mod saver;
+mod seal;
 #[cfg(test)]
 mod testing;
 
@@ -40,3 +41,4 @@ pub use restore::{
 pub use retention::{SCHEDULED, Series};
 pub use s3::Bucket;
 pub use saver::{FOR_BACKUP, PATH, Saved, Saver};
+pub use seal::{is_sealed, own_unsealed, seal_in_place, unseal, upload};

@@ -213,7 +213,7 @@ impl EncryptionFlags {
         };
         let text = read_file("--encryption-provider-config", path)?;
         encryption::check(&text).with_context(|| format!("error while parsing file {}", path.display()))?;
-        Ok(Some(encryption::Config { text, follow: reload.then(|| path.clone()) }))
+        Ok(Some(encryption::Config { follow: reload.then(|| path.clone()), ..encryption::Config::new(text) }))
     }
 }
 

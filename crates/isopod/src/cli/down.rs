@@ -14,6 +14,7 @@ use terminal::{Consent, note, print_line};
 
 use crate::cli::down_plan::Teardown;
 use crate::cli::installation::{Installation, Local, Outage, Role, Scope};
+use crate::cli::server::{ServerParts, leaving};
 use crate::cli::{impact, rehearsal};
 use crate::settings::ClusterPaths;
 
@@ -100,7 +101,7 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
             let options = local_cluster::DownOptions { purge: options.purge, force: options.force };
             local_cluster::down(plan, &paths.kubeconfig, options).await
         }
-        None => end_machine(&paths, record.as_ref(), &role, options).await,
+        None => end_machine(&server, &paths, record.as_ref(), &role, options).await,
     };
     let check = async |_: &()| teardown.check_outcome(local);
 
@@ -157,6 +158,7 @@ pub fn without_cluster(outage: Outage, options: Options) -> Result<()> {
 /// Stops this machine's server or agent and then its node. With `--purge`, also deletes their state. `record` says what
 /// the run has created, and is `None` if nothing has run.
 async fn end_machine(
+    server: &ServerParts,
     paths: &ClusterPaths,
     record: Option<&Record>,
     role: &Role,
@@ -197,6 +199,9 @@ async fn end_machine(
         release_host_paths(&UsualPaths::new(&data_dir, &paths.run_dir), purge);
     }
     if purge {
+        if matches!(role, Role::OneOfSeveral { .. }) {
+            Box::pin(leaving::seal_before_purge(&server.snapshots()?)).await?;
+        }
         let kubeconfig = record.map_or(&paths.kubeconfig, |record| &record.kubeconfig);
         delete_state(&data_dir, &paths.run_dir, kubeconfig)?;
     }

@@ -5,7 +5,8 @@ use client::{Api, JsonApi};
 use health::impact::{Facts, Impact, Reader};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::DeleteParams;
-use membership::members::{PATH, Removal, Server};
+use membership::erasure;
+use membership::members::{Consequences, PATH, Removal, RemovalCheck, Server};
 use terminal::{Consent, Steps, command, print_line};
 
 use crate::cli::installation::Installation;
@@ -45,7 +46,12 @@ fn has_node(name: &str) -> bool {
 }
 
 /// `servers` is empty with an external datastore, where only the removal itself finds a wrong name.
-fn plan_removal(servers: &[Server], name: &str, impact: &Impact) -> Result<Steps> {
+fn plan_removal(
+    servers: &[Server],
+    name: &str,
+    impact: &Impact,
+    ending: Option<Consequences>,
+) -> Result<Steps> {
     let server = servers.iter().find(|server| is_called(server, name));
     ensure!(
         server.is_some() || servers.is_empty(),
@@ -59,7 +65,24 @@ fn plan_removal(servers: &[Server], name: &str, impact: &Impact) -> Result<Steps
         steps.push(format!("Delete the Node {name}, and with it its pods."));
         steps.extend(describe_volumes(impact, server.is_none_or(|server| server.answers)));
     }
+    steps.extend(describe_ending(name, ending));
     Ok(Steps::new(format!("Remove {name}?"), steps))
+}
+
+/// The lines of the plan about credentials. `ending` is `None` if the cluster ends none.
+fn describe_ending(name: &str, ending: Option<Consequences>) -> Vec<String> {
+    let Some(ending) = ending else { return Vec::new() };
+    let mut lines = vec![format!(
+        "Revoke the kubeconfig and the certificates of {name}. It erases the cluster's keys when it learns of that."
+    )];
+    if ending.ends_all_kubeconfigs {
+        lines.push(
+            "Replace the other servers' kubeconfigs too, because an earlier release is involved. Copies of these files \
+             stop working; exported kubeconfigs stay valid."
+                .into(),
+        );
+    }
+    lines
 }
 
 /// The lines of the plan about the volumes that only the server has.
@@ -84,16 +107,16 @@ async fn remove(installation: &Installation, name: &str, consent: Consent) -> Re
     let servers = api.get_as::<Vec<Server>>(PATH).await.context("list the servers")?;
     let reader = Reader::Administrator { client: api.kube().clone(), servers: Some(servers.clone()) };
     let impact = Facts::read(&reader, super::impact::READ_WITHIN).await.impact_of(name);
-    if is_former_server(&api, &servers, name).await? {
-        return remove_node(installation, &api, name, &impact, consent).await;
+    let ending = check_removal(&api, name).await?;
+    if is_former_server(&api, &servers, name, ending).await? {
+        return remove_former(installation, &api, name, &impact, ending, consent).await;
     }
-    let plan = plan_removal(&servers, name, &impact)?;
+    let plan = plan_removal(&servers, name, &impact, ending)?;
 
     let act = async || {
-        let body = serde_json::to_value(Removal { name: name.to_owned() })?;
-        let left = api.request(http::Method::DELETE, PATH, Some(&body)).await;
-        let left: Vec<Server> = left.with_context(|| format!("remove the server {name}"))?;
-        if has_node(name) {
+        let left = request_removal(&api, name).await?;
+        // A server of 0.7.0 leaves the Node to its client.
+        if ending.is_none() && has_node(name) {
             let advice = || {
                 format!("{name} was removed, but its Node is left: {}", command!("kubectl delete node", name))
             };
@@ -101,45 +124,91 @@ async fn remove(installation: &Installation, name: &str, consent: Consent) -> Re
         }
         Ok(left)
     };
-    let check = async |left: &Vec<Server>| {
-        ensure!(!left.iter().any(|server| is_called(server, name)), "{name} is still among the servers");
+    let check = async |left: &Option<Vec<Server>>| {
+        ensure!(
+            !left.iter().flatten().any(|server| is_called(server, name)),
+            "{name} is still among the servers"
+        );
         Ok(())
     };
 
-    if let Some(left) = consent.carry_out(&installation.name_for_plan(), &plan, act, check).await? {
-        let names: Vec<&str> = left.iter().map(|server| server.name.as_str()).collect();
-        print_line!("removed {name}; servers now: {}", names.join(", "));
+    match consent.carry_out(&installation.name_for_plan(), &plan, act, check).await? {
+        Some(Some(left)) => {
+            let names: Vec<&str> = left.iter().map(|server| server.name.as_str()).collect();
+            print_line!("removed {name}; servers now: {}", names.join(", "));
+        }
+        Some(None) => print_line!("removed {name}, and revoked the kubeconfig that this command has used"),
+        None => {}
     }
     Ok(())
 }
 
-/// Whether only the Node of this server is left, as after `--cluster-reset` or the restore of a snapshot.
-async fn is_former_server(api: &JsonApi, servers: &[Server], name: &str) -> Result<bool> {
+/// Asks what the removal would do. `None` if the cluster knows no such server, or its release ends no credentials.
+async fn check_removal(api: &JsonApi, name: &str) -> Result<Option<Consequences>> {
+    let body = serde_json::to_value(RemovalCheck { check: name.to_owned() })?;
+    match api.request(http::Method::DELETE, PATH, Some(&body)).await {
+        Err(error) if matches!(error.code(), Some(400 | 404 | 405)) => Ok(None),
+        answer => answer.map(Some).with_context(|| format!("check the removal of the server {name}")),
+    }
+}
+
+/// Returns the remaining servers, or `None` if the removal has revoked this client's certificate. That is its last step,
+/// and closes the connection.
+async fn request_removal(api: &JsonApi, name: &str) -> Result<Option<Vec<Server>>> {
+    let body = serde_json::to_value(Removal { name: name.to_owned() })?;
+    match api.request(http::Method::DELETE, PATH, Some(&body)).await {
+        Err(error) if error.code().is_none() && erasure::is_refused(std::slice::from_ref(api)).await => {
+            Ok(None)
+        }
+        answer => answer.map(Some).with_context(|| format!("remove the server {name}")),
+    }
+}
+
+/// Whether only the Node or the credentials of this server are left, as after `--cluster-reset` or a snapshot's restore.
+async fn is_former_server(
+    api: &JsonApi,
+    servers: &[Server],
+    name: &str,
+    ending: Option<Consequences>,
+) -> Result<bool> {
     if servers.is_empty() || !has_node(name) || servers.iter().any(|server| is_called(server, name)) {
         return Ok(false);
     }
 
     let node = api.find_object::<Node>(None, name).await.with_context(|| format!("read the Node {name}"))?;
-    Ok(node.and_then(|node| node.metadata.labels).is_some_and(|labels| labels.contains_key(SERVER_ROLE)))
+    // An agent may have taken the name since.
+    Ok(match node {
+        Some(node) => node.metadata.labels.is_some_and(|labels| labels.contains_key(SERVER_ROLE)),
+        None => ending.is_some(),
+    })
 }
 
-/// Deletes the Node of a former server.
-async fn remove_node(
+/// Deletes the Node of a former server, and ends its credentials.
+async fn remove_former(
     installation: &Installation,
     api: &JsonApi,
     name: &str,
     impact: &Impact,
+    ending: Option<Consequences>,
     consent: Consent,
 ) -> Result<()> {
     let mut steps = vec![format!("Delete the Node {name}, and with it its pods. It is no server any more.")];
     steps.extend(describe_volumes(impact, false));
+    steps.extend(describe_ending(name, ending));
     let plan = Steps::new(format!("Remove {name}?"), steps);
 
-    let act = async || {
-        delete_node(api.kube().clone(), name).await.with_context(|| format!("delete the Node {name}"))
+    let act = async || match ending {
+        Some(_) => request_removal(api, name).await.map(drop),
+        None => {
+            delete_node(api.kube().clone(), name).await.with_context(|| format!("delete the Node {name}"))
+        }
     };
     let check = async |(): &()| {
-        let node = api.find_object::<Node>(None, name).await?;
+        let node = match api.find_object::<Node>(None, name).await {
+            // The servers revoke a certificate only after they have deleted the Node.
+            Err(error) if error.code() == Some(401) => None,
+            node => node?,
+        };
         ensure!(
             node.is_none_or(|node| node.metadata.deletion_timestamp.is_some()),
             "the Node {name} is still there"
@@ -184,10 +253,10 @@ mod tests {
 
         let impact = &Facts::default().impact_of("a");
 
-        assert!(plan_removal(&servers, "c", impact).is_err());
-        assert!(plan_removal(&servers[..1], "a", impact).is_err());
+        assert!(plan_removal(&servers, "c", impact, None).is_err());
+        assert!(plan_removal(&servers[..1], "a", impact, None).is_err());
         assert!(
-            terminal::Plan::lines(&plan_removal(&servers, "a", impact).unwrap())[0]
+            terminal::Plan::lines(&plan_removal(&servers, "a", impact, None).unwrap())[0]
                 .contains("which is running")
         );
     }
@@ -204,7 +273,7 @@ mod tests {
             backup,
         });
 
-        let plan = terminal::Plan::lines(&plan_removal(&servers, "a", &impact).unwrap()).concat();
+        let plan = terminal::Plan::lines(&plan_removal(&servers, "a", &impact, None).unwrap()).concat();
         assert!(
             plan.contains("shop/db (no current backup)") && plan.contains("isopod volume move"),
             "{plan}"

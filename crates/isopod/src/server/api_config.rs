@@ -174,6 +174,7 @@ fn revocable(holders: &Holders) -> Revocable {
     Revocable {
         valid: users.chain(holders.admin.clone()).collect(),
         required_of: holders.revoked_admins().into_iter().collect(),
+        revoked: holders.revoked.clone(),
     }
 }
 

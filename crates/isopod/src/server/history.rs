@@ -49,15 +49,16 @@ impl Recording {
         config: &ApiConfig,
         api: &Handle,
         secrets: &Keeper,
+        has_own_configuration: bool,
     ) -> Recording {
         let Some(limits) = limits else { return Recording(None) };
-        let has_own_configuration = config.encryption.encryption_provider_config.is_some();
         let encryption = Encryption { store: api.encryption().cloned(), has_own_configuration };
         let history = History::new(config.data_dir.join(data_dir::HISTORY), limits, encryption);
         let recording = history.clone();
         let keep_secret = secrets.observer();
         api.observe_writes(move |committed| {
-            let is_encrypted = committed.is_encrypted;
+            let is_encrypted = committed.is_encrypted
+                && !is_recorded_anyway(has_own_configuration, &committed.group, &committed.resource);
             let write = convert(committed);
             keep_secret(&write);
             if !is_encrypted {
@@ -160,16 +161,25 @@ async fn blocks(history: History, asked: Asked) -> Result<(&'static str, Bytes),
 
 struct Encryption {
     store: Option<Arc<Encrypted>>,
-    /// Without one, only Secrets can be encrypted.
     has_own_configuration: bool,
+}
+
+/// Whether the history has a resource although it is encrypted. Isopod's default encryption protects the values of
+/// Secrets, which the history never has. Only the user's own configuration keeps the rest of a Secret out too.
+fn is_recorded_anyway(has_own_configuration: bool, group: &str, resource: &str) -> bool {
+    !has_own_configuration && group.is_empty() && resource == "secrets"
 }
 
 impl history::Encryption for Encryption {
     fn is_used(&self) -> bool {
-        self.has_own_configuration || history::Encryption::covers(self, "", "secrets")
+        self.has_own_configuration
     }
 
     fn covers(&self, group: &str, resource: &str) -> bool {
+        if is_recorded_anyway(self.has_own_configuration, group, resource) {
+            return false;
+        }
+
         // Not by the served resources: the history outlasts the definition of a custom one.
         let key = match apimachinery::resources::find_any_version(group, resource) {
             Some(builtin) => format!("{ROOT}{}/", builtin.storage_prefix()),

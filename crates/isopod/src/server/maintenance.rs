@@ -1,13 +1,15 @@
 //! Periodic server maintenance: renews certificates, and makes the running server use the keys that are on its disk.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use joining::node_token;
 use kube_apiserver::Handle;
+use membership::claims::{Claims, Subject};
 use pki::Pki;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::server::api_config::{Certificates, write_kubeconfig};
@@ -87,6 +89,8 @@ pub struct Reloader {
     configure: Configure,
     signers: watch::Sender<Signers>,
     loaded: Mutex<Loaded>,
+    /// Notified when `loaded` has changed.
+    reloaded: Notify,
 }
 
 impl Reloader {
@@ -107,6 +111,7 @@ impl Reloader {
             configure,
             signers: watch::Sender::new(Signers::of(&loaded.pki)),
             loaded: Mutex::new(loaded),
+            reloaded: Notify::new(),
         })
     }
 
@@ -138,7 +143,21 @@ impl Reloader {
         self.keep_token_of(&now).await?;
         tracing::info!("the API server uses new certificates or keys");
         *loaded = now;
+        self.reloaded.notify_one();
         Ok(())
+    }
+
+    /// Claims this server's client certificates, and each later one, so that its deletion can revoke them.
+    pub async fn keep_certificates_claimed(&self, claims: &Claims) -> Result<Infallible> {
+        loop {
+            // Under the lock, because a certificate that is due is issued anew.
+            let certificates = {
+                let _loaded = self.loaded.lock().await;
+                Pki::open(&self.config.pki_dir())?.client_certificates()?
+            };
+            claims.add(Subject::Certificates, certificates).await?;
+            self.reloaded.notified().await;
+        }
     }
 
     /// Writes this server's node token.

@@ -15,6 +15,7 @@ mod cluster_tasks;
 mod config;
 mod control_plane;
 mod datastore_id;
+mod default_encryption;
 mod earlier_secrets;
 mod evidence;
 pub mod expiries;

@@ -30,7 +30,7 @@ use super::history::Recording;
 use super::identities::{Elections, administrator};
 use super::maintenance::{self, Configure, Loaded, Reloader};
 use super::shared_settings::SharedSettings;
-use super::{Config, Datastore, acme, api_vip, control_plane, own_node, routes, store};
+use super::{Config, Datastore, acme, api_vip, control_plane, default_encryption, own_node, routes, store};
 
 /// How long a stopping server waits for its informers to end.
 const INFORMER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,11 @@ pub async fn serve(
     let config = Arc::new(config);
     let membership = &config.membership;
     let pki = Pki::open(&config.api.pki_dir())?;
+    if initial.is_empty() {
+        default_encryption::prepare(&config).await?;
+    }
     membership::token::prepare(membership, &pki)?;
+    prepare_sealing(&config.snapshots)?;
 
     let api_ready = CancellationToken::new();
     let _start_watch = super::notifications::watch_start(&config.shared, api_ready.clone());
@@ -105,13 +109,40 @@ pub async fn serve(
     outcome
 }
 
+/// Gives a server with a bucket the token that opens its uploads, before the first snapshot, which then has the token.
+fn prepare_sealing(config: &snapshots::Config) -> Result<()> {
+    if config.flags.s3.enabled == Some(true)
+        && membership::token::password_or_new(&config.data_dir)?.is_some()
+    {
+        let file = membership::token::file(&config.data_dir);
+        progress::step(format!(
+            "uploaded snapshots are sealed: keep a copy of {} on another machine",
+            file.display()
+        ));
+    }
+    Ok(())
+}
+
 /// Opens the keyring, which keeps the cluster's keys the same on all servers. A single server's keyring is only local.
 async fn open_keyring(config: &membership::Config, opened: &store::Opened) -> Result<Keyring> {
     if !config.may_have_others {
         return Ok(Keyring::single(&config.data_dir));
     }
     let members = opened.member.clone().map(membership::keyring_members);
-    Ok(Keyring::shared(&config.data_dir, config.name.clone(), opened.store.clone(), members).await?)
+    let keyring = Keyring::shared(&config.data_dir, config.name.clone(), opened.store.clone(), members).await;
+    if matches!(keyring, Err(pki::keyring::Error::LeftOut)) {
+        remember_whom_to_ask(config, opened).await;
+    }
+    Ok(keyring?)
+}
+
+/// Lets a server that was left out of an external datastore ask the others whether it was deleted.
+async fn remember_whom_to_ask(config: &membership::Config, opened: &store::Opened) {
+    if config.has_external_datastore
+        && let Err(error) = membership::erasure::remember_running_servers(config, &*opened.store).await
+    {
+        tracing::warn!("failed to find the other servers: {error:#}");
+    }
 }
 
 /// A server whose store is open and whose keys are current.
@@ -180,7 +211,10 @@ impl Server<'_> {
         tokio::select! {
             () = &mut stop => {}
             ended = &mut api.task => api_ended = Some(ended),
-            () = self.keyring.left_out() => store_ended = Some(membership::life::removed(&self.config.data_dir)),
+            () = self.keyring.left_out() => {
+                remember_whom_to_ask(&self.config.membership, self.opened).await;
+                store_ended = Some(membership::life::removed(&self.config.data_dir));
+            }
             error = self.opened.ended() => store_ended = Some(error),
         }
 
@@ -207,9 +241,8 @@ impl Server<'_> {
         let mut config = self.configure()(&self.pki)?;
         config.flags = self.config.flag_values.clone();
         let manages_encryption = config.encryption.is_none();
-        if manages_encryption {
-            config.encryption = Some(secrets_encryption::config(&self.config.data_dir)?);
-        }
+        config.encryption =
+            Some(secrets_encryption::config(&self.config.data_dir, config.encryption.take())?);
 
         let (handle, prepared) = kube_apiserver::prepare(config).await?;
         handle.accept_tunnels();
@@ -226,7 +259,12 @@ impl Server<'_> {
         if self.config.membership.may_have_others {
             routes::serve_members(
                 &handle,
-                Servers::new(&self.config.membership, member.clone(), &self.keyring),
+                Servers::new(
+                    &self.config.membership,
+                    self.opened.store.clone(),
+                    member.clone(),
+                    &self.keyring,
+                ),
             );
         }
 
@@ -235,7 +273,13 @@ impl Server<'_> {
         }
 
         let earlier_secrets = Keeper::start(self.config.node.cluster.trash_retention, &handle);
-        let history = Recording::start(self.config.history, &self.config.api, &handle, &earlier_secrets);
+        let history = Recording::start(
+            self.config.history,
+            &self.config.api,
+            &handle,
+            &earlier_secrets,
+            !manages_encryption,
+        );
 
         let shutdown = CancellationToken::new();
         let commands = super::admin_commands::config(
@@ -295,6 +339,9 @@ impl Server<'_> {
             reloader.signers(),
             local,
         )?;
+        if config.membership.may_have_others {
+            self.start_removals(&mut components, &admin, reloader.clone());
+        }
         self.claim_names(&mut components, &admin);
 
         let cluster = ForCluster {
@@ -397,10 +444,36 @@ impl Server<'_> {
 
         start_keys(components, &config.data_dir, &self.keyring, reloader.clone(), running);
 
-        if config.requires_secrets_encryption {
+        if config.secrets_encryption == Some(true) {
             secrets.require(&self.keyring).await?;
         }
+        if api.manages_encryption {
+            let (member, keyring) = (self.opened.member.clone(), self.keyring.clone());
+            default_encryption::Conversion { config: config.clone(), member, keyring, secrets }
+                .start(components)?;
+        }
         Ok(reloader)
+    }
+
+    /// Starts the tasks by which the deletion of any server ends its credentials.
+    fn start_removals(&self, components: &mut Supervisor, admin: &Client, reloader: Arc<Reloader>) {
+        let claims = self.claims();
+        components.keep_running("server-certificates", move |shutdown| {
+            let (reloader, claims) = (reloader.clone(), claims.clone());
+            async move {
+                shutdown
+                    .run_until_cancelled(reloader.keep_certificates_claimed(&claims))
+                    .await
+                    .transpose()?;
+                Ok(())
+            }
+        });
+
+        let (claims, admin) = (self.claims(), admin.kube());
+        components.keep_running("server-removals", move |shutdown| {
+            let following = membership::removal::follow(claims.clone(), admin.clone());
+            shutdown.run_until_cancelled_owned(following).map(|_| Ok(()))
+        });
     }
 
     /// Starts a task that records two facts in the store for the other servers: the names in this server's certificate,

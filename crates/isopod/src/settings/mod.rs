@@ -288,9 +288,11 @@ pub struct ServerFlags {
     pub node: NodeFlags,
     #[command(flatten, next_help_heading = "Components")]
     pub control_plane: ControlPlaneFlags,
-    /// Encrypt secrets in the store with a key that Isopod manages; it stays on without the flag
-    #[arg(long, help_heading = "Encryption")]
-    pub secrets_encryption: bool,
+    /// Encrypt secrets in the store with a key that Isopod manages; once on, it stays on [default: true for the built-in store]
+    #[arg(long, help_heading = "Encryption", value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new())]
+    pub secrets_encryption: Option<bool>,
     #[command(flatten, next_help_heading = "Encryption")]
     pub encryption: kube_apiserver::EncryptionFlags,
     #[command(flatten, next_help_heading = "Authentication")]

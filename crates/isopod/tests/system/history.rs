@@ -123,7 +123,7 @@ pub fn tells_each_user_what_they_may_read(cluster: &Cluster) {
 pub fn is_complete_on_a_server_that_was_down(cluster: &Cluster) {
     let servers = [2, 3, 4].map(|number| Server::new(cluster, number));
     let [first, second, third] = &servers;
-    first.up("--cluster-init --secrets-encryption");
+    first.up("--cluster-init");
     let join = format!("--server {} --token {}", first.url(), first.read("data/server-token"));
     [second, third].iter().for_each(|server| server.up(&join));
     let shows = |server: &Server, names: &[&str]| {
@@ -137,7 +137,6 @@ pub fn is_complete_on_a_server_that_was_down(cluster: &Cluster) {
     third.kubectl("create configmap one");
     shows(first, &["one"]);
     third.isopod("down");
-    first.kubectl("create secret generic encrypted");
     first.kubectl("create configmap two");
     second.kubectl("create configmap three");
     shows(second, &["one", "two", "three"]);

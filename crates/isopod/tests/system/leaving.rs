@@ -12,7 +12,7 @@ trap 'tail -n 5 apiserver.log || true; jobs -p | xargs -r kill -9 || true' EXIT
 kube-apiserver() { exec ${ISOPOD_UPSTREAM_APISERVER:-isopod kube-apiserver} "$@"; }
 DATA=$ISOPOD_DATA_DIR NODE=a
 
-isopod up --secrets-encryption
+isopod up
 kubectl create secret generic password --from-literal text=word
 kubectl create -f - <<END
 {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "pandas.example.com"},

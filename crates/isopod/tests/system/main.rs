@@ -22,6 +22,7 @@ mod compose_lab;
 mod console;
 mod console_address;
 mod credentials;
+mod deleted_servers;
 mod descriptors;
 mod devices;
 mod dual_stack;
@@ -143,6 +144,9 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "secrets_are_encrypted_and_rotated_on_all_servers",
         secrets_encryption::secrets_are_encrypted_and_rotated_on_all_servers,
     ),
+    ("secrets_are_encrypted_unasked", secrets_encryption::secrets_are_encrypted_unasked),
+    ("recovery_deleted_servers_lose_their_keys", deleted_servers::lose_their_keys),
+    ("recovery_only_a_deletion_erases_keys", deleted_servers::only_a_deletion_erases_keys),
     ("history_is_complete_on_a_server_that_was_down", history::is_complete_on_a_server_that_was_down),
     ("the_hardened_example_meets_the_cis_benchmark", hardening::the_hardened_example_meets_the_cis_benchmark),
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),

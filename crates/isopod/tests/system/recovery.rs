@@ -178,7 +178,7 @@ pub fn runbooks_work_as_printed(cluster: &Cluster) {
     m.follow("A server is lost");
     m.assert_cluster(["a", "b", "d"], "first");
     m.assert_refused("c", "isopod up", "isopod server rejoin");
-    m.run("c", "isopod server rejoin");
+    m.run("c", "isopod server rejoin --token-file ../a/data/server-token");
     m.run("a", "isopod server remove d");
     m.await_end("d");
 

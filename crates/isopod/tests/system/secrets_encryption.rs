@@ -1,10 +1,12 @@
-//! `isopod secrets-encrypt` on three servers.
+//! The default encryption of Secrets, and `isopod secrets-encrypt` on three servers.
 
 use std::process::Command;
 
 use crate::cluster::{Cluster, until};
 use crate::credentials::Server;
 use crate::hardening::files_with;
+use crate::machine::try_output;
+use crate::recovery::Machines;
 use crate::undo::undo;
 
 /// A secret's value, and its stored form.
@@ -17,10 +19,44 @@ fn active_key(server: &Server) -> String {
     key.unwrap_or_else(|| panic!("{status}")).0.to_owned()
 }
 
+pub fn secrets_are_encrypted_unasked(cluster: &Cluster) {
+    let m = Machines::new(cluster, "unasked");
+    let create = format!("kubectl create secret generic kept --from-literal=k={}", VALUE.0);
+    let read = "kubectl get secret kept -o jsonpath={.data.k}";
+    let is_on_disk = |name: &str| {
+        let search = format!("grep -rq -e {} -e {} data/etcd", VALUE.0, VALUE.1);
+        try_output(&mut m.shell(name, &search)).is_ok()
+    };
+
+    m.run("d", &format!("isopod up && {create}"));
+    assert!(!is_on_disk("d"));
+
+    // A configuration of the user's own need not have Isopod's key.
+    let own = "{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, \
+               resources: [{resources: [secrets], providers: [{identity: {}}]}]}";
+    m.run(
+        "d",
+        &format!("echo '{own}' >own.yaml && isopod up --restart --encryption-provider-config own.yaml"),
+    );
+    assert_eq!(m.run("d", read), VALUE.1);
+    m.run("d", "isopod snapshot create && isopod snapshot verify data/snapshots/* && isopod down");
+
+    m.run("a", &format!("isopod up --cluster-init --secrets-encryption=false && {create}"));
+    m.join("b", "");
+    m.join("c", "");
+    assert!(is_on_disk("a") && is_on_disk("c"));
+
+    m.run("a", "isopod down && sed -i /secrets-encryption/d data/up.yaml && isopod up");
+    for name in ["a", "b", "c"] {
+        until("the erasure of the unencrypted Secret", || (!is_on_disk(name)).then_some(()));
+        assert_eq!(m.run(name, read), VALUE.1);
+    }
+}
+
 pub fn secrets_are_encrypted_and_rotated_on_all_servers(cluster: &Cluster) {
     let servers = [2, 3, 4].map(|number| Server::new(cluster, number));
     let [first, second, third] = &servers;
-    first.up("--cluster-init");
+    first.up("--cluster-init --secrets-encryption=false");
     let join = format!("--server {} --token {}", first.url(), first.read("data/server-token"));
     second.up(&join);
     for name in ["kept", "deleted"] {
@@ -36,7 +72,7 @@ pub fn secrets_are_encrypted_and_rotated_on_all_servers(cluster: &Cluster) {
     assert!(history().contains(r#""name":"kept""#));
 
     second.isopod("secrets-encrypt enable");
-    assert!(!history().contains(r#""kind":"Secret""#));
+    assert!(history().contains(r#""name":"kept""#) && !history().contains(VALUE.1));
     third.up(&join);
     let old = active_key(first);
     for server in &servers {

@@ -67,6 +67,7 @@ pub fn outlive_their_server_in_s3(cluster: &Cluster) {
         "isopod up {BUCKET} {TLS} {keys} --etcd-s3-retention 1 --etcd-snapshot-schedule-cron '@every 3s'"
     ));
     run("kubectl create configmap first && isopod snapshot save kept");
+    assert_eq!(run("grep -rlas sealed/server-token.age s3 | head -1 | wc -l"), "1\n");
     let scheduled = |name: &String| name.starts_with("scheduled-");
     let oldest =
         until("a scheduled upload", || uploaded(&m, "isopod snapshot list").into_iter().find(scheduled));

@@ -65,7 +65,7 @@ pub struct S3Flags {
     /// HTTP or SOCKS5 proxy for S3 [default: HTTPS_PROXY or HTTP_PROXY, unless NO_PROXY has the endpoint]
     #[arg(long, alias = "s3-proxy", hide_env_values = true, value_name = "URL")]
     pub etcd_s3_proxy: Option<String>,
-    /// Use plain HTTP for S3, although snapshots hold the cluster's keys
+    /// Use plain HTTP for S3
     #[arg(long, alias = "s3-insecure")]
     pub etcd_s3_insecure: bool,
     /// Time limit of each S3 request, such as 90s [default: 5m]

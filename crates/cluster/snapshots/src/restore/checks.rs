@@ -63,20 +63,21 @@ pub async fn check_store(staged: &Path, marker: &Marker, config: &Config) -> Res
     let options = etcd::Options { sync: false, ..etcd::Options::default() };
     let engine = etcd::Engine::open(disk, options).context("open its store")?;
 
-    let outcome = decrypt_all(engine, encryption).await;
+    let earlier = Some((config.managed_encryption)(staged)?);
+    let outcome =
+        decrypt_all(engine, encryption::Config { earlier, ..encryption::Config::new(encryption) }).await;
     released.cancelled().await;
     outcome
 }
 
-async fn decrypt_all(engine: etcd::Engine, text: Vec<u8>) -> Result<()> {
-    if needs_kms_plugin(&text) {
+async fn decrypt_all(engine: etcd::Engine, config: encryption::Config) -> Result<()> {
+    if needs_kms_plugin(&config.text) {
         tracing::warn!(
             "skipped the check that the snapshot's objects can be decrypted, because that needs a KMS plugin"
         );
         return Ok(());
     }
 
-    let config = encryption::Config { text, follow: None };
     let store =
         Encrypted::new(Arc::new(engine), &config, Clock::system(), &metrics::Families::default()).await?;
     let census = store.census("/registry/").await;

@@ -168,22 +168,27 @@ impl Bucket {
         Some(Snapshot { path: self.path(name), bytes: object.size.unwrap_or(0), saved })
     }
 
-    /// Uploads a file, with a checksum that the service verifies. Returns its path in the bucket.
-    pub async fn upload(&self, file: &Path) -> Result<PathBuf> {
+    /// The secret key with which requests are signed.
+    pub(crate) fn secret_key(&self) -> &str {
+        self.credentials.secret()
+    }
+
+    /// Uploads a file as it is, with a checksum that the service verifies. Returns its path in the bucket.
+    pub(crate) async fn upload(&self, file: &Path, name: &str) -> Result<PathBuf> {
         let reading = || format!("read {}", file.display());
         let bytes = std::fs::metadata(file).with_context(reading)?.len();
-        ensure!(bytes <= MAX_UPLOAD_BYTES, "upload {}: it is larger than 5 GiB", file.display());
+        ensure!(bytes <= MAX_UPLOAD_BYTES, "upload {name}: it is larger than 5 GiB");
 
         let source = file.to_owned();
         let checksum = erased::spawn_blocking(move || checksum(&source)).await?.with_context(reading)?;
 
-        let path = self.path(&file_name(file));
-        self.retry("upload", &path, || self.put_object(file, bytes, &checksum)).await?;
+        let path = self.path(name);
+        self.retry("upload", &path, || self.put_object(&path, file, bytes, &checksum)).await?;
         Ok(path)
     }
 
-    async fn put_object(&self, file: &Path, bytes: u64, checksum: &str) -> Result<()> {
-        let key = self.key(file);
+    async fn put_object(&self, snapshot: &Path, file: &Path, bytes: u64, checksum: &str) -> Result<()> {
+        let key = self.key(snapshot);
         let mut action = self.bucket.put_object(Some(&self.credentials), &key);
         action.headers_mut().insert("content-md5", checksum);
         let url = action.sign(SIGNATURE_LIFETIME);

@@ -156,7 +156,7 @@ async fn an_upload_is_repeated_whole_unless_the_failure_is_permanent() {
         (error_response(501, "NotImplemented"), false),
     ] {
         let service = MockService::start(&[&failure, OK]).await;
-        let outcome = bucket(&service.flags()).unwrap().upload(file.path()).await;
+        let outcome = bucket(&service.flags()).unwrap().upload(file.path(), "a").await;
         assert_eq!(outcome.is_ok(), is_repeated, "{failure}");
         assert!(service.requests().iter().all(|request| request.ends_with("\r\n\r\ndata")));
     }

@@ -55,6 +55,9 @@ pub struct Saved {
     pub bucket: Option<String>,
     /// The copy in that bucket.
     pub uploaded: Option<PathBuf>,
+    /// Whether that copy is sealed.
+    #[serde(default)]
+    pub is_sealed: bool,
     pub upload_failure: Option<String>,
 }
 
@@ -82,6 +85,11 @@ impl Saver {
     /// Changes the bucket for all further uploads.
     pub fn upload_to(&self, destination: S3Flags) {
         self.uploads.redirect(destination);
+    }
+
+    /// Changes the backup password that opens all further uploads.
+    pub fn seal_with(&self, backup_password_file: Option<PathBuf>) {
+        self.uploads.seal_with(backup_password_file);
     }
 
     /// Writes a snapshot's file, and queues it for the bucket. Blocks.
@@ -146,6 +154,7 @@ impl Saver {
             without_quorum: quorum.is_err(),
             bucket: None,
             uploaded: None,
+            is_sealed: false,
             upload_failure: None,
         })
     }
@@ -196,6 +205,7 @@ impl Saver {
         if let Some(bucket) = self.uploads.bucket().await? {
             saved.bucket = Some(bucket.url());
             saved.uploaded = Some(self.uploads.upload(&bucket, file).await?);
+            saved.is_sealed = !self.config.is_on_trial;
         }
         Ok(())
     }

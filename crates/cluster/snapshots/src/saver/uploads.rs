@@ -22,12 +22,23 @@ pub struct Uploads {
     config: Config,
     /// Takes the place of the flags in `config`.
     destination: watch::Sender<S3Flags>,
+    /// Takes the place of the one in `config`.
+    backup_password_file: watch::Sender<Option<PathBuf>>,
     wake: Notify,
 }
 
 impl Uploads {
     pub fn new(config: Config) -> Uploads {
-        Uploads { destination: watch::Sender::new(config.flags.s3.clone()), config, wake: Notify::new() }
+        Uploads {
+            destination: watch::Sender::new(config.flags.s3.clone()),
+            backup_password_file: watch::Sender::new(config.backup_password_file.clone()),
+            config,
+            wake: Notify::new(),
+        }
+    }
+
+    pub fn seal_with(&self, backup_password_file: Option<PathBuf>) {
+        self.backup_password_file.send_replace(backup_password_file);
     }
 
     pub fn redirect(&self, destination: S3Flags) {
@@ -61,7 +72,9 @@ impl Uploads {
 
     /// Uploads a file and takes it off the queue. Returns its path in the bucket.
     pub async fn upload(&self, bucket: &Bucket, file: &str) -> Result<PathBuf> {
-        let copy = bucket.upload(&self.config.directory().join(file)).await?;
+        let backup_password_file = self.backup_password_file.borrow().clone();
+        let config = Config { backup_password_file, ..self.config.clone() };
+        let copy = crate::seal::upload(&config, bucket, &config.directory().join(file)).await?;
         tracing::info!(path = %copy.display(), "uploaded a snapshot");
 
         records::update(&self.config, |marker| {

@@ -193,6 +193,7 @@ impl Authenticator for Chain {
             let trust = self.trust.load();
             if let Some(request_header) = &trust.request_header {
                 match request_header.user(&credentials) {
+                    Ok(Some(_)) if trust.is_revoked_chain(credentials.peer_certificates) => rejected = true,
                     Ok(Some(user)) => return Ok(authenticated(user)),
                     Ok(None) => {}
                     Err(request_header::NotAllowed) => rejected = true,

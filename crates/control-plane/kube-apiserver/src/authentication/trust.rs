@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use super::node_holder;
 use super::request_header::RequestHeader;
 use super::token_file::TokenFile;
-use super::x509::{ClientCertificates, UsedCertificate};
+use super::x509::{CREDENTIAL_ID, ClientCertificates, FINGERPRINT_PREFIX, UsedCertificate, fingerprint};
 use crate::interfaces::Objects;
 
 pub use x509::CREDENTIAL_GROUP;
@@ -18,7 +18,7 @@ pub use x509::CREDENTIAL_GROUP;
 /// The second is that of `admin.conf` in a cluster that was adopted from kubeadm.
 const ADMIN_GROUPS: [&str; 2] = [SYSTEM_MASTERS, "kubeadm:cluster-admins"];
 
-/// Which revocable certificates are valid. They are told apart by a group, because kubelets pass on nothing but a
+/// Which revocable certificates are valid. They are told apart by a group, because some kubelets pass on nothing but a
 /// certificate's user and groups when they ask for authorization.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocable {
@@ -26,10 +26,18 @@ pub struct Revocable {
     pub valid: BTreeSet<String>,
     /// Administrators whose certificates without such a group are revoked.
     pub required_of: Vec<String>,
+    /// The hexadecimal SHA-256 of single certificates that are revoked, whatever their groups are.
+    pub revoked: BTreeSet<String>,
 }
 
 impl Revocable {
     fn refuses(&self, user: &UserInfo) -> bool {
+        let credentials = user.extra.get(CREDENTIAL_ID).into_iter().flatten();
+        let mut fingerprints = credentials.filter_map(|id| id.strip_prefix(FINGERPRINT_PREFIX));
+        if fingerprints.any(|fingerprint| self.revoked.contains(fingerprint)) {
+            return true;
+        }
+
         let mut ids = user.groups.iter().filter_map(|group| group.strip_prefix(CREDENTIAL_GROUP)).peekable();
         match ids.peek() {
             None => self.required_of.contains(&user.name) && is_administrator(user),
@@ -81,14 +89,27 @@ impl Trust {
         self.revocable.as_ref().is_some_and(|revocable| revocable.refuses(user))
     }
 
+    /// Whether the first certificate of a chain is revoked by its fingerprint. This also covers a front proxy's
+    /// certificate, which has no user of its own.
+    pub fn is_revoked_chain(&self, chain: &[Vec<u8>]) -> bool {
+        let (Some(revocable), Some(leaf)) = (&self.revocable, chain.first()) else { return false };
+        !revocable.revoked.is_empty() && revocable.revoked.contains(&hex::encode(fingerprint(leaf)))
+    }
+
     /// Whether a client with this chain is a user or a front proxy.
     pub fn accepts(&self, chain: &[Vec<u8>]) -> bool {
+        if self.is_revoked_chain(chain) {
+            return false;
+        }
         self.x509.as_ref().is_some_and(|x509| x509.user(chain).is_ok_and(|user| !self.is_revoked(&user)))
             || self.request_header.as_ref().is_some_and(|proxies| proxies.is_proxy(chain))
     }
 
     /// Like [`Trust::accepts`], with the chain's period of validity judged by `clock`, and without replaced nodes.
     pub fn accepts_at(&self, chain: &[Vec<u8>], clock: &Clock, objects: &dyn Objects) -> bool {
+        if self.is_revoked_chain(chain) {
+            return false;
+        }
         let is_user = self.x509.as_ref().is_some_and(|x509| {
             x509.user_at(chain, clock).is_ok_and(|user| {
                 !self.is_revoked(&user) && node_holder::refusal(objects, x509, &user, chain).is_none()
@@ -103,8 +124,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_single_certificate_is_revoked_by_its_fingerprint() {
+        let revocable = Revocable { revoked: ["0a".to_owned()].into(), ..Revocable::default() };
+        for (id, refused) in [("X509SHA256=0a", true), ("X509SHA256=0b", false), ("JTI=0a", false)] {
+            let extra = [(CREDENTIAL_ID.to_owned(), vec![id.to_owned()])].into();
+            let user = UserInfo { extra, ..UserInfo::new("admin", &[SYSTEM_MASTERS]) };
+            assert_eq!(revocable.refuses(&user), refused, "{id}");
+        }
+    }
+
+    #[test]
     fn only_listed_credentials_are_valid() {
-        let revocable = Revocable { valid: ["new".to_owned()].into(), required_of: vec!["admin".to_owned()] };
+        let revocable = Revocable {
+            valid: ["new".to_owned()].into(),
+            required_of: vec!["admin".to_owned()],
+            ..Revocable::default()
+        };
         let (new, old) = ("isopod:credential:new", "isopod:credential:old");
         for (name, groups, refused) in [
             ("admin", &[SYSTEM_MASTERS, new][..], false),

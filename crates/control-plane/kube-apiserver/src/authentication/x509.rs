@@ -14,6 +14,10 @@ use crate::metrics::{Families, Timer};
 
 /// How many verified leaves are cached; the cache is cleared when it is full.
 const CACHE_ENTRIES_MAX: usize = 4096;
+/// The key in a user's `extra` that identifies the credential.
+pub(super) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+/// What precedes a certificate's fingerprint in the value of [`CREDENTIAL_ID`].
+pub(super) const FINGERPRINT_PREFIX: &str = "X509SHA256=";
 
 /// The subjects of the certificates in CA bundles.
 pub fn subjects<'a>(bundles: impl Iterator<Item = &'a [u8]>) -> Vec<DistinguishedName> {
@@ -144,7 +148,7 @@ impl ClientCertificates {
     }
 }
 
-fn fingerprint(der: &[u8]) -> [u8; 32] {
+pub(super) fn fingerprint(der: &[u8]) -> [u8; 32] {
     use sha2::Digest as _;
     sha2::Sha256::digest(der).into()
 }
@@ -158,8 +162,8 @@ fn read(leaf: &[u8], fingerprint: &[u8; 32]) -> Result<UserInfo, x509::Error> {
     }
     let groups = subject.organizations().map(str::to_owned).collect();
     let extra = BTreeMap::from([(
-        "authentication.kubernetes.io/credential-id".to_owned(),
-        vec![format!("X509SHA256={}", hex::encode(fingerprint))],
+        CREDENTIAL_ID.to_owned(),
+        vec![format!("{FINGERPRINT_PREFIX}{}", hex::encode(fingerprint))],
     )]);
     Ok(UserInfo { name, uid, groups, extra })
 }

@@ -132,9 +132,14 @@ impl Drop for Rules {
 }
 
 impl Rules {
-    /// Reads a configuration and sets its providers up; the health of KMS plugins is checked.
-    pub async fn start(yaml: &[u8], context: &Context) -> Result<Rules> {
-        let file = read(yaml)?;
+    /// Reads a configuration and sets its providers up; the health of KMS plugins is checked. The keys of the `earlier`
+    /// configuration only decrypt Secrets.
+    pub async fn start(yaml: &[u8], earlier: Option<&[u8]>, context: &Context) -> Result<Rules> {
+        let mut file = read(yaml)?;
+        if let Some(earlier) = earlier {
+            add_earlier_keys(&mut file, read(earlier)?);
+        }
+
         let tasks = context.tasks.child();
         let (mut rules, mut plugins) = (Vec::new(), Vec::new());
         for resource in file.resources {
@@ -178,6 +183,29 @@ fn read(yaml: &[u8]) -> Result<File> {
     validate(&file, &mut errors);
     config_file::aggregate(&errors)?;
     Ok(file)
+}
+
+/// Appends the keys of `earlier` to the providers for Secrets. Unencrypted Secrets become no more readable by that.
+fn add_earlier_keys(file: &mut File, earlier: File) {
+    let providers = earlier.resources.into_iter().flat_map(|entry| entry.providers);
+    let keys = providers.filter(|provider| provider.identity.is_none());
+
+    match file.resources.iter_mut().find(|entry| names_cover(&entry.resources, "secrets", "")) {
+        Some(entry) => entry.providers.extend(keys),
+        None => {
+            let identity = ProviderFile { identity: Some(serde_json::json!({})), ..ProviderFile::default() };
+            let providers = std::iter::once(identity).chain(keys).collect();
+            file.resources.push(ResourceFile { resources: vec!["secrets".to_owned()], providers });
+        }
+    }
+}
+
+/// Whether one of the resource names of an entry, such as `secrets` or `*.apps`, means this resource.
+fn names_cover(names: &[String], resource: &str, group: &str) -> bool {
+    names.iter().any(|name| {
+        let (r, g) = group_resource(name);
+        if r == "*" { g == "*" || g == group } else { r == resource && g == group }
+    })
 }
 
 /// Validates a configuration without calling KMS plugins.
@@ -436,10 +464,7 @@ fn keyed(provider: &str, file: KeysFile) -> Result<Provider> {
 
 impl Rule {
     fn covers(&self, resource: &str, group: &str) -> bool {
-        self.resources.iter().any(|name| {
-            let (r, g) = name.split_once('.').unwrap_or((name, ""));
-            if r == "*" { g == "*" || g == group } else { r == resource && g == group }
-        })
+        names_cover(&self.resources, resource, group)
     }
 
     pub fn has_keys(&self) -> bool {
@@ -507,7 +532,7 @@ mod tests {
             "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources: {resources}"
         );
         // The future completes immediately.
-        futures::FutureExt::now_or_never(Rules::start(text.as_bytes(), &context)).unwrap()
+        futures::FutureExt::now_or_never(Rules::start(text.as_bytes(), None, &context)).unwrap()
     }
 
     fn open(rule: &Rule, value: &[u8], key: &[u8]) -> Result<Opened, Unopened> {

@@ -47,12 +47,14 @@ pub struct Config {
     pub text: Vec<u8>,
     /// The file to watch, if automatic reload is enabled.
     pub follow: Option<PathBuf>,
+    /// The configuration that Secrets were written with before. Its keys still decrypt them, and encrypt nothing.
+    pub earlier: Option<Vec<u8>>,
 }
 
 impl Config {
     /// A configuration that is not reloaded.
     pub fn new(text: Vec<u8>) -> Config {
-        Config { text, follow: None }
+        Config { text, follow: None, earlier: None }
     }
 }
 
@@ -80,6 +82,8 @@ struct Shared {
     rules: ArcSwap<Rules>,
     /// Whether automatic reload is enabled.
     follows: bool,
+    /// See [`Config::earlier`].
+    earlier: Option<Vec<u8>>,
     /// Keys whose values are not encrypted with the current provider and key.
     stale: Mutex<HashSet<Bytes>>,
     /// Incremented when all values become stale: on a new configuration or a KMS key rotation.
@@ -102,10 +106,12 @@ impl Encrypted {
         let context =
             Context { clock, families: families.clone(), tasks: Tasks::default(), epoch: epoch.clone() };
         let watch = config.follow.as_deref().map(FileWatch::new);
-        let rules = Rules::start(&config.text, &context).await.context("error while parsing file")?;
+        let rules = Rules::start(&config.text, config.earlier.as_deref(), &context).await;
+        let rules = rules.context("error while parsing file")?;
         let shared = Arc::new(Shared {
             rules: ArcSwap::from_pointee(rules),
             follows: watch.is_some(),
+            earlier: config.earlier.clone(),
             stale: Mutex::default(),
             epoch,
             fresh: Mutex::default(),
@@ -203,7 +209,7 @@ impl Shared {
     }
 
     async fn replace(&self, text: &[u8]) -> anyhow::Result<()> {
-        let rules = Rules::start(text, &self.context).await?;
+        let rules = Rules::start(text, self.earlier.as_deref(), &self.context).await?;
         let healthy = async {
             loop {
                 match health(&rules).await {

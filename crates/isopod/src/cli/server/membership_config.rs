@@ -35,6 +35,8 @@ pub fn membership_config_at(flags: &ServerFlags, address: IpAddr) -> Result<Conf
         may_have_others: flags.may_have_others(),
         durable_writes: flags.durable_writes,
         encryption_provider_config: flags.encryption.encryption_provider_config.clone(),
+        declines_encryption: flags.secrets_encryption == Some(false)
+            || flags.encryption.encryption_provider_config.is_some(),
         fixed_flags: flags.fixed()?,
         shared_flags: flags.shared(),
         inherits: Default::default(),

@@ -3,13 +3,14 @@
 mod api_vip;
 mod cluster_flags;
 mod config;
+pub mod leaving;
 mod membership_config;
 mod parts;
 pub mod preflight;
 mod snapshots_config;
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use host::run_dir::{self, Lock, Record};
@@ -63,7 +64,10 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
         return Ok(());
     }
 
-    let joins = membership::life::must_join(&config)?;
+    let joins = match membership::life::must_join(&config) {
+        Ok(joins) => joins,
+        Err(refusal) => return Err(Box::pin(leaving::erase_if_deleted(flags, refusal, Duration::ZERO)).await),
+    };
     if !joins && !config.has_external_datastore {
         host::witness::check_not_lost(&flags.write_kubeconfig, &flags.data_dir)?;
     }
@@ -84,6 +88,19 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
         Box::pin(join(&config, settings, started, &shutdown)).await
     } else {
         Box::pin(serve_on_machine(flags, flag_values, settings, Vec::new(), started, &shutdown)).await
+    };
+
+    let outcome = match outcome {
+        Ok(()) => Ok(()),
+        Err(error) => {
+            let stopped = anyhow::anyhow!("{error:#}");
+            let erasing = Box::pin(leaving::erase_if_deleted(flags, error, leaving::REVOKED_WITHIN));
+            tokio::select! {
+                biased;
+                error = erasing => Err(error),
+                () = shutdown.cancelled() => Err(stopped),
+            }
+        }
     };
 
     run_dir::remove_pid(&flags.run_dir);

@@ -172,8 +172,11 @@ fn flags_agree(flags: &ServerFlags) -> Result<()> {
     if !is_dns_subdomain(&name) {
         bail!("--node-name {name:?}: expected lower case letters, digits, '-' and '.', such as worker-1");
     }
-    if let Some(file) =
-        flags.encryption.encryption_provider_config.as_ref().filter(|_| flags.secrets_encryption)
+    if let Some(file) = flags
+        .encryption
+        .encryption_provider_config
+        .as_ref()
+        .filter(|_| flags.secrets_encryption == Some(true))
     {
         bail!(
             "--secrets-encryption cannot be used with --encryption-provider-config, which is {}. Drop one of them, also from \

@@ -19,6 +19,10 @@ pub fn snapshots_config(flags: &ServerFlags) -> Result<Config> {
         data_dir: flags.data_dir.clone(),
         kubeconfig: flags.write_kubeconfig.clone(),
         version: release::version(),
+        is_on_trial: host::on_trial::is_on_trial(),
+        token: flags.token.clone(),
+        token_file: flags.token_file.clone(),
+        backup_password_file: flags.backups.backup_password_file.clone(),
         has_node_name_flag: configured_name.is_some(),
         node_name: configured_name.map_or_else(|| flags.node_name(), Ok)?,
         tls_san: flags.tls_san.clone(),
@@ -28,7 +32,7 @@ pub fn snapshots_config(flags: &ServerFlags) -> Result<Config> {
         fixed_flags: flags.fixed()?,
         shared_flags: flags.shared(),
         check_flags,
-        managed_encryption: |data_dir| Ok(secrets_encryption::config(data_dir)?.text),
+        managed_encryption: |data_dir| Ok(secrets_encryption::config(data_dir, None)?.text),
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use host::run_dir;
 use membership::life;
 use snapshots::{Bucket, Config, Protections, RestoreOptions, Restored, Scratch};
@@ -42,10 +42,8 @@ pub async fn run(
     let mut steps = steps(file, data_dir, life::has_cluster(data_dir), is_foreign, options);
     steps.extend(protections.describe_credentials());
     steps.extend(protections.describe_destinations().filter(|_| !options.rehearse));
-    // A pipe can be read only once. Missing keys do not stop a restore: the rest of a cluster is better than none.
-    if path.is_file()
-        && let Err(error) = snapshots::verify(&path, &config).await
-    {
+    // Missing keys do not stop a restore: the rest of a cluster is better than none.
+    if let Err(error) = snapshots::verify(&path, &config).await {
         steps.push(format!(
             "WARNING: a trial restore in {} (TMPDIR) failed: {error:#}",
             std::env::temp_dir().display()
@@ -143,26 +141,52 @@ fn check_stopped(
     bail!("the server is running (process {pid}). Stop it first: {}", installation.local()?.command("down"))
 }
 
-/// The file of a snapshot, and the directory that it was downloaded to. A name that is no file here means the bucket's
-/// copy, or without a bucket the one in the snapshot directory.
+/// The unsealed file of a snapshot, and the directory that it is in if it had to be copied. A name that is no file here
+/// means the bucket's copy, or without a bucket the one in the snapshot directory.
 async fn fetch(config: &Config, file: &Path) -> Result<(PathBuf, Option<Scratch>)> {
-    if !is_in_bucket(file) && (file.exists() || !is_name(file)) {
-        return Ok((file.to_owned(), None));
-    }
-    let Some(bucket) = Bucket::configured(config).await? else {
-        ensure!(is_name(file), "{} needs --etcd-s3 and the bucket's flags", file.display());
-        return Ok((config.directory().join(file), None));
-    };
+    let is_path = !is_in_bucket(file) && (file.exists() || !is_name(file));
+    let bucket = if is_path { None } else { Bucket::configured(config).await? };
     let name = file.file_name().unwrap_or_default();
-    let copy = bucket.path(&name.to_string_lossy());
+
+    let (path, scratch) = match &bucket {
+        Some(bucket) => {
+            let scratch = Scratch::create()?;
+            let path = scratch.0.join(name);
+            download(bucket, file, &path).await?;
+            (path, Some(scratch))
+        }
+        None if is_path && file.exists() && !file.is_file() && !file.is_dir() => {
+            // A pipe can be read only once.
+            let scratch = Scratch::create()?;
+            let path = scratch.0.join(name);
+            let copy = || std::io::copy(&mut std::fs::File::open(file)?, &mut std::fs::File::create(&path)?);
+            copy().with_context(|| format!("copy {} to {} (TMPDIR)", file.display(), path.display()))?;
+            (path, Some(scratch))
+        }
+        None if is_path => (file.to_owned(), None),
+        None => {
+            ensure!(is_name(file), "{} needs --etcd-s3 and the bucket's flags", file.display());
+            (config.directory().join(file), None)
+        }
+    };
+    if !snapshots::is_sealed(&path) {
+        return Ok((path, scratch));
+    }
+
+    let scratch = Scratch::create()?;
+    let opened = scratch.0.join(name);
+    snapshots::unseal(config, bucket.as_ref(), &path, &opened)
+        .with_context(|| format!("nothing was changed, because {} cannot be opened", file.display()))?;
+    Ok((opened, Some(scratch)))
+}
+
+async fn download(bucket: &Bucket, file: &Path, target: &Path) -> Result<()> {
+    let copy = bucket.path(&file.file_name().unwrap_or_default().to_string_lossy());
     ensure!(
         is_name(file) || file == copy,
         "{} is not in {}: set --etcd-s3-bucket and --etcd-s3-folder",
         file.display(),
         bucket.path("").display()
     );
-    let scratch = Scratch::create()?;
-    let path = scratch.0.join(name);
-    bucket.download(&copy, &path).await?;
-    Ok((path, Some(scratch)))
+    bucket.download(&copy, target).await
 }

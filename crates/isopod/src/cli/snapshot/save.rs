@@ -14,6 +14,8 @@ use crate::cli::remote;
 use crate::server::admin_commands::EXTERNAL_DATASTORE;
 
 const NOT_UPLOADED: &str = "the snapshot was saved, but not uploaded";
+const SEALED: &str =
+    "isopod: the upload is sealed. Keep a copy of the server's file server-token on another machine";
 
 pub async fn run(installation: &Installation, name: &str) -> Result<()> {
     let request = Request::CreateSnapshot { name: name.to_owned() };
@@ -45,6 +47,9 @@ pub async fn run(installation: &Installation, name: &str) -> Result<()> {
     if let Some(copy) = &saved.uploaded {
         print_line!("{}", copy.display());
     }
+    if saved.is_sealed {
+        note!("{SEALED}");
+    }
 
     if let Some(config) = own_config {
         make_copies(&config, &saved).await?;
@@ -69,8 +74,11 @@ async fn make_copies(config: &Config, saved: &Saved) -> Result<()> {
 
     let bucket = Bucket::configured(config).await.context(NOT_UPLOADED)?;
     if let Some(bucket) = bucket.filter(|bucket| Some(bucket.url()) != saved.bucket) {
-        let copy = bucket.upload(path).await.context(NOT_UPLOADED)?;
+        let copy = snapshots::upload(config, &bucket, path).await.context(NOT_UPLOADED)?;
         print_line!("{}", copy.display());
+        if !saved.is_sealed {
+            note!("{SEALED}");
+        }
     }
     Ok(())
 }

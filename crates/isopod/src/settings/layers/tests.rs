@@ -176,10 +176,10 @@ fn a_clusters_encryption_configuration_replaces_a_saved_secrets_encryption() {
     for config in ["", "secrets-encryption: true"] {
         let machine = Machine::new(config);
         machine.remember("secrets-encryption=true");
-        assert!(machine.flags("").secrets_encryption);
+        assert_eq!(machine.flags("").secrets_encryption, Some(true));
 
         data_dir::claim(machine.0.path(), &[(ENCRYPTION_FLAG.into(), "/e".into())].into()).unwrap();
-        assert!(!machine.flags("").secrets_encryption);
+        assert_eq!(machine.flags("").secrets_encryption, None);
         assert_eq!(machine.settings("").value(ENCRYPTION_FLAG), Some("/e"));
     }
 }

@@ -134,10 +134,10 @@ impl<'a> Stage<'a> {
             cluster.join_worker();
         }
 
-        // The visitors' copy outlives the machine.
+        // Unlike a copy of a server's own kubeconfig, an issued one outlives that server's deletion.
         let first = &cluster.machines[0];
-        std::fs::copy(first.home.join("kubeconfig"), cluster.directory.join("kubeconfig"))
-            .expect("copy the kubeconfig");
+        std::fs::write(cluster.directory.join("kubeconfig"), cluster.run(0, "kubeconfig"))
+            .expect("save the kubeconfig");
 
         let door = Door { address: Arc::new(Mutex::new(first.address.clone())), is_server: true };
         let ipv6_door = Arc::new(Mutex::new(first.ipv6_address()));
