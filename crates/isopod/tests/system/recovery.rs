@@ -213,7 +213,7 @@ pub fn runbooks_work_as_printed(cluster: &Cluster) {
 
     m.crash(&["a", "b", "c"]);
     for name in ["a", "b", "d"] {
-        m.run(name, "rm -r data run kubeconfig && cp ../c/data/server-token .");
+        m.run(name, "rm -rf data run kubeconfig && cp ../c/data/server-token .");
     }
     m.follow("All servers are lost");
     m.assert_cluster(["d", "a", "b"], "first");
