@@ -4,14 +4,12 @@
 //! The pod is deleted once its spare is ready, which may cost no more than a restart of its containers.
 
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, ReplicaSet};
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Toleration, Volume};
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::placement;
 
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// What admission gives a pod that has no toleration of its own.
-const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 const EFFECTS: [&str; 2] = ["NoSchedule", "NoExecute"];
 
 /// Why a pod is left to Kubernetes' own timers.
@@ -63,10 +61,8 @@ pub fn may_run_twice(pod: &Pod, owners: &Owners) -> Result<(), Stays> {
         return Err(Stays::VolumeOrDevice);
     }
 
-    // Only the template shows whether a toleration that equals the default is the user's choice.
-    let is_default =
-        |toleration: &Toleration| toleration.toleration_seconds == Some(DEFAULT_TOLERATION_SECONDS);
-    if unreachable_tolerations(template).next().is_some() || !unreachable_tolerations(spec).all(is_default) {
+    // Only the template shows the owner's choice: admission gives every pod a toleration, whose length is a flag.
+    if tolerates_unreachable(template) {
         return Err(Stays::OwnToleration);
     }
 
@@ -95,11 +91,11 @@ fn is_reproducible(volume: &Volume) -> bool {
         || volume.image.is_some()
 }
 
-fn unreachable_tolerations(spec: &PodSpec) -> impl Iterator<Item = &Toleration> {
+fn tolerates_unreachable(spec: &PodSpec) -> bool {
     let taints =
         EFFECTS.map(|effect| Taint { key: UNREACHABLE.into(), effect: effect.into(), ..Taint::default() });
-    let tolerations = spec.tolerations.iter().flatten();
-    tolerations.filter(move |toleration| taints.iter().any(|taint| placement::tolerates(toleration, taint)))
+    let mut tolerations = spec.tolerations.iter().flatten();
+    tolerations.any(|toleration| taints.iter().any(|taint| placement::tolerates(toleration, taint)))
 }
 
 #[cfg(test)]
@@ -155,8 +151,13 @@ mod tests {
             ("deployment", Value::Null, Some(Stays::UnknownOwner)),
             ("deployment.spec.strategy.type", json!("Recreate"), Some(Stays::NoSurge)),
             ("pod.spec.resourceClaims", json!([{"name": "gpu"}]), Some(Stays::VolumeOrDevice)),
-            ("pod.spec.tolerations", toleration(600), Some(Stays::OwnToleration)),
-            ("pod.spec.tolerations", json!([{"operator": "Exists"}]), Some(Stays::OwnToleration)),
+            ("pod.spec.tolerations", toleration(120), None),
+            ("pod.spec.tolerations", toleration(600), None),
+            (
+                "set.spec.template.spec.tolerations",
+                json!([{"operator": "Exists"}]),
+                Some(Stays::OwnToleration),
+            ),
             ("set.spec.template.spec.tolerations", toleration(300), Some(Stays::OwnToleration)),
             ("set.spec.template.spec.tolerations", json!([{"key": "gpu", "operator": "Exists"}]), None),
             ("set.spec.template.spec.nodeName", json!("dead"), Some(Stays::NamedNode)),
