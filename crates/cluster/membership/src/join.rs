@@ -191,8 +191,9 @@ async fn request<T: DeserializeOwned>(
     check_same_cluster(config, &authorities)?;
     if !token.is_for(&authorities) {
         bail!(Refused(format!(
-            "{server} does not match the token's CA hash: either --server points to another cluster, or somebody impersonates \
-             the server"
+            "{server} does not match the token's CA hash. If the cluster's CA was replaced after you got the token, take \
+             the new token from the file server-token in a server's data directory. Otherwise --server points to another \
+             cluster, or somebody impersonates the server"
         )));
     }
 

@@ -80,8 +80,9 @@ impl Pin {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
     #[error(
-        "the token is for a different cluster: this server's CA has the hash {found}. Either --server points to another \
-         cluster, or somebody impersonates the server"
+        "the token does not match this server's CA, which has the hash {found}. If the cluster's CA was replaced after \
+         the token was made, create a new token on a server (isopod token create). Otherwise the token is for a different \
+         cluster than --server, or somebody impersonates the server"
     )]
     OtherAuthority { found: String },
     #[error(

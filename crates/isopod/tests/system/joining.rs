@@ -230,7 +230,7 @@ fn refuse(joiner: &Joiner<'_>, cluster: &Cluster, expired: &str) {
         (&server, expired, NAME, "or it has expired or been deleted"),
         (&server, own, "node-1", "has a node node-1 already, and it is Ready"),
         (&server, own, "kubernetes", "no node may be called kubernetes"),
-        (&other, own, NAME, "the token is for a different cluster"),
+        (&other, own, NAME, "(isopod token create). Otherwise the token is for a different cluster"),
     ] {
         let mut agent = joiner.machine.command("timeout");
         agent.args(["60", crate::sandbox::isopod(), "agent", "--server", server, "--token", token]);
