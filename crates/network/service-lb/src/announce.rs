@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::{Client, EventRecorder, Informer, Projection, SERVICE_INDEX, reference};
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::{Failover, SilentNodes};
 use tokio::sync::{Notify, watch};
@@ -31,8 +31,8 @@ use crate::survey::Survey;
 const BATCH_PERIOD: Duration = Duration::from_millis(50);
 /// Nothing here reports that an interface has changed.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
-/// Events expire after an hour.
-const REPORT_AGAIN: Duration = Duration::from_secs(30 * 60);
+/// `why` believes the Event about a conflict only while it is repeated. Events that come more often are dropped.
+const REPORT_AGAIN: Duration = Duration::from_secs(5 * 60);
 /// After a hand-over, the time for the successor to repeat its announcement.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -77,7 +77,13 @@ struct Announcer {
     /// Until then, the rules of the previous process stay.
     has_decided: bool,
     is_leaving: bool,
-    reported: BTreeMap<(IpAddr, Mac), Instant>,
+    reported: BTreeMap<IpAddr, ReportedConflict>,
+}
+
+/// The latest Event about another machine that answers for an address.
+struct ReportedConflict {
+    service: ObjectReference,
+    at: Instant,
 }
 
 /// Runs until `shutdown` on a node. The rules of [`Mode::Spread`] outlast it; see [`cleanup`].
@@ -261,15 +267,23 @@ impl Announcer {
     }
 
     fn report(&mut self, conflicts: &[(&Service, IpAddr, Mac)]) {
-        self.reported.retain(|_, at| at.elapsed() < REPORT_AGAIN);
+        self.reported.retain(|address, reported| {
+            let lasts = conflicts.iter().any(|(_, other, _)| other == address);
+            if !lasts {
+                let message = format!("No other machine is known to answer for {address}.");
+                self.events.normal(&reported.service, "AddressFree", message);
+            }
+            lasts && reported.at.elapsed() < REPORT_AGAIN
+        });
+
         for &(service, address, mac) in conflicts {
-            self.reported.entry((address, mac)).or_insert_with(|| {
+            self.reported.entry(address).or_insert_with(|| {
                 tracing::warn!(service = key(service), %address, %mac, "another machine answers for a load balancer's address");
                 let message = format!(
                     "Another machine ({mac}) answers for {address}. Free the address, or take it out of --load-balancer-pool"
                 );
                 self.events.warning(&reference(service), "AddressInUse", message);
-                Instant::now()
+                ReportedConflict { service: reference(service), at: Instant::now() }
             });
         }
     }

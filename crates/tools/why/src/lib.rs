@@ -122,10 +122,12 @@ fn follow(
         }
         Question::Url { url, namespace } => {
             let flow = needed(checks::url::check(&mut chain, url, namespace));
+            let flow = checks::dangling::drop_impossible_advice(facts, flow);
             checks::deployers::advise(&chain, &serde_json::Value::Null, flow)
         }
         Question::Connection { from, to } => {
             let flow = needed(checks::connection::check(&mut chain, from, to));
+            let flow = checks::dangling::drop_impossible_advice(facts, flow);
             checks::deployers::advise(&chain, &serde_json::Value::Null, flow)
         }
         Question::Name { name, namespace, elsewhere } => names::resolve(facts, name, namespace, *elsewhere)

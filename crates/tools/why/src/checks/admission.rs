@@ -1,10 +1,9 @@
 //! Why the API server refuses a controller's request, from its message; and webhooks that cannot be called.
 
 use serde_json::Value;
-use terminal::command;
 
 use super::service;
-use crate::answer::Object;
+use crate::answer::{Object, Step};
 use crate::chain::{Chain, broken, if_broken, noting, waiting};
 use crate::facts::{Flow, Optional, Stop};
 use crate::json::{Json, Read};
@@ -138,11 +137,7 @@ fn webhook(chain: &Chain<'_>, configuration: &Value, hook: &Value) -> Flow {
     match if_broken(service::by_reference(&mut branch, hook.at("clientConfig.service"), id.clone())) {
         Err(Stop::End(cause)) if cause.cause == Some("missing-service") => {
             let text = format!("Webhook {name} of {id} fails every request that it matches: {}", cause.text);
-            let fix = format!(
-                "Install its server. If that was uninstalled: {}",
-                command!("kubectl delete", id.kind.to_lowercase(), id.name)
-            );
-            broken("webhook-down", id, text).fix(fix).end()
+            Step { fix: cause.fix, ..broken("webhook-down", id, text) }.end()
         }
         flow => noting(flow, &format!("So webhook {name} of {id} fails every request that it matches.")),
     }

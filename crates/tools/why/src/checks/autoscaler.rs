@@ -55,9 +55,10 @@ pub fn check(chain: &mut Chain<'_>, asked: &Value) -> Flow {
         "AmbiguousSelector" => {
             cannot("another autoscaler controls the same pods").fix("Keep one, with several metrics.")
         }
-        "FailedGetScale" if target == Some(None) => {
-            cannot(&format!("its target, {target_id}, does not exist")).fix("Correct its scaleTargetRef.")
-        }
+        "FailedGetScale" if target == Some(None) => cannot(&format!(
+            "its target, {target_id}, does not exist"
+        ))
+        .fix(format!("Correct its scaleTargetRef. If the target was removed on purpose, delete {id}.")),
         "FailedGetScale" => cannot(&format!(
             "its target, {target_id} of apiVersion {:?}, has no scale",
             reference.text("apiVersion")

@@ -135,7 +135,7 @@ pub fn attached(chain: &mut Chain<'_>, route: &Value) -> Flow {
                     gateway.clone(),
                     format!("{gateway}, the parent of {id}, does not exist."),
                 )
-                .fix("Create it, or correct the name and namespace in parentRefs.")
+                .fix(format!("Create it, or correct the name and namespace in parentRefs. If it was removed on purpose, delete {id}."))
                 .end();
             }
             _ => {}

@@ -13,6 +13,7 @@ mod claim;
 pub mod compose_advice;
 pub mod connection;
 mod container;
+pub mod dangling;
 mod deletion;
 pub mod deployers;
 mod gateway;
@@ -122,6 +123,7 @@ pub fn is_active_namespace(object: &Value) -> bool {
 /// gets the checks of its related objects, its deployer (the tool that created it, such as Helm) and its past.
 pub fn subject(chain: &mut Chain<'_>, subject: &Value) -> Flow {
     let flow = object(chain, subject).and_then(|()| related::check(chain, subject));
+    let flow = dangling::drop_impossible_advice(chain.facts, flow);
     let flow = deployers::add_failure(chain, subject, flow);
     let flow = deployers::advise(chain, subject, flow);
     let flow = silence::apply(chain, subject, flow);

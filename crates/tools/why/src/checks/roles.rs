@@ -177,7 +177,7 @@ fn flaw_of_binding(facts: &Facts, binding: &Value) -> Flow<Option<Step>> {
         );
         return Ok(Some(
             broken("missing-role", id, text)
-                .fix("Create the role, or create the binding again with the right roleRef."),
+                .fix("Create the role, or create the binding again with the right roleRef. If the role was removed on purpose, delete the binding."),
         ));
     };
 
@@ -192,7 +192,7 @@ fn flaw_of_binding(facts: &Facts, binding: &Value) -> Flow<Option<Step>> {
     }
     if !missing.is_empty() && missing.len() == binding.list("subjects").len() {
         let text = format!("{id} is for {}, which does not exist.", list(missing));
-        return Ok(Some(broken("binding-subject", id, text).fix("Correct the subject's name or namespace.")));
+        return Ok(Some(broken("binding-subject", id, text).fix("Correct the subject's name or namespace. If the subject was removed on purpose, delete the binding.")));
     }
     Ok(flaw_of_role(role))
 }

@@ -4,13 +4,14 @@ use std::net::IpAddr;
 
 use apimachinery::selector::LabelSelector;
 use erased::Sort;
+use jiff::SignedDuration;
 use serde_json::{Value, json};
 
 use super::listening::{self, Listening};
-use super::{causes, connection, deletion, pod, policy, verdicts, workload};
+use super::{causes, connection, dangling, deletion, pod, policy, verdicts, workload};
 use crate::answer::{Object, Step, Verdict};
 use crate::chain::{Chain, broken, doubt, needed, noting, step, stopped, unknown, waiting};
-use crate::facts::{Facts, Flow, Optional, Stop};
+use crate::facts::{Facts, Flow, Optional, Stop, event_time};
 use crate::json::{Json, Read};
 use crate::kinds::{CRON_JOB, JOB, POD, SERVICE, SERVICE_NAME_LABEL, SLICE, WORKLOADS};
 use crate::words::{count, list};
@@ -20,6 +21,9 @@ const PROBED_MAX: usize = 3;
 /// The first words of the advice for a Service port on whose target port the pods do not listen, if every port on which
 /// they do listen is a target port of the Service too. [`check`] recognizes that case by these words.
 const ONLY_PORT: &str = "Only port";
+
+/// A node repeats its Event about another machine at a pool address every five minutes, unless the node has stopped.
+const CONFLICT_BELIEVED_FOR: SignedDuration = SignedDuration::from_mins(12);
 
 /// A ready endpoint of one Service port.
 pub struct Endpoint<'a> {
@@ -115,6 +119,7 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
 
     let (id, addresses) = (service.id(), addresses(service));
     if !addresses.is_empty() {
+        check_addresses_are_free(chain.facts, service, &addresses)?;
         chain.ok(id, format!("Its load balancer is at {}", list(addresses)));
         return super::add_ons::mention_load_balancers(chain, service);
     }
@@ -146,6 +151,31 @@ fn check_requested_address(chain: &mut Chain<'_>, service: &Value) -> Flow {
             .end();
     }
     chain.skip(id.clone(), format!("{id} does not have the address that it asks for: {reason}"));
+    Ok(())
+}
+
+/// Ends the chain if a node reports that another machine answers for one of the load balancer's `addresses`.
+fn check_addresses_are_free(facts: &Facts, service: &Value, addresses: &[&str]) -> Flow {
+    let events = facts.events(service).optional()?.unwrap_or_default();
+    for address in addresses {
+        let latest = events.iter().find(|event| {
+            matches!(event.text("reason"), "AddressInUse" | "AddressFree")
+                && event.text("message").split(' ').any(|word| word.strip_suffix('.') == Some(*address))
+        });
+        let Some(conflict) = latest.filter(|event| event["reason"] == "AddressInUse") else { continue };
+
+        if event_time(conflict).is_some_and(|time| facts.now.duration_since(time) < CONFLICT_BELIEVED_FOR) {
+            let id = service.id();
+            return broken(
+                "address-in-use",
+                id.clone(),
+                format!("Another machine answers for {address}, the address of {id}."),
+            )
+            .with(conflict.text("message").split_inclusive(". ").take(1))
+            .fix("Free the address, or take it out of --load-balancer-pool.")
+            .end();
+        }
+    }
     Ok(())
 }
 
@@ -234,10 +264,10 @@ pub fn find<'a>(
             pod.name() == name
                 || pod.list("spec.containers").iter().any(|container| container["name"] == name)
         });
-        return broken("missing-service", id.clone(), format!("{id} does not exist."))
+        let step = broken("missing-service", id.clone(), format!("{id} does not exist."))
             .with(evidence).with(is_container.then_some("A pod or container has that name, but only Services are in DNS. Within one pod, use localhost."))
-            .fix(format!("Create it, or correct the name that {user} uses."))
-            .end();
+            .fix(format!("Create it, or correct the name that {user} uses."));
+        return dangling::offer_to_delete_route(step, &user).end();
     };
 
     let ports = service.list("spec.ports");
@@ -271,9 +301,12 @@ pub fn by_reference(chain: &mut Chain<'_>, reference: &Value, user: Object) -> F
     if reference.is_null() {
         return Ok(());
     }
-    let (service, port) =
-        find(chain, (reference.text("namespace"), reference.text("name")), &reference["port"], user)?;
-    needed(reach(chain, service, port.as_slice()).map(drop))
+
+    let name = (reference.text("namespace"), reference.text("name"));
+    let flow = find(chain, name, &reference["port"], user.clone())
+        .and_then(|(service, port)| needed(reach(chain, service, port.as_slice()).map(drop)));
+    let flow = dangling::offer_to_delete_extension(chain.facts, flow, &user);
+    dangling::drop_impossible_advice(chain.facts, flow)
 }
 
 /// Checks that each of the Service's `ports` leads to ready endpoints and, if the Service has a selector, that a sample

@@ -174,6 +174,65 @@ async fn broken_urls_and_connections_get_their_cause_and_repaired_ones_none() {
 }
 
 #[tokio::test]
+async fn what_refers_to_a_missing_service_may_be_deleted_and_a_deleted_namespace_gets_nothing_new() {
+    let cluster = Cluster::start().await;
+    cluster.add_namespace("shop").await;
+    let script = "put ConfigMap/state {metadata: {finalizers: [example.org/cleanup]}}
+        put Ingress/web {}
+        put ValidatingWebhookConfiguration/hook {}
+        put APIService/v1.example.org {spec: {group: example.org, version: v1, groupPriorityMinimum: 100, versionPriority: 100, insecureSkipTLSVerify: true, service: {namespace: NS, name: adapter, port: 443}}}";
+    let fix_becomes = async |question: &str, offer: &str, may_create: bool| {
+        let is_wanted = |fix: &str| fix.contains(offer) && fix.contains("Create it") == may_create;
+        let has_fix =
+            |answer: &Answer| answer.steps.iter().filter_map(|step| step.fix.as_deref()).any(is_wanted);
+        answer_becomes(&cluster.admin, "shop", question, has_fix).await.unwrap();
+    };
+    let delete_api = "kubectl delete apiservice v1.example.org";
+    let delete_webhook = "kubectl delete validatingwebhookconfiguration hook";
+
+    cluster.run("shop", script).await;
+    fix_becomes("ingress/web", "delete Ingress shop/web", true).await;
+    fix_becomes("apiservice/v1.example.org", delete_api, true).await;
+    fix_becomes("validatingwebhookconfiguration/hook", delete_webhook, true).await;
+
+    cluster.run("shop", "put Service/hook {}").await;
+    fix_becomes("validatingwebhookconfiguration/hook", delete_webhook, false).await;
+
+    cluster.run("shop", "delete Namespace/NS\ngone Service/hook").await;
+    fix_becomes("namespace/shop", delete_api, false).await;
+    fix_becomes("validatingwebhookconfiguration/hook", delete_webhook, false).await;
+}
+
+#[tokio::test]
+async fn a_pool_address_that_another_machine_answers_for_is_a_fault_until_it_is_free() {
+    let cluster = Cluster::start().await;
+    cluster.add_namespace("shop").await;
+    let script = "put Pod/web {}
+        put Service/web {spec: {type: LoadBalancer}}
+        status Service/web {loadBalancer: {ingress: [{ip: 192.0.2.20}]}}";
+    cluster.run("shop", script).await;
+    let service =
+        client::JsonApi::new(cluster.admin.clone()).get("/api/v1/namespaces/shop/services/web").await;
+    let about = json!({"kind": "Service", "namespace": "shop", "name": "web", "uid": service.unwrap()["metadata"]["uid"]});
+
+    for (name, reason, address, is_in_use) in [
+        ("first", "AddressInUse", "192.0.2.20", true),
+        ("second", "AddressFree", "192.0.2.200", true),
+        ("third", "AddressFree", "192.0.2.20", false),
+    ] {
+        let event = json!({"involvedObject": about, "reason": reason, "message": format!("It answers for {address}."),
+            "lastTimestamp": format!("{:.0}", jiff::Timestamp::now())});
+        cluster.run("shop", &format!("put Event/{name} {event}")).await;
+
+        let is_wanted = |answer: &Answer| match is_in_use {
+            true => answer.steps.iter().any(|step| step.cause == Some("address-in-use")),
+            false => is_sound(answer),
+        };
+        answer_becomes(&cluster.admin, "shop", "service/web", is_wanted).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_policy_that_keeps_visitors_from_a_node_port_is_noted() {
     let cluster = Cluster::start().await;
     cluster.add_namespace("shop").await;
