@@ -519,11 +519,11 @@ impl Server<'_> {
             name,
             node_ips: self.config.api.node_ips.clone(),
             admin: admin.clone(),
+            may_have_others: self.config.membership.may_have_others,
+            alone: self.elections().alone,
+            task: self.config.membership.tasks.register(api_vip::TASK),
         };
-        let elections = self.elections();
-        components.keep_running("api-vip", move |shutdown| {
-            api_vip::run(candidate.clone(), elections.clone(), shutdown)
-        });
+        components.keep_running("api-vip", move |shutdown| api_vip::run(candidate.clone(), shutdown));
     }
 
     fn start_acme(&self, components: &mut Supervisor, admin: &Client) {

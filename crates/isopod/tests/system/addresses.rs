@@ -46,7 +46,26 @@ pub fn the_api_vip_follows_a_ready_server(cluster: &Cluster) {
         m.run("a", "kubectl -n kube-public get configmaps -o yaml").contains(VIP).then_some(())
     });
 
+    for name in SERVERS {
+        m.assert_refused(
+            name,
+            &format!("isopod up --restart --api-vip {taken}"),
+            "in use by another machine",
+        );
+    }
+
+    // Another machine gets the address later, and does not announce that.
+    let failure = |name| try_output(&mut m.shell(name, "isopod status --check")).err();
+    next_holder(&m, "");
+    m.run("d", &format!("ip address add {VIP}/32 dev lo"));
+    until("a problem", || failure("a").filter(|report| report.contains(&format!("answers for {VIP}"))));
+    m.run("d", &format!("ip address delete {VIP}/32 dev lo"));
+    until("its end", || failure("a").is_none().then_some(()));
+
     let killed = next_holder(&m, "");
+    let published =
+        m.run("a", "kubectl -n kube-system get lease isopod-api-vip -o jsonpath={.spec.holderIdentity}");
+    assert_eq!(published.trim(), killed);
     m.crash(&[killed]);
     let cut_off = next_holder(&m, killed);
     let metrics = m.run(cut_off, "kubectl get --raw /metrics");

@@ -19,7 +19,7 @@ use crate::frames::Mac;
 use crate::message::{Kind, Message, Standing};
 
 const HEARTBEAT: Duration = Duration::from_millis(500);
-const LOST_AFTER: Duration = Duration::from_secs(2);
+pub const LOST_AFTER: Duration = Duration::from_secs(2);
 /// Nodes learn of a change at slightly different times, so a better standing has to last.
 const CHALLENGE_AFTER: Duration = Duration::from_millis(700);
 /// The time between two probes, and between the turns of two candidates.
@@ -58,6 +58,7 @@ pub struct View {
     pub standing: Standing,
     /// The eligible nodes that are not silent, in the order of their turns.
     pub candidates: Vec<u64>,
+    /// The Ready nodes. Empty if that is unknown, and then no node is doubted.
     pub ready: Arc<BTreeSet<u64>>,
     /// Whether this node ranks first among the eligible ones, silent and cordoned ones included.
     pub is_first: bool,
@@ -195,11 +196,15 @@ impl Claim {
 
     /// Takes in another node's message, and returns the reply.
     pub fn hear(&mut self, message: Message, now: Duration) -> Option<Message> {
-        if message.service != self.view.service || message.node == self.view.node {
+        if message.service != self.view.service {
+            self.hear_outsider(message, now);
+            return None;
+        }
+        if message.node == self.view.node {
             return None;
         }
 
-        let is_ready = self.view.ready.contains(&message.node);
+        let is_ready = self.view.ready.is_empty() || self.view.ready.contains(&message.node);
         match message.kind {
             Kind::Holding { term } => self.hear_holder(message, term, now),
             Kind::Seeking { rank } => self.hear_seeker(message.standing, rank, now),
@@ -218,6 +223,15 @@ impl Claim {
 
         let doubts = !is_ready && self.view.standing.is_connected && (self.holds() || self.is_deputy());
         doubts.then(|| self.message(Kind::Doubting { node: message.node }, now))
+    }
+
+    /// Two machines that seek at the same time do not answer each other's probes, so the lower `service` goes first.
+    /// That is 0 for the API's address on a server of 0.7.0, which takes it without negotiating.
+    fn hear_outsider(&mut self, other: Message, now: Duration) {
+        let is_seeking = matches!(self.state, State::Seeking { .. } | State::Preparing { .. });
+        if is_seeking && matches!(other.kind, Kind::Seeking { .. }) && other.service < self.view.service {
+            self.wait_until(now + SEEK_AGAIN);
+        }
     }
 
     fn hear_holder(&mut self, other: Message, term: u64, now: Duration) {

@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use nix::net::if_::InterfaceFlags;
 
 use crate::rules::Peer;
 
@@ -13,11 +14,13 @@ use crate::rules::Peer;
 pub struct Interface {
     pub index: u32,
     pub mac: [u8; 6],
+    /// Whether it is up, and its link is too.
+    pub has_carrier: bool,
     networks: Vec<IpNet>,
 }
 
 impl Interface {
-    fn is_on_link(&self, address: IpAddr) -> bool {
+    pub fn is_on_link(&self, address: IpAddr) -> bool {
         self.networks.iter().any(|net| net.contains(&address))
     }
 }
@@ -31,6 +34,8 @@ pub fn interfaces() -> io::Result<BTreeMap<String, Interface>> {
         if let Some(link) = address.as_link_addr() {
             interface.index = link.ifindex() as u32;
             interface.mac = link.addr().unwrap_or_default();
+            interface.has_carrier =
+                found.flags.contains(InterfaceFlags::IFF_RUNNING | InterfaceFlags::IFF_LOWER_UP);
             continue;
         }
         let mask = found.netmask;
@@ -88,7 +93,7 @@ mod tests {
             |(index, net)| {
                 (
                     format!("eth{index}"),
-                    Interface { index, mac: [2; 6], networks: vec![net.parse().unwrap()] },
+                    Interface { index, mac: [2; 6], has_carrier: true, networks: vec![net.parse().unwrap()] },
                 )
             },
         ));

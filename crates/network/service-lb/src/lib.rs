@@ -43,7 +43,7 @@ mod survey;
 
 pub use announce::{Config as AnnounceConfig, run as announce};
 pub use controller::{release, run, run_with};
-pub use floating::Floating;
+pub use floating::{Fitness, Floating, Holding, Occupant};
 pub use frames::Mac;
 pub use plan::{Config, Mode};
 pub use pool::{InvalidPool, Pool};

@@ -451,6 +451,43 @@ fn a_strangers_address_is_reported_once_and_taken_only_when_it_is_free() {
 }
 
 #[test]
+fn two_clusters_that_seek_an_address_at_the_same_moment_do_not_both_take_it() {
+    let mut claims = [0, 7].map(|service| {
+        let view = View {
+            address: [192, 0, 2, 100].into(),
+            service,
+            node: service,
+            rank: 0,
+            standing: crate::message::Standing::BEST,
+            candidates: vec![service],
+            ready: Default::default(),
+            is_first: true,
+            is_alone: false,
+            is_prepared: true,
+        };
+        Claim::new(view, Duration::ZERO)
+    });
+
+    for now in (0..500).map(|tick| TICK * tick) {
+        let actions = claims.each_mut().map(|claim| claim.step(now));
+        assert!(!claims.iter().all(Claim::holds), "at {now:?}");
+
+        for (sender, actions) in actions.into_iter().enumerate() {
+            let other = 1 - sender;
+            for action in actions {
+                match action {
+                    Action::Send(message) => assert_eq!(claims[other].hear(message, now), None),
+                    Action::Announce => claims[other].hear_answer(mac(sender), now),
+                    Action::Probe if claims[other].holds() => claims[sender].hear_answer(mac(other), now),
+                    Action::Probe => {}
+                }
+            }
+        }
+    }
+    assert!(claims[0].holds());
+}
+
+#[test]
 fn any_sequence_of_faults_ends_with_one_holder() {
     for_all_seeds(|world, _| {
         world.loss = 0.2;
