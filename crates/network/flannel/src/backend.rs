@@ -1,13 +1,13 @@
 //! Routes to the pods of other nodes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use anyhow::Context;
 use cni::BRIDGE;
 use erased::Sort;
 use ipnet::IpNet;
-use netlink::route::{Entries, Link, Mac, Neighbour, Netlink, Route, Vxlan};
+use netlink::route::{Entries, Link, Mac, Neighbour, Netlink, ReportedNeighbour, Route, Vxlan};
 
 use crate::config::{Backend, Config, Tuning, iface_address};
 use crate::family::Family;
@@ -121,6 +121,20 @@ fn vxlan_name(vni: u32, family: Family) -> String {
     }
 }
 
+/// Where a route sends the packets for a destination. Routes are compared by this, as the kernel fills in other fields.
+#[derive(PartialEq, Eq, Hash)]
+struct NextHop {
+    destination: IpNet,
+    gateway: Option<IpAddr>,
+    device: u32,
+}
+
+impl NextHop {
+    fn of(route: &Route) -> NextHop {
+        NextHop { destination: route.dst, gateway: route.gateway, device: route.device }
+    }
+}
+
 /// The kernel state of a backend for one IP family.
 pub struct Network {
     netlink: Netlink,
@@ -195,17 +209,53 @@ impl Network {
         Ok(Network { netlink, backend, direct, family, lease, device, wireguard, external, end, mtu, peers })
     }
 
-    /// Whether an event concerns this network's links, addresses or routes.
+    /// The index of the tunnel, if it has neighbour and forwarding entries.
+    pub fn vxlan_device(&self) -> Option<u32> {
+        matches!(self.backend, Backend::Vxlan { .. }).then_some(self.device)
+    }
+
+    /// Whether an event may call for a [repair](Network::repair). Setting a route or an entry that any peer needs does
+    /// not, so two peers with the same subnet or MAC address cause no endless repairs.
     pub fn is_affected_by(&self, event: &Event) -> bool {
         match event {
             Event::Link(index) | Event::Address(index) => [self.device, self.external.index].contains(index),
             Event::RouteDeleted(dst) => self.peers.values().any(|p| p.subnet == *dst),
+            Event::RouteSet(route) => {
+                let peers = self.peers.values().filter(|peer| peer.subnet == route.dst);
+                let wanted: Vec<NextHop> = peers.map(|peer| NextHop::of(&self.route(peer))).collect();
+                !wanted.is_empty() && !wanted.contains(&NextHop::of(route))
+            }
+            Event::NeighbourDeleted(entry) => !self.wanted_in_place_of(entry).is_empty(),
+            Event::NeighbourSet(entry) => {
+                let wanted = self.wanted_in_place_of(entry);
+                !wanted.is_empty() && entry.plain().is_none_or(|entry| !wanted.contains(&entry))
+            }
         }
     }
 
-    /// Restores removed kernel state: routes are deleted when a link goes down and do not return with it. Returns the
-    /// nodes whose routes could not be restored, which must be [set](Network::set) again. After an error the network
-    /// must be restarted.
+    /// The peers' entries that have the key of `entry`: the MAC address of a forwarding entry, or a neighbour's IP address.
+    fn wanted_in_place_of(&self, entry: &ReportedNeighbour) -> Vec<Neighbour> {
+        if entry.device != self.device {
+            return vec![];
+        }
+
+        let all = self.peers.values().filter_map(|peer| self.entries(peer));
+        if entry.is_forwarding {
+            all.map(|(_, fdb)| fdb).filter(|fdb| Some(fdb.mac) == entry.mac).collect()
+        } else {
+            all.map(|(arp, _)| arp).filter(|arp| Some(arp.ip) == entry.ip).collect()
+        }
+    }
+
+    fn entries_in_kernel(&mut self, table: Entries) -> anyhow::Result<HashSet<Neighbour>> {
+        let Some(device) = self.vxlan_device() else { return Ok(HashSet::new()) };
+        let entries = self.netlink.neighbours(device, table).context("listing the tunnel's entries")?;
+        Ok(entries.into_iter().collect())
+    }
+
+    /// Restores kernel state that is missing or wrong: routes are deleted when a link goes down and do not return with
+    /// it. Returns the nodes whose routes could not be restored, which must be [set](Network::set) again. After an error
+    /// the network must be restarted.
     pub fn repair(&mut self) -> anyhow::Result<Vec<String>> {
         let addresses = self.netlink.addresses(self.external.index).context("listing addresses")?;
         let own = self.external.ip;
@@ -227,12 +277,9 @@ impl Network {
             }
         }
         let routes = self.netlink.routes().context("listing routes")?;
-        let neighbours = match self.backend {
-            Backend::HostGw | Backend::Wireguard(_) => vec![],
-            Backend::Vxlan { .. } => {
-                self.netlink.neighbours(self.device, self.entries_kind()).context("listing neighbours")?
-            }
-        };
+        let next_hops: HashSet<NextHop> = routes.iter().map(NextHop::of).collect();
+        let neighbours = self.entries_in_kernel(self.entries_kind())?;
+        let forwarding = self.entries_in_kernel(Entries::Forwarding)?;
         let keys = match &mut self.wireguard {
             Some(device) => device.peers().context("listing WireGuard's peers")?,
             None => vec![],
@@ -241,10 +288,10 @@ impl Network {
         let mut unrouted = vec![];
         for (node, peer) in self.peers.clone() {
             let wanted = self.route(&peer);
-            let route = routes
-                .iter()
-                .any(|r| (r.dst, r.gateway, r.device) == (wanted.dst, wanted.gateway, wanted.device));
-            let entries = self.entries(&peer).is_none_or(|(arp, _)| neighbours.contains(&arp));
+            let route = next_hops.contains(&NextHop::of(&wanted));
+            let entries = self
+                .entries(&peer)
+                .is_none_or(|(arp, fdb)| neighbours.contains(&arp) && forwarding.contains(&fdb));
             let known = self.wireguard.is_none() || keys.iter().any(|key| peer.has_key(*key));
             if route && entries && known {
                 continue;
@@ -759,6 +806,38 @@ mod tests {
             assert!(na.is_affected_by(&Event::RouteDeleted(subnet.parse().unwrap())));
             assert_eq!(na.repair().unwrap(), [""; 0]);
             assert!(talk(&a.namespace, &b.namespace, target), "{backend:?} {tuning:?}");
+        }
+    }
+
+    #[test]
+    fn only_damage_to_a_peers_entries_calls_for_a_repair() {
+        if !privileged() {
+            return;
+        }
+        let [a, b] = [1, 2].map(TestNode::new);
+        a.wire(&b);
+        let mut network = a.start(Backend::default(), Family::V4);
+        let peer = b.peer(&b.start(Backend::default(), Family::V4));
+        let clone =
+            Peer { subnet: TestNode::lease(3, Family::V4), public_ip: [192, 0, 2, 3].into(), ..peer.clone() };
+        network.set("b", Some(peer.clone())).unwrap();
+        network.set("clone", Some(clone.clone())).unwrap();
+
+        for peer in [peer, clone] {
+            let (_, Neighbour { device, mac, ip }) = network.entries(&peer).unwrap();
+            let own = ReportedNeighbour {
+                device,
+                is_forwarding: true,
+                mac: Some(mac),
+                ip: Some(ip),
+                is_plain: true,
+            };
+            let unrelated = ReportedNeighbour { mac: Some(Mac([2; 6])), ..own.clone() };
+
+            assert!(!network.is_affected_by(&Event::RouteSet(network.route(&peer))));
+            assert!(!network.is_affected_by(&Event::NeighbourSet(own.clone())));
+            assert!(!network.is_affected_by(&Event::NeighbourDeleted(unrelated)));
+            assert!(network.is_affected_by(&Event::NeighbourDeleted(own)));
         }
     }
 

@@ -80,6 +80,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         nodes,
         guard,
         pod_network: None,
+        tunnel_entries: Links::default(),
         own_failure: None,
         unrouted: BTreeMap::new(),
     };
@@ -124,9 +125,10 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                 daemon.restore_bridge();
                 continue;
             }
-            () = links.changed(matters) => {
+            () = either_changed(&mut links, &mut daemon.tunnel_entries, matters) => {
                 tokio::time::sleep(DEBOUNCE).await;
                 links.skip();
+                daemon.tunnel_entries.skip();
                 daemon.repair();
                 daemon.retry_routes();
                 // A new tunnel address must be announced, and a deleted network recreated.
@@ -144,6 +146,13 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             daemon.sync_peer(&name);
         });
         queue.done(&name);
+    }
+}
+
+async fn either_changed(first: &mut Links, second: &mut Links, matters: impl Fn(&Event) -> bool) {
+    tokio::select! {
+        () = first.changed(&matters) => {}
+        () = second.changed(&matters) => {}
     }
 }
 
@@ -199,6 +208,8 @@ struct Daemon {
     nodes: Informer<ApiNode>,
     guard: Option<Guard>,
     pod_network: Option<PodNetwork>,
+    /// Watches the entries of the pod network's VXLAN devices.
+    tunnel_entries: Links,
     /// Why this node's network is not set up or not announced.
     own_failure: Option<String>,
     /// The nodes to whose pods a route is missing, each with the error.
@@ -371,7 +382,7 @@ impl Daemon {
         }
     }
 
-    /// After links, addresses or routes changed.
+    /// After links, addresses, routes or the tunnel's entries changed.
     fn repair(&mut self) {
         let Some(pod_network) = &mut self.pod_network else { return };
         for network in &mut pod_network.families {
@@ -463,6 +474,9 @@ impl Daemon {
             interface,
             "the pod network is up"
         );
+
+        let tunnels: Vec<u32> = families.iter().filter_map(Network::vxlan_device).collect();
+        self.tunnel_entries = Links::of_tunnel_entries(&tunnels);
         self.pod_network = Some(PodNetwork { leases, position, families });
         self.restore_bridge();
         Ok(())
@@ -471,6 +485,7 @@ impl Daemon {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
     use std::sync::Arc;
     use std::time::{Duration, Instant};
 
@@ -629,6 +644,44 @@ mod tests {
             eventually("the report", &|| running.reports("Node copy"));
             assert!(!api.patches.lock().is_empty(), "{backend:?}: the node was not announced");
             assert_eq!(running.routes(), cidrs(3), "{backend:?}");
+        }
+    }
+
+    #[test]
+    fn missing_and_wrong_entries_and_routes_of_the_tunnel_are_restored() {
+        if !privileged() {
+            return;
+        }
+        let api = Arc::new(FakeApi::default());
+        api.put("nodes", &own(Some(1)));
+        api.put("nodes", &other("n2", Backend::default(), 2, ["192.0.2.2", "2001:db8::2"]));
+        let running = Running::start(Backend::default(), &api);
+        eventually("the routes", &|| running.routes() == cidrs(2));
+        let kernel_state = || {
+            let script = "for tunnel in flannel.1 flannel-v6.1; do
+                    ip neighbour show dev $tunnel nud permanent; bridge fdb show dev $tunnel
+                done
+                ip route show 10.244.2.0/24";
+            let shown = running.node.run(move || Command::new("sh").args(["-c", script]).output().unwrap());
+            String::from_utf8(shown.stdout).unwrap()
+        };
+        let intact = kernel_state();
+        assert_eq!(intact.matches("0e:11:22:33:44:02").count(), 4, "{intact}");
+
+        for damage in [
+            "ip neighbour flush dev flannel.1 nud permanent",
+            "ip neighbour flush dev flannel-v6.1 nud permanent",
+            "ip neighbour replace 10.244.2.0 dev flannel.1 lladdr 02:00:00:00:00:09 nud permanent",
+            "ip neighbour replace 10.244.2.0 dev flannel.1 lladdr 0e:11:22:33:44:02 nud stale",
+            "bridge fdb delete 0e:11:22:33:44:02 dev flannel.1",
+            "bridge fdb delete 0e:11:22:33:44:02 dev flannel-v6.1",
+            "bridge fdb replace 0e:11:22:33:44:02 dev flannel.1 dst 192.0.2.9",
+            "bridge fdb replace 0e:11:22:33:44:02 dev flannel.1 dst 192.0.2.2 port 9",
+            "bridge fdb replace 0e:11:22:33:44:02 dev flannel.1 dst 192.0.2.2 vni 9",
+            "ip route replace 10.244.2.0/24 via 192.0.2.9",
+        ] {
+            running.node.sh(damage);
+            eventually(damage, &|| kernel_state() == intact);
         }
     }
 

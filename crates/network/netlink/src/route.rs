@@ -28,11 +28,11 @@ const RTM_SETLINK: u16 = 19;
 pub const RTM_NEWADDR: u16 = 20;
 pub const RTM_DELADDR: u16 = 21;
 const RTM_GETADDR: u16 = 22;
-const RTM_NEWROUTE: u16 = 24;
+pub const RTM_NEWROUTE: u16 = 24;
 pub const RTM_DELROUTE: u16 = 25;
 const RTM_GETROUTE: u16 = 26;
-const RTM_NEWNEIGH: u16 = 28;
-const RTM_DELNEIGH: u16 = 29;
+pub const RTM_NEWNEIGH: u16 = 28;
+pub const RTM_DELNEIGH: u16 = 29;
 const RTM_GETNEIGH: u16 = 30;
 
 const IFLA_ADDRESS: u16 = 1;
@@ -72,6 +72,9 @@ const RT_TABLE_MAIN: u32 = 254;
 
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
+const NDA_PORT: u16 = 6;
+const NDA_VNI: u16 = 7;
+const NDA_IFINDEX: u16 = 8;
 const NUD_PERMANENT: u16 = 0x80;
 const NTF_SELF: u8 = 0x02;
 const RTN_UNICAST: u8 = 1;
@@ -202,6 +205,24 @@ pub struct Neighbour {
     pub device: u32,
     pub mac: Mac,
     pub ip: IpAddr,
+}
+
+/// A neighbour or forwarding entry as the kernel reports it, which may be unresolved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReportedNeighbour {
+    pub device: u32,
+    pub is_forwarding: bool,
+    pub mac: Option<Mac>,
+    pub ip: Option<IpAddr>,
+    /// Whether the entry is permanent, and uses its device's own port, VNI and interface.
+    pub is_plain: bool,
+}
+
+impl ReportedNeighbour {
+    /// The entry, if [`Netlink::set_neighbour`] or [`Netlink::set_fdb`] could have made it.
+    pub fn plain(&self) -> Option<Neighbour> {
+        self.is_plain.then_some(Neighbour { device: self.device, mac: self.mac?, ip: self.ip? })
+    }
 }
 
 /// A payload that starts with an `ifinfomsg`.
@@ -547,7 +568,7 @@ impl Netlink {
         ignore_not_found(self.socket.request(RTM_DELNEIGH, 0, &neighbour_message(n, AF_BRIDGE, NTF_SELF)))
     }
 
-    /// The permanent entries of a device.
+    /// The [plain](ReportedNeighbour::plain) entries of a device.
     pub fn neighbours(&mut self, device: u32, of: Entries) -> io::Result<Vec<Neighbour>> {
         let family = match of {
             Entries::Forwarding => AF_BRIDGE,
@@ -563,22 +584,10 @@ impl Netlink {
         }
         let mut out = vec![];
         self.socket.exchange(RTM_GETNEIGH, NLM_F_DUMP, m.as_bytes(), |kind, body| {
-            if kind != RTM_NEWNEIGH || body.len() < 12 || as_u32(&body[4..]) != device {
-                return;
-            }
-            if u16::from_ne_bytes([body[8], body[9]]) & NUD_PERMANENT == 0 {
-                return;
-            }
-            let (mut mac, mut ip) = (None, None);
-            for (kind, value) in attrs(&body[12..]) {
-                match kind {
-                    NDA_LLADDR => mac = as_mac(value),
-                    NDA_DST => ip = as_ip(value),
-                    _ => {}
-                }
-            }
-            if let (Some(mac), Some(ip)) = (mac, ip) {
-                out.push(Neighbour { device, mac, ip });
+            if kind == RTM_NEWNEIGH
+                && let Some(entry) = parse_neighbour(body).filter(|entry| entry.device == device)
+            {
+                out.extend(entry.plain());
             }
         })?;
         Ok(out)
@@ -647,6 +656,28 @@ fn parse_vxlan(data: &[u8]) -> Vxlan {
         }
     }
     vxlan
+}
+
+pub fn parse_neighbour(body: &[u8]) -> Option<ReportedNeighbour> {
+    let header = body.get(..12)?;
+    let mut entry = ReportedNeighbour {
+        device: as_u32(&header[4..]),
+        is_forwarding: header[0] == AF_BRIDGE,
+        mac: None,
+        ip: None,
+        is_plain: u16::from_ne_bytes([header[8], header[9]]) & NUD_PERMANENT != 0,
+    };
+
+    for (kind, value) in attrs(&body[12..]) {
+        match kind {
+            NDA_LLADDR => entry.mac = as_mac(value),
+            NDA_DST => entry.ip = as_ip(value),
+            // The kernel reports these only where they differ from the device's.
+            NDA_PORT | NDA_VNI | NDA_IFINDEX => entry.is_plain = false,
+            _ => {}
+        }
+    }
+    Some(entry)
 }
 
 pub fn parse_route(body: &[u8]) -> Option<Route> {

@@ -6,10 +6,14 @@ use std::task::{Context, Poll, Waker};
 
 use netlink::{DATAGRAM_BYTES_MAX, Message, Protocol, messages, open_socket};
 use nix::sys::socket::{MsgFlags, SockFlag, recv, setsockopt, sockopt};
+use socket2::{SockFilter, SockRef};
 use tokio::io::unix::AsyncFd;
 
 /// The receive buffer size. Only a limit: just the queued events use memory.
 const BACKLOG_BYTES: usize = 8 << 20;
+
+/// Where a message about a link, an address or a neighbour has the link's index, counted from the netlink header.
+const LINK_INDEX_OFFSET: u32 = 20;
 
 pub struct Events {
     socket: AsyncFd<OwnedFd>,
@@ -28,6 +32,23 @@ impl Events {
         // SAFETY: the descriptor is owned by what is registered, which neither replaces nor closes it.
         let socket = unsafe { AsyncFd::register(fd) }?;
         Ok(Events { socket, buffer: vec![0; DATAGRAM_BYTES_MAX] })
+    }
+
+    /// Has the kernel drop the events of all other links, so that they wake nobody. For groups of links, addresses and
+    /// neighbours only.
+    pub fn keep_only_links(&self, indexes: &[u32]) -> io::Result<()> {
+        let load = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
+        let jump_if_equal = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+        let keep_bytes = libc::BPF_RET as u16;
+
+        let mut program = vec![SockFilter::new(load, 0, 0, LINK_INDEX_OFFSET)];
+        for index in indexes {
+            // A filter loads words in network order, but netlink writes them in the host's.
+            program.push(SockFilter::new(jump_if_equal, 0, 1, index.to_be()));
+            program.push(SockFilter::new(keep_bytes, 0, 0, u32::MAX));
+        }
+        program.push(SockFilter::new(keep_bytes, 0, 0, 0));
+        SockRef::from(self.socket.get_ref()).attach_filter(&program)
     }
 
     /// Waits until there are events. Safe to cancel.
