@@ -15,6 +15,7 @@ mod dns_policies;
 pub mod edge;
 mod failover;
 pub mod flags;
+mod former_range;
 pub mod images;
 mod leaked_addresses;
 mod lost_links;
@@ -27,6 +28,7 @@ pub mod requirements;
 mod resolvers;
 mod runtime_classes;
 pub mod runtime_flags;
+mod sandboxes;
 mod tunnels;
 pub mod usual_paths;
 pub mod watchdog;
@@ -293,6 +295,11 @@ pub fn start(
             let state_dir = state_dir.clone();
             let endpoint = endpoint.clone();
             move |shutdown| lost_links::run(state_dir.clone(), endpoint.clone(), shutdown)
+        });
+        components.keep_running("pod-range", {
+            let config = config.clone();
+            let endpoint = endpoint.clone();
+            move |shutdown| former_range::run(config.clone(), endpoint.clone(), shutdown)
         });
         components.keep_running("pod-addresses", move |shutdown| {
             leaked_addresses::run(state_dir.clone(), endpoint.clone(), shutdown)

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use cri::{Cri, api};
-use flannel::cni::leaks::Reservations;
-use kubelet::runtime::drain::drain;
 use netwatch::{Events, Protocol, pod_ports};
 use nix::net::if_::if_nametoindex;
 use tokio_util::sync::CancellationToken;
+
+use crate::sandboxes;
 
 /// Lets the script finish.
 const DEBOUNCE: Duration = Duration::from_secs(2);
@@ -27,9 +27,9 @@ pub async fn run(state_dir: PathBuf, endpoint: String, shutdown: CancellationTok
             let previous = std::mem::replace(&mut bridge, index_of(flannel::cni::BRIDGE)?);
             if previous.is_some() && previous != bridge {
                 tokio::time::sleep(DEBOUNCE).await;
-                let sandboxes = Cri::new(&endpoint).list_sandboxes(None).await?;
-                let checks = sandboxes.iter().map(|sandbox| stop_if_cut_off(sandbox, &state_dir, &endpoint));
-                for (sandbox, outcome) in sandboxes.iter().zip(futures::future::join_all(checks).await) {
+                let listed = Cri::new(&endpoint).list_sandboxes(None).await?;
+                let checks = listed.iter().map(|sandbox| stop_if_cut_off(sandbox, &state_dir, &endpoint));
+                for (sandbox, outcome) in listed.iter().zip(futures::future::join_all(checks).await) {
                     let Err(error) = outcome else { continue };
                     let pod = sandbox.metadata.clone().unwrap_or_default();
                     tracing::warn!(namespace = pod.namespace, pod = pod.name, %error, "failed to restart a pod after the pod network's bridge was deleted");
@@ -47,28 +47,16 @@ fn index_of(link: &str) -> Result<Option<u32>> {
     }
 }
 
-/// The kubelet replaces a sandbox that has stopped.
 async fn stop_if_cut_off(sandbox: &api::PodSandbox, state_dir: &Path, endpoint: &str) -> Result<()> {
-    let [_, addresses] = Reservations::directories(state_dir);
     let mut ports = Vec::new();
-    for file in mounts::entries(&addresses)? {
-        if std::fs::read_to_string(&file).is_ok_and(|owner| owner.starts_with(&sandbox.id))
-            && let Some(address) = file.file_name().and_then(|name| name.to_str()?.parse().ok())
-        {
-            ports.push(index_of(&pod_ports::name(address))?);
+    for reservation in sandboxes::reservations(state_dir)? {
+        if reservation.is_held_by(sandbox) {
+            ports.push(index_of(&pod_ports::name(reservation.address))?);
         }
     }
-    let Some(pod) =
-        sandbox.metadata.as_ref().filter(|_| !ports.is_empty() && ports.iter().all(Option::is_none))
-    else {
-        return Ok(());
-    };
 
-    tracing::warn!(
-        namespace = pod.namespace,
-        pod = pod.name,
-        "the pod's network interface was deleted; restarting the pod"
-    );
-    drain(endpoint, |uid| uid == pod.uid, drop).await?;
-    Ok(Cri::new(endpoint).stop_sandbox(&sandbox.id).await?)
+    if ports.is_empty() || ports.iter().any(Option::is_some) {
+        return Ok(());
+    }
+    sandboxes::replace(sandbox, endpoint, "the pod's network interface was deleted").await
 }

@@ -461,6 +461,7 @@ impl Daemon {
             None => {}
         }
         rules.apply(&leases).await.context("applying the masquerading rules")?;
+        pod_bridge::remove_former_gateways(&config.cluster_cidrs, &leases)?;
         let mtu = families.iter().map(|network| network.mtu).min().unwrap_or(1500);
         files::write_subnet_env(&config, &leases, mtu)?;
         // Written last: once this file exists, the runtime reports the network as ready.

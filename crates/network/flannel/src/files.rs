@@ -51,15 +51,27 @@ fn lasting_copy(config: &Config) -> PathBuf {
 /// The leases and the MTU that the node had last, unless they are damaged or of another network.
 pub fn last_leases(config: &Config) -> Option<(Vec<IpNet>, u32)> {
     let content = fs::read_to_string(lasting_copy(config)).ok()?;
-    let value = |name: &str| content.lines().find_map(|line| line.strip_prefix(name));
-    let mtu = value("FLANNEL_MTU=")?.parse().ok()?;
+    let mtu = value(&content, "FLANNEL_MTU=")?.parse().ok()?;
 
-    let leases: Vec<IpNet> = ["FLANNEL_SUBNET=", "FLANNEL_IPV6_SUBNET="]
-        .into_iter()
-        .filter_map(|name| Some(value(name)?.parse::<IpNet>().ok()?.trunc()))
-        .filter(|lease| config.cluster_cidrs.iter().any(|cluster| cluster.contains(lease)))
-        .collect();
+    let leases = leases_in(config, &content);
     (!leases.is_empty()).then_some((leases, mtu))
+}
+
+/// The leases from which new pods get their addresses. Empty while they are unknown.
+pub fn current_leases(config: &Config) -> Vec<IpNet> {
+    leases_in(config, &fs::read_to_string(&config.subnet_env).unwrap_or_default())
+}
+
+fn leases_in(config: &Config, subnet_env: &str) -> Vec<IpNet> {
+    ["FLANNEL_SUBNET=", "FLANNEL_IPV6_SUBNET="]
+        .into_iter()
+        .filter_map(|prefix| Some(value(subnet_env, prefix)?.parse::<IpNet>().ok()?.trunc()))
+        .filter(|lease| config.cluster_cidrs.iter().any(|cluster| cluster.contains(lease)))
+        .collect()
+}
+
+fn value<'a>(subnet_env: &'a str, prefix: &str) -> Option<&'a str> {
+    subnet_env.lines().find_map(|line| line.strip_prefix(prefix))
 }
 
 pub fn remove_all(config: &Config) -> anyhow::Result<()> {

@@ -43,4 +43,6 @@ pub use cleanup::{cleanup, is_set_up};
 pub use cni::{self, BRIDGE};
 pub use config::{Backend, Config, Flags, GuardConfig, Tuning, WireguardSettings};
 pub use daemon::run;
+pub use files::current_leases;
 pub use host_firewall::{accept_link, forget_link};
+pub use pod_bridge::is_outside_leases;

@@ -1,12 +1,16 @@
 //! Keeps running pods connected when a restart of the host's network takes their bridge down, flushes its addresses or
 //! deletes it. The CNI plugin sets the bridge up only when it adds a pod, and attaches only that pod.
 
+use std::net::IpAddr;
+
 use anyhow::Context;
 use cni::BRIDGE;
 use cni::first_address;
 use ipnet::IpNet;
 use netlink::pod_ports;
 use netlink::route::{Link, Mac, Netlink};
+
+use crate::family::Family;
 
 /// Restores the bridge, its gateway addresses and its ports. Does nothing on a node without pods. Continues
 /// after a port or address that fails, and returns the first error.
@@ -44,6 +48,27 @@ pub fn restore(leases: &[IpNet]) -> anyhow::Result<()> {
         outcome = outcome.and(added.with_context(|| format!("adding the address {gateway}")));
     }
     outcome
+}
+
+/// Removes the bridge's gateway addresses of this node's former leases, which another node may have by now.
+pub fn remove_former_gateways(cluster_cidrs: &[IpNet], leases: &[IpNet]) -> anyhow::Result<()> {
+    let mut netlink = Netlink::open().context("opening netlink")?;
+    let Some(bridge) = netlink.link(BRIDGE).context("looking up the bridge")? else { return Ok(()) };
+
+    for address in netlink.addresses(bridge.index).context("listing the bridge's addresses")? {
+        let is_gateway = address.addr() == first_address(address)
+            && cluster_cidrs.iter().any(|cluster| cluster.contains(&address));
+        if is_gateway && is_outside_leases(address.addr(), leases) {
+            netlink.delete_address(bridge.index, address).with_context(|| format!("removing {address}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the node has a lease in the IP family of `address`, and that lease does not contain the address.
+pub fn is_outside_leases(address: IpAddr, leases: &[IpNet]) -> bool {
+    let lease = leases.iter().find(|lease| Family::of(lease.addr()) == Family::of(address));
+    lease.is_some_and(|lease| !lease.contains(&address))
 }
 
 /// Creates the bridge with the MAC address that the plugin gives it, which pods have cached.
@@ -93,6 +118,33 @@ mod tests {
             assert!(node.ask_within("10.244.0.2:80", Duration::from_secs(30)).is_ok(), "{damage}");
         }
         assert_eq!(link("vethother").unwrap().master, None);
+    }
+
+    #[test]
+    fn only_the_gateways_of_former_leases_are_removed() {
+        if !privileged() {
+            return;
+        }
+        let node = Namespace::new();
+        node.sh("ip link add cni0 type bridge
+            for address in 10.244.1.1/24 10.244.2.1/24 192.0.2.1/24 fd00:1:0:1::1/64; do
+                ip address add $address dev cni0
+            done");
+        let left_with = |leases: &[&str]| {
+            let leases: Vec<IpNet> = leases.iter().map(|lease| lease.parse().unwrap()).collect();
+            node.run(move || {
+                let cluster = ["10.244.0.0/16", "fd00:1::/56"].map(|range| range.parse().unwrap());
+                remove_former_gateways(&cluster, &leases).unwrap();
+                let left = Netlink::open().unwrap().all_addresses().unwrap();
+                let left = left.into_iter().map(|(_, address)| address.addr());
+                left.filter(|address| !address.is_loopback())
+                    .map(|address| address.to_string())
+                    .collect::<Vec<_>>()
+            })
+        };
+
+        assert_eq!(left_with(&["10.244.2.0/24"]), ["10.244.2.1", "192.0.2.1", "fd00:1:0:1::1"]);
+        assert_eq!(left_with(&["10.244.2.0/24", "fd00:1:0:2::/64"]), ["10.244.2.1", "192.0.2.1"]);
     }
 
     #[test]
