@@ -285,6 +285,7 @@ pub fn start(
     let config = flannel::Config {
         plugin_binary: pod_helper.ok(),
         attempts: checks.attempts(NodeState::PodNetwork),
+        bridge_filter: checks.bridge_filter(),
         ..settings.flannel_config()?
     };
     if settings.has(Part::Flannel) {

@@ -34,6 +34,8 @@ pub struct Checks {
     pub mistakes: Vec<String>,
     /// Indexed by [`NodeState`].
     attempts: [Attempts; 5],
+    /// Whether traffic between the node's pods passes the policies' rules. `None` if network policies are disabled.
+    bridge_filter: Option<Attempts>,
     is_on_trial: bool,
     /// Whether the Node has had this run's conditions.
     is_published: watch::Sender<bool>,
@@ -50,7 +52,11 @@ enum Finding {
 
 impl Checks {
     pub fn new(is_enabled: impl Fn(NodeState) -> bool) -> Checks {
-        let checks = Checks { is_on_trial: host::on_trial::is_on_trial(), ..Checks::default() };
+        let checks = Checks {
+            bridge_filter: is_enabled(NodeState::Policies).then(Attempts::default),
+            is_on_trial: host::on_trial::is_on_trial(),
+            ..Checks::default()
+        };
         for fault in OwnFault::ALL {
             if let OwnFault::NotApplied(state) = fault
                 && !is_enabled(state)
@@ -63,6 +69,19 @@ impl Checks {
 
     pub fn attempts(&self, state: NodeState) -> Attempts {
         self.attempts[state as usize].clone()
+    }
+
+    /// Where the pod network reports whether traffic between the node's pods passes the rules for network policies.
+    pub fn bridge_filter(&self) -> Attempts {
+        self.bridge_filter.clone().unwrap_or_default()
+    }
+
+    /// The outcome of the last attempt to apply `state`. Policies have also failed if traffic bypasses their rules.
+    fn last_attempt(&self, state: NodeState) -> Attempt {
+        match self.bridge_filter.as_ref().map(Attempts::last) {
+            Some(failure @ Attempt::Failed(_)) if state == NodeState::Policies => failure,
+            _ => self.attempts(state).last(),
+        }
     }
 
     /// On trial, waits until the Node says which components have yet to make their first attempt. The kubelet starts
@@ -83,7 +102,7 @@ impl Checks {
             OwnFault::Configuration if self.mistakes.is_empty() => return Some(Finding::Absent),
             OwnFault::Configuration => return Some(Finding::Failed(self.mistakes.join("\n"))),
             OwnFault::NotApplied(state) => {
-                return match self.attempts(state).last() {
+                return match self.last_attempt(state) {
                     Attempt::Pending => self.is_on_trial.then_some(Finding::NotAttempted),
                     Attempt::Succeeded => Some(Finding::Absent),
                     Attempt::Failed(error) => Some(Finding::Failed(error)),
@@ -148,7 +167,8 @@ async fn publish(checks: &Checks, client: &Client, nodes: &Informer<Node>, name:
     nodes.subscribe(move |_| wake.notify_one());
     let events = client.recorder("self-check", name);
 
-    let mut attempts = checks.attempts.each_ref().map(Attempts::subscribe);
+    let mut attempts: Vec<_> =
+        checks.attempts.iter().chain(&checks.bridge_filter).map(Attempts::subscribe).collect();
     let mut flags =
         [&checks.ingress.is_unresponsive, &checks.dns.is_unresponsive, &checks.dns.is_upstream_down]
             .map(watch::Sender::subscribe);
@@ -219,6 +239,25 @@ mod tests {
     fn node_with(faults: &[&str]) -> Node {
         let conditions: Vec<_> = faults.iter().map(|name| json!({"type": name, "status": "True"})).collect();
         serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap()
+    }
+
+    #[test]
+    fn policies_that_traffic_bypasses_have_failed_unless_they_are_disabled() {
+        let policies = OwnFault::NotApplied(NodeState::Policies);
+        let checks = Checks::new(|_| true);
+        checks.attempts(NodeState::Policies).succeeded();
+
+        checks.bridge_filter().failed("no br_netfilter");
+        let failure = Finding::Failed("no br_netfilter".into());
+        assert_eq!(changes(&Node::default(), &checks, false), [(policies, failure)]);
+
+        checks.bridge_filter().succeeded();
+        let faulty = node_with(&["NetworkPoliciesFailed"]);
+        assert_eq!(changes(&faulty, &checks, false), [(policies, Finding::Absent)]);
+
+        let disabled = Checks::new(|state| state != NodeState::Policies);
+        disabled.bridge_filter().failed("no br_netfilter");
+        assert!(changes(&Node::default(), &disabled, false).is_empty());
     }
 
     #[test]

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use host::process::find_program;
 use host::run_dir;
 
-use crate::{Config, Part};
+use crate::{ClusterConfig, Config, Part};
 
 const CONTAINERD_MIN: &str = "1.6";
 const NFT_MIN: &str = "1.0.1";
@@ -86,6 +86,21 @@ pub fn kubelet_ports_are_free(settings: &Config) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Fails if network policies would not hold between the pods of this machine. For `up` only: a node that starts
+/// unattended runs its pods, and reports the condition `NetworkPoliciesFailed`.
+pub fn policies_can_hold(cluster: &ClusterConfig) -> Result<()> {
+    // Another network plugin may need no bridge.
+    if [Part::NetworkPolicy, Part::Flannel].iter().any(|part| cluster.disable.contains(part)) {
+        return Ok(());
+    }
+
+    flannel::check_bridge_filter_can_work(&cluster.cluster_cidr).map_err(|error| {
+        anyhow!(
+            "{error:#}\nTo run the cluster without network policies, give a server --disable network-policy"
+        )
+    })
 }
 
 /// Adds what the machine lacks. The caller checks [`host::privileges`] first.

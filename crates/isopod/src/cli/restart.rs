@@ -35,6 +35,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     }
     preflight::check_restart(flags, present_port(&flags.run_dir))
         .and_then(|()| up::check_given(flags, &settings.given()))
+        .and_then(|()| up::check_policies_can_hold(flags))
         .context("the server was not restarted")?;
 
     let last_run = run_dir::read_flags(&flags.run_dir, run_dir::FLAGS);

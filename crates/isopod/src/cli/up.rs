@@ -41,6 +41,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let plan = local.plan.clone();
     if local.first().process().is_none() || plan.is_some() {
         super::server::preflight::check_privileges(flags)?;
+        check_policies_can_hold(flags)?;
     }
 
     let has_unit = plan.is_none() && flags.nodes.is_none() && flags.has_unit().await;
@@ -196,6 +197,14 @@ fn with_cluster_flags(flags: &ServerFlags, settings: &Settings) -> Result<Server
         return Ok(flags.clone());
     }
     Ok(settings.reload().with_last_cluster_flags().typed()?.0)
+}
+
+/// Fails if network policies would not hold on this server's node.
+pub fn check_policies_can_hold(flags: &ServerFlags) -> Result<()> {
+    if flags.disable_agent {
+        return Ok(());
+    }
+    node::requirements::policies_can_hold(&flags.node_config().cluster)
 }
 
 /// Waits until this server's edits of the settings that all servers share (such as those for backups) have reached the

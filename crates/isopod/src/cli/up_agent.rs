@@ -31,6 +31,10 @@ pub async fn run(local: &Local, flags: &ServerFlags, settings: &Settings, is_res
         bail!("this machine is an agent, and --{flag} is a flag of servers. {}", local.how_to_promote());
     }
 
+    if is_restart || local.first().process().is_none() {
+        check_policies_can_hold(local)?;
+    }
+
     let saved = saved_flags(local);
     let complete = with_defaults(settings, saved.clone());
     let (flags, _) = complete.complete::<ServerFlags>()?;
@@ -93,6 +97,16 @@ fn conclude(local: &Local) -> Result<()> {
     print_line!("This machine is an agent. Manage the cluster on a server.");
     print_line!("{}", local.how_to_promote());
     Ok(())
+}
+
+/// Fails if network policies would not hold on this agent, by the cluster's settings that it last got.
+fn check_policies_can_hold(local: &Local) -> Result<()> {
+    let saved = agent::Cluster::load(&local.data_dir);
+    match saved.and_then(|saved| agent::published::parse_settings(&saved.settings).ok()) {
+        Some(cluster) => node::requirements::policies_can_hold(&cluster),
+        // The agent gets the settings when it starts, and then reports the problem itself.
+        None => Ok(()),
+    }
 }
 
 fn agent_flag_names() -> BTreeSet<String> {

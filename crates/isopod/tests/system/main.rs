@@ -101,6 +101,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
         own_faults::failed_attempts_are_problems_until_they_succeed,
     ),
     (
+        "network_policies_that_cannot_hold_are_refused_and_reported",
+        own_faults::policies_need_the_bridge_filter,
+    ),
+    (
         "outside_programs_wildcards_are_issued_by_dns_and_trusted_by_chromium",
         wildcards::are_issued_by_dns_and_trusted_by_chromium,
     ),

@@ -38,3 +38,32 @@ pub fn failed_attempts_are_problems_until_they_succeed(cluster: &Cluster) {
     fs::remove_file(programs.join("nft.broken")).unwrap();
     until_true("the end of the faults", || !conditions().contains("Failed"));
 }
+
+/// An empty file system over the module's settings stands for a kernel without `br_netfilter`.
+pub fn policies_need_the_bridge_filter(cluster: &Cluster) {
+    const SETTINGS: &str = "/proc/sys/net/bridge";
+    let remove_module = || output(cluster.machine.command("mount").args(["-t", "tmpfs", "none", SETTINGS]));
+    let add_module = || output(cluster.machine.command("umount").arg(SETTINGS));
+    let status = || try_output(cluster.isopod("status", &[]).arg("--check"));
+    let is_reported = || cluster.kubectl("get node node-1 -o json").contains("NetworkPoliciesFailed");
+    flannel::modules::load_bridge_filter().unwrap();
+
+    remove_module();
+    let refusal = try_output(&mut cluster.isopod("up", &[])).unwrap_err();
+    assert!(refusal.contains("br_netfilter") && refusal.contains("--disable network-policy"), "{refusal}");
+
+    add_module();
+    output(&mut cluster.isopod("up", &[]));
+    assert!(!is_reported());
+
+    remove_module();
+    until_true("the condition", is_reported);
+    let problems = status().unwrap_err();
+    assert!(problems.contains("Node node-1 has failed to set up the network policies."), "{problems}");
+    let refusal = try_output(cluster.isopod("up", &[]).arg("--restart")).unwrap_err();
+    assert!(refusal.contains("the server was not restarted"), "{refusal}");
+
+    output(cluster.isopod("up", &[]).args(["--restart", "--disable", "network-policy"]));
+    until_true("the end of the problem", || !is_reported() && status().is_ok());
+    add_module();
+}

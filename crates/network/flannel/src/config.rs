@@ -116,6 +116,8 @@ pub struct Config {
     pub plugin_binary: Option<PathBuf>,
     /// Gets the outcome of each attempt to set up the devices, routes and masquerading rules.
     pub attempts: component::Attempts,
+    /// Gets the outcome of each check that traffic between this node's pods passes the rules for network policies.
+    pub bridge_filter: component::Attempts,
 }
 
 impl Config {
@@ -142,6 +144,7 @@ impl Config {
             cni_state_dir: "/var/lib/cni".into(),
             plugin_binary: None,
             attempts: component::Attempts::default(),
+            bridge_filter: component::Attempts::default(),
         }
     }
 

@@ -113,6 +113,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             }
             _ = settings_check.tick() => {
                 daemon.restore_forwarding();
+                daemon.report_bridge_filter();
                 continue;
             }
             _ = route_retries.tick(), if !daemon.unrouted.is_empty() => {
@@ -370,6 +371,14 @@ impl Daemon {
         }
     }
 
+    fn report_bridge_filter(&self) {
+        let Some(pod_network) = &self.pod_network else { return };
+        match forwarding::check_bridge_filter(&pod_network.leases) {
+            Ok(()) => self.config.bridge_filter.succeeded(),
+            Err(error) => self.config.bridge_filter.failed(error),
+        }
+    }
+
     fn restore_bridge(&self) {
         if let Some(pod_network) = &self.pod_network
             && let Err(error) = pod_bridge::restore(&pod_network.leases)
@@ -480,6 +489,7 @@ impl Daemon {
         self.tunnel_entries = Links::of_tunnel_entries(&tunnels);
         self.pod_network = Some(PodNetwork { leases, position, families });
         self.restore_bridge();
+        self.report_bridge_filter();
         Ok(())
     }
 }

@@ -2,17 +2,23 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
+use ipnet::IpNet;
 use netlink::route::Netlink;
 
 use crate::family::Family;
+use crate::modules::{self, Missing};
 
 /// How often the settings are read. The kernel sends no event when those of bridges change.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Without these, traffic between pods of one node bypasses services and network policies.
-const BRIDGE_FILTERS: [&str; 2] =
-    ["/proc/sys/net/bridge/bridge-nf-call-iptables", "/proc/sys/net/bridge/bridge-nf-call-ip6tables"];
+/// Without this setting, traffic between pods of one node bypasses Services and network policies.
+fn bridge_filter_path(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",
+        Family::V6 => "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
+    }
+}
 
 fn forwarding_path(family: Family) -> &'static str {
     match family {
@@ -28,11 +34,11 @@ pub fn enable(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
     }
     std::fs::write(forwarding_path(family), "1").context("enabling IP forwarding")?;
 
-    if let Err(error) = crate::modules::load_bridge_filter() {
-        tracing::warn!(%error, "failed to load br_netfilter; pods cannot reach Services backed by pods on this node");
+    if let Err(error) = modules::load_bridge_filter() {
+        tracing::warn!(%error, "failed to load br_netfilter");
         return Ok(());
     }
-    for path in BRIDGE_FILTERS {
+    for path in Family::ALL.map(bridge_filter_path) {
         if let Err(error) = std::fs::write(path, "1") {
             tracing::warn!(
                 path,
@@ -46,18 +52,46 @@ pub fn enable(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
 
 /// Repeats [`enable`] if a setting has been turned off. A read-only one, as in some containers, is left alone.
 pub fn restore(family: Family) -> anyhow::Result<()> {
-    let needs_restoring = |path: &&str| {
-        std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
-            && std::fs::File::options().write(true).open(path).is_ok()
-    };
-    let mut paths = std::iter::once(forwarding_path(family)).chain(BRIDGE_FILTERS);
-    let Some(path) = paths.find(needs_restoring) else { return Ok(()) };
+    let mut paths = std::iter::once(forwarding_path(family)).chain(Family::ALL.map(bridge_filter_path));
+    let Some(path) = paths.find(|path| can_be_turned_on(path)) else { return Ok(()) };
 
     tracing::warn!(
         path,
         "another program turned off a sysctl that pods need; turning it on again. Look for it in /etc/sysctl.d"
     );
     enable(family, &mut Netlink::open().context("opening netlink")?)
+}
+
+/// Whether a setting is off, and writable.
+fn can_be_turned_on(path: &str) -> bool {
+    std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
+        && std::fs::File::options().write(true).open(path).is_ok()
+}
+
+/// Fails unless bridged traffic passes the rules for network policies, in the IP families of these pod ranges.
+pub fn check_bridge_filter(ranges: &[IpNet]) -> anyhow::Result<()> {
+    for range in ranges {
+        let path = bridge_filter_path(Family::of(range.addr()));
+        match std::fs::read_to_string(path) {
+            Ok(value) if value.trim() != "0" => {}
+            Ok(_) => bail!(
+                "traffic between the pods of this node bypasses network policies and Services, because {path} is 0 and \
+                 cannot be changed. Set it to 1, or make /proc/sys writable"
+            ),
+            Err(error) => bail!(Missing::BridgeFilter(format!("{path}: {error}"))),
+        }
+    }
+    Ok(())
+}
+
+/// Fails if traffic between the pods of this machine would bypass network policies once the daemon runs. Loads
+/// `br_netfilter`, but changes no setting.
+pub fn check_bridge_filter_can_work(cluster_cidrs: &[IpNet]) -> anyhow::Result<()> {
+    modules::load_bridge_filter()?;
+
+    let mut ranges = cluster_cidrs.to_vec();
+    ranges.retain(|range| !can_be_turned_on(bridge_filter_path(Family::of(range.addr()))));
+    check_bridge_filter(&ranges)
 }
 
 /// With IPv6 forwarding on, a node ignores router advertisements by default and loses its default route some
@@ -80,6 +114,27 @@ mod tests {
     use testkit::netns::{Namespace, privileged};
 
     #[test]
+    fn a_bridge_filter_that_is_off_fails_the_check_and_a_writable_one_allows_a_start() {
+        if !privileged() {
+            return;
+        }
+        if let Err(missing) = modules::load_bridge_filter() {
+            prerequisites::kernel_lacks(&missing.to_string());
+            return;
+        }
+        Namespace::new().run(|| {
+            let ranges: [IpNet; 2] = ["10.244.0.0/16", "fd00:1::/56"].map(|range| range.parse().unwrap());
+            check_bridge_filter(&ranges).unwrap();
+
+            std::fs::write(bridge_filter_path(Family::V6), "0").unwrap();
+            check_bridge_filter_can_work(&ranges).unwrap();
+            check_bridge_filter(&ranges[..1]).unwrap();
+            let error = check_bridge_filter(&ranges).unwrap_err().to_string();
+            assert!(error.contains("bridge-nf-call-ip6tables is 0"), "{error}");
+        });
+    }
+
+    #[test]
     fn settings_that_were_turned_off_are_restored() {
         if !privileged() {
             return;
@@ -88,7 +143,10 @@ mod tests {
             for family in Family::ALL {
                 enable(family, &mut Netlink::open().unwrap()).unwrap();
 
-                let filters = BRIDGE_FILTERS.into_iter().filter(|path| std::path::Path::new(path).exists());
+                let filters = Family::ALL
+                    .map(bridge_filter_path)
+                    .into_iter()
+                    .filter(|path| std::path::Path::new(path).exists());
                 for path in filters.chain([forwarding_path(family)]) {
                     std::fs::write(path, "0").unwrap();
                     restore(family).unwrap();

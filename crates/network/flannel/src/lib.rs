@@ -44,5 +44,6 @@ pub use cni::{self, BRIDGE};
 pub use config::{Backend, Config, Flags, GuardConfig, Tuning, WireguardSettings};
 pub use daemon::run;
 pub use files::current_leases;
+pub use forwarding::check_bridge_filter_can_work;
 pub use host_firewall::{accept_link, forget_link};
 pub use pod_bridge::is_outside_leases;

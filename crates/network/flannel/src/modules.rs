@@ -3,16 +3,15 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Without it, packets between pods of one node pass the bridge unseen by the rules for services, and a pod cannot reach a
-/// service whose backend is on its own node.
+/// Without it, packets between pods of one node pass the bridge unseen by the rules for Services and network policies.
 const BRIDGE_FILTER: (&str, &str) = ("br_netfilter", "/proc/sys/net/bridge/bridge-nf-call-iptables");
 
 /// A module that could not be loaded, with what `modprobe` said. The message has the consequence and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum Missing {
     #[error(
-        "the kernel module br_netfilter is missing: pods cannot reach services whose backend runs on the same node. \
-         Install it (kernel-modules-extra on RHEL and its relatives) and load it (modprobe br_netfilter): {0}"
+        "the kernel module br_netfilter is missing, so traffic between the pods of this node bypasses network policies \
+         and Services. Install it (kernel-modules-extra on RHEL and its relatives) and load it (modprobe br_netfilter): {0}"
     )]
     BridgeFilter(String),
     #[error("the kernel module overlay is missing, which containers need. Load it (modprobe overlay): {0}")]
