@@ -28,6 +28,8 @@ pub struct About {
     pub serves_console: bool,
     /// Whether its flags forbid Isopod to begin encrypting Secrets with a key of its own.
     pub declines_encryption: bool,
+    /// What its clock showed when it made this report. `None` for 0.7.0.
+    pub time: Option<Timestamp>,
     pub last_snapshot: Option<Timestamp>,
     /// Why its latest snapshot was not saved or uploaded.
     pub snapshot_failure: Option<String>,
@@ -52,6 +54,7 @@ impl About {
             follows_flags: true,
             serves_console: true,
             declines_encryption: config.declines_encryption,
+            time: Some(Timestamp::now()),
             last_snapshot: (config.last_snapshot)(),
             snapshot_failure: Marker::read(&config.data_dir)
                 .ok()

@@ -3,8 +3,10 @@
 use api::value::Read as _;
 use client::{ApiError, JsonApi};
 use serde_json::Value;
+use tokio::time::Instant;
 use why::{Object, Step};
 
+use crate::clocks::Reading;
 use crate::findings::Findings;
 use crate::node::Node;
 
@@ -19,10 +21,10 @@ pub async fn check(api: &JsonApi, node: &Node) -> (Findings, Value) {
     let prefix = format!("disk/{name}/");
     let mut findings = Findings::default();
 
-    let (listing, summary) = tokio::join!(
-        ask_kubelet(api, name, "localVolumes?check=true"),
-        ask_kubelet(api, name, "stats/summary")
-    );
+    let (listing, (summary, clock)) =
+        tokio::join!(ask_kubelet(api, name, "localVolumes?check=true"), ask_for_summary(api, name));
+    findings.clocks.extend(clock);
+
     // Upstream's kubelet has no local volumes.
     match (client::unless_absent(listing).map(Option::unwrap_or_default), summary) {
         (Ok(listing), _) if !listing.list("faults").is_empty() => add_faults(&mut findings, node, &listing),
@@ -43,6 +45,14 @@ pub async fn check(api: &JsonApi, node: &Node) -> (Findings, Value) {
 
     findings.notices.undecided.push(prefix);
     (findings, Value::Null)
+}
+
+/// The kubelet's statistics, and the time that they show.
+pub async fn ask_for_summary(api: &JsonApi, node: &str) -> (Result<Value, ApiError>, Option<Reading>) {
+    let asked = Instant::now();
+    let summary = ask_kubelet(api, node, "stats/summary").await;
+    let clock = summary.as_ref().ok().and_then(|summary| Reading::of_summary(node, summary, asked));
+    (summary, clock)
 }
 
 async fn ask_kubelet(api: &JsonApi, node: &str, path: &str) -> Result<Value, ApiError> {

@@ -7,6 +7,8 @@ use client::ApiError;
 use membership::tasks::Task;
 use why::{Object, Problem, Step, Verdict};
 
+use crate::clocks::Reading;
+
 /// The problems in a form that may leave the cluster: without logs, messages of programs or values of Secrets.
 ///
 /// A key identifies a problem from one check to the next. It is a path that ends with a slash, such as `disk/a/data/`.
@@ -40,6 +42,8 @@ pub struct Findings {
     /// The causes of the problems that became evidence of another.
     pub folded: Vec<&'static str>,
     pub tasks: Vec<Task>,
+    /// The times in the machines' answers, which are compared once all are there.
+    pub clocks: Vec<Reading>,
     pub notices: Notices,
     pub is_outage: bool,
 }
@@ -104,6 +108,7 @@ impl Findings {
         self.unobserved.extend(other.unobserved);
         self.folded.extend(other.folded);
         self.tasks.extend(other.tasks);
+        self.clocks.extend(other.clocks);
         self.notices.problems.extend(other.notices.problems);
         self.notices.undecided.extend(other.notices.undecided);
         self.is_outage |= other.is_outage;

@@ -12,6 +12,7 @@ use terminal::command;
 use tokio::time::{Instant, sleep};
 use why::{Object, Step, Verdict};
 
+use crate::clocks::Reading;
 use crate::expiries::PREFIX;
 use crate::findings::{Findings, cluster};
 use crate::limits;
@@ -23,6 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Checked {
     pub findings: Findings,
+    pub names: Vec<String>,
     /// False if the Helm controller is disabled.
     pub installs_charts: bool,
     /// `None` if the servers could not be read.
@@ -32,11 +34,20 @@ pub struct Checked {
 
 pub async fn check(api: &JsonApi) -> Checked {
     let mut findings = Findings::default();
+    let asked = Instant::now();
     let answer = unless_absent(api.get_as::<Vec<Server>>(members::PATH).await);
     let Some(servers) = findings.read("servers", "server/", answer).map(Option::unwrap_or_default) else {
         findings.notices.undecided.extend([PREFIX.into(), limits::PREFIX.into()]);
-        return Checked { findings, installs_charts: true, expiries: None, capacities: Vec::new() };
+        return Checked {
+            findings,
+            names: Vec::new(),
+            installs_charts: true,
+            expiries: None,
+            capacities: Vec::new(),
+        };
     };
+    findings.clocks = clocks(&servers, asked);
+
     let mut expiring = Vec::from_iter(servers.iter().flat_map(|server| server.about.expiries.clone()));
     if servers.iter().any(|server| !server.answers) {
         findings.notices.undecided.push(PREFIX.into());
@@ -66,7 +77,13 @@ pub async fn check(api: &JsonApi) -> Checked {
 
     let mut disabled = servers.iter().filter_map(|server| server.about.settings.get("disable"));
     let installs_charts = !disabled.any(|parts| parts.split(',').any(|part| part == "helm-controller"));
-    Checked { findings, installs_charts, expiries: Some(expiring), capacities }
+    let names = servers.iter().map(|server| name(server).to_owned()).collect();
+    Checked { findings, names, installs_charts, expiries: Some(expiring), capacities }
+}
+
+/// The clocks in a list of servers that has just arrived.
+pub fn clocks(servers: &[Server], asked: Instant) -> Vec<Reading> {
+    servers.iter().filter_map(|server| Some(Reading::new(name(server), server.about.time?, asked))).collect()
 }
 
 /// A server that has never started has no name.

@@ -27,6 +27,11 @@ fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
             "apply all of its configuration",
             "Correct it there, then run sudo isopod up --restart.",
         ),
+        "api-vip" => (
+            "api-vip",
+            "provide the API's virtual address",
+            "Free the address, or repair the servers' links to its network. Or choose another with --api-vip.",
+        ),
         "heartbeat" => {
             ("heartbeat", "send its heartbeat", "Check --notify-heartbeat-url, then run isopod notify test.")
         }
