@@ -102,7 +102,8 @@ pub async fn open(
     let store_dir = config.data_dir.join("etcd");
     let directory = Directory::open(&store_dir).with_context(|| format!("open {}", store_dir.display()))?;
     // Half the usual cache of values: the API server reads from its watch cache.
-    let options = Options { sync: config.durable_writes, cache_bytes: 4 << 20, ..Options::default() };
+    let options =
+        Options { sync: config.durable_writes, cache_bytes: 4 << 20, frees_disk: true, ..Options::default() };
     let engine = Engine::open(Arc::new(directory), options).context("open the store");
     let engine = engine.map_err(|error| with_remedy(error, &config.data_dir))?;
     save_if_upgraded(snapshots, engine.clone()).await?;
