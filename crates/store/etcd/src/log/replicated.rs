@@ -532,6 +532,7 @@ impl Log {
                 Some(ready) => ready,
                 None if replica.node.has_ready() => {
                     let leads_anew = replica.election.draw_timeout(&mut replica.node);
+                    probes::shorten(&mut replica.node);
                     let ready = replica.node.ready();
                     changed = leads_anew || ready.ss().is_some();
                     ready
@@ -734,7 +735,6 @@ impl Log {
         let mut plain = Vec::with_capacity(messages.len());
         for mut message in messages {
             if message.get_msg_type() != MessageType::MsgSnapshot {
-                probes::shorten(&replica.node, &mut message);
                 plain.push(message);
                 continue;
             }

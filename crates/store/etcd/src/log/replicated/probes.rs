@@ -12,13 +12,24 @@ use crate::log::entries::Entries;
 /// A probe keeps entries up to this size, which saves a round trip after an election.
 const PROBE_BYTES_MAX: usize = 1024;
 
-/// Removes the entries from an outgoing message if it is a long probe.
-pub(super) fn shorten(node: &RawNode<Entries>, message: &mut Message) {
-    let is_probe = message.get_msg_type() == MessageType::MsgAppend
-        && node.raft.prs().get(message.to).is_some_and(|member| member.state == ProgressState::Probe);
-    if is_probe && message.entries.iter().map(|entry| entry.data.len()).sum::<usize>() > PROBE_BYTES_MAX {
-        message.clear_entries();
+/// Shortens the long probes among the messages that Raft has yet to hand out. To be called before they are taken, and
+/// before a member's probing ends.
+pub(super) fn shorten(node: &mut RawNode<Entries>) {
+    let mut messages = std::mem::take(&mut node.raft.msgs);
+    for message in &mut messages {
+        let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
+        if message.get_msg_type() == MessageType::MsgAppend
+            && bytes > PROBE_BYTES_MAX
+            && is_probed(node, message.to)
+        {
+            message.clear_entries();
+        }
     }
+    node.raft.msgs = messages;
+}
+
+fn is_probed(node: &RawNode<Entries>, member: u64) -> bool {
+    node.raft.prs().get(member).is_some_and(|progress| progress.state == ProgressState::Probe)
 }
 
 /// Ends the probing of a member if an incoming message accepts a probe. Raft does that only if the member has gained an
@@ -27,9 +38,12 @@ pub(super) fn end_if_accepted(node: &mut RawNode<Entries>, message: &Message) {
     let accepts = message.get_msg_type() == MessageType::MsgAppendResponse
         && !message.reject
         && message.term == node.raft.term;
-    if accepts
-        && let Some(member) = node.raft.mut_prs().get_mut(message.from)
-        && member.state == ProgressState::Probe
+    if !accepts || !is_probed(node, message.from) {
+        return;
+    }
+
+    shorten(node);
+    if let Some(member) = node.raft.mut_prs().get_mut(message.from)
         && member.matched == message.index
         && member.next_idx == message.index + 1
     {
