@@ -95,6 +95,8 @@ pub(super) struct Replica {
     written: HardState,
     /// The `Ready` that could not be persisted for lack of space.
     blocked: Option<Ready>,
+    /// The last tick that Raft got. It gets none while a `Ready` is blocked.
+    last_running_tick: u64,
     received: Option<Box<Received>>,
     /// Snapshot results not yet reported to Raft, which sends those members nothing until it gets them.
     snapshots_sent: Vec<(u64, bool)>,
@@ -149,6 +151,7 @@ impl Replica {
                 + 2 * config.election_tick as u64,
             written,
             blocked: None,
+            last_running_tick: 0,
             received: None,
             snapshots_sent: Vec::new(),
             last_contact: BTreeMap::new(),
@@ -166,13 +169,18 @@ impl Replica {
 
     fn publish(&self) {
         let raft = &self.node.raft;
+        // A leader with a full disk does not hear of its successor.
+        let is_replaced = self.leads()
+            && self.node.store().members.voters.len() > 1
+            && self.ticks - self.last_running_tick > 2 * self.election.timeout_in_heartbeats();
         let role = match raft.state {
-            StateRole::Leader => Role::Leader,
+            StateRole::Leader if !is_replaced => Role::Leader,
             _ if raft.prs().conf().learners().contains(&raft.id) => Role::Learner,
             _ => Role::Follower,
         };
         let last = raft.raft_log.last_index();
-        let now = Leadership { term: raft.term, leader: raft.leader_id, role, last };
+        let leader = if is_replaced { raft::INVALID_ID } else { raft.leader_id };
+        let now = Leadership { term: raft.term, leader, role, last };
         self.shared.leadership.send_if_modified(|then| {
             let changed = (then.term, then.leader, then.role) != (now.term, now.leader, now.role);
             *then = now;
@@ -347,6 +355,7 @@ impl Replica {
             self.end_gathering();
         }
         if self.blocked.is_none() {
+            self.last_running_tick = self.ticks;
             let round_trip = self.shared.round_trips.for_election(&self.node.store().members.voters);
             self.election.tick(&mut self.node, round_trip);
         }

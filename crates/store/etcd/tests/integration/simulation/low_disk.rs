@@ -159,6 +159,26 @@ fn a_member_whose_disk_is_filled_catches_up_by_itself() {
 }
 
 #[test]
+fn a_leader_whose_disk_stays_full_stops_calling_itself_the_leader() {
+    simulate(async {
+        let dice = Dice::new(1);
+        let wires = Wires::new(dice.clone()).without_long_delays();
+        let cluster = Cluster::start_with(wires, dice, options()).await;
+        let engines = FIRST.map(|id| cluster.engine(id).unwrap());
+        await_write(&engines[0]).await;
+        let full = engines[0].lead().leader;
+
+        fill(&cluster.disk(full));
+        await_write(&cluster.engine(full % 3 + 1).unwrap()).await;
+        sleep(50 * TICK).await;
+
+        assert_eq!(engines.iter().filter(|engine| engine.leads()).count(), 1);
+        assert!(engines.iter().all(|engine| engine.lead().leader != full));
+        cluster.stop();
+    });
+}
+
+#[test]
 fn no_write_may_depend_on_history_that_members_compact_separately() {
     simulate(async {
         let engine = open(&FakeDisk::default(), &options()).unwrap();
