@@ -24,7 +24,7 @@ fn configuration(providers: &str) -> Option<Config> {
     let text = format!(
         "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources: [{{resources: [secrets], providers: [{providers}]}}]"
     );
-    Some(Config { text: text.into_bytes(), follow: None })
+    Some(Config { text: text.into_bytes(), follow: None, earlier: None })
 }
 
 async fn raw(engine: &etcd::Engine, key: &str) -> Vec<u8> {

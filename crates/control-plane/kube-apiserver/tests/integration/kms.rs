@@ -164,7 +164,7 @@ async fn values_are_encrypted_through_a_kms_plugin() {
     let one = plugin("key-1");
     let serving = one.serve(&socket);
     let text = yaml(&format!("{}, {{identity: {{}}}}", kms("one", &socket)));
-    let config = || Some(Config { text: text.clone().into_bytes(), follow: None });
+    let config = || Some(Config { text: text.clone().into_bytes(), follow: None, earlier: None });
     {
         let cluster = cluster_on(engine.clone(), |c| c.encryption = config()).await;
         let secrets: Api<Secret> = Api::namespaced(cluster.client.clone(), "default");
@@ -211,7 +211,8 @@ async fn values_are_encrypted_through_a_kms_plugin() {
     *one.key_id.lock() = "key-2".to_owned();
     one.calls.lock().clear();
     std::fs::write(&path, &text).unwrap();
-    let config = || Some(Config { text: text.clone().into_bytes(), follow: Some(path.clone()) });
+    let config =
+        || Some(Config { text: text.clone().into_bytes(), follow: Some(path.clone()), earlier: None });
     let cluster = cluster_on(engine.clone(), |c| c.encryption = config()).await;
     let secrets: Api<Secret> = Api::namespaced(cluster.client.clone(), "default");
     assert_eq!(secrets.list(&ListParams::default()).await.unwrap().items.len(), 2);
@@ -262,7 +263,7 @@ async fn a_plugin_may_start_after_the_server() {
     let data = tempfile::tempdir().unwrap();
     let socket = data.path().join("kms.sock");
     let text = yaml(&format!("{}, {{identity: {{}}}}", kms("one", &socket)));
-    let config = Some(Config { text: text.into_bytes(), follow: None });
+    let config = Some(Config { text: text.into_bytes(), follow: None, earlier: None });
     let cluster = cluster_on(engine(&data), |c| c.encryption = config).await;
     let secrets: Api<Secret> = Api::namespaced(cluster.client.clone(), "default");
     assert_eq!(common::code(secrets.create(&PostParams::default(), &secret("a")).await.unwrap_err()).0, 500);
