@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result};
 use client::Client;
-use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
+use kube::api::{
+    ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ObjectMeta, Preconditions, PropagationPolicy,
+};
 use membership::claims::{Claims, Subject};
 
 use crate::apply::{Kinds, api, is_missing_kind};
@@ -51,6 +53,36 @@ pub fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
     annotation.map_or(!HOLD_DATA.contains(&kind), |value| value == "true")
 }
 
+/// Whether the garbage collector would delete one of the `claims` with the object `uid`, as it does with a database
+/// operator's resource. The claim may belong to one of the object's `stateful_sets`.
+pub fn owns_claim(uid: &str, claims: &[ObjectMeta], stateful_sets: &[ObjectMeta]) -> bool {
+    let mut owners = vec![uid];
+    owners.extend(
+        stateful_sets.iter().filter(|set| has_owner(set, &[uid])).filter_map(|set| set.uid.as_deref()),
+    );
+    claims.iter().any(|claim| has_owner(claim, &owners))
+}
+
+fn has_owner(object: &ObjectMeta, uids: &[&str]) -> bool {
+    object.owner_references.iter().flatten().any(|owner| uids.contains(&owner.uid.as_str()))
+}
+
+/// Reads whether the object `uid` [owns a claim](owns_claim). `namespace` is `None` for a cluster-wide object.
+async fn holds_data(admin: &Client, namespace: Option<&str>, uid: &str) -> Result<bool> {
+    let claims = list(admin, namespace, GroupVersionKind::gvk("", "v1", "PersistentVolumeClaim")).await?;
+    let stateful_sets = list(admin, namespace, GroupVersionKind::gvk("apps", "v1", "StatefulSet")).await?;
+    Ok(owns_claim(uid, &claims, &stateful_sets))
+}
+
+async fn list(admin: &Client, namespace: Option<&str>, kind: GroupVersionKind) -> Result<Vec<ObjectMeta>> {
+    let resource = ApiResource::from_gvk(&kind);
+    let api: kube::Api<DynamicObject> = match namespace {
+        Some(namespace) => kube::Api::namespaced_with(admin.kube(), namespace, &resource),
+        None => kube::Api::all_with(admin.kube(), &resource),
+    };
+    Ok(api.list(&Default::default()).await?.into_iter().map(|object| object.metadata).collect())
+}
+
 /// Deletes an object that is no longer in this server's manifests, unless [`may_prune`] forbids that or another
 /// server's manifests have it.
 pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &Applied) -> Result<()> {
@@ -70,7 +102,11 @@ pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &
     let (kind, name, namespace, file) =
         (&object.kind, &object.name, &metadata.namespace, object.file.display());
     let annotation = metadata.annotations.as_ref().and_then(|all| all.get(PRUNE_ANNOTATION));
-    if !may_prune(kind, annotation.map(String::as_str)) {
+    // A pod's own claims are its ephemeral volumes.
+    let may_own_data = annotation.is_none() && kind != "Pod";
+    if !may_prune(kind, annotation.map(String::as_str))
+        || may_own_data && holds_data(admin, namespace.as_deref(), uid).await?
+    {
         tracing::warn!(
             namespace,
             "kept {kind} {name}, which is no longer in {file}; delete it with kubectl if you no longer need it"

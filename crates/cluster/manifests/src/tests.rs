@@ -10,7 +10,7 @@ use two_servers::TwoServers;
 use crate::apply::{Kinds, apply};
 use crate::directory::{Wanted, objects, read};
 use crate::may_enable_charts;
-use crate::prune::{may_prune, stale};
+use crate::prune::{may_prune, owns_claim, stale};
 use crate::record::{Applied, RECORD};
 use crate::refusal::{for_the_log, for_the_status};
 use crate::sync::apply_all;
@@ -246,4 +246,18 @@ async fn a_line_that_k3s_applied_can_be_removed() {
 
     assert_eq!(sync_data(&servers, 0, "a: A, b: B").await, "AB");
     assert_eq!(sync_data(&servers, 0, "a: A").await, "A");
+}
+
+#[test]
+fn the_owner_of_a_claim_holds_data_also_through_a_stateful_set() {
+    let owned = |uid: &str, owner: &str| -> kube::api::ObjectMeta {
+        let owner = serde_json::json!({"apiVersion": "example.org/v1", "kind": "Database", "name": "db", "uid": owner});
+        serde_json::from_value(serde_json::json!({"uid": uid, "ownerReferences": [owner]})).unwrap()
+    };
+    let claims = [owned("first", "database"), owned("second", "set")];
+    let stateful_sets = [owned("set", "broker"), owned("stateless", "cache")];
+
+    for (uid, holds_data) in [("database", true), ("broker", true), ("cache", false), ("other", false)] {
+        assert_eq!(owns_claim(uid, &claims, &stateful_sets), holds_data, "{uid}");
+    }
 }
