@@ -34,7 +34,12 @@ struct State {
     /// This server's side, with the latest valid edits of the files that the API server reads again.
     side: protections::Config,
     /// The latest invalid edit, which need not be checked again.
-    refused: Option<Own>,
+    refused: Option<Refused>,
+}
+
+struct Refused {
+    edited: Own,
+    why: String,
 }
 
 impl Config {
@@ -82,13 +87,29 @@ impl Config {
         protections::resolve(&self.side())
     }
 
+    fn refused_edit(&self) -> Option<Own> {
+        self.state.lock().refused.as_ref().map(|refused| refused.edited.clone())
+    }
+
+    /// Says that an edited file is not in force, because it is invalid.
+    fn problem_of_edit(&self) -> Option<String> {
+        let state = self.state.lock();
+        Some(format!(
+            "an edited file is not in force, because it is invalid: {}",
+            state.refused.as_ref()?.why
+        ))
+    }
+
     /// Takes an edit of the files that the API server reads again, if it is valid. Returns whether there was one.
     async fn reload_files(&self) -> Result<bool> {
         let own = self.side().own;
-        let Some(edited) = own.reloaded().filter(|edited| self.state.lock().refused.as_ref() != Some(edited))
-        else {
+        let Some(edited) = own.reloaded() else {
+            self.state.lock().refused = None;
             return Ok(false);
         };
+        if self.refused_edit().as_ref() == Some(&edited) {
+            return Ok(false);
+        }
 
         let check = self.check_files.clone();
         let checked = tokio::task::spawn_blocking(move || check()).await?;
@@ -104,7 +125,7 @@ impl Config {
                 tracing::warn!(
                     "the other servers do not get an edited file, because it is invalid: {error:#}"
                 );
-                state.refused = Some(edited);
+                state.refused = Some(Refused { edited, why: format!("{error:#}") });
             }
         }
         Ok(checked.is_ok())
@@ -174,7 +195,7 @@ impl Protections {
 
         Ok(Compared {
             report,
-            problems: resolved.problems(),
+            problems: resolved.problems().into_iter().chain(self.config.problem_of_edit()).collect(),
             must_restart,
             is_held: upgrade.is_some(),
             has_published: publishes && resolved.is_pending(),
@@ -195,7 +216,7 @@ impl Protections {
         let edited = async {
             loop {
                 tokio::time::sleep(READ_FILES_EVERY).await;
-                if own.reloaded().is_some_and(|edited| self.config.state.lock().refused != Some(edited)) {
+                if own.reloaded() != self.config.refused_edit() {
                     break;
                 }
             }
