@@ -1,9 +1,10 @@
 //! The health of every server, as any of them sees it: for `isopod status`, and as metrics.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use etcd::cluster::Report;
 use etcd::cluster::members::Record;
+use etcd::cluster::{ROUND_TRIP_MAX, Report};
 use etcd::rpc::Member;
 use etcd::{AlarmKind, Engine};
 use metrics::FamilyWriter;
@@ -108,6 +109,9 @@ pub async fn of_members(member: &Member) -> Vec<Server> {
             differences.map(|differences| format!("{differences}: if this lasts, run isopod status there")),
         );
         server.problems.extend(server.about.version.as_deref().and_then(version::skew_of_server));
+        if server.answers {
+            server.problems.extend(engine.round_trip(record.id).and_then(too_far));
+        }
         Server {
             url: record.peer_urls.first().cloned().unwrap_or_default(),
             votes: !record.learner,
@@ -118,6 +122,18 @@ pub async fn of_members(member: &Member) -> Vec<Server> {
         }
     };
     engine.members().into_iter().map(server).collect()
+}
+
+/// The problem of a server whose answers take `round_trip`, if that is too long. The text has no measured figure,
+/// which would change with every check.
+fn too_far(round_trip: Duration) -> Option<String> {
+    (round_trip > ROUND_TRIP_MAX).then(|| {
+        format!(
+            "it is too far from the server that asked, or overloaded: a round trip takes more than {} ms. Give the \
+             servers a faster link, or make the distant machine an agent",
+            ROUND_TRIP_MAX.as_millis()
+        )
+    })
 }
 
 /// The metric families of the servers. What a server has not reported has no sample.

@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Config, PEER_PORT, about, life};
 
-/// A failed leader is replaced after one to two election timeouts, so writes resume within a second.
+/// A failed leader is replaced after one to two election timeouts, so writes resume within a second. The store
+/// lengthens the timeout between distant servers.
 const HEARTBEAT: Duration = Duration::from_millis(50);
 const ELECTION: Duration = Duration::from_millis(400);
 /// How often the servers' data is compared.

@@ -133,7 +133,7 @@ fn add_server(findings: &mut Findings, server: &Server, now: Timestamp) {
         findings.list(Step { verdict: Verdict::Waiting, ..broken("server-joining", server, "is joining") });
     }
     if !server.problems.is_empty() {
-        let step = broken("server-unhealthy", server, "has a problem with its store, version or flags");
+        let step = broken("server-unhealthy", server, "has a problem with its store, link, version or flags");
         findings.add(key(server, "store"), step.with(&server.problems));
     }
 
