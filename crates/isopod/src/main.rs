@@ -7,7 +7,7 @@
 //! `cli/installation` decides which cluster a command means, from the settings and the command's row in `cli/scope.rs`.
 //!
 //! The controllers, the scheduler and the tasks in `server/cluster_tasks.rs` run on one server at a time, by leader
-//! election. The address of `--api-vip` belongs to the server that holds a lease (`server/api_vip.rs`).
+//! election. The servers settle the address of `--api-vip` on its link (`server/api_vip.rs`).
 //!
 //! # Component identities
 //!
