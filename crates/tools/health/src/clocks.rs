@@ -7,14 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::value::Read as _;
 use erased::Sort;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::Value;
 use tokio::time::Instant;
 use why::words::span;
 use why::{Object, Step};
 
+use crate::clock_reading::Reading;
 use crate::findings::Findings;
 use crate::node::Node;
 
@@ -25,30 +24,7 @@ const DIFFERENCE_MAX: SignedDuration = SignedDuration::from_secs(30);
 /// An answer that took longer is too vague to judge the other clocks by, unless all are.
 const PRECISE_WITHIN: Duration = Duration::from_secs(10);
 
-/// What the clock of one machine showed during a request.
-#[derive(Clone, Debug)]
-pub struct Reading {
-    machine: String,
-    shown: Timestamp,
-    asked: Instant,
-    answered: Instant,
-}
-
 impl Reading {
-    /// For an answer that has just arrived.
-    pub fn new(machine: &str, shown: Timestamp, asked: Instant) -> Reading {
-        Reading { machine: machine.to_owned(), shown, asked, answered: Instant::now() }
-    }
-
-    /// For a kubelet's `/stats/summary` that has just arrived.
-    pub fn of_summary(node: &str, summary: &Value, asked: Instant) -> Option<Reading> {
-        Some(Reading::new(node, summary.text("node.memory.time").parse().ok()?, asked))
-    }
-
-    fn duration(&self) -> Duration {
-        self.answered - self.asked
-    }
-
     fn clock(&self, now: Timestamp, instant: Instant) -> Clock<'_> {
         let uncertainty = self.duration() / 2;
         let signed = |duration| SignedDuration::try_from(duration).unwrap_or_default();

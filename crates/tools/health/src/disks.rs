@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 use why::{Object, Step};
 
-use crate::clocks::Reading;
+use crate::clock_reading::Reading;
 use crate::findings::Findings;
 use crate::node::Node;
 

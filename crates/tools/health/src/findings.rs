@@ -7,7 +7,7 @@ use client::ApiError;
 use membership::tasks::Task;
 use why::{Object, Problem, Step, Verdict};
 
-use crate::clocks::Reading;
+use crate::clock_reading::Reading;
 
 /// The problems in a form that may leave the cluster: without logs, messages of programs or values of Secrets.
 ///

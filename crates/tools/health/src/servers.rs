@@ -12,7 +12,7 @@ use terminal::command;
 use tokio::time::{Instant, sleep};
 use why::{Object, Step, Verdict};
 
-use crate::clocks::Reading;
+use crate::clock_reading::Reading;
 use crate::expiries::PREFIX;
 use crate::findings::{Findings, cluster};
 use crate::limits;

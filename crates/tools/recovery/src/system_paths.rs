@@ -4,8 +4,6 @@ use std::path::Path;
 
 pub use application::is_machine_interface as is_interface;
 
-use crate::typed::Pod;
-
 /// The directories that belong to the machine with everything in them: the operating system, and the state of container
 /// engines.
 const SYSTEM_TREES: [&str; 12] = [
@@ -38,11 +36,9 @@ const PLUGIN_TREES: [&str; 9] = [
     "/var/openebs",
 ];
 
-/// Whether `pod` mounts the host path `path` to work on its machine, and not to keep an application's data there.
-pub fn serves_machine(pod: &Pod, path: &str) -> bool {
-    is_interface(path)
-        || PLUGIN_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
-        || is_system(path) && pod.is_node_agent()
+/// Whether a network or storage plugin keeps its node's state at the path.
+pub fn is_plugin_state(path: &str) -> bool {
+    PLUGIN_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
 }
 
 /// Whether the path belongs to the machine rather than to an application. A backup or restore touches such a path only

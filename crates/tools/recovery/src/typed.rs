@@ -253,12 +253,6 @@ impl Pod {
     pub fn is_daemon(&self) -> bool {
         self.is_controlled_by("DaemonSet")
     }
-
-    /// Whether the pod may be a tool that works on its machine: it runs on every node, or mounts the host's root. Such a
-    /// pod mounts system directories for that work, but may keep data in its other host paths.
-    pub fn is_node_agent(&self) -> bool {
-        self.is_daemon() || crate::volumes::host_mounts(self).iter().any(|mount| mount.path == "/")
-    }
 }
 
 impl Claim {

@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 pub use volume_copy::occupant::is_directory_of;
 use volume_copy::occupant::{Occupant, Verdict, judge};
 
-use crate::system_paths::is_system;
+use crate::system_paths::{is_interface, is_plugin_state, is_system};
 use crate::typed::{
     LOCAL_PATH, Node, PROVISIONED_BY, PROVISIONER_FINALIZER, PersistentVolume, Pod, VOLUME_NODE, annotation,
     label,
@@ -323,4 +323,15 @@ pub fn writable_without_claim(pod: &Pod) -> Vec<String> {
 /// Whether the volume has lost its claim, and its reclaim policy is about to delete it.
 pub fn is_being_reclaimed(volume: &PersistentVolume) -> bool {
     matches!(volume.phase(), "Released" | "Failed") && volume.reclaim_policy() == "Delete"
+}
+
+/// Whether the pod may be a tool that works on its machine: it runs on every node, or mounts the host's root. Such a pod
+/// mounts system directories for that work, but may keep data in its other host paths.
+pub fn is_node_agent(pod: &Pod) -> bool {
+    pod.is_daemon() || host_mounts(pod).iter().any(|mount| mount.path == "/")
+}
+
+/// Whether `pod` mounts the host path `path` to work on its machine, and not to keep an application's data there.
+pub fn serves_machine(pod: &Pod, path: &str) -> bool {
+    is_interface(path) || is_plugin_state(path) || is_system(path) && is_node_agent(pod)
 }

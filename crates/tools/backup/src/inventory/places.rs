@@ -7,11 +7,11 @@ use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::projects::{self, Project};
 use recovery::roots::{HostPath, Root};
-use recovery::system_paths::{is_interface, is_system, serves_machine};
+use recovery::system_paths::{is_interface, is_system};
 use recovery::typed::{Namespace, Node, PersistentVolume, Pod};
 use recovery::volumes::{
-    HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, normalized,
-    writable_on_network,
+    HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, is_node_agent,
+    normalized, serves_machine, writable_on_network,
 };
 use recovery::workloads::Workload;
 
@@ -327,7 +327,7 @@ fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Pr
         None
     } else if is_system(path) {
         Some(Rule::Uncovered(SYSTEM.into()))
-    } else if project.is_some() || pod.is_node_agent() {
+    } else if project.is_some() || is_node_agent(pod) {
         Some(Rule::Save)
     } else {
         Some(Rule::Uncovered("a pod writes to this host path".into()))

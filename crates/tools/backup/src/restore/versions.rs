@@ -7,9 +7,8 @@ use application::image_names::{digest_in, without_digest};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 use recovery::connection::Connection;
-use recovery::system_paths::serves_machine;
 use recovery::typed::Pod;
-use recovery::volumes::host_mounts;
+use recovery::volumes::{host_mounts, serves_machine};
 use recovery::wait::Wait;
 
 use super::request::{Request, Subject};
