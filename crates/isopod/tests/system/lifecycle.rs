@@ -63,10 +63,8 @@ pub fn up_restart_applies_flags_and_leaves_pods_alone(cluster: &Cluster) {
         assert_eq!(cluster.server_pid(), pid);
     }
 
-    // Only a start finds out that the kubelet's new port is taken.
-    let other_program = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
-    let taken = other_program.local_addr().unwrap().port();
-    let failure = restart(&format!("--kubelet-arg=port={taken}")).unwrap_err();
+    // Only a start finds out that the Ingress proxy has the kubelet's new port.
+    let failure = restart("--kubelet-arg=port=80").unwrap_err();
     assert!(failure.contains("runs with its earlier settings"), "{failure}");
     assert_eq!(cluster.kubectl("get --raw /readyz"), "ok");
 
