@@ -12,6 +12,8 @@ use crate::machine::Machine;
 struct Server {
     url: String,
     kubeconfig: PathBuf,
+    /// The user to impersonate.
+    user: Option<String>,
     client: RefCell<Option<kube::Client>>,
 }
 
@@ -26,6 +28,7 @@ impl Api {
         let server = |machine: &Machine| Server {
             url: machine.url(),
             kubeconfig: machine.home.join("kubeconfig"),
+            user: None,
             client: RefCell::default(),
         };
         Api::of_servers(machines.iter().map(server).collect(), timeout)
@@ -33,12 +36,45 @@ impl Api {
 
     /// Calls a single address, whose number is 0.
     pub fn at_address(url: String, kubeconfig: PathBuf, timeout: Duration) -> Api {
-        Api::of_servers(vec![Server { url, kubeconfig, client: RefCell::default() }], timeout)
+        Api::of_servers(vec![Server { url, kubeconfig, user: None, client: RefCell::default() }], timeout)
     }
 
     fn of_servers(servers: Vec<Server>, timeout: Duration) -> Api {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         Api { servers, timeout, runtime }
+    }
+
+    pub fn acting_as(mut self, user: &str) -> Api {
+        for server in &mut self.servers {
+            server.user = Some(user.to_owned());
+        }
+        self
+    }
+
+    /// Requests `path` so many times at once, and reads none of the responses while `meanwhile` runs.
+    pub fn leaving_unread(self, at: usize, path: &str, count: usize, meanwhile: impl FnOnce()) {
+        let client = self.runtime.block_on(self.servers[at].connect()).expect("make a client");
+        let (has_begun, begun) = std::sync::mpsc::channel();
+        let (end, ended) = tokio::sync::oneshot::channel::<()>();
+
+        for _ in 0..count {
+            let request = http::Request::get(path).body(kube::client::Body::empty()).expect("a request");
+            let (client, has_begun) = (client.clone(), has_begun.clone());
+            self.runtime.spawn(async move {
+                let response = client.send(request).await;
+                let _ =
+                    has_begun.send(response.as_ref().is_ok_and(|response| response.status().is_success()));
+                std::future::pending::<()>().await;
+            });
+        }
+
+        let Api { runtime, timeout, .. } = self;
+        let requests = std::thread::spawn(move || drop(runtime.block_on(ended)));
+        assert_eq!(begun.recv_timeout(timeout), Ok(true), "the first response");
+        meanwhile();
+
+        drop(end);
+        requests.join().expect("end the requests");
     }
 
     pub fn get(&self, at: usize, path: &str) -> Result<Value, String> {
@@ -75,6 +111,7 @@ impl Server {
         let mut config = client::kubeconfig::config(client::kubeconfig::read(&self.kubeconfig)?).await?;
         config.cluster_url = self.url.parse()?;
         config.default_retry = false;
+        config.auth_info.impersonate.clone_from(&self.user);
         Ok(kube::Client::try_from(config)?)
     }
 }

@@ -13,6 +13,7 @@ mod operator;
 mod owner;
 mod power_cuts;
 mod problems;
+mod progress;
 mod released;
 #[path = "../sandbox/mod.rs"]
 mod sandbox;

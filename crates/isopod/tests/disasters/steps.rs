@@ -4,6 +4,8 @@
 //!   partition, full disk or damaged file. In a third of these steps, each command is killed halfway, or its machine loses power.
 //! - One backup, backup restore, undo or volume move.
 //! - One change of a node's address.
+//! - One or two conditions that stop no server: slow or narrow links, a dead second link, a wrong clock or a greedy
+//!   client. Each checks that reads and writes make progress.
 //!
 //! To add a fault, name it here and carry it out in `operator`. Any four consecutive seeds that begin at a multiple
 //! of four reach every kind of step, and a test checks that the default seeds do.
@@ -74,11 +76,33 @@ kinds! {
     SwapWorkers,
     /// To another address and back.
     MoveServer,
+    /// Between all machines, until the sequence ends.
+    SlowLinks,
+    NarrowLink,
+    /// To the network with the API's address.
+    DeadSecondLink,
+    SkewedClock,
+    GreedyClient,
 }
 
 impl Kind {
     fn is_about_volumes(self) -> bool {
         matches!(self, Kind::Backup | Kind::RestoreBackup | Kind::Undo | Kind::MoveVolume)
+    }
+
+    fn is_condition(self) -> bool {
+        matches!(
+            self,
+            Kind::SlowLinks
+                | Kind::NarrowLink
+                | Kind::DeadSecondLink
+                | Kind::SkewedClock
+                | Kind::GreedyClient
+        )
+    }
+
+    fn may_be_interrupted(self) -> bool {
+        !self.is_about_addresses() && !self.is_condition()
     }
 
     fn is_about_addresses(self) -> bool {
@@ -106,7 +130,7 @@ pub fn of(seed: u64) -> Vec<Step> {
     let mut deck = KINDS.to_vec();
     deck.shuffle(&mut StdRng::seed_from_u64(seed / SEEDS_PER_ROUND));
     // These are slow, so each seed gets an equal share.
-    deck.sort_by_key(|kind| (kind.is_about_volumes(), kind.is_about_addresses()));
+    deck.sort_by_key(|kind| (kind.is_about_volumes(), kind.is_about_addresses(), kind.is_condition()));
     let place = (seed % SEEDS_PER_ROUND) as usize;
     let mut hand: Vec<Kind> = deck.into_iter().skip(place).step_by(SEEDS_PER_ROUND as usize).collect();
 
@@ -114,7 +138,7 @@ pub fn of(seed: u64) -> Vec<Step> {
     hand.shuffle(&mut random);
     let step = |kind: Kind| Step {
         kind,
-        is_interrupted: kind.is_about_volumes() || !kind.is_about_addresses() && random.random_ratio(1, 3),
+        is_interrupted: kind.is_about_volumes() || kind.may_be_interrupted() && random.random_ratio(1, 3),
         seed: random.random(),
     };
     hand.into_iter().map(step).collect()

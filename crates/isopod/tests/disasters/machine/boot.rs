@@ -23,6 +23,7 @@ const MOUNTS: &str = r#"
 mount -n -t proc proc /proc
 mount -n -t tmpfs -o mode=755 tmpfs /run
 mkdir -m 1777 /run/tmp
+mount -n -t tmpfs tmpfs /dev/shm
 for top in etc opt; do
     mkdir -p /run/boot/$top /run/boot/$top.work
     mount -n -t overlay -o lowerdir=/$top,upperdir=/run/boot/$top,workdir=/run/boot/$top.work overlay /$top

@@ -4,6 +4,7 @@
 //! has not reached it, but the disk itself never tears or reorders a write.
 
 mod boot;
+mod cable;
 mod disk;
 
 use std::cell::{RefCell, RefMut};
@@ -21,6 +22,8 @@ use nix::unistd::Pid;
 use crate::sandbox::{TEST_TOOLS, curl, path_with};
 use crate::waiting::{until, until_true};
 use boot::Boot;
+pub use cable::Quality;
+use cable::SlowCable;
 use disk::Disk;
 
 const NODE_DISK_BYTES: u64 = 8 << 30;
@@ -58,6 +61,8 @@ pub struct Machine {
     number: usize,
     /// `None` while the power is off.
     boot: RefCell<Option<Boot>>,
+    /// `None` while the machine is plugged straight into the switch.
+    slow_cable: RefCell<Option<SlowCable>>,
 }
 
 /// A command that was started.
@@ -104,6 +109,7 @@ impl Machine {
             cgroup_root,
             number,
             boot: RefCell::default(),
+            slow_cable: RefCell::default(),
         };
         machine.install();
         machine
@@ -133,11 +139,41 @@ impl Machine {
 
         let card = format!("eth0 address {} netns {}", self.mac_address(), self.boot().namespace.tid);
         sh(&format!(
-            "ip link add to-{name} type veth peer name {card}; ip link set to-{name} master switch up"
+            "ip link add to-{name} type veth peer name {card}; ip link set to-{name} master {} up",
+            self.socket()
         ));
         self.sh(&format!(
             "ip address add {address}/24 dev eth0; ip link set eth0 up; ip route add default via 192.0.2.1"
         ));
+    }
+
+    /// The bridge that the machine's card is plugged into.
+    fn socket(&self) -> String {
+        self.slow_cable.borrow().as_ref().map_or("switch", |cable| &cable.bridge).to_owned()
+    }
+
+    /// Gives the machine a cable of this quality, or a plain one. A cable that was pulled stays so.
+    pub fn replace_cable(&self, quality: Option<Quality>, seed: u64) {
+        if self.slow_cable.take().is_none() && quality.is_none() {
+            return;
+        }
+
+        self.slow_cable.replace(quality.map(|quality| SlowCable::lay(self.name, quality, seed)));
+        sh(&format!("ip link set to-{} master {}", self.name, self.socket()));
+    }
+
+    /// Connects the machine to a further `bridge`, by the link `BRIDGE-NAME`, until it loses its power.
+    pub fn add_card(&self, bridge: &str, address: &str) {
+        let (link, namespace) = (format!("{bridge}-{}", self.name), self.boot().namespace.tid);
+        sh(&format!(
+            "ip link add {link} type veth peer name eth1 netns {namespace}; ip link set {link} master {bridge} up"
+        ));
+        self.sh(&format!("ip address add {address} dev eth1; ip link set eth1 up"));
+    }
+
+    pub fn has_address(&self, address: &str) -> bool {
+        let shown = self.start_script(&format!("ip -oneline address show to {address}")).finish();
+        !shown.expect("list the addresses").is_empty()
     }
 
     /// The cable goes first, so that nobody hears from processes whose disk has failed.
@@ -208,13 +244,25 @@ impl Machine {
 
     /// Starts `isopod` with blank-separated arguments.
     pub fn start(&self, line: &str) -> Running {
+        self.start_command(self.command(&self.program), line)
+    }
+
+    /// As [`Machine::start`], but the clock of the command and of what it starts is so many seconds ahead.
+    pub fn start_with_clock(&self, line: &str, seconds_ahead: i32) -> Running {
+        let mut command = self.command(&self.program);
+        // The program `faketime` would wait for the server to end.
+        command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
+        command.env("FAKETIME", format!("{seconds_ahead:+}")).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        self.start_command(command, line)
+    }
+
+    fn start_command(&self, mut command: Command, line: &str) -> Running {
         let is_agent = line.starts_with("agent ");
         let output = self.home.join(if is_agent { "agent.out" } else { "command.out" });
         if !is_agent {
             let _ = std::fs::remove_file(&output);
         }
         let file = File::options().create(true).append(true).open(&output).expect("open a command's output");
-        let mut command = self.command(&self.program);
         command.args(line.split_whitespace());
         command.stdin(Stdio::null()).stdout(file.try_clone().expect("share the output")).stderr(file);
         if is_agent {

@@ -3,6 +3,7 @@
 
 mod addresses;
 mod commands;
+mod conditions;
 mod faults;
 mod restores;
 mod rotations;
@@ -18,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::cluster::{Cluster, WORKER};
-use crate::machine::Machine;
+use crate::machine::{Machine, Quality};
 use crate::owner::Owner;
 use crate::steps::{Kind, Step};
 use crate::workloads::Workload;
@@ -49,6 +50,8 @@ struct Situation {
     faults: BTreeMap<usize, Fault>,
     /// Servers that may ask for a rejoin: their stores were damaged, which they notice only when they read that part.
     damaged: BTreeSet<usize>,
+    /// What every machine's cable is like. `None` for plain cables.
+    links: Option<Quality>,
     /// Tells the cluster's CAs apart.
     ca: u64,
     /// The worker got a token after a restore, and may not have used it yet. Another restore forgets that token.
@@ -129,6 +132,11 @@ impl<'a> Operator<'a> {
             Kind::LateLease => self.move_worker(true),
             Kind::SwapWorkers => self.swap_workers(),
             Kind::MoveServer => self.move_server(),
+            Kind::SlowLinks => self.slow_links_down(),
+            Kind::NarrowLink => self.narrow_link(),
+            Kind::DeadSecondLink => self.lose_second_link(),
+            Kind::SkewedClock => self.skew_clock(),
+            Kind::GreedyClient => self.serve_greedy_client(),
         }
 
         if self.has_quorum() {
@@ -146,6 +154,8 @@ impl<'a> Operator<'a> {
     /// Mends what is left, and asserts what must hold after every sequence.
     pub fn conclude(&mut self) {
         self.cluster.note("the rest is mended");
+        self.known.links = None;
+        self.restore_links();
         self.mend_to_three();
         self.mend_worker();
         let mended = Timestamp::now();

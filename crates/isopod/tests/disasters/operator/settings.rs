@@ -54,7 +54,7 @@ impl Operator<'_> {
     }
 
     /// Waits until each sound server serves with this value.
-    fn await_flag(&self, flag: &str, value: &str) {
+    pub(super) fn await_flag(&self, flag: &str, value: &str) {
         for at in self.sound() {
             until(&format!("--{flag} {value}"), || {
                 let list = self.cluster.api.get(at, "/isopod/servers")?;
