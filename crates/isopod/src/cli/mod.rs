@@ -6,6 +6,7 @@ mod adopt;
 mod api_connection;
 mod applications;
 mod arguments;
+mod background;
 mod backup;
 mod certificates;
 mod cluster_reset;
@@ -29,6 +30,7 @@ mod key_change;
 mod kubeconfig;
 mod kubectl_version;
 mod log_level;
+mod new_settings;
 mod node_check;
 mod notifications;
 mod policy;
@@ -455,8 +457,15 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
             local if local.is_worker() => {
                 Box::pin(up_agent::run(&local, server()?, settings()?, restart)).await
             }
-            _ if restart => Box::pin(restart::run(server()?, settings()?)).await,
-            _ => up::run(server()?, settings()?).await,
+            _ => {
+                let (flags, settings) = (server()?, settings()?);
+                new_settings::check_disabled(flags, settings)?;
+                if restart {
+                    Box::pin(restart::run(flags, settings)).await
+                } else {
+                    up::run(flags, settings).await
+                }
+            }
         },
         Command::Adopt(flags) => Box::pin(adopt::run(*flags, settings()?)).await,
         Command::Status(flags) => status::run(&cluster()?, flags).await,

@@ -15,6 +15,7 @@ use membership::{join, life};
 use mounts::entries;
 use terminal::{command, print_line};
 
+use super::background;
 use super::installation::Local;
 use super::server::{ServerParts, preflight};
 use super::{up, up_agent};
@@ -40,7 +41,7 @@ pub async fn run(local: &Local, settings: &Settings) -> Result<()> {
         up_agent::stop(&flags, pid).await?;
     } else {
         // The unit of an agent that keeps failing has no process.
-        up::stop_any(&flags.run_dir).await?;
+        background::stop_any(&flags.run_dir).await?;
     }
 
     let outcome = Box::pin(up::run(&flags, of_server)).await;
@@ -159,7 +160,7 @@ fn has_become_server(flags: &ServerFlags) -> bool {
 /// Stops the server, and has `server` remove its member of the store, which would hold up every later join.
 async fn withdraw(flags: &ServerFlags, config: &membership::Config, server: &str) -> Result<()> {
     print_line!("stopping the server, which has not joined");
-    up::stop_any(&flags.run_dir).await?;
+    background::stop_any(&flags.run_dir).await?;
     ensure!(!has_become_server(flags), "the server has joined at the last moment: run isopod up");
 
     let is_admitted = flags.data_dir.join("pki/ca.key").exists() && !config.has_external_datastore;

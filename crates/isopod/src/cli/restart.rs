@@ -5,17 +5,16 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::ValueEnum;
 use cluster_settings::flags::Local;
 use host::{process, run_dir, unit};
 use terminal::print_line;
 
 use super::down::SERVER_ENDS_WITHIN;
 use super::installation::Installation;
-use super::server;
 use super::server::preflight;
 use super::up::{self, KeepFlags};
-use crate::settings::{Flags, Part, ServerFlags, Settings};
+use super::{background, server};
+use crate::settings::{Flags, ServerFlags, Settings};
 
 pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     preflight::check_privileges(flags)?;
@@ -35,7 +34,6 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         bail!("isopod up did not start process {pid}. Restart it in the way that it was started");
     }
     preflight::check_restart(flags, present_port(&flags.run_dir))
-        .and_then(|()| check_disabled(flags, settings))
         .and_then(|()| up::check_given(flags, &settings.given()))
         .and_then(|()| up::check_policies_can_hold(flags))
         .context("the server was not restarted")?;
@@ -67,33 +65,6 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         up::start_server(&earlier.complete()?.0, &earlier, KeepFlags::IfRunning).await
     };
     Err(attempt.go_back(start_again).await)
-}
-
-/// Refuses a `--disable` on the command line that would turn on what the owner has turned off, as a side effect.
-fn check_disabled(flags: &ServerFlags, settings: &Settings) -> Result<()> {
-    if !settings.is_on_command_line("disable") {
-        return Ok(());
-    }
-    let Ok((before, _)) = settings.without_given_flags().typed::<ServerFlags>() else { return Ok(()) };
-    check_list(&before.disable, &flags.disable)
-}
-
-/// A list that only drops parts is meant to turn them on. One that also adds a part has probably forgotten them.
-fn check_list(before: &[Part], now: &[Part]) -> Result<()> {
-    let forgotten: Vec<Part> = before.iter().copied().filter(|part| !now.contains(part)).collect();
-    if forgotten.is_empty() || now.iter().all(|part| before.contains(part)) {
-        return Ok(());
-    }
-
-    let names = |parts: &[Part]| {
-        let values = parts.iter().filter_map(ValueEnum::to_possible_value);
-        values.map(|value| value.get_name().to_owned()).collect::<Vec<_>>().join(",")
-    };
-    bail!(
-        "this list would turn {} on again. Pass --disable {}; to turn a part on, leave it out in a second restart",
-        names(&forgotten),
-        names(&[&forgotten, now].concat())
-    )
 }
 
 /// A restart of a server or an agent whose new settings did not start.
@@ -133,7 +104,7 @@ impl FailedRestart<'_> {
 
     /// Stops what is left of the failed start, and returns the settings of the last run.
     async fn prepare(&self) -> Result<Settings> {
-        up::stop_any(&self.settings.paths().run_dir).await?;
+        background::stop_any(&self.settings.paths().run_dir).await?;
 
         if let Some(last_run) = self.last_run.as_ref().filter(|_| !self.has_flags_of_last_run(&self.earlier))
         {
@@ -182,19 +153,4 @@ fn present_port(run_dir: &Path) -> Option<u16> {
 pub fn writes_to(log_file: &Path, pid: i32) -> bool {
     let Ok(output) = std::fs::read_link(format!("/proc/{pid}/fd/2")) else { return false };
     log_file.canonicalize().is_ok_and(|log| log == output)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disabling_one_part_does_not_turn_another_on() {
-        let before = [Part::Ingress, Part::Servicelb];
-        check_list(&before, &[Part::Ingress]).unwrap();
-        check_list(&before, &[Part::Ingress, Part::Servicelb, Part::ClusterDns]).unwrap();
-
-        let refusal = check_list(&before, &[Part::ClusterDns]).unwrap_err().to_string();
-        assert!(refusal.contains("Pass --disable ingress,servicelb,cluster-dns"), "{refusal}");
-    }
 }

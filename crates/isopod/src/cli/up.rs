@@ -1,33 +1,25 @@
 //! `isopod up`: starts a server in the background and returns when its node can run a pod that reaches a Service.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::fs::OpenOptions;
-use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::CommandExt;
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use host::run_dir::{self, Progress, Record};
 use host::{process, unit};
 use k8s_openapi::api::core::v1::Node;
 use node::readiness::{client_of, is_ready};
 use terminal::{command, print_line, shell_word};
 
-use crate::cli::down::SERVER_ENDS_WITHIN;
+use crate::cli::background::{Log, READY_WITHIN, follow, own_command, spawn};
 use crate::cli::installation::{Installation, Local, is_under_sudo};
+use crate::cli::new_settings::refuse_new_settings;
 use crate::cli::{kubectl_version, node_check, rehearsal, status};
-use crate::settings::catalogue::Catalogue;
-use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly};
-use crate::settings::{Flags, Input, Part, ServerFlags, Settings, secret_flags};
+use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly, lasting};
+use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
 
-/// How long `up` waits for a server or an agent to start, or to restart.
-const READY_WITHIN: Duration = Duration::from_secs(120);
 /// How long `up` waits for its test pod to reach a Service.
 const SERVICE_WITHIN: Duration = Duration::from_secs(30);
-/// How long startup may show no progress before `up` prints the latest warning, which may explain the delay.
-const SHOW_WARNING_AFTER: Duration = Duration::from_secs(3);
 /// How long `up` waits for this server's edits of the shared settings to reach the other servers. This is longer than a
 /// crashed server can delay such a change.
 const SHARED_WITHIN: Duration = Duration::from_secs(20);
@@ -165,16 +157,6 @@ fn saved_for_unit(settings: &Settings) -> BTreeMap<String, Vec<String>> {
     if settings.input.fallback.is_some() { BTreeMap::new() } else { settings.given() }
 }
 
-/// This program with a subcommand. It inherits no flag's variable, so it has only the flags that are passed to it.
-pub fn own_command(subcommand: &str) -> Result<Command> {
-    let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
-    for variable in Catalogue::new().variables() {
-        command.env_remove(variable);
-    }
-    command.arg(subcommand);
-    Ok(command)
-}
-
 /// Checks the flags that the user has `given` to `isopod up`, before they are saved for later starts. Refuses
 /// `--cluster-reset`, and an unusable backup configuration if any backup flag is among them.
 pub fn check_given(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
@@ -253,54 +235,6 @@ fn warn_about_unit(settings: &Settings) {
     }
 }
 
-/// Fails if the running server lacks some of these settings, since it reads no new ones. `has_nodes` is true for a
-/// cluster of `--nodes`.
-fn refuse_new_settings(settings: &Settings, run_dir: &Path, has_nodes: bool) -> Result<()> {
-    let settings = &settings.with_unit()?;
-    let running = run_dir::read_flags(run_dir, run_dir::FLAGS);
-    let mut new = new_flags(settings, &running.clone().unwrap_or_default())?;
-
-    // The server of `--nodes` has further flags, so it is compared by the `up` that runs on its own machine.
-    if !has_nodes && running.is_some_and(|running| !settings.are_those_of(&running)) {
-        let edited = run_dir::started(run_dir).map(|time| settings.edited_since(time)).unwrap_or_default();
-        let edited = edited.iter().filter(|file| *file != Path::new(unit::FLAGS));
-        new.extend(edited.map(|file| format!("the edit of {}", file.display())));
-    }
-
-    let remedy = match has_nodes {
-        true => "run isopod down, with the same --name or directories, and repeat this command",
-        false => "repeat this command with --restart",
-    };
-    ensure!(
-        new.is_empty(),
-        "the server is running already, so nothing was changed. To apply {}, {remedy}",
-        new.join(", ")
-    );
-    Ok(())
-}
-
-/// The given flags, as `--name`, whose values are neither those of the `running` server nor what a start without them
-/// would have. The flags that are never saved do not count.
-fn new_flags(settings: &Settings, running: &Flags) -> Result<Vec<String>> {
-    let without = settings.without_given_flags();
-    let (_, with_defaults) = settings.typed::<ServerFlags>()?;
-    let without_with_defaults = without.typed::<ServerFlags>().map(|(_, values)| values).unwrap_or_default();
-
-    let mut new = Vec::new();
-    for (flag, values) in lasting(&settings.given()) {
-        let is_unchanged = running.get(&flag) == Some(&values)
-            || without.values(&flag) == values
-            || with_defaults.get(&flag).is_some_and(|value| without_with_defaults.get(&flag) == Some(value));
-        let is_same_file =
-            flag == "config" && (without.has_read(Path::new(&values[0])) || settings.are_those_of(running));
-        // Ports are published on the host, without the server.
-        if !is_unchanged && !is_same_file && flag != "publish" {
-            new.push(format!("--{flag}"));
-        }
-    }
-    Ok(new)
-}
-
 /// Whether the server runs and has not refused its flags.
 fn has_started(run_dir: &Path, pid: i32) -> bool {
     process::alive(pid) && Progress::read(run_dir).is_none_or(|progress| progress.refusal.is_none())
@@ -312,124 +246,6 @@ fn save_flags(flags: &ServerFlags, kept: BTreeMap<String, Vec<String>>) -> Resul
     let file = flags.data_dir.join(data_dir::UP_FLAGS);
     keep_flags(&file, &kept)?;
     keep_flags_quietly(&file, &[("node-name".to_owned(), vec![flags.node_name()?])].into())
-}
-
-/// Returns the `given` flags that are saved for later starts. Leaves out the flags that locate the data directory, act
-/// only once, or are secrets.
-fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
-    const NOT_SAVED: [&str; 7] =
-        ["name", "data-dir", "run-dir", "nodes", "cluster-reset", "token", "token-file"];
-    given.clone().into_iter().filter(|(flag, _)| !NOT_SAVED.contains(&flag.as_str())).collect()
-}
-
-/// Starts `command`, a server or an agent, in the background with its output appended to the log file. Returns its PID,
-/// and the offset in that file at which its output begins.
-pub fn spawn(mut command: Command, flags: &ServerFlags) -> Result<(i32, Log)> {
-    let log_path = flags.log_file();
-    std::fs::create_dir_all(&flags.data_dir)
-        .with_context(|| format!("create {}", flags.data_dir.display()))?;
-    let log = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .mode(0o600)
-        .open(&log_path)
-        .with_context(|| format!("open {}", log_path.display()))?;
-    let log_begins = log.metadata()?.len();
-
-    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
-    unsafe {
-        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
-    }
-    let child = command.spawn().context("start isopod in the background")?;
-    Ok((child.id() as i32, Log::File(log_begins)))
-}
-
-/// Stops whatever runs with this run directory or is about to, and disables its unit. The pods keep running.
-pub async fn stop_any(run_dir: &Path) -> Result<()> {
-    unit::stop(run_dir, run_dir::server(run_dir)).await?;
-    match run_dir::server(run_dir) {
-        Some(pid) => process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(run_dir) == Some(pid)).await,
-        None => Ok(()),
-    }
-}
-
-/// Where a server or an agent logs to.
-pub enum Log {
-    /// systemd's journal.
-    Journal,
-    /// The log file, from this byte offset on.
-    File(u64),
-}
-
-/// Prints the startup progress of the server `pid` until startup completes.
-async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
-    follow_process("server", flags, pid, log).await
-}
-
-/// Prints the startup progress of the agent `pid` until startup completes.
-pub async fn follow_agent(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
-    follow_process("agent", flags, pid, log).await
-}
-
-/// Prints the startup progress of the process `pid` until it is ready. Fails if the process refuses its flags, exits or
-/// takes too long. `noun` is "server" or "agent", for messages.
-async fn follow_process(noun: &str, flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
-    let began = Instant::now();
-    let (mut steps, mut shown, mut quiet_since) = (0, None, began);
-    loop {
-        // Checked first, so that progress written just before the server exited is not missed.
-        let alive = process::alive(pid);
-        let progress =
-            Progress::read(&flags.run_dir).filter(|progress| progress.pid == pid).unwrap_or_default();
-        for step in progress.steps.iter().skip(steps) {
-            print_line!("  {:>6.2} s  {}", step.seconds, step.what);
-            quiet_since = Instant::now();
-        }
-        steps = progress.steps.len().max(steps);
-
-        if progress.ready {
-            return Ok(());
-        }
-        if let Some(why) = progress.refusal {
-            bail!("{why}");
-        }
-        if !alive {
-            let last = match log {
-                Log::Journal => unit::log_tail().await,
-                Log::File(begins) => log_tail(&flags.log_file(), begins),
-            };
-            bail!("the {noun} exited during startup:\n{last}");
-        }
-
-        if progress.warning.is_some()
-            && progress.warning != shown
-            && quiet_since.elapsed() > SHOW_WARNING_AFTER
-        {
-            print_line!(
-                "  {:>6.2} s  {}",
-                began.elapsed().as_secs_f64(),
-                progress.warning.as_deref().unwrap_or_default()
-            );
-            shown = progress.warning;
-            quiet_since = Instant::now();
-        }
-        if began.elapsed() > READY_WITHIN {
-            bail!(not_ready(noun, shown.as_deref().unwrap_or("none")));
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// The error message for a start that has timed out, with advice that depends on the latest `warning`.
-fn not_ready(noun: &str, warning: &str) -> String {
-    // A damaged value is noticed only when it is read, which is after the store has opened.
-    let next = match warning.contains(&storage::Error::Corrupt(String::new()).to_string()) {
-        true => "If another server is intact, run isopod server rejoin; otherwise restore a snapshot",
-        false => "See isopod logs",
-    };
-    let seconds = READY_WITHIN.as_secs();
-    format!("not ready after {seconds} s; the {noun} is still running. Its latest warning: {warning}. {next}")
 }
 
 /// Waits until the already running server `pid` answers and its node is Ready, if the node is expected to become Ready.
@@ -579,24 +395,6 @@ fn print_next_steps(flags: &ServerFlags, local: &Local) {
     }
 }
 
-/// The last lines of the log file at `path`, after the byte offset `from`. Empty if the file cannot be read.
-fn log_tail(path: &Path, from: u64) -> String {
-    use std::io::{BufRead, BufReader, Seek, SeekFrom};
-    const LINES: usize = 15;
-    let mut last = VecDeque::with_capacity(LINES);
-    if let Ok(mut file) = std::fs::File::open(path)
-        && file.seek(SeekFrom::Start(from)).is_ok()
-    {
-        for line in BufReader::new(file).split(b'\n').map_while(Result::ok) {
-            if last.len() == LINES {
-                last.pop_front();
-            }
-            last.push_back(String::from_utf8_lossy(&line).into_owned());
-        }
-    }
-    Vec::from(last).join("\n")
-}
-
 #[cfg(test)]
 mod tests {
     #[test]
@@ -611,59 +409,6 @@ mod tests {
             "{merge}"
         );
         assert_eq!(kubectl, "kubectl --context isopod-blue get nodes");
-    }
-
-    #[test]
-    fn a_running_server_is_refused_the_settings_that_it_lacks() {
-        use crate::settings::{Reader, pairs};
-
-        let directory = tempfile::tempdir().unwrap();
-        let (run_dir, config) = (directory.path(), directory.path().join("config.yaml"));
-        let settings = |line: &str| {
-            let line =
-                format!("data-dir={0} run-dir={0} config={1} {line}", run_dir.display(), config.display());
-            super::Settings::load(
-                super::Input { command_line: pairs(&line), ..Default::default() },
-                Reader::Server,
-            )
-        };
-        let refusal = |line| {
-            super::refuse_new_settings(&settings(line), run_dir, false).err().map(|error| error.to_string())
-        };
-
-        std::fs::write(&config, "node-name: a").unwrap();
-        let first = settings("disable=ingress");
-        super::keep_flags(&run_dir.join(data_dir::UP_FLAGS), &super::lasting(&first.given())).unwrap();
-        host::run_dir::write_pid(run_dir).unwrap();
-        host::run_dir::write_flags(run_dir, host::run_dir::FLAGS, &first.configured()).unwrap();
-
-        for line in ["", "disable=ingress node-name=a", "https-listen-port=6443 publish=80 token=t"] {
-            assert_eq!(refusal(line), None, "{line}");
-        }
-        let lacking = refusal("disable=servicelb notify-url=https://ntfy.example.org/a").unwrap();
-        assert!(
-            lacking.contains("apply --disable, --notify-url, repeat this command with --restart"),
-            "{lacking}"
-        );
-
-        let save = |text: &str| {
-            std::fs::write(&config, text).unwrap();
-            let later = std::time::SystemTime::now() + std::time::Duration::from_secs(1);
-            std::fs::File::options().write(true).open(&config).unwrap().set_modified(later).unwrap();
-        };
-        save("# A comment changes nothing.\nnode-name: a");
-        assert_eq!(refusal(""), None);
-        save("node-name: a\nbind-address: 127.0.0.1");
-        assert!(refusal("").unwrap().contains("the edit of"));
-    }
-
-    #[test]
-    fn a_start_that_hangs_on_a_damaged_value_names_the_repair() {
-        let damage = storage::Error::Corrupt("a value does not match its checksum".into());
-        assert!(
-            super::not_ready("server", &format!("relisting error={damage}")).contains("isopod server rejoin")
-        );
-        assert!(!super::not_ready("server", "waiting for a quorum").contains("rejoin"));
     }
 
     #[test]

@@ -7,10 +7,11 @@ use anyhow::{Context, Result, bail, ensure};
 use host::{run_dir, unit};
 use terminal::print_line;
 
+use super::background::{self, Log};
 use super::installation::Local;
 use super::restart::FailedRestart;
 use super::server::preflight;
-use super::up::{self, Log};
+use super::up;
 use super::{promotion, restart};
 use crate::settings::saved::Trial;
 use crate::settings::{AgentFlags, Flags, Input, LogFlags, ServerFlags, Settings, catalogue, secret_flags};
@@ -61,7 +62,7 @@ pub async fn run(local: &Local, flags: &ServerFlags, settings: &Settings, is_res
                 local.how_to_promote()
             );
             print_line!("the agent is running already (process {pid})");
-            up::follow_agent(&flags, pid, Log::File(0)).await?;
+            background::follow_agent(&flags, pid, Log::File(0)).await?;
             return conclude(local);
         }
         None => check(&flags, &complete)?,
@@ -144,7 +145,7 @@ pub fn with_defaults(settings: &Settings, mut flags: Flags) -> Settings {
 /// Stops the agent, and disables its unit. The pods keep running.
 pub async fn stop(flags: &ServerFlags, pid: i32) -> Result<()> {
     print_line!("stopping the agent (process {pid}); its pods keep running");
-    up::stop_any(&flags.run_dir).await
+    background::stop_any(&flags.run_dir).await
 }
 
 /// Starts `isopod agent`, as the installed unit if there is one, and waits until its node is Ready.
@@ -156,12 +157,12 @@ pub async fn start(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         let trial = Trial::begin(Path::new(unit::FLAGS), &given)?;
         let pid = unit::start_agent().await?;
         print_line!("starting the agent ({}, process {pid}, log: isopod logs)", unit::AGENT);
-        up::follow_agent(flags, pid, Log::Journal).await?;
+        background::follow_agent(flags, pid, Log::Journal).await?;
         trial.confirm();
         return Ok(());
     }
 
-    let mut command = up::own_command("agent")?;
+    let mut command = background::own_command("agent")?;
     // An agent takes the name of its configuration file only from the variable.
     command.envs(given.remove("config").into_iter().flatten().map(|file| ("ISOPOD_CONFIG_FILE", file)));
     for (flag, directory) in [("data-dir", &flags.data_dir), ("run-dir", &flags.run_dir)] {
@@ -169,7 +170,7 @@ pub async fn start(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     }
     secret_flags::pass(&mut command, &given);
 
-    let (pid, log) = up::spawn(command, flags)?;
+    let (pid, log) = background::spawn(command, flags)?;
     print_line!("starting the agent (process {pid}, log {})", flags.log_file().display());
-    up::follow_agent(flags, pid, log).await
+    background::follow_agent(flags, pid, log).await
 }

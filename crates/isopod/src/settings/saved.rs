@@ -45,6 +45,14 @@ impl Drop for Trial {
     }
 }
 
+/// Returns the `given` flags that are saved for later starts. Leaves out the flags that locate the data directory, act
+/// only once, or are secrets.
+pub fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
+    const NOT_SAVED: [&str; 7] =
+        ["name", "data-dir", "run-dir", "nodes", "cluster-reset", "token", "token-file"];
+    given.clone().into_iter().filter(|(flag, _)| !NOT_SAVED.contains(&flag.as_str())).collect()
+}
+
 /// Adds flags to those that a file holds, and tells the user.
 pub fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
     if given.is_empty() {

@@ -60,6 +60,11 @@ impl Settings {
             .map(Some)
     }
 
+    /// A flag's values, or the cluster's if it is shared.
+    pub fn effective_values(&self, flag: &str) -> Vec<String> {
+        self.effective().remove(flag).unwrap_or_default()
+    }
+
     /// All flags, with the cluster's values for those that are shared.
     pub(super) fn effective(&self) -> Flags {
         let mut flags = self.select(|_| true);
