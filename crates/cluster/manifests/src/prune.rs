@@ -1,5 +1,7 @@
 //! Deletes the objects that are no longer in any manifest, unless they hold data or another server has them.
 
+use std::collections::HashSet;
+
 use anyhow::{Context, Result};
 use client::Client;
 use kube::api::{
@@ -53,39 +55,59 @@ pub fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
     annotation.map_or(!HOLD_DATA.contains(&kind), |value| value == "true")
 }
 
-/// Whether the garbage collector would delete one of the `claims` with the object `uid`, as it does with a database
-/// operator's resource. The claim may belong to one of the object's `stateful_sets`.
-pub fn owns_claim(uid: &str, claims: &[ObjectMeta], stateful_sets: &[ObjectMeta]) -> bool {
-    let mut owners = vec![uid];
-    owners.extend(
-        stateful_sets.iter().filter(|set| has_owner(set, &[uid])).filter_map(|set| set.uid.as_deref()),
-    );
-    claims.iter().any(|claim| has_owner(claim, &owners))
+/// The objects whose deletion makes the garbage collector delete a claim, such as a database operator's resources.
+#[derive(Default)]
+pub struct ClaimOwners {
+    uids: HashSet<String>,
 }
 
-fn has_owner(object: &ObjectMeta, uids: &[&str]) -> bool {
-    object.owner_references.iter().flatten().any(|owner| uids.contains(&owner.uid.as_str()))
+impl ClaimOwners {
+    pub async fn read(admin: &Client) -> Result<ClaimOwners> {
+        let claims = list(admin, GroupVersionKind::gvk("", "v1", "PersistentVolumeClaim")).await?;
+        let stateful_sets = list(admin, GroupVersionKind::gvk("apps", "v1", "StatefulSet")).await?;
+        Ok(ClaimOwners::new(&claims, &stateful_sets))
+    }
+
+    /// The owners of the `claims`, and the owners of those `stateful_sets` that own one.
+    pub fn new(claims: &[ObjectMeta], stateful_sets: &[ObjectMeta]) -> ClaimOwners {
+        let mut uids: HashSet<String> = claims.iter().flat_map(owners).collect();
+
+        let with_claims =
+            stateful_sets.iter().filter(|set| set.uid.as_ref().is_some_and(|uid| uids.contains(uid)));
+        let indirect: Vec<String> = with_claims.flat_map(owners).collect();
+        uids.extend(indirect);
+        ClaimOwners { uids }
+    }
+
+    pub fn contains(&self, uid: &str) -> bool {
+        self.uids.contains(uid)
+    }
 }
 
-/// Reads whether the object `uid` [owns a claim](owns_claim). `namespace` is `None` for a cluster-wide object.
-async fn holds_data(admin: &Client, namespace: Option<&str>, uid: &str) -> Result<bool> {
-    let claims = list(admin, namespace, GroupVersionKind::gvk("", "v1", "PersistentVolumeClaim")).await?;
-    let stateful_sets = list(admin, namespace, GroupVersionKind::gvk("apps", "v1", "StatefulSet")).await?;
-    Ok(owns_claim(uid, &claims, &stateful_sets))
+/// The UIDs of an object's owners. A pod does not count, because its own claims are ephemeral volumes.
+fn owners(object: &ObjectMeta) -> impl Iterator<Item = String> {
+    object
+        .owner_references
+        .iter()
+        .flatten()
+        .filter(|owner| owner.kind != "Pod")
+        .map(|owner| owner.uid.clone())
 }
 
-async fn list(admin: &Client, namespace: Option<&str>, kind: GroupVersionKind) -> Result<Vec<ObjectMeta>> {
-    let resource = ApiResource::from_gvk(&kind);
-    let api: kube::Api<DynamicObject> = match namespace {
-        Some(namespace) => kube::Api::namespaced_with(admin.kube(), namespace, &resource),
-        None => kube::Api::all_with(admin.kube(), &resource),
-    };
+async fn list(admin: &Client, kind: GroupVersionKind) -> Result<Vec<ObjectMeta>> {
+    let api = kube::Api::<DynamicObject>::all_with(admin.kube(), &ApiResource::from_gvk(&kind));
     Ok(api.list(&Default::default()).await?.into_iter().map(|object| object.metadata).collect())
 }
 
-/// Deletes an object that is no longer in this server's manifests, unless [`may_prune`] forbids that or another
-/// server's manifests have it.
-pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &Applied) -> Result<()> {
+/// Deletes an object that is no longer in this server's manifests, unless [`may_prune`] forbids that, it is one of
+/// the `claim_owners`, or another server's manifests have it.
+pub async fn prune(
+    admin: &Client,
+    claims: &Claims,
+    kinds: &mut Kinds,
+    claim_owners: &ClaimOwners,
+    object: &Applied,
+) -> Result<()> {
     // Never applied, so an object of that name is not ours.
     let Some(uid) = &object.uid else { return Ok(()) };
     let api = match api(admin, kinds, object).await {
@@ -102,10 +124,7 @@ pub async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &
     let (kind, name, namespace, file) =
         (&object.kind, &object.name, &metadata.namespace, object.file.display());
     let annotation = metadata.annotations.as_ref().and_then(|all| all.get(PRUNE_ANNOTATION));
-    // A pod's own claims are its ephemeral volumes.
-    let may_own_data = annotation.is_none() && kind != "Pod";
-    if !may_prune(kind, annotation.map(String::as_str))
-        || may_own_data && holds_data(admin, namespace.as_deref(), uid).await?
+    if !may_prune(kind, annotation.map(String::as_str)) || annotation.is_none() && claim_owners.contains(uid)
     {
         tracing::warn!(
             namespace,

@@ -10,7 +10,7 @@ use membership::claims::{Claims, Subject};
 use crate::apply::{Kinds, apply};
 use crate::directory::{Wanted, read};
 use crate::editions::{Decision, Editions};
-use crate::prune::{other_holder, prune, stale};
+use crate::prune::{ClaimOwners, other_holder, prune, stale};
 use crate::record::{Applied, read_record, write_record};
 use crate::refusal::for_the_status;
 
@@ -71,10 +71,13 @@ pub async fn apply_all(
         return Ok(false);
     }
 
+    let claim_owners =
+        if stale.is_empty() { ClaimOwners::default() } else { ClaimOwners::read(admin).await? };
     for object in stale {
         // One object can be written in two ways, as with a namespace that its kind ignores.
         let is_wanted = tracked.iter().any(|other| other.uid == object.uid && !other.is(&object));
-        let pruned = if is_wanted { Ok(()) } else { prune(admin, claims, &mut kinds, &object).await };
+        let pruned =
+            if is_wanted { Ok(()) } else { prune(admin, claims, &mut kinds, &claim_owners, &object).await };
         let released = async {
             pruned?;
             if matches!(other_holder(claims, &object).await, Ok(None)) {

@@ -10,7 +10,7 @@ use two_servers::TwoServers;
 use crate::apply::{Kinds, apply};
 use crate::directory::{Wanted, objects, read};
 use crate::may_enable_charts;
-use crate::prune::{may_prune, owns_claim, stale};
+use crate::prune::{ClaimOwners, may_prune, stale};
 use crate::record::{Applied, RECORD};
 use crate::refusal::{for_the_log, for_the_status};
 use crate::sync::apply_all;
@@ -258,6 +258,6 @@ fn the_owner_of_a_claim_holds_data_also_through_a_stateful_set() {
     let stateful_sets = [owned("set", "broker"), owned("stateless", "cache")];
 
     for (uid, holds_data) in [("database", true), ("broker", true), ("cache", false), ("other", false)] {
-        assert_eq!(owns_claim(uid, &claims, &stateful_sets), holds_data, "{uid}");
+        assert_eq!(ClaimOwners::new(&claims, &stateful_sets).contains(uid), holds_data, "{uid}");
     }
 }
