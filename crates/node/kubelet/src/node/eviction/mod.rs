@@ -189,17 +189,8 @@ async fn reclaim(
         Signal::NodeFs | Signal::NodeFsInodes => one_disk,
         Signal::Memory | Signal::AllocatableMemory | Signal::Pids => false,
     };
-    if holds_images {
-        let freed = super::gc::free_dead_containers(deps).await + super::gc::free_images(deps, true).await;
-        if resolves(deps, watch, freed > 0).await {
-            return Reclaimed::Unused;
-        }
-        if super::gc::free_finished_pods(deps).await {
-            super::gc::free_images(deps, true).await;
-            if resolves(deps, watch, true).await {
-                return Reclaimed::Unused;
-            }
-        }
+    if holds_images && free_unused(deps, watch).await {
+        return Reclaimed::Unused;
     }
     let measure = Measure { signal: threshold.signal, one_disk };
     let mut candidates = match measure.candidates(deps).await {
@@ -236,6 +227,21 @@ async fn reclaim(
     wait_for_end(deps, &victim.pod.handle, grace).await;
     resolves(deps, watch, is_of_disk(threshold.signal)).await;
     Reclaimed::Pod
+}
+
+/// Removes dead containers and unused images and, if that is not enough, the containers of finished pods. Returns
+/// whether the pressure is gone.
+async fn free_unused(deps: &ReclaimDependencies, watch: &Watch) -> bool {
+    let freed = super::gc::free_dead_containers(deps).await + super::gc::free_images(deps, true).await;
+    if resolves(deps, watch, freed > 0).await {
+        return true;
+    }
+
+    if !super::gc::free_finished_pods(deps).await {
+        return false;
+    }
+    super::gc::free_images(deps, true).await;
+    resolves(deps, watch, true).await
 }
 
 fn is_of_disk(signal: Signal) -> bool {

@@ -12,6 +12,7 @@ use crate::model::observed::{Instance, Observed, Sandbox};
 use crate::node::gc::{Age, removable};
 use crate::resources::cgroup::Cgroups;
 use crate::runtime::images::Images;
+use crate::volumes::local_path::Roots;
 
 fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
     let url = format!("http://{}", api.local_addr().unwrap());
@@ -198,6 +199,29 @@ async fn finished_pods_give_up_their_images_and_logs_before_an_eviction() {
             "{phase}: {calls}"
         );
     }
+}
+
+#[tokio::test]
+async fn unused_images_go_before_the_trash_which_stays_if_it_cannot_end_the_shortage() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut deps = node(root.path(), &api);
+    let calls = record_calls(&mut deps);
+    let own = Arc::get_mut(&mut deps).unwrap();
+    Arc::get_mut(&mut own.runtime).unwrap().image_dir = root.path().into();
+    own.volume_roots = Arc::new(Roots::open(root.path().join("volumes"), PERIOD, root.path()));
+    add_pod(&deps, "runaway", 0, false);
+
+    let deleted = deps.volume_roots.all().remove(0);
+    fs::create_dir_all(root.path().join("volumes/db")).unwrap();
+    deleted.put("db").unwrap();
+
+    let all = crate::model::thresholds::Amount::Exact(u64::MAX);
+    let thresholds = [Threshold { signal: Signal::NodeFs, value: all, grace: Duration::ZERO, reclaim: all }];
+    let mut reclaimer = trash::Reclaimer::new(deps.clone(), &thresholds);
+    while reclaimer.make_room(false).await {}
+
+    assert!(calls.lock().iter().any(|call| call == "ListImages"));
+    assert_eq!(deleted.entries().unwrap().len(), 1);
 }
 
 #[tokio::test]
