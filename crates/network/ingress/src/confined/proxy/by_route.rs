@@ -118,7 +118,7 @@ impl Proxy {
             let again = (left > 0).then(|| copy(&request)).flatten();
             let how = Sending {
                 repeat: action.retry.is_none(),
-                buffering: Buffering::FilesAndForms,
+                buffering: Buffering::UnlessStream,
                 ..Sending::to(backend, request.headers())
             };
             let sending = self.send(Box::new(request), tunnel.take(), how);
