@@ -228,4 +228,19 @@ mod tests {
         let found: Vec<String> = trusted(&maps, &[binding.unwrap()]).into_iter().map(key).collect();
         assert_eq!(found, ["ingress-nginx/map", "network/map"]);
     }
+
+    #[test]
+    fn a_released_copy_still_restricts_and_knows_its_originals() {
+        for (stored, restriction) in [
+            (include_str!("../../released/restrictions.json"), ALLOW_LIST),
+            (include_str!("../../released/restrictions-of-several.json"), SEVERAL_ORIGINALS),
+        ] {
+            let copy: ConfigMap = serde_json::from_str(stored).unwrap();
+            assert_eq!(key(&copy), format!("{NAMESPACE}/{COPY}"));
+            assert!(global::restricts(&copy));
+
+            assert_eq!(keys(wanted_copy(&[], Some(&copy))), [restriction]);
+            assert_eq!(wanted_copy(&[&original("ingress-nginx", "other")], Some(&copy)), None);
+        }
+    }
 }
