@@ -262,4 +262,16 @@ mod tests {
         let settings: Settings = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&settings).unwrap(), stored);
     }
+
+    #[test]
+    fn the_released_records_of_traefiks_ingresses_and_entry_points_are_read() {
+        let stored = include_str!("../released/compose-settings-with-traefik.json");
+        let settings: Settings = serde_json::from_str(stored).unwrap();
+        assert_eq!(settings.label_ingresses, Some(BTreeSet::from(["blog.test".to_owned()])));
+
+        let entry_points = settings.entry_points.unwrap();
+        assert_eq!(entry_points.middlewares["websecure"], ["auth@docker"]);
+        assert_eq!(entry_points.tls_options["private"], "mtls@file");
+        assert!(entry_points.unreadable.is_some());
+    }
 }
