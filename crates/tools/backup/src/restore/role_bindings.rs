@@ -24,24 +24,21 @@ enum Fate {
 }
 
 /// Removes the RoleBindings that may have been revoked from the saved `objects` of one namespace, and gives the others
-/// the subjects that they had last. Returns a note for each removed binding.
+/// the role and the subjects that they had last. Returns a note for each removed binding.
 pub fn omit_revoked(restore: &Restore<'_>, objects: &mut Vec<Value>) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     if restore.request.role_bindings {
         return Ok(notes);
     }
 
-    for mut object in std::mem::take(objects) {
+    for object in std::mem::take(objects) {
         let Some(binding) = Lossless::<RoleBinding>::of(&object)? else {
             objects.push(object);
             continue;
         };
 
         match find_fate(restore, &object)? {
-            Fate::NotRevoked(last) => {
-                object["subjects"] = last["subjects"].clone();
-                objects.push(object);
-            }
+            Fate::NotRevoked(last) => objects.push(with_grant_of(object, &last)),
             Fate::MayBeRevoked if is_only_for(&binding, &returning_accounts(restore, &binding)?) => {
                 objects.push(object)
             }
@@ -49,6 +46,15 @@ pub fn omit_revoked(restore: &Restore<'_>, objects: &mut Vec<Value>) -> Result<V
         }
     }
     Ok(notes)
+}
+
+/// The `saved` binding, with the access that its `last` state gives. A binding gets a lesser role by being created again
+/// under its name.
+fn with_grant_of(mut saved: Value, last: &Value) -> Value {
+    for field in ["roleRef", "subjects"] {
+        saved[field] = last[field].clone();
+    }
+    saved
 }
 
 fn find_fate(restore: &Restore<'_>, saved: &Value) -> Result<Fate> {
@@ -137,5 +143,12 @@ mod tests {
             let binding = typed(json!({"metadata": {"namespace": "shop"}, "subjects": [returning, other]}));
             assert_eq!(is_only_for(&binding, &["app".to_owned()]), returns, "{other}");
         }
+    }
+
+    #[test]
+    fn a_binding_that_was_given_a_lesser_role_does_not_return_with_the_saved_role() {
+        let binding =
+            |role: &str, user: &str| json!({"roleRef": {"name": role}, "subjects": [{"name": user}]});
+        assert_eq!(with_grant_of(binding("admin", "ann"), &binding("view", "bob")), binding("view", "bob"));
     }
 }
