@@ -1,7 +1,8 @@
 //! The memory that waits for clients to read it, with one limit for the whole server.
 //!
 //! Each connection has an [`Account`]. Responses and watch events are claimed on it until they are sent or dropped. A
-//! buffer that several clients wait for counts once for the server, but in full for each of their accounts.
+//! buffer that several clients wait for counts once for the server, but in full for each of their accounts. A request
+//! whose body arrives slowly is claimed too.
 //!
 //! While the server is over its limit, it closes connections of the user with the largest backlog. Nothing less would
 //! free the memory, because the HTTP library keeps the pieces that it has taken from a response. Slowness alone never
@@ -130,7 +131,7 @@ impl Backlog {
             user,
             connections = accounts.len(),
             waiting_bytes = self.bytes(),
-            "closing connections of the user with the most unread responses, because too much memory waits for clients"
+            "closing connections of the user with the most unread responses and unfinished requests, because too much memory waits for clients"
         );
         self.closed_connections.fetch_add(accounts.len() as u64, Ordering::Relaxed);
         accounts.iter().for_each(|account| account.closing.cancel());
@@ -138,7 +139,7 @@ impl Backlog {
     }
 
     pub fn render(&self, out: &mut String) {
-        let help = "Bytes of responses and watch events that wait for clients to read them.";
+        let help = "Bytes of responses, watch events and unfinished requests that wait for clients.";
         FamilyWriter::new(out, "isopod_apiserver_unread_bytes", "gauge", help).sample(&[], self.bytes());
 
         let help = "Connections that were closed because too many bytes waited for clients.";

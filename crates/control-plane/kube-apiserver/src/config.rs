@@ -32,7 +32,7 @@ pub struct Config {
     pub serves_resource_metrics: bool,
     /// The most requests that one HTTP/2 connection may have open.
     pub http2_streams_max: u32,
-    /// The most bytes of responses and watch events that may wait for all clients together.
+    /// The most bytes of responses, watch events and unfinished requests that may wait for all clients together.
     pub unread_bytes_max: usize,
     pub browsers: Browsers,
     pub tls_min_version: tls::Version,

@@ -46,6 +46,11 @@ impl Body {
         Body::Other(body.map_err(Into::into).boxed_unsync())
     }
 
+    /// The answer to a request whose body has broken off with `error`.
+    pub(super) fn unreadable(error: BoxError) -> Status {
+        Status::bad_request(format!("the request body could not be read: {error}"))
+    }
+
     /// Reads the body to its end, at most `limit` bytes of it.
     pub async fn collect(mut self, limit: usize) -> Result<Bytes, Status> {
         let mut first: Option<Bytes> = None;
@@ -54,9 +59,7 @@ impl Body {
         while let Some(frame) =
             std::future::poll_fn(|cx| http_body::Body::poll_frame(Pin::new(&mut self), cx)).await
         {
-            let frame =
-                frame.map_err(|e| Status::bad_request(format!("the request body could not be read: {e}")))?;
-            let Ok(data) = frame.into_data() else { continue };
+            let Ok(data) = frame.map_err(Body::unreadable)?.into_data() else { continue };
             length += data.len();
             if length > limit {
                 return Err(Status::request_entity_too_large(format!("limit is {limit}")));

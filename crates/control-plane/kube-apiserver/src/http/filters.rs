@@ -20,6 +20,7 @@ use super::body::Body;
 use super::negotiation::{self, Accept};
 use super::request_info::{self, Query};
 use super::revocation::SessionCredentials;
+use super::upload::Upload;
 use super::{compression, respond, streaming, unread, websocket};
 use crate::authentication::returning_node;
 use crate::backlog::Account;
@@ -36,6 +37,10 @@ use crate::server::{Asked, Impersonation, Server};
 /// How long a request may queue at the server's concurrency limit, before it gets a 429. Applies only while API
 /// Priority and Fairness is off.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// How long a request keeps its seats while its body arrives. Most bodies come with the head, and need no second wait
+/// for seats.
+const SEATED_UPLOAD_MAX: Duration = Duration::from_millis(100);
 
 /// How long a request waits for a starting server to load the stored objects, before it gets a 503.
 const LOADING_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -196,11 +201,17 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     count_as_unread(&call, response)
 }
 
-/// Counts a response to a network client in the server's backlog. It counts for the real caller, who must not escape
-/// the limit by impersonating many users.
-fn count_as_unread(call: &Call, response: Response<Body>) -> Response<Body> {
-    let Some(account) = &call.account else { return response };
+/// The account of a network client's connection in the server's backlog. It counts for the real caller, who must not
+/// escape the limit by impersonating many users.
+fn callers_account(call: &Call) -> Option<&Arc<Account>> {
+    let account = call.account.as_ref()?;
     account.set_user(if call.impersonator.is_empty() { &call.user.name } else { &call.impersonator });
+    Some(account)
+}
+
+/// Counts a response to a network client in the server's backlog.
+fn count_as_unread(call: &Call, response: Response<Body>) -> Response<Body> {
+    let Some(account) = callers_account(call) else { return response };
     unread::counted(response, account)
 }
 
@@ -356,22 +367,9 @@ async fn answer(
     }
     policy.authenticator.remove_credentials(&mut call.headers);
 
-    // Flow control. A watch holds a seat only while it begins. Other long-running requests get none, because they would
-    // never give it back.
     let long = is_long(&call.info);
-    let (mut _slot, mut permit) = (None, None);
-    if !trusted && server.flow_control.is_on() && (!long || call.info.verb == "watch") {
-        let objects = objects_to_scan(server, &call.info);
-        let (ids, admitted) = server.flow_control.admit(&call.user, &call.info, objects).await;
-        call.flow = ids;
-        permit = admitted.inspect_err(|_| call.turned_away(&server.metrics))?;
-        call.notes.waited += permit.as_ref().map_or(Duration::ZERO, Permit::waited);
-    } else if !trusted && !long {
-        let slot = Box::pin(slot(server, &call.info)).await;
-        _slot = Some(slot.inspect_err(|_| call.turned_away(&server.metrics))?);
-    }
-
-    let turn = permit.as_mut().and_then(Permit::take_turn);
+    let mut seats = if trusted { Seats::default() } else { take_seats(server, call).await? };
+    let turn = seats.permit.as_mut().and_then(Permit::take_turn);
     if turn.is_some() {
         bulk::give_way().await;
     }
@@ -400,7 +398,13 @@ async fn answer(
     }
 
     // Only short requests have a time limit.
-    let dispatching = dispatch(server, call, impersonation);
+    let awaits_body = !trusted && !long && turn.is_none() && !http_body::Body::is_end_stream(&call.body);
+    let dispatching = async {
+        if awaits_body {
+            Box::pin(receive_body(server, call, &mut seats)).await?;
+        }
+        dispatch(server, call, impersonation).await
+    };
     let answered = match long {
         true => Ok(dispatching.await),
         false => tokio::time::timeout(limit.saturating_sub(started.elapsed()), dispatching).await,
@@ -414,6 +418,55 @@ async fn answer(
         Some(turn) => Ok(bulk::hold_while_sending(response?, turn)),
         None => response,
     }
+}
+
+/// A request's share of the server's concurrency; released on drop.
+#[derive(Default)]
+struct Seats {
+    permit: Option<Permit>,
+    /// Takes the permit's place while API Priority and Fairness is off.
+    _slot: Option<tokio::sync::OwnedSemaphorePermit>,
+}
+
+/// Waits until flow control lets a request from the network run. A watch holds a seat only while it begins. Other
+/// long-running requests get none, because they would never give it back.
+async fn take_seats(server: &Server, call: &mut Call) -> Result<Seats, Status> {
+    let long = is_long(&call.info);
+    if server.flow_control.is_on() && (!long || call.info.verb == "watch") {
+        let objects = objects_to_scan(server, &call.info);
+        let (ids, admitted) = server.flow_control.admit(&call.user, &call.info, objects).await;
+        call.flow = ids;
+        let permit = admitted.inspect_err(|_| call.turned_away(&server.metrics))?;
+        call.notes.waited += permit.as_ref().map_or(Duration::ZERO, Permit::waited);
+        Ok(Seats { permit, _slot: None })
+    } else if !long {
+        let slot = Box::pin(slot(server, &call.info)).await;
+        let slot = slot.inspect_err(|_| call.turned_away(&server.metrics))?;
+        Ok(Seats { permit: None, _slot: Some(slot) })
+    } else {
+        Ok(Seats::default())
+    }
+}
+
+/// Waits until the request's body has arrived. If that takes long, the request gives up its seats and counts in the
+/// server's backlog instead, until it has its body and new seats.
+async fn receive_body(server: &Server, call: &mut Call, seats: &mut Seats) -> Result<(), Status> {
+    let mut upload = Upload::new(std::mem::take(&mut call.body));
+    let in_time = tokio::time::timeout(SEATED_UPLOAD_MAX, upload.receive()).await;
+
+    if let Ok(received) = in_time {
+        received?;
+    } else {
+        *seats = Seats::default();
+        if let Some(account) = callers_account(call) {
+            upload.count_in(account.clone());
+        }
+        upload.receive().await?;
+        *seats = take_seats(server, call).await?;
+    }
+
+    call.body = upload.into_body();
+    Ok(())
 }
 
 /// Refuses a POST to a path that `Handle::reserve` has reserved for one user, unless the request has that user's static

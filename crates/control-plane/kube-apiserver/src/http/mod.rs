@@ -13,6 +13,7 @@ pub mod respond;
 pub mod revocation;
 pub mod streaming;
 pub(crate) mod unread;
+mod upload;
 pub(crate) mod websocket;
 
 pub use body::Body;

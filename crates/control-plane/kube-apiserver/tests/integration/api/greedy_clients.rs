@@ -1,4 +1,5 @@
-//! Clients that ask for much and read nothing: they hold no seats, and the memory that waits for them is limited.
+//! Clients that read nothing, or never finish a request: they hold no seats, and the memory that waits for them is
+//! limited.
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -22,6 +23,8 @@ const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const OBJECT_BYTES: usize = 200_000;
 const LIMIT: usize = 4 << 20;
+/// What an unfinished request counts as, besides its body.
+const REQUEST_BYTES: usize = 16 << 10;
 
 /// A server with three large ConfigMaps that alice may read.
 async fn server(data: &tempfile::TempDir, change: impl FnOnce(&mut kube_apiserver::Config)) -> Cluster {
@@ -182,4 +185,63 @@ async fn events_do_not_pile_up_for_one_watch_that_is_not_read() {
         WAIT.until("nothing waits", async || unread_bytes(&cluster).await == 0).await;
         assert_eq!(closed_connections(&cluster).await, closed_before + 1);
     }
+}
+
+/// The head of alice's request for a new ConfigMap, whose body has `length` bytes.
+fn create_head(length: usize) -> String {
+    format!(
+        "POST {MAPS} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {ALICE}\r\nContent-Length: {length}\r\n\r\n"
+    )
+}
+
+#[tokio::test]
+async fn requests_with_unfinished_bodies_hold_no_seats_and_can_still_be_finished() {
+    let data = tempfile::tempdir().unwrap();
+    let cluster = server(&data, |config| {
+        config.flow_control.reading_max = 4;
+        config.flow_control.writing_max = 4;
+    })
+    .await;
+    let body = json!({"metadata": {"name": "late"}}).to_string();
+    let (begun, rest) = body.split_at(5);
+
+    let mut unfinished = Vec::new();
+    for count in 1..=12 {
+        let mut stream = negotiate(&cluster, "http/1.1").await;
+        stream.write_all((create_head(body.len()) + begun).as_bytes()).await.unwrap();
+        stream.flush().await.unwrap();
+        WAIT.until("the request is counted", async || unread_bytes(&cluster).await >= count * REQUEST_BYTES)
+            .await;
+        unfinished.push(stream);
+    }
+
+    let level = r#"priority_level="global-default""#;
+    assert_eq!(metric(&cluster, "apiserver_flowcontrol_current_executing_seats{", level).await, 0.0);
+    let create = "POST /apis/coordination.k8s.io/v1/namespaces/default/leases";
+    assert_eq!(cluster.send(ALICE, create, &[], &json!({"metadata": {"name": "l"}})).await.code, 201);
+
+    let mut status = [0; 12];
+    unfinished[0].write_all(rest.as_bytes()).await.unwrap();
+    unfinished[0].flush().await.unwrap();
+    unfinished[0].read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 201");
+}
+
+#[tokio::test]
+async fn the_client_with_too_many_bytes_of_unfinished_bodies_is_closed() {
+    let data = tempfile::tempdir().unwrap();
+    let cluster = server(&data, |config| config.unread_bytes_max = LIMIT).await;
+    let half = create_head(2 * OBJECT_BYTES) + &" ".repeat(OBJECT_BYTES);
+
+    let mut unfinished = Vec::new();
+    for _ in 0..2 * LIMIT / OBJECT_BYTES {
+        let mut stream = negotiate(&cluster, "http/1.1").await;
+        // The server may close the connection at any time.
+        let _ = stream.write_all(half.as_bytes()).await;
+        let _ = stream.flush().await;
+        unfinished.push(stream);
+    }
+
+    WAIT.until("connections are closed", async || closed_connections(&cluster).await > 0).await;
+    WAIT.until("the rest fits", async || unread_bytes(&cluster).await <= LIMIT).await;
 }
