@@ -5,7 +5,7 @@
 //! holds nothing but the revision it wants next and reads the shared history, so a slow one costs nothing and is
 //! cancelled when that revision is compacted.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ use crate::shared::{Counts, Leadership, Shared};
 pub use crate::snapshot::HashKv;
 use crate::snapshot::Snapshot;
 use crate::state::{Applied, EventsMax, Found, Happened, Scan, is_one_key};
+use crate::watch_positions::WatchPositions;
 
 /// The longest lease, as in etcd.
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
@@ -137,6 +138,7 @@ impl Engine {
             replicated: AtomicBool::new(false),
             leadership: watch::channel(Leadership::default()).0,
             round_trips: RoundTrips::default(),
+            watch_positions: WatchPositions::default(),
             answers: OnceLock::new(),
             about: OnceLock::new(),
             removed: watch::channel(false).0,
@@ -314,7 +316,7 @@ impl Engine {
             shared: self.shared.clone(),
             applied: self.shared.applied.clone(),
             ranges,
-            next: from,
+            next: self.shared.watch_positions.add(from),
             previous,
         };
         Box::pin(futures::stream::unfold(Some(watcher), |watcher| async move {
@@ -721,21 +723,23 @@ struct Watcher {
     shared: Arc<Shared>,
     applied: watch::Receiver<Revision>,
     ranges: Vec<KeyRange>,
-    next: Revision,
+    /// The revision to read next, as [`WatchPositions`] sees it.
+    next: Arc<AtomicI64>,
     previous: bool,
 }
 
 impl Watcher {
     /// The next batch; `None` when the store has stopped.
     async fn step(&mut self) -> Option<Result<EventBatch, Error>> {
-        while *self.applied.borrow_and_update() < self.next {
+        let next = self.next.load(Ordering::Relaxed);
+        while *self.applied.borrow_and_update() < next {
             self.applied.changed().await.ok()?;
         }
         let options = &self.shared.options;
         let max = EventsMax { events: options.watch_batch_events, bytes: options.watch_batch_bytes };
-        let batch = self.shared.events(&self.ranges, self.next, max, self.previous).await;
+        let batch = self.shared.events(&self.ranges, next, max, self.previous).await;
         if let Ok(batch) = &batch {
-            self.next = batch.revision + 1;
+            self.next.store(batch.revision + 1, Ordering::Relaxed);
         }
         Some(batch)
     }

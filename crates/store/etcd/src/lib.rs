@@ -91,6 +91,7 @@ pub mod state;
 mod tls;
 pub mod tools;
 mod version;
+mod watch_positions;
 
 pub use disk::Directory;
 pub use engine::{Engine, HashKv, LeaseGrant, LeaseStatus, Options, Size};

@@ -18,6 +18,7 @@ use crate::recovery::Owner;
 use crate::request::AlarmKind;
 use crate::round_trips::RoundTrips;
 use crate::state::State;
+use crate::watch_positions::WatchPositions;
 
 /// State shared by the log thread and the engine's handles.
 pub(crate) struct Shared {
@@ -28,6 +29,7 @@ pub(crate) struct Shared {
     pub applied: watch::Receiver<Revision>,
     /// The revision up to which compacted versions have been dropped.
     pub swept: watch::Receiver<Revision>,
+    pub watch_positions: WatchPositions,
     /// Makes an idle log thread do its maintenance.
     pub wake_log: Box<dyn Fn() + Send + Sync>,
     /// Set once: the fatal error that stopped all writes.

@@ -315,9 +315,13 @@ impl State {
         self.bytes_in_use - self.live_bytes
     }
 
-    /// Compacts, outside the log, so that at most `kept_bytes` of replaced versions remain. Returns the revision,
-    /// unless there is nothing to compact.
-    pub(crate) fn compact_keeping(&mut self, kept_bytes: u64) -> Option<Revision> {
+    /// Compacts, outside the log, so that at most `kept_bytes` of replaced versions remain, but no further than
+    /// `revision_max`. Returns the revision, unless there is nothing to compact.
+    pub(crate) fn compact_keeping(&mut self, kept_bytes: u64, revision_max: Revision) -> Option<Revision> {
+        if revision_max <= self.compacted {
+            return None;
+        }
+
         let mut bytes = 0;
         let mut uncompacted =
             self.events.iter().rev().take_while(|event| event.mod_revision > self.compacted);
@@ -327,7 +331,7 @@ impl State {
             bytes > kept_bytes
         });
 
-        self.compacted = newest_too_old?.mod_revision;
+        self.compacted = newest_too_old?.mod_revision.min(revision_max);
         Some(self.compacted)
     }
 

@@ -262,6 +262,8 @@ impl Cache {
     async fn follow(self: &Arc<Cache>) -> Result<(), storage::Error> {
         let found = self.store.range(RangeRequest::new(KeyRange::prefix(ROOT))).await?;
         let revision = found.revision as u64;
+        // A store with a low disk keeps the changes for an open watch while the listing is decoded.
+        let events = self.store.watch(KeyRange::prefix(ROOT), found.revision + 1).await;
         // A cache that was added in between would miss its share.
         let registering = self.registering.lock().await;
 
@@ -284,7 +286,7 @@ impl Cache {
         self.synced.store(true, Ordering::Release);
         drop(registering);
 
-        let mut events = self.store.watch(KeyRange::prefix(ROOT), found.revision + 1).await?;
+        let mut events = events?;
         let mut owing: Owing = Vec::new();
         loop {
             let due = owing.iter().map(|(at, _)| *at).min();

@@ -5,7 +5,8 @@
 //! free space allows. The store then compacts, and removes files as soon as it can.
 //!
 //! This compaction is the member's own, and is not logged: a member with a full disk could not append the entries that
-//! come before it. The checkpoint that precedes the removal of any file makes it durable.
+//! come before it. The checkpoint that precedes the removal of any file makes it durable. It spares the
+//! recent revisions that a watch has yet to read, because a watch that is cut off must list everything again.
 //!
 //! Checkpoints and the cleaner need room before they free any. A reserve file holds that room, and is lent to them when
 //! the disk is full. Writes are refused meanwhile, or they would use it up.
@@ -13,6 +14,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use storage::Revision;
 use tokio::time::Instant;
 
 use super::Log;
@@ -22,6 +24,9 @@ use crate::disk::Space;
 const RESERVE_FILE: &str = "reserve.tmp";
 /// How often the free space is read while little is written.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A revision waits for the watches for at least this time, and for about twice as long at most. The disk may fill
+/// meanwhile.
+const WATCH_GRACE: Duration = Duration::from_secs(1);
 /// A generous estimate of what a checkpoint takes for each key.
 const CHECKPOINT_BYTES_PER_KEY: u64 = 160;
 /// The store leaves one part in so many of the disk alone. Below that, a kubelet evicts pods.
@@ -44,6 +49,10 @@ pub(super) struct Room {
     checked_at: Option<Instant>,
     /// The count of appended bytes at the last check.
     appended: u64,
+    /// The revision up to which the watches have had their [`WATCH_GRACE`].
+    overdue: Revision,
+    /// The revision that becomes overdue next, and since when it waits.
+    in_grace: Option<(Revision, Instant)>,
 }
 
 impl Room {
@@ -55,6 +64,14 @@ impl Room {
     pub fn refused(&mut self) {
         self.was_refused = true;
         self.check_soon();
+    }
+
+    /// Advances `overdue`. `revision` is the store's present revision.
+    fn age_revisions(&mut self, revision: Revision) {
+        let (waiting, since) = *self.in_grace.get_or_insert((revision, Instant::now()));
+        if since.elapsed() >= WATCH_GRACE {
+            (self.overdue, self.in_grace) = (waiting, Some((revision, Instant::now())));
+        }
     }
 }
 
@@ -89,6 +106,7 @@ impl Log {
 
         let (history, used) = {
             let state = self.shared.state.read();
+            self.room.age_revisions(state.revision());
             (state.history_bytes(), state.file_use().values().sum::<u64>())
         };
         let dead = self.files.values().map(|(_, len)| len).sum::<u64>().saturating_sub(used);
@@ -108,7 +126,13 @@ impl Log {
     }
 
     fn compact_early(&mut self, kept_bytes: u64, space: Space) {
-        let Some(revision) = self.shared.state.write().compact_keeping(kept_bytes) else { return };
+        let compacted = self.shared.state.read().compacted();
+        let unread = self.shared.watch_positions.oldest_after(compacted);
+        let revision_max = unread.map_or(Revision::MAX, |next| self.room.overdue.max(next - 1));
+
+        let Some(revision) = self.shared.state.write().compact_keeping(kept_bytes, revision_max) else {
+            return;
+        };
         tracing::info!(revision, free_bytes = space.free_bytes, "compacted early, because the disk is low");
     }
 

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use etcd::disk::Disk;
 use etcd::{Engine, Op, Options, Put, Query, Txn};
+use futures::StreamExt as _;
 use futures::future::join_all;
-use storage::{KeyRange, Store};
+use storage::{Error, KeyRange, Store};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, FIRST, TICK};
@@ -79,6 +80,40 @@ fn a_busy_key_never_fills_a_small_disk() {
         let after = open(&disk.after_power_loss(|_| 0), &options()).unwrap();
         assert_eq!(dump(&after).await, dump(&engine).await);
         assert_eq!(dump(&after).await.len(), 31);
+    });
+}
+
+#[test]
+fn early_compaction_spares_what_a_watch_is_about_to_read() {
+    simulate(async {
+        let disk = FakeDisk::default();
+        resize(&disk, 300_000);
+        let engine = open(&disk, &options()).unwrap();
+        let mut watch = engine.watch(KeyRange::prefix("/"), 2).await.unwrap();
+
+        churn(&engine, 0..35).await;
+        while watch.next().await.unwrap().unwrap().revision < engine.current_revision() {}
+
+        churn(&engine, 35..36).await;
+        assert!(engine.compacted() > 2);
+    });
+}
+
+#[test]
+fn early_compaction_cuts_off_a_watch_that_is_not_read() {
+    simulate(async {
+        let disk = FakeDisk::default();
+        resize(&disk, 300_000);
+        let engine = open(&disk, &options()).unwrap();
+        let mut watch = engine.watch(KeyRange::prefix("/"), 2).await.unwrap();
+
+        churn(&engine, 0..35).await;
+        for round in 35..38 {
+            sleep(Duration::from_secs(1)).await;
+            churn(&engine, round..round + 1).await;
+        }
+
+        assert!(matches!(watch.next().await, Some(Err(Error::TooSlow))));
     });
 }
 
