@@ -3,6 +3,7 @@
 //!
 //! Each seed draws links with delay, jitter, loss and little bandwidth, clocks that run at different speeds, and
 //! perhaps a greedy client. The cluster is checked whole, then without one member, and then with that member back.
+//! Other runs have a dead link between two members that both reach the third.
 
 use std::time::Duration;
 
@@ -95,9 +96,9 @@ async fn write_greedily(engine: &Engine, end: Instant) -> usize {
     join_all(writers).await.into_iter().sum()
 }
 
-/// Calls every running member for a while. Returns the bytes that the greedy client wrote meanwhile.
-async fn check_progress(cluster: &Cluster, conditions: &Conditions) -> usize {
-    let engines: Vec<Engine> = FIRST.into_iter().filter_map(|id| cluster.engine(id)).collect();
+/// Calls those of `members` that run, for a while. Returns the bytes that the greedy client wrote meanwhile.
+async fn check_progress(cluster: &Cluster, members: &[u64], conditions: &Conditions) -> usize {
+    let engines: Vec<Engine> = members.iter().filter_map(|id| cluster.engine(*id)).collect();
     let terms_before: Vec<u64> = engines.iter().map(|engine| engine.lead().term).collect();
     let end = Instant::now() + CHECKED_FOR;
 
@@ -119,9 +120,9 @@ async fn check_progress(cluster: &Cluster, conditions: &Conditions) -> usize {
     greedy_bytes
 }
 
-/// Waits until every running member has answered a read and a write.
-async fn await_service(cluster: &Cluster, conditions: &Conditions, bound: Duration) {
-    let served = FIRST.into_iter().filter_map(|id| cluster.engine(id)).map(|engine| async move {
+/// Waits until those of `members` that run have each answered a read and a write.
+async fn await_service(cluster: &Cluster, members: &[u64], conditions: &Conditions, bound: Duration) {
+    let served = members.iter().filter_map(|id| cluster.engine(*id)).map(|engine| async move {
         while put(&engine, "/key", "value").await.is_err() || engine.revision().await.is_err() {
             sleep(TICK).await;
         }
@@ -149,20 +150,89 @@ async fn run(seed: u64) {
     }
     conditions.impose(&wires);
     sleep(Duration::from_secs(1) + 8 * conditions.round_trip()).await;
-    await_service(&cluster, &conditions, bound).await;
-    check_progress(&cluster, &conditions).await;
+    await_service(&cluster, &FIRST, &conditions, bound).await;
+    check_progress(&cluster, &FIRST, &conditions).await;
 
     cluster.crash(dice.pick(&FIRST).unwrap());
-    await_service(&cluster, &conditions, bound).await;
-    let missed_bytes = check_progress(&cluster, &conditions).await;
+    await_service(&cluster, &FIRST, &conditions, bound).await;
+    let missed_bytes = check_progress(&cluster, &FIRST, &conditions).await;
 
     cluster.restart().await;
-    await_service(&cluster, &conditions, bound + conditions.links[0].time_to_send(missed_bytes)).await;
-    check_progress(&cluster, &conditions).await;
+    await_service(&cluster, &FIRST, &conditions, bound + conditions.links[0].time_to_send(missed_bytes))
+        .await;
+    check_progress(&cluster, &FIRST, &conditions).await;
     cluster.stop();
 }
 
 #[test]
 fn every_call_ends_in_time_on_slow_links() {
     run_seeds(16, |seed| simulate(run(seed)));
+}
+
+/// A link between two members that is dead in one direction or in both. Both members reach the third.
+#[derive(Debug)]
+struct DeadLink {
+    from: u64,
+    to: u64,
+    both_ways: bool,
+}
+
+impl DeadLink {
+    fn draw(dice: &Dice) -> DeadLink {
+        let (from, to) = dice.pick(&[(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)]).unwrap();
+        DeadLink { from, to, both_ways: dice.one_in(2) }
+    }
+
+    fn impose(&self, wires: &Wires) {
+        wires.cut(self.from, self.to);
+        if self.both_ways {
+            wires.cut(self.to, self.from);
+        }
+    }
+
+    fn third(&self) -> u64 {
+        FIRST.into_iter().find(|id| ![self.from, self.to].contains(id)).unwrap()
+    }
+
+    /// The members that can talk to `leader`, and the leader itself. Nobody relays messages for the others.
+    fn served_by(&self, leader: u64) -> Vec<u64> {
+        if leader == self.third() { FIRST.to_vec() } else { vec![leader, self.third()] }
+    }
+}
+
+async fn run_with_dead_link(seed: u64) {
+    let dice = Dice::new(seed);
+    let (conditions, dead) = (Conditions::draw(&dice), DeadLink::draw(&dice));
+    let wires = Wires::new(dice.clone()).without_long_delays();
+    let cluster = Cluster::start_with(wires.clone(), dice.clone(), Options::default()).await;
+    FIRST.into_iter().for_each(|id| cluster.skew_clock(id));
+    let bound = conditions.election_bound() + Options::default().read_timeout;
+    let leader = || cluster.engine(dead.third()).unwrap().lead().leader;
+
+    conditions.impose(&wires);
+    sleep(Duration::from_secs(1) + 8 * conditions.round_trip()).await;
+    await_service(&cluster, &FIRST, &conditions, bound).await;
+
+    // A member that no longer hears the leader does not depose it.
+    dead.impose(&wires);
+    let mut missed_bytes = check_progress(&cluster, &dead.served_by(leader()), &conditions).await;
+
+    // A member that has fallen behind may have to catch up, before the next leader has a quorum.
+    cluster.crash(leader());
+    cluster.restart().await;
+    let catching_up = |bytes| bound + conditions.links[0].time_to_send(bytes);
+    await_service(&cluster, &[dead.third()], &conditions, catching_up(missed_bytes)).await;
+    let served = dead.served_by(leader());
+    await_service(&cluster, &served, &conditions, catching_up(missed_bytes)).await;
+    missed_bytes += check_progress(&cluster, &served, &conditions).await;
+
+    wires.heal();
+    conditions.impose(&wires);
+    await_service(&cluster, &FIRST, &conditions, catching_up(missed_bytes)).await;
+    cluster.stop();
+}
+
+#[test]
+fn every_call_ends_in_time_beside_a_dead_link() {
+    run_seeds(16, |seed| simulate(run_with_dead_link(seed)));
 }
