@@ -204,3 +204,48 @@ async fn await_announcement(store: &dyn Store, after: Revision) -> Result<()> {
     }
     bail!("the watch has ended")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use pki::keyring::Keyring;
+
+    use super::*;
+
+    /// The key and the value in a sample of the store.
+    fn entry(sample: &'static str) -> (&'static str, &'static str) {
+        sample.trim_end().split_once('\n').unwrap()
+    }
+
+    fn released_certificates() -> BTreeSet<String> {
+        ["0a", "1b"].map(|byte| byte.repeat(32)).into()
+    }
+
+    #[test]
+    fn the_released_announcement_is_read_and_keeps_its_form() {
+        let (key, value) = entry(include_str!("../released/removal.txt"));
+        let ending: Ending = serde_json::from_str(value).unwrap();
+
+        assert_eq!(ending.certificates, released_certificates());
+        assert_eq!(ending.new_admin.as_deref(), Some("c"));
+        assert_eq!(ending.key(), key);
+        assert_eq!(serde_json::to_string(&ending).unwrap(), value);
+    }
+
+    #[tokio::test]
+    async fn the_released_claim_of_certificates_is_read() {
+        let (key, value) = entry(include_str!("../released/certificate-claims.txt"));
+        let directory = tempfile::tempdir().unwrap();
+        let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());
+        let options = etcd::Options { sync: false, ..etcd::Options::default() };
+        let store: Arc<dyn Store> = Arc::new(etcd::Engine::open(disk, options).unwrap());
+
+        let change = Change::Put { value: value.into(), lease: 0 };
+        store.write(WriteRequest { key: key.into(), expect: Expect::Absent, change }).await.unwrap();
+
+        let keyring = Arc::new(Keyring::single(directory.path()));
+        let claims = Claims { name: "a".into(), store, member: None, keyring };
+        assert_eq!(claims.read(Subject::Certificates, "b").await.unwrap(), Some(released_certificates()));
+    }
+}

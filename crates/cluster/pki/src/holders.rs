@@ -110,6 +110,15 @@ mod tests {
     }
 
     #[test]
+    fn the_released_revocations_are_read_and_keep_their_form() {
+        let sample = include_str!("../released/holders.json").trim_end();
+        let holders: Holders = serde_json::from_str(sample).unwrap();
+
+        assert!(holders.revoked.contains(&"0a".repeat(32)));
+        assert_eq!(holders.changes().unwrap()[FILE].as_deref(), Some(sample));
+    }
+
+    #[test]
     fn a_server_replaces_only_those_of_its_certificates_that_are_revoked() {
         let directory = tempfile::tempdir().unwrap();
         let certificates = || crate::Pki::open(directory.path()).unwrap().client_certificates().unwrap();
