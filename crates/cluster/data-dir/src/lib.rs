@@ -47,6 +47,8 @@ pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
 /// The subdirectory in which a server remembers its own values of the cluster-wide settings (flags), and keeps its
 /// copies of the files that those settings name and that other servers share.
 pub const CLUSTER_SETTINGS: &str = "cluster-settings";
+/// The file in [`CLUSTER_SETTINGS`] in which a server remembers its own protections. It has no secret of the cluster.
+pub const PROTECTIONS_RECORD: &str = "protections.json";
 
 /// The names of the files and directories that Isopod writes at the top of a data directory, and that a purge deletes.
 /// [`SET_ASIDE`] and [`USER_DIRECTORIES`] have the other names.

@@ -101,7 +101,8 @@ pub fn erase_keys(data_dir: &Path) -> Result<()> {
     remove(&pki::node_token_file(data_dir))?;
     remove(&token::file(data_dir))?;
     remove(&data_dir.join(pki::keyring::DIRECTORY))?;
-    remove(&data_dir.join(data_dir::CLUSTER_SETTINGS))?;
+    // Without its record, a server that rejoins would count as just upgraded, and could keep its own protections.
+    empty(&data_dir.join(data_dir::CLUSTER_SETTINGS), &[data_dir::PROTECTIONS_RECORD])?;
     data_dir::sync(data_dir)?;
 
     empty(&keys, &FOR_ASKING)?;
@@ -173,5 +174,18 @@ mod tests {
         assert!(!can_ask(data) && !life::has_cluster(data));
         assert_eq!(erased.map(|name| data.join(name).exists()), [false; 4]);
         assert_eq!(kept.map(|name| data.join(name).exists()), [true; 4]);
+    }
+
+    #[test]
+    fn an_erased_server_loses_the_clusters_policy_files_and_remembers_its_own_protections() {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = directory.path().join(data_dir::CLUSTER_SETTINGS);
+        let (copies, record) = (settings.join("protections"), settings.join(data_dir::PROTECTIONS_RECORD));
+        std::fs::create_dir_all(&copies).unwrap();
+        std::fs::write(&record, "{}").unwrap();
+
+        erase_keys(directory.path()).unwrap();
+
+        assert_eq!(entries(&settings).unwrap(), [record]);
     }
 }
