@@ -132,8 +132,8 @@ impl ClusterFlags {
     }
 
     /// Follows the cluster's flags. The API server must be ready.
-    pub fn start(self, components: &mut Supervisor, tasks: &Tasks) {
-        self.protections.follow_keys();
+    pub fn start(mut self, components: &mut Supervisor, tasks: &Tasks) {
+        self.protections.follow_edits(tasks);
         let context = (self, tasks.register(TASK));
         components.keep_running("cluster-flags", move |shutdown| {
             let (this, task) = context.clone();

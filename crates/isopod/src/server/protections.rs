@@ -11,6 +11,7 @@ use cluster_settings::protections::{self, InForce, Objection, Own, Resolved};
 use etcd::rpc::Member;
 use futures::FutureExt as _;
 use host::on_trial;
+use membership::tasks::{Reporter, Tasks};
 use membership::version::{Release, unfinished_upgrade_to};
 use parking_lot::Mutex;
 use pki::keyring::Keyring;
@@ -20,6 +21,8 @@ use tokio::sync::Notify;
 const SHARED_SINCE: Release = (0, 8);
 /// How soon the other servers learn of an edit of a file that the API server reads again without a restart.
 const READ_FILES_EVERY: Duration = Duration::from_secs(3);
+/// The name of the background task, whose error says why such an edit is refused.
+const TASK: &str = "policy-files";
 
 #[derive(Clone)]
 pub struct Config {
@@ -38,7 +41,7 @@ struct State {
 }
 
 struct Refused {
-    edited: Own,
+    edit: Result<Own, String>,
     why: String,
 }
 
@@ -87,48 +90,47 @@ impl Config {
         protections::resolve(&self.side())
     }
 
-    fn refused_edit(&self) -> Option<Own> {
-        self.state.lock().refused.as_ref().map(|refused| refused.edited.clone())
+    fn refused_edit(&self) -> Option<Result<Own, String>> {
+        self.state.lock().refused.as_ref().map(|refused| refused.edit.clone())
     }
 
-    /// Says that an edited file is not in force, because it is invalid.
-    fn problem_of_edit(&self) -> Option<String> {
-        let state = self.state.lock();
-        Some(format!(
-            "an edited file is not in force, because it is invalid: {}",
-            state.refused.as_ref()?.why
-        ))
+    /// Says why the latest edit of a file is refused, if it is.
+    fn refusal(&self) -> Option<String> {
+        self.state.lock().refused.as_ref().map(|refused| refused.why.clone())
     }
 
-    /// Takes an edit of the files that the API server reads again, if it is valid. Returns whether there was one.
-    async fn reload_files(&self) -> Result<bool> {
+    /// Takes an edit of the files that the API server reads again, if it is valid.
+    async fn reload_files(&self) -> Result<()> {
         let own = self.side().own;
-        let Some(edited) = own.reloaded() else {
+        let Some(edit) = own.reloaded() else {
             self.state.lock().refused = None;
-            return Ok(false);
+            return Ok(());
         };
-        if self.refused_edit().as_ref() == Some(&edited) {
-            return Ok(false);
+        if self.refused_edit().as_ref() == Some(&edit) {
+            return Ok(());
         }
 
-        let check = self.check_files.clone();
-        let checked = tokio::task::spawn_blocking(move || check()).await?;
-        if own.reloaded().as_ref() != Some(&edited) {
+        let mut checked = edit.clone();
+        if checked.is_ok() {
+            let check = self.check_files.clone();
+            if let Err(error) = tokio::task::spawn_blocking(move || check()).await? {
+                checked = Err(format!("{error:#}"));
+            }
+        }
+        if own.reloaded().as_ref() != Some(&edit) {
             // The check may have seen another edit.
-            return Ok(false);
+            return Ok(());
         }
 
         let mut state = self.state.lock();
-        match &checked {
-            Ok(()) => (state.side.own, state.refused) = (edited, None),
-            Err(error) => {
-                tracing::warn!(
-                    "the other servers do not get an edited file, because it is invalid: {error:#}"
-                );
-                state.refused = Some(Refused { edited, why: format!("{error:#}") });
+        match checked {
+            Ok(edited) => (state.side.own, state.refused) = (edited, None),
+            Err(why) => {
+                tracing::warn!("the cluster does not take an edited file: {why}");
+                state.refused = Some(Refused { edit, why });
             }
         }
-        Ok(checked.is_ok())
+        Ok(())
     }
 }
 
@@ -150,15 +152,19 @@ pub struct Protections {
     /// `None` unless the store is replicated.
     member: Option<Arc<Member>>,
     keys_changed: Arc<Notify>,
+    /// `None` until the server serves, and if it has no file that the API server reads again.
+    task: Option<Reporter>,
 }
 
 impl Protections {
     pub fn new(config: Config, keyring: Arc<Keyring>, member: Option<Arc<Member>>) -> Protections {
-        Protections { config, keyring, member, keys_changed: Arc::default() }
+        Protections { config, keyring, member, keys_changed: Arc::default(), task: None }
     }
 
-    /// Makes [`Protections::changed`] notice the other servers' edits.
-    pub fn follow_keys(&self) {
+    /// Makes [`Protections::changed`] notice the other servers' edits, and reports this server's invalid ones in `tasks`.
+    pub fn follow_edits(&mut self, tasks: &Tasks) {
+        self.task = self.config.side().own.has_reloaded_files().then(|| tasks.register(TASK));
+
         let changed = self.keys_changed.clone();
         self.keyring.on_change(Box::new(move || {
             changed.notify_one();
@@ -169,6 +175,10 @@ impl Protections {
     /// Updates this server's copies of the cluster's files. Publishes its edits if it `is_ready` with them.
     pub async fn synchronize(&self, is_ready: bool) -> Result<Compared> {
         self.config.reload_files().await?;
+        if let Some(task) = &self.task {
+            task.report(self.config.refusal());
+        }
+
         let resolved = self.config.resolve()?;
         let wanted = resolved.in_force()?;
         let must_restart = wanted != self.config.running;
@@ -195,7 +205,7 @@ impl Protections {
 
         Ok(Compared {
             report,
-            problems: resolved.problems().into_iter().chain(self.config.problem_of_edit()).collect(),
+            problems: resolved.problems(),
             must_restart,
             is_held: upgrade.is_some(),
             has_published: publishes && resolved.is_pending(),
@@ -225,6 +235,34 @@ impl Protections {
         tokio::select! {
             () = self.keys_changed.notified() => {}
             () = edited, if own.has_reloaded_files() => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_invalid_edit_fails_its_own_task_until_it_is_corrected() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("authentication.yaml");
+        std::fs::write(&file, "jwt: []").unwrap();
+
+        let own = Own::read([("authentication-config".to_owned(), vec![file.display().to_string()])].into());
+        let side = protections::Config { data_dir: directory.path().to_owned(), own, ..Default::default() };
+        let refuse = || -> Result<()> { anyhow::bail!("unknown field") };
+        let config = Config::new(side, InForce::default(), Arc::new(refuse));
+        let mut server = Protections::new(config, Arc::new(Keyring::single(directory.path())), None);
+        let tasks = Tasks::new("a".into());
+        server.follow_edits(&tasks);
+
+        for (text, is_refused) in [("jwt: [", true), ("jwt: []", false), ("jtw: []", true)] {
+            std::fs::write(&file, text).unwrap();
+            let compared = server.synchronize(false).await.unwrap();
+
+            assert_eq!(tasks.list()[0].error.is_some(), is_refused, "{text}");
+            assert!(compared.problems.is_empty(), "{text}");
         }
     }
 }

@@ -43,6 +43,11 @@ fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
         "notifications" => {
             ("notifications", "deliver a notification", "Check --notify-url, then run isopod notify test.")
         }
+        "policy-files" => (
+            "configuration",
+            "apply an edited policy file",
+            "Correct the file there. The server then applies it.",
+        ),
         "settings" | "flags" => {
             ("settings", "use the settings that the servers share", "See sudo isopod status there.")
         }
