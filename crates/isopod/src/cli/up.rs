@@ -110,6 +110,7 @@ pub async fn start_server(flags: &ServerFlags, settings: &Settings, keep: KeepFl
         node::requirements::kubelet_ports_are_free(&flags.node_config())?;
     }
     if !flags.disable_agent {
+        super::server::original::check_is_stopped(&flags.data_dir).await?;
         warn(node::requirements::warnings(&flags.node_config()));
     }
 

@@ -5,6 +5,7 @@ mod cluster_flags;
 mod config;
 pub mod leaving;
 mod membership_config;
+pub mod original;
 mod parts;
 pub mod preflight;
 mod snapshots_config;

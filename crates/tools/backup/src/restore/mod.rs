@@ -53,6 +53,7 @@ use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use flags::Flags;
 use latest::Known;
+pub use original::find_original;
 use request::{ChosenFiles, Request, Subject};
 pub use rollback::Handover;
 use rollback::Purpose;

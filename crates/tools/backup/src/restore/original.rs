@@ -51,6 +51,14 @@ pub fn check_is_stopped(source: &Source<'_>) -> Result<()> {
     Ok(())
 }
 
+/// The address of a running server among a cluster's saved `endpoints`, which are those of the Service `kubernetes`.
+/// `authorities` are the cluster's CAs in PEM.
+pub async fn find_original(endpoints: &EndpointSlice, authorities: String) -> Result<Option<SocketAddr>> {
+    let mut servers = SavedServers { authorities, ..SavedServers::default() };
+    servers.add_addresses(endpoints);
+    servers.find_running().await
+}
+
 fn describes_servers(saved: &Value) -> bool {
     object::namespace(saved) == "default"
         && matches!(
@@ -70,14 +78,17 @@ impl SavedServers {
                 continue;
             }
 
-            let slice: EndpointSlice = client::view(saved)?;
-            let hosts = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
-            for host in hosts.filter_map(|host| host.parse().ok()) {
-                let ports = slice.ports.iter().flatten().filter_map(|port| u16::try_from(port.port?).ok());
-                servers.addresses.extend(ports.map(|port| SocketAddr::new(host, port)));
-            }
+            servers.add_addresses(&client::view::<EndpointSlice>(saved)?);
         }
         Ok(servers)
+    }
+
+    fn add_addresses(&mut self, slice: &EndpointSlice) {
+        let hosts = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+        for host in hosts.filter_map(|host| host.parse().ok()) {
+            let ports = slice.ports.iter().flatten().filter_map(|port| u16::try_from(port.port?).ok());
+            self.addresses.extend(ports.map(|port| SocketAddr::new(host, port)));
+        }
     }
 
     /// The first address at which a server of the cluster runs.
