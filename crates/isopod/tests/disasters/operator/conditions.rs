@@ -20,6 +20,8 @@ const CABLES_OF_ROUND_TRIP: u32 = 4;
 const NARROW_BITS_PER_SECOND: u32 = 4_000_000;
 /// The large writes of one step. More would fill a server's small disk.
 const LARGE_WRITES_MAX: usize = 40;
+/// The large writes take half of a narrow link. If they took more than all of it, its server would only fall behind.
+const PAUSE_BETWEEN_LARGE_WRITES: Duration = Duration::from_millis(400);
 const UNREAD_WATCHES: usize = 300;
 /// The API's address, in a second network that only the servers and the clients have.
 const API_ADDRESS: &str = "198.51.100.100";
@@ -180,5 +182,6 @@ fn write_again_and_again(api: &Api, at: usize, name: &str, is_done: &AtomicBool)
         let patch = json!({"data": {"round": round.to_string()}});
         // Only the other client is owed progress.
         let _ = api.call(at, "PATCH", &format!("{CONFIG_MAPS}/{name}"), Some(&patch));
+        std::thread::sleep(PAUSE_BETWEEN_LARGE_WRITES);
     }
 }
