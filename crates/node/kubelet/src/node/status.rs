@@ -373,13 +373,15 @@ pub fn comparable(status: &NodeStatus) -> Value {
     value
 }
 
-/// Whether the volumes in use or a condition in the API differ from the node's own, as after the node was unreachable
-/// and marked Unknown.
+/// Whether the API has another address, port, condition or volume in use than the node. That happens when the node was
+/// unreachable and marked Unknown, and when a restore brings an earlier Node back.
 pub fn contradicts(api: &NodeStatus, own: &NodeStatus) -> bool {
     let of = |status: &'_ NodeStatus, kind: &str| {
         status.conditions.iter().flatten().find(|c| c.type_ == kind).map(|c| c.status.clone())
     };
-    api.volumes_in_use.iter().flatten().ne(own.volumes_in_use.iter().flatten())
+    api.addresses != own.addresses
+        || api.daemon_endpoints != own.daemon_endpoints
+        || api.volumes_in_use.iter().flatten().ne(own.volumes_in_use.iter().flatten())
         || own.conditions.iter().flatten().any(|c| of(api, &c.type_).as_ref() != Some(&c.status))
 }
 
@@ -426,6 +428,20 @@ mod tests {
         {
             assert_eq!(DECLARED_FEATURES.contains(&feature), declared, "{feature}");
         }
+    }
+
+    #[test]
+    fn an_earlier_address_or_port_that_a_restore_has_brought_back_is_detected() {
+        let status = |address: &str, port| NodeStatus {
+            addresses: Some(vec![NodeAddress { type_: "InternalIP".into(), address: address.into() }]),
+            daemon_endpoints: Some(NodeDaemonEndpoints { kubelet_endpoint: Some(DaemonEndpoint { port }) }),
+            ..NodeStatus::default()
+        };
+        let own = status("192.0.2.100", 10250);
+
+        assert!(!contradicts(&own, &own));
+        assert!(contradicts(&status("192.0.2.14", 10250), &own));
+        assert!(contradicts(&status("192.0.2.100", 10260), &own));
     }
 
     #[test]
