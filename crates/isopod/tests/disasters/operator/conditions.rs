@@ -19,9 +19,11 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const CABLES_OF_ROUND_TRIP: u32 = 4;
 const NARROW_BITS_PER_SECOND: u32 = 4_000_000;
 /// The large writes of one step. More would fill a server's small disk.
-const LARGE_WRITES_MAX: usize = 40;
-/// The large writes take half of a narrow link. If they took more than all of it, its server would only fall behind.
-const PAUSE_BETWEEN_LARGE_WRITES: Duration = Duration::from_millis(400);
+const LARGE_WRITES_MAX: usize = 100;
+/// Each large write fits into a narrow link's queue, and together they take a third of its rate. A server whose link
+/// cannot carry the cluster's writes only falls behind.
+const LARGE_WRITE_BYTES: usize = 32 << 10;
+const PAUSE_BETWEEN_LARGE_WRITES: Duration = Duration::from_millis(200);
 const UNREAD_WATCHES: usize = 300;
 /// The API's address, in a second network that only the servers and the clients have.
 const API_ADDRESS: &str = "198.51.100.100";
@@ -61,7 +63,7 @@ impl Operator<'_> {
 
         let seed = self.random.random();
         self.machine(narrow).replace_cable(Some(quality), seed);
-        let large = self.large_config_map("bulk", 100 << 10);
+        let large = self.large_config_map("bulk", LARGE_WRITE_BYTES);
         workloads::create(self.cluster, CONFIG_MAPS, &large);
 
         // A full queue adds to each way, in both directions.
