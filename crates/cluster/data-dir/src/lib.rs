@@ -111,6 +111,9 @@ pub struct Marker {
     /// runs on the copy may reach the original cluster's nodes, volumes, snapshots, backups or accounts.
     #[serde(skip_serializing_if = "is_default")]
     pub rehearsal: bool,
+    /// How far the crate `migrations` has converted the directory or snapshot. Only that crate reads it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub migrations: Option<serde_json::Value>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -321,6 +324,16 @@ mod tests {
             assert!(error.contains(word), "{error}");
         }
         assert_eq!(Marker::read(directory.path()).unwrap().unwrap().flags["service-cidr"], "10.96.0.0/16");
+    }
+
+    #[test]
+    fn a_change_of_the_marker_keeps_the_progress_of_the_migrations() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join(MARKER), r#"{"migrations": {"done": 3}}"#).unwrap();
+
+        claim(directory.path(), &[("a".into(), "b".into())].into()).unwrap();
+
+        assert_eq!(Marker::read(directory.path()).unwrap().unwrap().migrations.unwrap()["done"], 3);
     }
 
     #[test]

@@ -11,8 +11,7 @@
 //! | any | `snapshot restore` | `Replacing`, then `Restored` |
 //! | any with a replicated store | `--cluster-reset` | `Member` |
 //!
-//! A single server has no stage, and neither has a directory of Isopod 0.1.0, which recorded none, until its next
-//! start. No step deletes a store: it is moved aside, and only once its replacement is certain.
+//! A single server has no stage. No step deletes a store: it is moved aside, and only once its replacement is certain.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -98,7 +97,7 @@ fn had_store(config: &Config, marker: &Marker) -> Result<bool> {
         return Ok(true);
     }
 
-    // Isopod 0.1.0 recorded neither a version nor a stage in the marker.
+    // A server with an external datastore may record neither, and may have been started without its flag.
     let certificate = config.pki_dir().join("admin.crt");
     certificate.try_exists().with_context(|| format!("read {}", certificate.display()))
 }

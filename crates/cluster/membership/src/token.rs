@@ -175,8 +175,7 @@ pub fn prepare(config: &Config, pki: &Pki) -> Result<()> {
     };
 
     let chosen = match chosen {
-        // Isopod 0.1.0 ignored --token and --token-file without --server, so they may name a token for agents, or a
-        // file that is gone.
+        // A cluster that runs needs neither flag, so a token for agents or a file that is gone must not keep it down.
         Some(Err(error)) if super::store_version(data_dir).is_some() => {
             tracing::warn!(
                 "--token or --token-file is ignored, and the cluster keeps its current token: {error:#}"
@@ -303,7 +302,6 @@ mod tests {
         let first = start().unwrap();
         let token = file(directory.path());
         let password = directory.path().join("pki").join(SERVER_PASSWORD);
-        // Isopod 0.1.0 wrote only the token's file, and none for the password.
         for lost in [&password, &token] {
             std::fs::remove_file(lost).unwrap();
             assert_eq!(start().unwrap(), first);

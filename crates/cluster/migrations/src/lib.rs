@@ -7,6 +7,13 @@
 //!   whenever the progress is lost, as when Isopod 0.7.0 rewrites the file that holds it.
 //! - A step spells out the names and forms that it converts, because the types of other crates go on changing.
 
+mod certificate;
+pub mod data_directory;
+pub mod kubelet_directory;
+mod progress_file;
+#[cfg(test)]
+mod samples;
+pub mod snapshot;
 mod steps;
 
 pub use steps::{Outcome, Progress, Readers, Step, run};

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// One conversion of stored `Data`.
 pub struct Step<Data> {
-    /// Completes the sentence "failed to …".
+    /// What the step does, as an imperative, for its errors.
     pub purpose: &'static str,
     pub readers: Readers,
     pub convert: fn(&mut Data) -> Result<Outcome>,

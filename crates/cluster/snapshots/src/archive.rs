@@ -23,8 +23,8 @@ use crate::config::Config;
 
 /// The entry with the store.
 const STORE: &str = "etcd.db";
-/// The top-level entries of a snapshot's archive besides the store. Isopod 0.1.0 refuses an archive with any others, so
-/// everything else is below `pki`.
+/// The top-level entries of a snapshot's archive besides the store. Every release refuses an archive with any others,
+/// so everything else is below `pki`.
 const OTHER_ENTRIES: &[&str] = &["pki", data_dir::MARKER];
 /// The entry with the server token.
 const TOKEN: &str = "pki/saved-server-token";
@@ -63,7 +63,8 @@ pub fn capture<T>(
         entries.insert(ENCRYPTION.into(), read(path)?);
     }
 
-    let marker = Marker { flags: flags_to_save(config, is_only_server), ..Marker::default() };
+    let migrations = Some(serde_json::to_value(migrations::snapshot::current_progress())?);
+    let marker = Marker { flags: flags_to_save(config, is_only_server), migrations, ..Marker::default() };
     entries.insert(data_dir::MARKER.into(), serde_json::to_vec_pretty(&marker)?);
     Ok((store, entries))
 }

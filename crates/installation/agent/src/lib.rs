@@ -108,6 +108,7 @@ pub async fn run(config: &Config) -> Result<()> {
 
     let token = config.token()?;
     data_dir::claim(&config.node.data_dir, &BTreeMap::new())?;
+    migrations::data_directory::migrate(&config.node.data_dir, host::on_trial::is_on_trial())?;
     if config.node.pki_dir().join("ca.key").exists() {
         tracing::warn!(
             data_dir = %config.node.data_dir.display(),

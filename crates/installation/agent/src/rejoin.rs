@@ -50,7 +50,7 @@ fn hash(token: &Token) -> String {
 
 pub fn is_new(token: &Token, certificates: &Certificates) -> bool {
     match certificates.text(LAST_TOKEN).as_str() {
-        // Isopod 0.1.0 kept no hash of the token that it joined with.
+        // Without a record of the last token, only one that pins a current CA is known to bring no revoked CA back.
         "" => token.is_for(&certificates.text(certificates::AUTHORITIES)),
         last => last != hash(token),
     }

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use data_dir::{ENTRIES, MARKER, SET_ASIDE, USER_DIRECTORIES};
 use erased::Sort;
+use migrations::data_directory::predates_marker;
 
 /// Fails if the directory exists and Isopod did not create it.
 pub fn check_own(data_dir: &Path) -> Result<()> {
-    if !data_dir.exists() || data_dir.join(MARKER).is_file() || made_before_the_marker(data_dir) {
+    if !data_dir.exists() || data_dir.join(MARKER).is_file() || predates_marker(data_dir) {
         return Ok(());
     }
     if is_purged(data_dir) {
@@ -31,22 +32,6 @@ fn is_purged(data_dir: &Path) -> bool {
 fn has_only(directory: &Path, is_expected: fn(&Path) -> bool) -> bool {
     std::fs::read_dir(directory)
         .is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| is_expected(&entry.path()))))
-}
-
-/// Whether `data_dir` is a data directory of the first build of Isopod 0.1.0, which wrote no marker file. It is
-/// recognized by its CA or its containerd configuration.
-fn made_before_the_marker(data_dir: &Path) -> bool {
-    let authority = std::fs::read(data_dir.join("pki/ca.crt")).is_ok_and(|pem| names_isopod(&pem));
-    authority || runtime_state(data_dir).is_some()
-}
-
-fn names_isopod(pem: &[u8]) -> bool {
-    use x509_parser::prelude::*;
-    let Ok((_, pem)) = parse_x509_pem(pem) else { return false };
-    pem.parse_x509().is_ok_and(|certificate| {
-        let mut names = certificate.subject().iter_common_name();
-        names.any(|name| name.as_str().is_ok_and(|name| name == "isopod-ca"))
-    })
 }
 
 /// The socket directory of this data directory's containerd, from its configuration.

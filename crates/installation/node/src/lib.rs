@@ -127,6 +127,15 @@ pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> 
     Ok(())
 }
 
+/// Converts what earlier releases have stored in the directory of a kubelet that is about to start.
+pub fn migrate_kubelet_directory(config: &kubelet::Config) -> Result<()> {
+    migrations::kubelet_directory::migrate(
+        &config.root_dir,
+        &config.pod_logs_dir,
+        host::on_trial::is_on_trial(),
+    )
+}
+
 /// Installs the pod helper (Isopod's containerd shim and CNI plugins in one program), and returns its path. It is
 /// always installed, because pods that were started with it need it even if the flags no longer select it.
 fn install_pod_helper(settings: &Config) -> std::io::Result<PathBuf> {
@@ -188,6 +197,7 @@ pub fn start(
     config.rotate_certificates = true;
     node.kubelet.apply(&mut config)?;
     config.flag_values = settings.components.kubelet_values();
+    migrate_kubelet_directory(&config)?;
 
     let pod_helper = install_pod_helper(settings);
     config.containerd.shim = match &pod_helper {

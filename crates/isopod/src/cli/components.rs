@@ -101,6 +101,7 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
             config.trash_retention = trash_retention;
             flags.apply(&mut config)?;
             config.flag_values = flag_values;
+            node::migrate_kubelet_directory(&config)?;
             let without_rotation = connect(flags.kubeconfig.as_deref(), "kubelet");
             let client =
                 kubelet_certificates::connect(&flags, &mut config, without_rotation, &shutdown).await?;

@@ -248,8 +248,8 @@ fn release_host_paths(paths: &UsualPaths, purge: bool) {
 }
 
 /// Reconstructs the run directory's record of what `down` must tear down, for a node that wrote none, as with
-/// standalone components and early builds of Isopod 0.1.0. Such a node is recognized by a running server, or by a
-/// containerd that belongs to both the data directory and the run directory. Returns `None` if there is neither.
+/// standalone components. Such a node is recognized by a running server, or by a containerd that belongs to both the
+/// data directory and the run directory. Returns `None` if there is neither.
 /// `has_node` is false for a server that runs only the control plane.
 fn infer_record(paths: &ClusterPaths, own_node: &node::Config, has_node: bool) -> Result<Option<Record>> {
     let runtime = purge::runtime_state(&paths.data_dir);
@@ -345,7 +345,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
     for path in node_cleanup::unmount_below(&node_cleanup::of_node(data_dir, run_dir))? {
         note!("isopod: {} could not be unmounted", path.display());
     }
-    if let Err(error) = kubelet::remove_secrets_from_disk(&config.root_dir, |_| false) {
+    if let Err(error) = migrations::kubelet_directory::delete_secrets_on_disk(&config.root_dir) {
         note!("isopod: failed to delete the pods' Secret files from the disk: {error}");
     }
     if node.cgroup_root_existed {

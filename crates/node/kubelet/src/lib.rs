@@ -97,7 +97,6 @@ pub use resources::{devices, dra, pod_resources};
 pub use runtime::pod_logs;
 pub use server::pods_api;
 pub use volume_copy::worker as copy_worker;
-pub use volumes::in_memory::remove_from_disk as remove_secrets_from_disk;
 
 use crate::host::tasks::Tasks;
 use crate::model::node::NodeState;
@@ -225,7 +224,6 @@ async fn run_with(
         images.docker_config = DockerConfig::of_node(&config.root_dir);
     }
     images.source = config.image_source.clone();
-    remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
 
     let tasks = Tasks::new(shutdown);
     let node_informer = client.informer_selected::<Node>(
@@ -436,20 +434,6 @@ async fn open_images(config: &Config, cri: &cri::Cri, events: &client::EventReco
     }
     let pulls_max = if config.serialize_image_pulls { 1 } else { config.max_parallel_image_pulls as usize };
     Ok(Images::new(cri.clone(), events.clone(), plugins, access, pulls_max))
-}
-
-/// At the kubelet's start, deletes the secret volumes that Isopod 0.1.0 wrote to the disk below `root`, except for pods
-/// with a running container. A failure is only logged.
-async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) {
-    let removed = async {
-        let containers = cri.list_containers(None).await?;
-        let running = containers.iter().filter(|c| c.state() == cri::api::ContainerState::Running);
-        let running: Vec<&String> = running.filter_map(|c| c.labels.get(cri::POD_UID_LABEL)).collect();
-        anyhow::Ok(remove_secrets_from_disk(root, |uid| running.iter().any(|other| *other == uid))?)
-    };
-    if let Err(error) = removed.await {
-        tracing::warn!(directory = %root.join("pods").display(), %error, "failed to delete the secret volumes of stopped pods from the disk");
-    }
 }
 
 /// Serves `/healthz` on a separate address, over plain HTTP without authentication. Node provisioning tools wait for

@@ -79,8 +79,8 @@ pub struct Settings {
     pub mounts: Vec<String>,
     /// The node to which all pods of the project are tied.
     pub node: Option<String>,
-    /// The values of `--host` that Isopod 0.5.0 or earlier has stored here. Each stays only until its Ingress has the
-    /// annotation [`SITE`].
+    /// The values of `--host` in their earlier form. Compose's migration moves each to the annotation [`SITE`] of its
+    /// Ingress.
     #[serde(rename = "sites", skip_serializing_if = "Vec::is_empty")]
     pub earlier_sites: Vec<Site>,
     /// Whether Traefik's labels become Ingresses.
@@ -166,7 +166,7 @@ impl Settings {
 }
 
 /// One value of the flag `--host`, such as `web:8080=blog.lan`: a Compose service that is published under a host name.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Site {
     pub service: String,
     pub port: Option<NonZeroU16>,

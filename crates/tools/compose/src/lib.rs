@@ -7,7 +7,7 @@
 //! `convert/keys.rs` reports the keys of a Compose file that have no effect, and `command/unsupported.rs` reports the
 //! commands and flags that have no effect. `pins` names images by their content, so that only `up` changes a service's
 //! image, and `cluster/collection.rs` removes replaced images. `container` does on the node what the API cannot, such
-//! as `exec -u`.
+//! as `exec -u`. `cluster/migration.rs` converts what earlier releases have stored of a project, when it is loaded.
 //!
 //! # Invariants
 //!

@@ -28,7 +28,7 @@ pub struct KnownVolume {
     pub project: String,
     pub namespace: String,
     pub claim: String,
-    /// The volume's name in Docker's terms. `None` for a claim of Isopod 0.3.0, which did not record the name.
+    /// The volume's name in Docker's terms. `None` if the claim records none: the name is then guessed from the claim's.
     pub docker_name: Option<String>,
     pub is_usable: bool,
 }
@@ -49,6 +49,8 @@ pub struct Facts {
     pub settings: Settings,
     /// Those of `--host`, or else those that the project has.
     pub sites: Vec<Site>,
+    /// The sites that the project's Ingresses record now.
+    pub served_sites: Vec<Site>,
     /// The names of the Ingresses that the project has now.
     pub ingresses: BTreeSet<String>,
     pub node_address: Option<String>,

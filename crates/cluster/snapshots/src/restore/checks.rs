@@ -48,8 +48,8 @@ fn saved_encryption(staged: &Path, marker: &Marker, config: &Config) -> Result<V
     }
 }
 
-/// Checks an unpacked snapshot by opening its store and decrypting every object. Snapshots of Isopod 0.1.0 may lack the
-/// encryption keys; `config` then supplies them.
+/// Checks an unpacked snapshot by opening its store and decrypting every object. If the snapshot has no encryption keys,
+/// `config` supplies them.
 pub async fn check_store(staged: &Path, marker: &Marker, config: &Config) -> Result<()> {
     let has_keys =
         has_provider_config(staged, marker) || staged.join("pki").join(pki::SECRETS_ENCRYPTION).exists();

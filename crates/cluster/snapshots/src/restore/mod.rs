@@ -224,9 +224,10 @@ fn stage(path: &Path, staged: &Path, replaced: Option<&Replaced>, config: &Confi
     pki::make_directory(staged)?;
 
     let file = archive::unpack(path, staged)?;
+    let unusable = || format!("{} cannot be restored", path.display());
+    migrations::snapshot::migrate(staged).with_context(unusable)?;
     let marker = Marker::read(staged)?.unwrap_or_default();
-    checks::check_files(staged, &marker, config)
-        .with_context(|| format!("{} cannot be restored", path.display()))?;
+    checks::check_files(staged, &marker, config).with_context(unusable)?;
 
     let protections = match replaced {
         Some(_) => Protections::keep(staged, config)?,
@@ -256,8 +257,8 @@ fn stage(path: &Path, staged: &Path, replaced: Option<&Replaced>, config: &Confi
     Ok(Staged { marker, revision, protections })
 }
 
-/// Adds this machine's server token to an unpacked snapshot that lacks one, as the snapshots of Isopod 0.1.0 do. The
-/// token is kept only if it is of the same cluster, whose other servers rejoin with it.
+/// Adds this machine's server token to an unpacked snapshot from before the cluster had one. The token is kept only if
+/// it is of the same cluster, whose other servers rejoin with it.
 fn keep_token(data_dir: &Path, staged: &Path) -> Result<()> {
     let own = std::fs::read_to_string(token::file(data_dir)).unwrap_or_default();
     let authorities = std::fs::read_to_string(staged.join("pki/ca.crt")).unwrap_or_default();

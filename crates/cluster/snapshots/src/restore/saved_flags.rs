@@ -9,8 +9,8 @@ use terminal::command;
 use crate::archive::{ENCRYPTION, NODE_NAME_FLAG, TLS_SAN_FLAG};
 use crate::config::Config;
 
-/// Combines the cluster's flags from the snapshot with the machine's from its own marker. Snapshots of Isopod 0.1.0
-/// also hold the addresses and paths of the machine that saved them, which are left out.
+/// Combines the cluster's flags from the snapshot with the machine's from its own marker. Any other flag in the
+/// snapshot is left out.
 pub fn merge(mut machine: Settings, saved: &Settings, config: &Config, has_encryption: bool) -> Settings {
     let fixed = &config.fixed_flags;
     let shared = &config.shared_flags;
@@ -42,25 +42,22 @@ pub struct Names {
 }
 
 impl Names {
-    /// Reads the node name and the `--tls-san` names of the server that saved a snapshot from its saved flags.
-    /// Snapshots of Isopod 0.2.0 and earlier have these names only in the API server's certificate.
+    /// Reads the names from a snapshot's `saved` flags. One of several servers saves no node name, which is then taken
+    /// from the API server's certificate.
     pub fn read(staged: &Path, saved: &Settings) -> Result<Names> {
         let certificate = pki::files::read(&staged.join("pki/apiserver.crt"))?.unwrap_or_default();
-        // The Service's full name is followed by the node name, and then by the host names of --tls-san.
-        let mut certified = pki::certificate::dns_names(&certificate)
+        // The Service's full name is followed by the node name.
+        let certified = pki::certificate::dns_names(&certificate)
             .into_iter()
             .skip_while(|name| !name.starts_with("kubernetes.default.svc."))
-            .skip(1);
+            .nth(1);
 
-        let node = saved.get(NODE_NAME_FLAG).cloned().or(certified.next());
-        let tls_san = match saved.get(TLS_SAN_FLAG) {
-            Some(names) => names.split(',').map(str::to_owned).collect(),
-            None => certified.collect(),
-        };
-        let was_only_server = saved.contains_key(NODE_NAME_FLAG)
-            || !(saved.contains_key(life::REPLICATED) || saved.contains_key(life::JOINED));
-
-        Ok(Names { node, was_only_server, tls_san })
+        let tls_san = saved.get(TLS_SAN_FLAG).into_iter().flat_map(|names| names.split(','));
+        Ok(Names {
+            node: saved.get(NODE_NAME_FLAG).cloned().or(certified),
+            was_only_server: saved.contains_key(NODE_NAME_FLAG),
+            tls_san: tls_san.map(str::to_owned).collect(),
+        })
     }
 
     /// Adds the node name to `flags` if this machine takes the place of the only server. Returns what to tell the user.

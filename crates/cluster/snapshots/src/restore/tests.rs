@@ -195,6 +195,7 @@ async fn a_snapshot_that_no_server_could_use_fails_verification() {
         ("pki/etcd-ca.key", None, "etcd-ca.key is missing"),
         (ENCRYPTION, Some("{}"), "its encryption configuration"),
         (data_dir::MARKER, Some(r#"{"flags": {"service-cidr": "wide"}}"#), "its flags"),
+        (data_dir::MARKER, Some(r#"{"migrations": {"done": 99, "required": 99}}"#), "a later release"),
     ] {
         altered(&bad, name, content);
         let error = format!("{:#}", verify(&bad, &config).await.unwrap_err());

@@ -42,6 +42,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
     }
 
     membership::life::resume(&flags.data_dir)?;
+    migrations::data_directory::migrate(&flags.data_dir, host::on_trial::is_on_trial())?;
     preflight::check(flags)?;
     let _node_lock = match flags.disable_agent {
         true => None,
@@ -75,6 +76,8 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
 
     // The immutable settings of the cluster to join are not known yet.
     data_dir::claim(&flags.data_dir, &if joins { BTreeMap::new() } else { flags.fixed()? })?;
+    // A new directory has a marker for the progress of its migrations only now.
+    migrations::data_directory::migrate(&flags.data_dir, host::on_trial::is_on_trial())?;
     cluster_flags::prepare(flags, settings, joins)?;
     let shutdown = process::shutdown_on_signal()?;
     run_dir::write_pid(&flags.run_dir)?;

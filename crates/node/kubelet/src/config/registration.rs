@@ -1,7 +1,7 @@
 //! Checks the labels and taints of `--node-labels` and `--register-with-taints` before a start.
 //!
-//! A label that a node may not set is refused, unless the kubelet has already run with it. Up to 0.6.0 such a label was
-//! accepted, and did no harm if the Node had it anyway, as after `kubectl label`. Those machines must keep starting.
+//! A label that a node may not set is refused, unless the kubelet has already run with it. Such a label does no harm if
+//! the Node has it anyway, as after `kubectl label`, and those machines must keep starting.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -49,7 +49,7 @@ impl LastStart {
         config.root_dir.join("registration.json")
     }
 
-    /// `None` if no kubelet has run in this directory. 0.6.0 wrote no file, and is taken to have run with `config`.
+    /// `None` if no kubelet has run in this directory. One that has left no record is taken to have run with `config`.
     fn read(config: &Config) -> Option<LastStart> {
         let json = std::fs::read(LastStart::path(config)).ok();
         let recorded = json.and_then(|json| serde_json::from_slice(&json).ok());

@@ -11,7 +11,7 @@ use crate::host::bounded;
 /// Below the root directory; pods may get these as hostPath volumes.
 const OWN: [&str; 6] = ["pods", "plugins", "plugins_registry", "pod-resources", "pods-api", "device-plugins"];
 
-/// Creates the kubelet's directories, and makes private those that Isopod 0.1.0 left open to other users.
+/// Creates the kubelet's directories, and closes those that exist to other users.
 pub fn prepare(config: &Config) -> Result<()> {
     let root = &config.root_dir;
     for path in std::iter::once(root.clone()).chain(OWN.map(|name| root.join(name))) {
@@ -31,7 +31,6 @@ pub fn prepare(config: &Config) -> Result<()> {
     let parent = logs.parent().map_or(Ok(()), std::fs::create_dir_all);
     parent
         .and_then(|()| std::fs::DirBuilder::new().recursive(true).mode(0o750).create(logs))
-        .and_then(|()| crate::runtime::pod_logs::make_known_private(root, logs))
         .with_context(|| format!("creating {}", logs.display()))
 }
 
@@ -43,18 +42,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_of_earlier_releases_are_closed_to_other_users() {
+    fn existing_directories_are_closed_to_other_users() {
         let directory = tempfile::tempdir().unwrap();
         let at = |path: &str| directory.path().join(path);
         let mut config = Config::new("n", directory.path(), at("run"));
         config.pod_logs_dir = at("logs");
-        let old = ["kubelet", "kubelet/pods", "volumes", "logs/default_p_uid", "logs/default_p_foreign"];
-        for path in old.into_iter().chain(["kubelet/pods/uid"]) {
+        let old = ["kubelet", "kubelet/pods", "volumes", "logs"];
+        for path in old {
             fs::create_dir_all(at(path)).unwrap();
             fs::set_permissions(at(path), fs::Permissions::from_mode(0o755)).unwrap();
         }
         prepare(&config).unwrap();
         let others = |path| fs::metadata(at(path)).unwrap().permissions().mode() & 0o007;
-        assert_eq!((old.map(others), others("kubelet/plugins")), ([0, 0, 0, 0, 5], 0));
+        assert_eq!((old.map(others), others("kubelet/plugins")), ([0, 0, 0, 5], 0));
     }
 }

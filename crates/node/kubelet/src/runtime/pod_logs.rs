@@ -31,22 +31,14 @@ fn uid_of(directory: &Path) -> Option<&str> {
     Some(directory.file_name()?.to_str()?.rsplit_once('_')?.1)
 }
 
-/// Closes the log directories of known pods to other users: termination messages in them are writable by all.
-pub(crate) fn make_known_private(root: &Path, logs: &Path) -> io::Result<()> {
-    let uids = known_pods(root);
-    let is_known = |path: &&PathBuf| path.is_dir() && uids.iter().any(|uid| uid_of(path) == Some(uid));
-    entries(logs)?.iter().filter(is_known).try_for_each(|path| make_private(path))
-}
-
-/// The UIDs of the pods that may have logs or containers. The first build of Isopod 0.1.0 wrote no records of logs, so
-/// pods with volumes count too.
+/// The UIDs of the pods that may have logs or containers. Pods with volumes count too, because the record of a pod's
+/// logs is not synced.
 pub fn known_pods(root: &Path) -> Vec<String> {
     let paths = [records(root), root.join("pods")].into_iter().flat_map(|dir| entries(&dir)).flatten();
     paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
 }
 
-/// The values that `podLogsDir` had for the known pods. Early builds of Isopod 0.1.0 wrote empty records, which name no
-/// directory.
+/// The values that `podLogsDir` had for the known pods. A record that a power cut has left empty names no directory.
 pub fn known_directories(root: &Path) -> BTreeSet<PathBuf> {
     let contents = entries(&records(root)).into_iter().flatten().flat_map(std::fs::read);
     contents.filter_map(|path| Some(Path::new(&OsString::from_vec(path)).parent()?.to_owned())).collect()

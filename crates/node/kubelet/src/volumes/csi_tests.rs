@@ -328,6 +328,26 @@ async fn a_block_volume_is_unpublished_from_its_own_target_after_that_is_gone() 
 }
 
 #[tokio::test]
+async fn a_block_volume_with_a_damaged_record_is_unpublished_from_its_own_target() {
+    let node = Node::new();
+    let driver = DiskDriver::start(&node);
+    let directory = volume_dir(&node.deps.paths.root, "u", "csi", "pv");
+    node.mounts.mounted.lock().push((directory.join("device"), "devtmpfs".into()));
+    let volumes = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}, "volumeMode": "Block"}));
+    let container = json!({"name": "c", "volumeDevices": [{"name": "data", "devicePath": "/d"}]});
+    let handle = pod_handle("u", json!({"volumes": volumes, "containers": [container]}));
+    let mut state = PodVolumes::default();
+    state.sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
+    handle.set_volumes(state.mounted());
+    node.deps.pods.insert(handle);
+    std::fs::write(directory.join("vol_data.json"), "").unwrap();
+
+    super::csi::volumes::tear_down(&node.deps.csi, "u").await.expect_err("this driver unmounts nothing");
+
+    assert!(driver.unpublished.lock()[0].ends_with("/pv/device"));
+}
+
+#[tokio::test]
 async fn a_staged_volume_is_torn_down_when_no_record_can_be_written() {
     let node = Node::new();
     let (_driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));

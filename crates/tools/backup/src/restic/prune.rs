@@ -34,9 +34,6 @@ impl Restic {
 
     /// Like [`Restic::prune`]. Returns false if it had to stop.
     pub fn prune_until(&self, options: &[&str], must_stop: impl Fn() -> bool) -> Result<bool> {
-        // Isopod 0.3.0 kept restic's cache in this directory.
-        let _ = std::fs::remove_dir_all(self.state_dir.join("cache"));
-
         let arguments = [&["prune"], options].concat();
         self.retry_while_locked(|| {
             Ok(!must_stop() && run_until(self.start(&arguments, Stdio::null())?, &must_stop)?)

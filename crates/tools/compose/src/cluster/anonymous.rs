@@ -21,8 +21,8 @@ pub fn owner<'a>(claim: &'a PersistentVolumeClaim, file: Option<&Project>) -> Op
     owner_of_anonymous(name).filter(|_| !is_named)
 }
 
-/// The note for the user if the volume was `last_used` by another image. `last_used` is empty for claims of Isopod
-/// 0.4.0 and earlier, which did not record the image.
+/// The note for the user if the volume was `last_used` by another image. `last_used` is empty if the claim
+/// records no image.
 pub fn note_of_new_image(volume: &Anonymous, last_used: &str) -> Option<String> {
     let Anonymous { service, target, image } = volume;
     // Only root on the node learns an image's ID, and an ID cannot be compared with a name.

@@ -10,7 +10,6 @@ use application::Workload;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
 use serde_json::{Map, Value, json};
 
-use super::changes;
 use super::project::Namespace;
 use crate::file::{Project, Service};
 use crate::images::{self, Refresh};
@@ -40,13 +39,8 @@ impl Current {
 pub struct CurrentImages(BTreeMap<String, Current>);
 
 impl CurrentImages {
-    /// `record` is the Namespace object, and `settings` are as the last `up` left them.
-    pub fn new(
-        project: &Project,
-        record: &impl Meta,
-        workloads: &[Workload],
-        settings: &Settings,
-    ) -> CurrentImages {
+    /// `record` is the Namespace object.
+    pub fn new(project: &Project, record: &impl Meta, workloads: &[Workload]) -> CurrentImages {
         let mut images = BTreeMap::new();
         for name in project.services.keys() {
             let key = object_name(name);
@@ -58,11 +52,7 @@ impl CurrentImages {
                 },
             };
 
-            // Isopod 0.4.0 and earlier recorded the tag's image only in the settings.
-            let tagged = match tagged {
-                "" => settings.images.get(&project.image_of(name)).map(|image| image.id.clone()),
-                id => Some(id.to_owned()),
-            };
+            let tagged = Some(tagged.to_owned()).filter(|id| !id.is_empty());
             images.insert(key, Current { image: image.to_owned(), tagged });
         }
         CurrentImages(images)
@@ -117,16 +107,6 @@ impl CurrentImages {
                 unit.manifest.set_annotation(TAGGED_IMAGE, id);
             }
         }
-    }
-
-    /// Gives workloads of Isopod 0.4.0 and earlier their own record, before `up` overwrites the record in the settings.
-    pub async fn complete_records(&self, namespace: &Namespace, workloads: &[Workload]) -> Result<()> {
-        for workload in workloads.iter().filter(|workload| workload.annotation(TAGGED_IMAGE).is_empty()) {
-            if let Some(id) = self.0.get(workload.name()).and_then(|current| current.tagged.as_ref()) {
-                changes::annotate(&namespace.api, workload, json!({TAGGED_IMAGE: id})).await?;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -241,16 +221,13 @@ mod tests {
             ("app:1@good", "bad", "bad", "", true, false),
             // The last up failed before it reached this service.
             ("app@good", "good", "bad", "", true, false),
-            // Isopod 0.4.0 or earlier wrote the workload.
-            ("app@good", "", "bad", "", true, true),
-            ("app@good", "", "fixed", "", true, false),
         ] {
             let workloads = [workload(image, tagged_then)];
             let after_down: v1::Namespace =
                 typed(json!({"metadata": {"annotations": remembered(&workloads)}}));
 
             for (record, workloads) in [(&Default::default(), &workloads[..]), (&after_down, &[][..])] {
-                let current = CurrentImages::new(&project(), record, workloads, &settings("bad"));
+                let current = CurrentImages::new(&project(), record, workloads);
                 let kept =
                     current.kept(&project(), None, &settings(tagged_now), &refresh(flags), has_runtime);
                 assert_eq!(
@@ -278,7 +255,7 @@ mod tests {
         let live = workload("app@sha256:1", "sha256:2");
 
         for (record, workloads) in [(record, vec![]), (Default::default(), vec![live])] {
-            let current = CurrentImages::new(&project(), &record, &workloads, &Settings::default());
+            let current = CurrentImages::new(&project(), &record, &workloads);
             assert_eq!(
                 current.0["web"],
                 Current { image: "app@sha256:1".into(), tagged: Some("sha256:2".into()) }

@@ -15,6 +15,7 @@ mod https;
 pub mod inheritance;
 pub mod kept_images;
 pub mod logs;
+pub mod migration;
 pub mod one_off;
 pub mod power;
 pub mod preflight;

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{self, Node};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 
+use super::migration::Stored;
 use super::project::Namespace;
 use crate::machine::Machine;
 use crate::model::Facts;
@@ -38,8 +39,13 @@ fn bridge_address(node: &Node) -> Option<String> {
 }
 
 /// `chosen` is the node that the user has named.
-pub async fn survey(machine: &impl Machine, namespace: &Namespace, chosen: Option<String>) -> Result<Facts> {
-    let mut settings = namespace.settings().await?.unwrap_or_default();
+pub async fn survey(
+    machine: &impl Machine,
+    namespace: &Namespace,
+    stored: &Stored,
+    chosen: Option<String>,
+) -> Result<Facts> {
+    let mut settings = stored.settings.clone();
     let nodes = namespace.api.list_objects::<Node>(&Selection::all()).await?;
     let boot =
         std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("read this machine's boot ID")?;
@@ -79,7 +85,7 @@ pub async fn survey(machine: &impl Machine, namespace: &Namespace, chosen: Optio
         has_nvidia_runtime: node.is_some_and(|node| node.label("runtime.isopod.io/nvidia") == "true"),
         ..Facts::default()
     };
-    super::sites::add_facts(&namespace.own().await?, &mut facts);
+    super::sites::add_facts(&stored.ingresses, &mut facts);
     super::sharing::survey(namespace, &mut facts).await?;
     Ok(facts)
 }

@@ -31,6 +31,8 @@ pub struct Up<'a> {
     pub plan: &'a Plan,
     pub settings: &'a Settings,
     pub sites: &'a [Site],
+    /// The sites that the project's Ingresses record before this `up`.
+    pub served_sites: &'a [Site],
     /// Also those that are not in the plan, and stay as they are.
     pub all_services: &'a [String],
     pub copies: &'a volumes::Copies,
@@ -93,7 +95,7 @@ impl Up<'_> {
             self.plan.objects().partition(|object| owner_among(&kept, *object).is_some());
         for object in untouched {
             ensure!(
-                !sites::needs_applying(object, &live, self.settings),
+                !sites::needs_applying(object, self.served_sites),
                 "nothing was changed: --no-recreate cannot add the site {}, or change it",
                 object.name()
             );

@@ -3,8 +3,8 @@
 use anyhow::{Result, anyhow, ensure};
 use serde_json::json;
 
+use crate::cluster::migration::Stored;
 use crate::cluster::project::Namespace;
-use crate::cluster::sites;
 use crate::cluster::survey::survey;
 use crate::convert::convert;
 use crate::entry_points;
@@ -79,13 +79,25 @@ pub fn plan(project: &Project, chosen: &Services, facts: &Facts) -> Result<Plan>
 }
 
 impl Conversion {
+    /// Reads what the conversion needs of the cluster.
+    pub async fn survey(
+        &self,
+        machine: &impl Machine,
+        namespace: &Namespace,
+        stored: &Stored,
+    ) -> Result<Facts> {
+        if self.hosts.is_empty() {
+            stored.note_lost_sites();
+        }
+        survey(machine, namespace, stored, self.node.clone()).await
+    }
+
     pub fn add_facts(&self, project: &Project, facts: &mut Facts) -> Result<()> {
         let earlier = facts.settings.entry_points.take().filter(|_| self.hosts != ["none"]);
         facts.settings.entry_points = entry_points::read(project).or(earlier);
 
         facts.settings.project = project.name.clone();
         if self.hosts.is_empty() {
-            sites::drop_deleted(facts);
             return Ok(());
         }
 
@@ -106,14 +118,16 @@ impl Conversion {
         created.retain(|name| facts.ingresses.contains(name));
         facts.settings.label_ingresses = facts.settings.traefik_labels.then_some(created);
 
-        sites::replace(facts, named);
+        facts.sites = named;
         Ok(())
     }
 
     pub async fn print(&self, machine: &impl Machine, source: &Source) -> Result<()> {
         let project = source.project()?;
         let mut facts = match Namespace::connect(machine, &project.name).await {
-            Ok(namespace) => survey(machine, &namespace, self.node.clone()).await?,
+            Ok(namespace) => {
+                self.survey(machine, &namespace, &Stored::load(&namespace, &project).await?).await?
+            }
             Err(_) => {
                 terminal::note!("note: no cluster is reachable, so the default service CIDR is assumed");
                 let mut facts =

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 
+use crate::cluster::migration::Stored;
 use crate::cluster::project::Namespace;
 use crate::cluster::survey::survey;
 use crate::file::{self, Project, Service};
@@ -58,7 +59,8 @@ pub struct Build {
 
 async fn runtime<M: Machine>(machine: &M, project: &Project) -> Result<M::Runtime> {
     let namespace = Namespace::connect(machine, &project.name).await?;
-    survey(machine, &namespace, None)
+    let stored = Stored::load(&namespace, project).await?;
+    survey(machine, &namespace, &stored, None)
         .await?
         .runtime(machine)
         .with_context(|| format!("pull and build {NEEDS_NODE}"))

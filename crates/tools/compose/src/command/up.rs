@@ -14,8 +14,8 @@ use super::conversion::{Conversion, inspect_images, plan, refuse, with_unknown_i
 use crate::cluster::anonymous::Renewal;
 use crate::cluster::inheritance::Inheritance;
 use crate::cluster::kept_images::{self, CurrentImages};
+use crate::cluster::migration::Stored;
 use crate::cluster::project::Namespace;
-use crate::cluster::survey::survey;
 use crate::cluster::up::{Manner, Up};
 use crate::cluster::{bind_sources, collection, preflight, volumes};
 use crate::convert::convert;
@@ -237,6 +237,7 @@ impl<R> Prepared<R> {
             plan: &self.plan,
             settings: &self.facts.settings,
             sites: &self.facts.sites,
+            served_sites: &self.facts.served_sites,
             all_services: &self.all_services,
             copies: &self.copies,
             renewal: &self.renewal,
@@ -255,7 +256,8 @@ impl Request<'_> {
         let Request { source, project, .. } = *self;
         let part = selection::part(project, &self.chosen);
         let namespace = Namespace::connect(machine, &project.name).await?;
-        let mut facts = survey(machine, &namespace, self.conversion.node.clone()).await?;
+        let stored = Stored::load(&namespace, project).await?;
+        let mut facts = self.conversion.survey(machine, &namespace, &stored).await?;
         let is_local = facts.is_local;
         ensure!(facts.settings.node.is_some(), "the cluster has no node");
         ensure!(is_local || !self.copy_volumes, "--copy-volumes must run on the project's node");
@@ -264,8 +266,7 @@ impl Request<'_> {
         source.read_files(&part, &mut facts)?;
 
         let mut all_services = source.all_services(project)?;
-        let mut workloads = namespace.workloads().await?;
-        workloads.retain(|workload| !workload.is_one_off());
+        let workloads = stored.workloads.clone();
         if facts.settings.origin != source.origin()? && !self.remove_orphans {
             let removes = self.one_off.is_none();
             preflight::check_same_application(&workloads, &all_services, &facts.settings.origin, removes)?;
@@ -275,7 +276,6 @@ impl Request<'_> {
             all_services.extend(facts.sites.iter().map(|site| site.service.clone()));
         }
         facts.sites.retain(|site| all_services.contains(&site.service));
-        facts.settings.earlier_sites.retain(|site| all_services.contains(&site.service));
         self.record_files(&mut facts.settings, is_local)?;
 
         // What does not depend on the images is refused before minutes are spent on them.
@@ -302,8 +302,7 @@ impl Request<'_> {
             self.approve(&machine.cluster_name(), &part, &all_services, &workloads, &warnings)?;
         }
 
-        let record = namespace.record().await?.unwrap_or_default();
-        let current = CurrentImages::new(project, &record, &workloads, &facts.settings);
+        let current = CurrentImages::new(project, &stored.record, &workloads);
         facts.workloads.clone_from(&workloads);
         facts.earlier_pins = pins::known(&facts.settings);
         self.provide_images(runtime.as_ref(), &part, &all_services, &current, &mut facts).await?;
@@ -335,7 +334,7 @@ impl Request<'_> {
 
         let copies = volumes::find_copies(&namespace, &plan, self.copy_volumes).await?;
         if !is_dry_run {
-            current.complete_records(&namespace, &workloads).await?;
+            stored.save_conversion(&namespace).await?;
         }
 
         let running = workloads.iter().map(|workload| image_in(&workload.template.spec).to_owned());

@@ -89,7 +89,7 @@ fn lender<'a>(draft: &mut Draft<'a>, definition: &Volume) -> Option<&'a KnownVol
         draft.facts.volumes.iter().partition(|volume| draft.labels[PROJECT_LABEL] == volume.namespace);
     let holders: Vec<&KnownVolume> = others.iter().copied().filter(|volume| volume.is_called(name)).collect();
 
-    // Isopod 0.3.0 gave each project a volume of its own, and each keeps its files.
+    // A project that already has a volume of this name keeps it, with its files.
     if own
         .iter()
         .any(|volume| volume.claim == claim && volume.docker_name.as_ref().is_none_or(|known| known == name))

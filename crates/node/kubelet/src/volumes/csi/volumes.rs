@@ -501,9 +501,14 @@ async fn replace_lost_records(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
             }
             let measure = known.values().find(|volume| volume.path == point).map(|volume| &volume.measure);
             if let Some(Measure::Driver { driver, handle }) = measure {
-                let record =
-                    [("driverName".to_owned(), driver.clone()), ("volumeHandle".to_owned(), handle.clone())];
-                write_record(&own, &record.into())?;
+                let mut record = Strings::from([
+                    ("driverName".into(), driver.clone()),
+                    ("volumeHandle".into(), handle.clone()),
+                ]);
+                if point.ends_with(BLOCK_TARGET) {
+                    record.insert(BLOCK.into(), "true".into());
+                }
+                write_record(&own, &record)?;
             } else {
                 tracing::warn!(path = %point.display(), "the record of a CSI volume is damaged; unmounting it without its driver");
                 crate::volumes::disk::unmount(&csi.mounter, &point).await.map_err(io::Error::other)?;
@@ -521,8 +526,7 @@ fn is_refusal(error: &Error) -> bool {
 async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Result<(), Error> {
     let volume = Volume::of(&record);
     let _guard = csi.locks.lock(&volume.handle).await;
-    // Records of Isopod 0.1.0 lack the mark of a block volume.
-    let target = target(&directory, record.contains_key(BLOCK) || is_listed(&directory.join(BLOCK_TARGET)));
+    let target = target(&directory, record.contains_key(BLOCK));
     let staging = volume.directory(&csi.paths.root);
     let is_staged = staging::may_be_staged(&staging);
     let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
@@ -551,10 +555,6 @@ async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Resul
         return Err(Error::LeftMounted { driver: volume.driver, target });
     }
     let _ = std::fs::remove_dir(&target).or_else(|_| std::fs::remove_file(&target));
-    if is_staged {
-        // Early builds of Isopod 0.1.0 unstaged a volume with its last pod, and wrote no record of the staging.
-        staging::record(&staging, &volume)?;
-    }
     std::fs::remove_file(directory.join(DATA))?;
     csi.published.lock().remove(&target);
     csi.sizes.release(&csi.paths.root, &volume);
