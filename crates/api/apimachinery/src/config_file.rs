@@ -8,7 +8,6 @@ use serde_json::Value;
 
 use crate::codec::yaml::{self, Document};
 use crate::schema::{Kind, Schema};
-use crate::text;
 
 /// An error in a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,7 +71,7 @@ pub struct Decoded<T> {
 
 /// Reads the first non-empty document; `null` if there is none.
 pub fn read(bytes: &[u8]) -> Result<File, Problem> {
-    let text = text::decode(bytes).map_err(|e| Problem {
+    let text = text_file::decode(bytes).map_err(|e| Problem {
         line: e.line,
         message: e.problem.to_owned(),
         ..Problem::default()

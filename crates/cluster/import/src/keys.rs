@@ -224,8 +224,7 @@ pub fn unfinished_rotation(state: &str) -> Option<String> {
 }
 
 fn read(path: &Path) -> Result<String> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    text_file::read(path).with_context(|| format!("read {}", path.display()))
 }
 
 fn certificates(path: &Path) -> Result<Vec<String>> {
@@ -247,7 +246,7 @@ fn has_simple_subject(certificate: &str) -> Option<bool> {
 }
 
 fn alternative_names(certificate: &str) -> Option<Vec<String>> {
-    let (_, block) = parse_x509_pem(certificate.trim_start_matches('\u{feff}').as_bytes()).ok()?;
+    let (_, block) = parse_x509_pem(certificate.as_bytes()).ok()?;
     let parsed = block.parse_x509().ok()?;
     let extension = parsed.subject_alternative_name().ok()?;
 

@@ -96,7 +96,7 @@ pub enum TrustError {
 impl Token {
     /// Reads a token as the user gives it; `hashes` are those of `--discovery-token-ca-cert-hash`.
     pub fn parse(text: &str, hashes: &[String]) -> Result<Token> {
-        let text = text.trim().trim_start_matches('\u{feff}');
+        let text = text_file::without_mark(text.trim());
         let mut pins = Vec::new();
         for hash in hashes {
             let hex = hash.trim().to_ascii_lowercase();

@@ -125,8 +125,8 @@ fn given_text(config: &Config) -> Result<String> {
 
 /// Reads the token of a server or an agent from a file, in any encoding that common editors write.
 pub fn read_file(path: &Path) -> Result<String> {
-    let read = || anyhow::Ok(apimachinery::text::decode(&std::fs::read(path)?)?.trim().to_owned());
-    read().with_context(|| format!("read the token of {}", path.display()))
+    let text = text_file::read(path).with_context(|| format!("read the token of {}", path.display()))?;
+    Ok(text.trim().to_owned())
 }
 
 pub fn random_password() -> String {

@@ -308,10 +308,7 @@ fn read_file(flag: &str, path: &Path) -> anyhow::Result<Vec<u8>> {
 
 /// Reads a text file in any encoding that common editors and spreadsheets write.
 fn read_text(flag: &str, path: &Path) -> anyhow::Result<String> {
-    let bytes = read_file(flag, path)?;
-    let text =
-        apimachinery::text::decode(&bytes).with_context(|| format!("read {flag} {}", path.display()))?;
-    Ok(text.into_owned())
+    text_file::read(path).with_context(|| format!("read {flag} {}", path.display()))
 }
 
 fn read(flag: &str, path: &Option<PathBuf>) -> anyhow::Result<Option<Vec<u8>>> {

@@ -28,7 +28,7 @@ struct Directive<'a> {
 /// `None` if the braces do not match.
 fn parse(text: &str) -> Option<Vec<Directive<'_>>> {
     let mut open = vec![Directive::default()];
-    for line in text.trim_start_matches('\u{feff}').lines() {
+    for line in text_file::without_mark(text).lines() {
         let mut current = Directive::default();
         for word in line.split('#').next()?.split_whitespace().chain(["\n"]) {
             match word {

@@ -45,7 +45,7 @@ fn all_capabilities() -> Value {
 }
 
 fn read(path: &Path) -> Option<Value> {
-    serde_json::from_str(fs::read_to_string(path).ok()?.trim_start_matches('\u{feff}')).ok()
+    serde_json::from_str(&text_file::read(path).ok()?).ok()
 }
 
 /// The plugins of a list, or the one plugin of a `.conf` file.

@@ -90,6 +90,7 @@ pub const COMPONENTS: Table = &[
             "secrets_encryption",
             "stream_translation",
             "terminal",
+            "text_file",
             "tls_provider",
             "transport",
             "undo",

@@ -94,10 +94,10 @@ fn octets_at(sequence: &[u8], index: usize) -> Option<&[u8]> {
     (rest.first() == Some(&der::OCTET_STRING)).then_some(member.data)
 }
 
-/// Returns the PEM blocks that hold private keys. Tolerates a byte order mark, indentation and Windows line endings.
+/// Returns the PEM blocks that hold private keys. Tolerates indentation, and the ways in which Windows saves text.
 fn key_blocks(pem: &[u8]) -> Vec<Block> {
-    let text = String::from_utf8_lossy(pem);
-    let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().map(str::trim).collect();
+    let text = text_file::decode_lossy(pem);
+    let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let mut blocks = x509::pem::blocks(&lines.join("\n"));
     blocks.retain(|block| block.label.ends_with("PRIVATE KEY"));
     blocks
@@ -154,6 +154,8 @@ mod tests {
             for text in [&key, &from_windows, &mislabelled, &format!("{public}{key}")] {
                 assert_eq!(parse(text).unwrap().public_key_pem(), public, "{command}");
             }
+            let utf16: Vec<u8> = from_windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            assert_eq!(parse(utf16).unwrap().public_key_pem(), public, "{command}");
             assert_eq!(parse_all(key.repeat(2)).unwrap().len(), 2);
         }
     }

@@ -34,26 +34,26 @@ pub enum Error {
 /// A certificate chain or a key in PEM, with the name by which errors refer to it.
 pub struct Pem {
     name: String,
-    text: Vec<u8>,
+    text: String,
 }
 
 impl Pem {
-    pub fn new(name: impl Into<String>, text: impl Into<Vec<u8>>) -> Pem {
-        Pem { name: name.into(), text: text.into() }
+    pub fn new(name: impl Into<String>, content: impl Into<Vec<u8>>) -> Pem {
+        Pem { name: name.into(), text: text_file::decode_lossy(&content.into()).into_owned() }
     }
 
     /// Reads the file that a flag or field names, such as `--tls-cert-file`. Errors name both.
     pub fn read(setting: &str, path: impl AsRef<Path>) -> Result<Pem, Error> {
         let name = format!("{setting} {}", path.as_ref().display());
         match std::fs::read(path) {
-            Ok(text) => Ok(Pem { name, text }),
+            Ok(content) => Ok(Pem::new(name, content)),
             Err(error) => Err(Error::Unreadable { name, error }),
         }
     }
 
-    /// The text without a byte order mark.
+    /// The text in UTF-8, without a byte-order mark.
     pub fn text(&self) -> &[u8] {
-        self.text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.text)
+        self.text.as_bytes()
     }
 
     fn unusable(&self, flaw: &'static str) -> Error {

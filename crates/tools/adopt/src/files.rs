@@ -19,9 +19,12 @@ pub fn read(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).with_context(|| format!("read {}", path.display()))
 }
 
-/// Without a byte-order mark. A missing file is empty.
+/// Reads a file that a person may have saved. A missing file is empty.
 pub fn read_text(path: &Path) -> Result<String> {
-    Ok(pki::files::read(path)?.unwrap_or_default().trim_start_matches('\u{feff}').to_owned())
+    if !exists(path)? {
+        return Ok(String::new());
+    }
+    text_file::read(path).with_context(|| format!("read {}", path.display()))
 }
 
 pub fn read_yaml(path: &Path) -> Result<Value> {

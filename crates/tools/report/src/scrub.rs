@@ -66,7 +66,7 @@ pub struct Secrets {
 
 impl Secrets {
     pub fn add(&mut self, value: &str) {
-        let value = value.trim_start_matches('\u{feff}').trim();
+        let value = text_file::without_mark(value).trim();
         if VALUE_BYTES.contains(&value.len()) {
             let quoted = format!("{value:?}");
             self.values.insert(quoted[1..quoted.len() - 1].to_owned());
@@ -113,7 +113,7 @@ impl Secrets {
         if path.is_file()
             && let Ok(bytes) = std::fs::read(path)
         {
-            self.add_document(&String::from_utf8_lossy(&bytes));
+            self.add_document(&text_file::decode_lossy(&bytes));
         }
     }
 
@@ -188,6 +188,17 @@ mod tests {
                 "{document}"
             );
         }
+    }
+
+    #[test]
+    fn the_token_in_a_file_saved_as_utf16_is_removed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let saved: Vec<u8> = "\u{feff}two planted\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(&file, saved).unwrap();
+
+        let mut secrets = Secrets::default();
+        secrets.add_file(file.path());
+        assert_eq!(secrets.into_scrubber().unwrap().text("got two planted"), "got [removed]");
     }
 
     #[test]

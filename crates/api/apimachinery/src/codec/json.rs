@@ -9,7 +9,7 @@ use super::inlined::inlined;
 use super::{DecodeError, Decoded, normalize_micro_time, normalize_time, numbers, scan};
 use crate::limits::DEPTH_MAX;
 use crate::schema::{Field, Kind, Schema};
-use crate::{prune, quantity, text};
+use crate::{prune, quantity};
 
 /// The maximum number of warnings collected.
 const MAX_WARNINGS: usize = 100;
@@ -57,7 +57,7 @@ fn rank(warning: &str) -> (u8, &str) {
 
 /// The bytes as text. Invalid UTF-8 is an error, because replacing it would store data that the client never sent.
 fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>> {
-    text::utf8(bytes).map_err(|e| DecodeError::new(e.to_string()))
+    text_file::utf8(bytes).map_err(|e| DecodeError::new(e.to_string()))
 }
 
 pub(super) fn decode_any(bytes: &[u8]) -> Result<Value> {

@@ -16,7 +16,7 @@ fn problem(line: usize, message: impl Into<String>) -> Problem {
 
 /// The text of a file in UTF-8 or UTF-16, without a byte-order mark, and with `\n` for every kind of line end.
 fn decode(bytes: &[u8]) -> Result<String, Problem> {
-    let text = apimachinery::text::decode(bytes).map_err(|error| problem(error.line, error.problem))?;
+    let text = text_file::decode(bytes).map_err(|error| problem(error.line, error.problem))?;
     Ok(with_line_feeds(&text))
 }
 

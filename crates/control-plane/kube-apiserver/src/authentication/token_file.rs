@@ -15,7 +15,6 @@ const COLUMNS_MIN: usize = 3;
 impl TokenFile {
     /// Reads the file's text; a line with fewer than three columns is an error.
     pub fn parse(text: &str) -> anyhow::Result<TokenFile> {
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let mut users = HashMap::new();
         for record in records(text, delimiter(text)) {
             let record = record.map_err(|e| anyhow::anyhow!("token file: {e}"))?;
@@ -92,7 +91,7 @@ mod tests {
     fn parses_csv_variants() {
         for text in [
             "t1,alice,1,\"a,b\"\n\nt2,bob,2\n",
-            "\u{feff}t1,alice,1,\"a,b\"\r\n,,,\r\nt2,bob,2,\r\n,,,\r\n",
+            "t1,alice,1,\"a,b\"\r\n,,,\r\nt2,bob,2,\r\n,,,\r\n",
             "t1;alice;1;a,b,,\r\nt2;bob;2;\r\n",
             "sep=;\r\nt1;alice;1;a,b\r\nt2;bob;2;\r\n",
             "t1\talice\t1\t\"a,b\"\r\nt2\tbob\t2\t\r\n",

@@ -262,9 +262,9 @@ impl Block {
 }
 
 fn blocks(pem: &[u8]) -> anyhow::Result<Vec<Block>> {
-    let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem);
+    let text = text_file::decode_lossy(pem);
     let mut out = Vec::new();
-    for pem in x509_parser::pem::Pem::iter_from_buffer(pem) {
+    for pem in x509_parser::pem::Pem::iter_from_buffer(text.as_bytes()) {
         let pem = pem.map_err(|e| anyhow::anyhow!("PEM: {e}"))?;
         if pem.label != "EC PARAMETERS" {
             out.push(Block { label: pem.label, der: pem.contents });

@@ -35,7 +35,7 @@ pub fn read(volume: &Path, part: &str) -> io::Result<String> {
     }
     let mut bytes = Vec::new();
     file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| failed(&e))?;
-    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
+    Ok(text_file::decode_lossy(&bytes).into_owned())
 }
 
 /// The value of `key`; `None` if it is missing or empty. Later lines are not parsed.

@@ -11,12 +11,11 @@ pub use to_json::Repeated;
 pub use write::write;
 
 use super::DecodeError;
-use crate::text;
 
 /// The document as JSON text, and warnings about duplicate keys.
 pub fn to_json(bytes: &[u8]) -> Result<(Vec<u8>, Vec<String>), DecodeError> {
     let refused = |why: String| DecodeError::new(format!("error converting YAML to JSON: {why}"));
-    let text = text::decode(bytes).map_err(|e| refused(format!("yaml: {e}")))?;
+    let text = text_file::decode(bytes).map_err(|e| refused(format!("yaml: {e}")))?;
     // Clients often send JSON with a YAML content type.
     if is_json(&text) {
         return Ok((text.into_owned().into_bytes(), vec![]));
