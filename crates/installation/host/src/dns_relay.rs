@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sched::{CloneFlags, setns};
+use resolver_config::ResolverConfig;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -67,18 +68,13 @@ pub async fn stop(directory: &Path) -> Result<()> {
 /// The relay's process. It follows changes of the host's resolvers, and ends when the machines are gone.
 pub async fn run(directory: &Path, networks: &[PathBuf]) -> Result<()> {
     let _lock = run_dir::Lock::take(directory)?;
-    let read = || {
-        let content = std::fs::read("/etc/resolv.conf").unwrap_or_default();
-        loopback_resolvers(&String::from_utf8_lossy(&content))
-    };
-
-    let mut resolvers = read();
+    let mut resolvers = loopback_resolvers(&ResolverConfig::of_system());
     let mut relays = relay_all(networks, &resolvers);
     terminal::print_line!("listening");
 
     while networks.iter().any(|network| network.exists()) {
         sleep(RELOAD_EVERY).await;
-        let current = read();
+        let current = loopback_resolvers(&ResolverConfig::of_system());
         if current != resolvers {
             tracing::debug!(resolvers = ?current, "the resolvers on the host's loopback have changed");
             relays.shutdown().await;
@@ -89,17 +85,11 @@ pub async fn run(directory: &Path, networks: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-fn loopback_resolvers(resolv_conf: &str) -> BTreeSet<SocketAddr> {
-    let lines = resolv_conf.trim_start_matches('\u{feff}').lines();
-    let mut listed = Vec::from_iter(
-        lines.filter_map(|line| line.trim_start().strip_prefix("nameserver")?.split_whitespace().next()),
-    );
-    if listed.is_empty() {
-        // This is the C library's default.
-        listed.push("127.0.0.1");
-    }
+fn loopback_resolvers(config: &ResolverConfig) -> BTreeSet<SocketAddr> {
+    // This is the C library's default.
+    let default = config.servers.is_empty().then_some(IpAddr::from(Ipv4Addr::LOCALHOST));
 
-    let addresses = listed.into_iter().filter_map(|word| word.parse::<IpAddr>().ok());
+    let addresses = config.addresses().chain(default);
     addresses.filter(IpAddr::is_loopback).map(|address| SocketAddr::new(address, 53)).collect()
 }
 
@@ -199,7 +189,8 @@ mod tests {
             ("nameserver 127.0.0.11\nnameserver 192.0.2.1\nnameserver\t::1\r\n", "127.0.0.11:53 [::1]:53"),
             ("search home.test\n", "127.0.0.1:53"),
         ] {
-            let found = Vec::from_iter(loopback_resolvers(text).iter().map(SocketAddr::to_string));
+            let resolvers = loopback_resolvers(&ResolverConfig::parse(text));
+            let found = Vec::from_iter(resolvers.iter().map(SocketAddr::to_string));
             assert_eq!(found.join(" "), want, "{text}");
         }
     }

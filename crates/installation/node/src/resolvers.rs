@@ -8,9 +8,8 @@ use anyhow::{Context, Result};
 use component::Supervisor;
 use host::run_dir;
 use privsep::Directory;
+use resolver_config::{ResolverConfig, SYSTEM_FILE};
 
-/// Every confined process has a current copy of this one.
-const OF_MACHINE: &str = "/etc/resolv.conf";
 const CHOSEN: &str = "/etc/resolv.chosen.conf";
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
 
@@ -21,8 +20,9 @@ pub fn share(
     file: PathBuf,
     cluster_dns: Vec<IpAddr>,
 ) -> PathBuf {
-    if file.as_os_str().is_empty() || file == Path::new(OF_MACHINE) {
-        return OF_MACHINE.into();
+    if file.as_os_str().is_empty() || file == Path::new(SYSTEM_FILE) {
+        // Every confined process has a current copy of that file.
+        return SYSTEM_FILE.into();
     }
 
     let directory = run_dir::confined(run_dir);
@@ -35,10 +35,10 @@ pub fn share(
 
 async fn keep_copy(directory: Directory, file: PathBuf, cluster_dns: Vec<IpAddr>) -> Result<()> {
     loop {
-        let content = std::fs::read(&file).with_context(|| format!("read {}", file.display()))?;
-        let content = match upstream_lines(&String::from_utf8_lossy(&content), &cluster_dns) {
+        let config = ResolverConfig::read(&file).with_context(|| format!("read {}", file.display()))?;
+        let content = match upstream_lines(&config, &cluster_dns) {
             Some(lines) => lines.into_bytes(),
-            None => std::fs::read(OF_MACHINE).unwrap_or_default(),
+            None => std::fs::read(SYSTEM_FILE).unwrap_or_default(),
         };
         directory.share(CHOSEN, &content).context("copy the resolvers for cluster DNS")?;
         tokio::time::sleep(REFRESH_EVERY).await;
@@ -47,15 +47,12 @@ async fn keep_copy(directory: Directory, file: PathBuf, cluster_dns: Vec<IpAddr>
 
 /// The lines that name a resolver, except cluster DNS, which would forward to itself. `None` if there are none, as in a
 /// file that only keeps the machine's search domains from pods.
-fn upstream_lines(text: &str, cluster_dns: &[IpAddr]) -> Option<String> {
+fn upstream_lines(config: &ResolverConfig, cluster_dns: &[IpAddr]) -> Option<String> {
     let is_cluster_dns =
         |word: &str| word.parse::<IpAddr>().is_ok_and(|address| cluster_dns.contains(&address));
-    let names_upstream = |line: &&str| {
-        let mut words = line.split_whitespace();
-        words.next() == Some("nameserver") && words.next().is_some_and(|word| !is_cluster_dns(word))
-    };
+    let upstream = config.servers.iter().filter(|server| !is_cluster_dns(server));
 
-    let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().filter(names_upstream).collect();
+    let lines: Vec<String> = upstream.map(|server| format!("nameserver {server}")).collect();
     (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
@@ -68,9 +65,10 @@ mod tests {
         for (text, want) in [
             ("", None),
             ("search home.test\nnameserver 10.96.0.10\n", None),
-            ("\u{feff}nameserver 192.0.2.1\r\nnameserver 10.96.0.10\r\n", Some("nameserver 192.0.2.1")),
+            ("nameserver 192.0.2.1\r\nnameserver 10.96.0.10\r\n", Some("nameserver 192.0.2.1")),
         ] {
-            assert_eq!(upstream_lines(text, &[[10, 96, 0, 10].into()]).as_deref(), want, "{text}");
+            let lines = upstream_lines(&ResolverConfig::parse(text), &[[10, 96, 0, 10].into()]);
+            assert_eq!(lines.as_deref(), want, "{text}");
         }
     }
 

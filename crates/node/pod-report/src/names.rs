@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
+use resolver_config::ResolverConfig;
 
 use crate::report::{Answer, Lookup, Resolution};
 
@@ -23,21 +24,14 @@ fn lines(text: &str) -> impl Iterator<Item = Vec<&str>> {
 
 /// The servers of a `resolv.conf`, and the names that it makes of `name`, in order.
 fn plan(settings: &str, name: &str) -> (Vec<IpAddr>, Vec<String>) {
-    let mut servers: Vec<IpAddr> = vec![];
-    let mut domains = vec![];
-    let mut dots = 1;
-    for words in lines(settings) {
-        match words.as_slice() {
-            ["nameserver", address, ..] => servers.extend(address.parse::<IpAddr>().ok()),
-            ["search" | "domain", all @ ..] => domains = all.to_vec(),
-            ["options", all @ ..] => {
-                dots =
-                    all.iter().rev().find_map(|one| one.strip_prefix("ndots:")?.parse().ok()).unwrap_or(dots);
-            }
-            _ => {}
-        }
-    }
-    servers.truncate(SERVERS_MAX);
+    let config = ResolverConfig::parse(settings);
+    let dots = config
+        .options
+        .iter()
+        .rev()
+        .find_map(|option| option.strip_prefix("ndots:")?.parse().ok())
+        .unwrap_or(1);
+    let mut servers: Vec<IpAddr> = config.addresses().take(SERVERS_MAX).collect();
     if servers.is_empty() {
         servers.push(Ipv4Addr::LOCALHOST.into());
     }
@@ -45,7 +39,11 @@ fn plan(settings: &str, name: &str) -> (Vec<IpAddr>, Vec<String>) {
         return (servers, vec![absolute.to_owned()]);
     }
 
-    let domains = domains.iter().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty());
+    let domains = config
+        .searched_domains
+        .iter()
+        .map(|domain| domain.trim_matches('.'))
+        .filter(|domain| !domain.is_empty());
     let mut names: Vec<String> = domains.take(DOMAINS_MAX).map(|domain| format!("{name}.{domain}")).collect();
     names.retain(|name| Name::from_ascii(name).is_ok());
     let place = if name.matches('.').count() >= dots { 0 } else { names.len() };

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::ArgAction;
+use resolver_config::ResolverConfig;
 
 pub use crate::go_duration::{InvalidDuration, duration};
 pub use crate::server::Retention;
@@ -194,7 +195,8 @@ impl Flags {
                 name: &flags.name,
                 peer_urls: &flags.initial_advertise_peer_urls,
             };
-            flags.initial_cluster = discovery::members(&wanted, &discovery::resolvers())?;
+            let resolvers = ResolverConfig::of_system().socket_addresses();
+            flags.initial_cluster = discovery::members(&wanted, &resolvers)?;
         }
         Ok(flags)
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use reqwest::Transport;
+use resolver_config::ResolverConfig;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -13,7 +14,6 @@ use crate::authorities::{Lookup, Place};
 use crate::credentials::{Entries, Secrets};
 use crate::provider::{Change, Provider, socket_address};
 
-const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The value of the record that shows whether the credentials work.
 const TRIAL_VALUE: &str = "isopod-trial";
 /// The CA looks from several places, where other sites of an anycast address may lag behind the ones that answer here.
@@ -65,12 +65,6 @@ pub struct Solver {
     pub(crate) spreading_time: Duration,
 }
 
-fn machine_resolvers() -> Vec<SocketAddr> {
-    let text = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-    let lines = text.lines().filter_map(|line| line.trim_start().strip_prefix("nameserver"));
-    lines.filter_map(|rest| socket_address(rest.split_whitespace().next()?)).collect()
-}
-
 impl Solver {
     /// Reads the entries of a Secret. It contacts nobody.
     pub fn new(config: Config, data: BTreeMap<String, Vec<u8>>) -> Result<Solver> {
@@ -114,7 +108,8 @@ impl Solver {
     }
 
     async fn place(&self, name: &str) -> Result<Place> {
-        let resolvers = self.resolvers.clone().unwrap_or_else(machine_resolvers);
+        let resolvers =
+            self.resolvers.clone().unwrap_or_else(|| ResolverConfig::of_system().socket_addresses());
         let lookup = Lookup { resolvers, primary: self.provider.primary().await, port: self.config.port };
         lookup.place(name).await
     }

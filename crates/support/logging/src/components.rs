@@ -86,6 +86,7 @@ pub const COMPONENTS: Table = &[
             "private_key",
             "privsep",
             "report",
+            "resolver_config",
             "search_path",
             "secrets_encryption",
             "stream_translation",

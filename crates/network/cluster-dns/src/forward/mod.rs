@@ -15,6 +15,7 @@ use hashbrown::HashMap;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use parking_lot::Mutex;
+use resolver_config::ResolverConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Notify;
@@ -322,10 +323,8 @@ impl Forwarder {
             return known.addresses.clone();
         }
 
-        // Comments may be in any encoding.
-        let text = std::fs::read(path).unwrap_or_default();
-        let addresses: Arc<[SocketAddr]> =
-            parse_resolv_conf(&String::from_utf8_lossy(&text), &self.own).into();
+        let config = ResolverConfig::read(path).unwrap_or_default();
+        let addresses: Arc<[SocketAddr]> = other_resolvers(&config, &self.own).into();
         if known.as_ref().is_some_and(|known| known.addresses != addresses) {
             tracing::info!(resolvers = ?addresses, "the node's resolvers changed");
             self.forget();
@@ -420,14 +419,9 @@ async fn query_stream(
 }
 
 /// The resolvers of a resolv.conf, ourselves left out.
-fn parse_resolv_conf(text: &str, own: &[SocketAddr]) -> Vec<SocketAddr> {
+fn other_resolvers(config: &ResolverConfig, own: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut out = vec![];
-    for line in text.trim_start_matches('\u{feff}').lines() {
-        let mut words = line.split_whitespace();
-        if words.next() != Some("nameserver") {
-            continue;
-        }
-        let Some(address) = words.next().and_then(parse_nameserver) else { continue };
+    for address in config.socket_addresses() {
         let ourselves = own.iter().any(|o| {
             o.port() == 53
                 && (o.ip() == address.ip() || o.ip().is_unspecified() && address.ip().is_loopback())
@@ -439,27 +433,16 @@ fn parse_resolv_conf(text: &str, own: &[SocketAddr]) -> Vec<SocketAddr> {
     out
 }
 
-/// Routers often announce a link-local resolver, which is reached only through the interface after its `%`.
-fn parse_nameserver(text: &str) -> Option<SocketAddr> {
-    let (ip, interface) = text.split_once('%').unwrap_or((text, "0"));
-    let mut address = SocketAddr::new(ip.parse().ok()?, 53);
-    if let SocketAddr::V6(v6) = &mut address {
-        let index = interface.parse().ok().or_else(|| nix::net::if_::if_nametoindex(interface).ok());
-        v6.set_scope_id(index?);
-    }
-    Some(address)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn parses_nameservers_from_resolv_conf() {
+    fn each_resolver_but_this_server_is_used_once() {
         let text = "# x\nsearch a.b\nnameserver 192.0.2.3\nnameserver 127.0.0.53 # y\nnameserver 10.0.0.1\noptions ndots:5\nnameserver bad\nnameserver fe80::1%lo\nnameserver 192.0.2.3\n";
         let own = ["10.0.0.1:53".parse().unwrap(), "10.0.0.2:10053".parse().unwrap()];
-        let have: Vec<String> = parse_resolv_conf(text, &own).iter().map(ToString::to_string).collect();
+        let have: Vec<String> =
+            other_resolvers(&ResolverConfig::parse(text), &own).iter().map(ToString::to_string).collect();
         assert_eq!(have, ["192.0.2.3:53", "127.0.0.53:53", "[fe80::1%1]:53"]);
-        assert_eq!(parse_resolv_conf("\u{feff}nameserver 192.0.2.3\r\n", &[]).len(), 1);
     }
 }

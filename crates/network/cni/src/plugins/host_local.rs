@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 use nix::fcntl::{Flock, FlockArg};
+use resolver_config::ResolverConfig;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -383,28 +384,18 @@ pub fn gc(request: &Request) -> Result<(), Error> {
 }
 
 fn read_dns(path: &str) -> Result<Map<String, Value>, Error> {
-    let text = fs::read(path).doing(|| format!("failed to read {path}"))?;
-    // Comments may be in any encoding.
-    let text = String::from_utf8_lossy(&text);
+    let config = ResolverConfig::read(path).doing(|| format!("failed to read {path}"))?;
+    let lists = [
+        ("nameservers", config.servers),
+        ("search", config.search_lines.concat()),
+        ("options", config.options),
+    ];
+
     let mut dns = Map::new();
-    let mut push = |key: &str, values: Vec<&str>| {
-        let list = dns.entry(key).or_insert_with(|| Value::Array(vec![]));
-        if let Value::Array(list) = list {
-            list.extend(values.into_iter().map(Value::from));
-        }
-    };
-    let mut domain = None;
-    for line in text.lines() {
-        let mut words = line.split_whitespace();
-        match words.next() {
-            Some("nameserver") => push("nameservers", words.take(1).collect()),
-            Some("search") => push("search", words.collect()),
-            Some("options") => push("options", words.collect()),
-            Some("domain") => domain = words.next(),
-            _ => {}
-        }
+    for (key, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
+        dns.insert(key.into(), list.into());
     }
-    if let Some(domain) = domain {
+    if let Some(domain) = config.domain {
         dns.insert("domain".into(), domain.into());
     }
     Ok(dns)

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use cri::api::DnsConfig;
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
+use resolver_config::ResolverConfig;
 
 use crate::config::Config;
 use crate::model::spec;
@@ -78,23 +79,16 @@ pub fn hosts_file(
     of_host
 }
 
-/// Parses a `resolv.conf`.
-pub fn parse_resolv_conf(text: &str) -> DnsConfig {
-    let mut config = DnsConfig::default();
-    for line in text.lines() {
-        let line = line.split(['#', ';']).next().unwrap_or_default();
-        let mut words = line.split_whitespace();
-        match words.next() {
-            Some("nameserver") => config.servers.extend(words.next().map(str::to_owned)),
-            Some("search") => {
-                config.searches =
-                    words.map(|w| w.trim_end_matches('.').to_owned()).filter(|w| !w.is_empty()).collect();
-            }
-            Some("options") => config.options.extend(words.map(str::to_owned)),
-            _ => {}
-        }
+/// The settings that pods take from a node's `resolv.conf`. As upstream, they ignore its `domain`.
+fn inherited(mut config: ResolverConfig) -> DnsConfig {
+    let searches = config.search_lines.pop().unwrap_or_default();
+    let searches =
+        searches.iter().map(|domain| domain.trim_end_matches('.')).filter(|domain| !domain.is_empty());
+    DnsConfig {
+        servers: config.servers,
+        searches: searches.map(str::to_owned).collect(),
+        options: config.options,
     }
-    config
 }
 
 /// Where systemd-resolved writes the resolvers that it forwards to.
@@ -102,9 +96,7 @@ const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 
 /// The resolver's configuration, and a warning for each of its limits that was exceeded.
 pub fn dns_config(pod: &Pod, config: &Config) -> std::io::Result<(DnsConfig, Vec<String>)> {
-    // Comments may be in any encoding.
-    let read =
-        |path: &Path| std::fs::read(path).map(|text| parse_resolv_conf(&String::from_utf8_lossy(&text)));
+    let read = |path: &Path| ResolverConfig::read(path).map(inherited);
     let cluster_dns: Vec<String> = config.cluster_dns.iter().map(ToString::to_string).collect();
     let file = &config.resolv_conf;
     let host = if file.as_os_str().is_empty() {
@@ -125,7 +117,7 @@ pub fn dns_config(pod: &Pod, config: &Config) -> std::io::Result<(DnsConfig, Vec
 
 /// A machine without a network may lack the system's file. Any other was named by the user, and must be there.
 fn has_no_resolver(file: &Path, error: ErrorKind) -> bool {
-    error == ErrorKind::NotFound && file == Path::new("/etc/resolv.conf")
+    error == ErrorKind::NotFound && file == Path::new(resolver_config::SYSTEM_FILE)
 }
 
 /// A resolver on the host's loopback is unreachable from pods. It is replaced with systemd-resolved's upstream servers,
@@ -230,6 +222,10 @@ fn within_limits(mut dns: DnsConfig) -> (DnsConfig, Vec<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse_resolv_conf(text: &str) -> DnsConfig {
+        inherited(ResolverConfig::parse(text))
+    }
 
     use k8s_openapi::api::core::v1::{PodDNSConfig, PodDNSConfigOption, PodSpec};
 

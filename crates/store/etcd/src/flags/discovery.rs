@@ -1,7 +1,7 @@
 //! `--discovery-srv`: the members of a new cluster, from SRV records of a domain.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -20,17 +20,6 @@ pub struct Wanted<'a> {
     /// This member's name, and where its peers reach it.
     pub name: &'a str,
     pub peer_urls: &'a [String],
-}
-
-/// The resolvers of this machine.
-pub fn resolvers() -> Vec<SocketAddr> {
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let address = |line: &str| {
-        let mut words = line.split_whitespace();
-        let ip: IpAddr = words.next().filter(|w| *w == "nameserver").and(words.next())?.parse().ok()?;
-        Some(SocketAddr::new(ip, 53))
-    };
-    text.lines().filter_map(address).collect()
 }
 
 /// The members as `--initial-cluster` has them: those of `_etcd-server-ssl._tcp`, then those of `_etcd-server._tcp`.

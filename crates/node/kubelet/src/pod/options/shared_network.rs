@@ -10,6 +10,7 @@ use cri::api::ContainerState;
 use k8s_openapi::api::core::v1::Pod;
 use netlink::route::{Netlink, Route};
 use pod_options::{NetworkOwner, Vpn};
+use resolver_config::ResolverConfig;
 use serde_json::Value;
 
 use super::neighbours::{self, Neighbour, in_network, spec_of};
@@ -95,10 +96,9 @@ fn add_tunnel_resolver(path: &str, cluster_dns: &[IpAddr]) -> io::Result<()> {
     let mut bytes = Vec::new();
     (&file).take(RESOLV_CONF_BYTES_MAX).read_to_end(&mut bytes)?;
 
-    let text = String::from_utf8_lossy(&bytes);
-    let servers: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("nameserver")).collect();
+    let servers = ResolverConfig::parse(&String::from_utf8_lossy(&bytes)).servers;
     let is_cluster_dns =
-        |server: &&str| server.trim().parse().is_ok_and(|address: IpAddr| cluster_dns.contains(&address));
+        |server: &String| server.parse().is_ok_and(|address: IpAddr| cluster_dns.contains(&address));
     if servers.is_empty() || !servers.iter().all(is_cluster_dns) {
         return Ok(());
     }
