@@ -18,10 +18,10 @@ mod spdy;
 mod tests;
 pub mod websocket;
 
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use transport::relay::{BACKEND_DRAIN_TIMEOUT, drain_and_close};
+use transport::websocket::{HandshakeError, accept, offered_protocols};
 
 pub use command::Streams;
 use websocket::Socket;
@@ -34,21 +34,14 @@ pub enum Session {
     PortForward,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("Sec-WebSocket-Key is missing")]
-pub struct MissingKey;
-
 impl Session {
     /// Whether the `request` headers ask for the WebSocket protocol of this kind of session that container runtimes
     /// lack: `v5.channel.k8s.io`, or SPDY tunnelled in a WebSocket for port-forward. Runtimes understand the older
     /// WebSocket protocols themselves.
     pub fn needs_translation(self, request: &HeaderMap) -> bool {
         let upgrade = request.get(header::UPGRADE);
-        let lists =
-            request.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|list| list.to_str().ok());
-
         upgrade.is_some_and(|upgrade| upgrade.as_bytes().eq_ignore_ascii_case(b"websocket"))
-            && lists.flat_map(|list| list.split(',')).any(|offered| offered.trim() == self.client_protocol())
+            && offered_protocols(request).any(|offered| offered == self.client_protocol())
     }
 
     /// The headers of the request that upgrades the connection to the backend (a container runtime or a kubelet) to
@@ -59,20 +52,16 @@ impl Session {
             Session::PortForward => "portforward.k8s.io",
         };
 
-        let mut headers = upgrade_to("SPDY/3.1");
-        headers.insert("x-stream-protocol-version", HeaderValue::from_static(protocol));
-        headers
+        HeaderMap::from_iter([
+            (header::CONNECTION, HeaderValue::from_static("Upgrade")),
+            (header::UPGRADE, HeaderValue::from_static("SPDY/3.1")),
+            (HeaderName::from_static("x-stream-protocol-version"), HeaderValue::from_static(protocol)),
+        ])
     }
 
     /// The headers of the response that accepts the client's WebSocket.
-    pub fn accept(self, request: &HeaderMap) -> Result<HeaderMap, MissingKey> {
-        let key = request.get(header::SEC_WEBSOCKET_KEY);
-        let accept = key.and_then(|key| HeaderValue::try_from(derive_accept_key(key.as_bytes())).ok());
-
-        let mut headers = upgrade_to("websocket");
-        headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept.ok_or(MissingKey)?);
-        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(self.client_protocol()));
-        Ok(headers)
+    pub fn accept(self, request: &HeaderMap) -> Result<HeaderMap, HandshakeError> {
+        accept(request, Some(self.client_protocol()))
     }
 
     /// Translates between the client's WebSocket and the backend's SPDY, both on upgraded connections, until the
@@ -105,11 +94,4 @@ impl Session {
             Session::PortForward => "SPDY/3.1+portforward.k8s.io",
         }
     }
-}
-
-fn upgrade_to(protocol: &'static str) -> HeaderMap {
-    HeaderMap::from_iter([
-        (header::CONNECTION, HeaderValue::from_static("Upgrade")),
-        (header::UPGRADE, HeaderValue::from_static(protocol)),
-    ])
 }

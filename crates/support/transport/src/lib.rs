@@ -3,7 +3,7 @@
 //! A server takes its connections from [`accept`], and speaks [`http1`] or HTTP/2 on them. For HTTP/2, [`gather`]
 //! coalesces writes, [`calls`] runs calls on their connection's task, and [`inbound`] drains request bodies. [`reload`]
 //! reloads a server's certificate when its files change. [`relay`] joins upgraded connections and TCP streams, and
-//! drains them before it closes them.
+//! drains them before it closes them. [`websocket`] answers a request for a WebSocket.
 
 #![forbid(unsafe_code)]
 
@@ -18,3 +18,4 @@ pub mod relay;
 pub mod reload;
 pub mod socket;
 pub mod tls;
+pub mod websocket;

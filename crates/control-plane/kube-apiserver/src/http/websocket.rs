@@ -7,13 +7,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{Sink, SinkExt, StreamExt, TryStreamExt};
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use stream_translation::websocket::Socket;
-use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_util::task::TaskTracker;
+use transport::websocket::{accept, offered_protocols};
 
 use super::{Body, request_info};
 
@@ -46,11 +46,7 @@ pub fn carry(
     tasks: &TaskTracker,
     ending: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Response<Body>, Status> {
-    let key = headers.get(header::SEC_WEBSOCKET_KEY);
-    let key = key.ok_or_else(|| Status::bad_request("missing Sec-WebSocket-Key"))?;
-    let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
-    let offered: Vec<&str> =
-        offered.filter_map(|v| v.to_str().ok()).flat_map(|v| v.split(',')).map(str::trim).collect();
+    let offered: Vec<&str> = offered_protocols(headers).collect();
     let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
     let (protocol, framing) = match watch {
         true => {
@@ -69,20 +65,12 @@ pub fn carry(
             .or(offered.is_empty().then_some((None, Framing::Binary)))
             .ok_or_else(|| Status::bad_request("websocket: no offered protocol is supported"))?,
     };
-    let accept = derive_accept_key(key.as_bytes());
+
     let mut answer = Response::new(Body::Empty);
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let out = answer.headers_mut();
-    out.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    out.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
-    out.insert(
-        header::SEC_WEBSOCKET_ACCEPT,
-        HeaderValue::from_bytes(accept.as_bytes()).map_err(Status::internal)?,
-    );
-    if let Some(protocol) = protocol {
-        let protocol = HeaderValue::from_bytes(protocol.as_bytes()).map_err(Status::internal)?;
-        out.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
-    }
+    *answer.headers_mut() =
+        accept(headers, protocol).map_err(|error| Status::bad_request(error.to_string()))?;
+
     let body = response.into_body();
     tasks.spawn(async move {
         tokio::select! {
@@ -197,8 +185,8 @@ mod tests {
             ("Upgrade", "SPDY/3.1", false),
         ] {
             let mut headers = HeaderMap::new();
-            headers.insert(header::CONNECTION, HeaderValue::from_static(connection));
-            headers.insert(header::UPGRADE, HeaderValue::from_static(upgrade));
+            headers.insert(header::CONNECTION, http::HeaderValue::from_static(connection));
+            headers.insert(header::UPGRADE, http::HeaderValue::from_static(upgrade));
             assert_eq!(asked_for(&headers), asks, "{connection} {upgrade}");
         }
     }

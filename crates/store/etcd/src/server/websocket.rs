@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tonic::Status;
 use transport::relay::{CLIENT_DRAIN_TIMEOUT, drain_and_close};
+use transport::websocket::{accept, offered_protocols};
 
 use super::gateway::{self, Input};
 use crate::rpc::grpc::Body;
@@ -34,8 +34,7 @@ pub fn is_asked_for(headers: &HeaderMap) -> bool {
 
 /// The token of `Sec-WebSocket-Protocol: Bearer, TOKEN`.
 fn token(headers: &HeaderMap) -> Option<String> {
-    let protocols = headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
-    let mut protocols = protocols.split(',').map(str::trim);
+    let mut protocols = offered_protocols(headers);
     protocols.next().filter(|first| *first == BEARER).and(protocols.next()).map(str::to_owned)
 }
 
@@ -46,21 +45,15 @@ pub fn answer(
     headers: &HeaderMap,
     upgrade: hyper::upgrade::OnUpgrade,
 ) -> Result<Response<Body>, Status> {
-    let key = headers.get(header::SEC_WEBSOCKET_KEY);
-    let key =
-        key.ok_or_else(|| Status::invalid_argument("websocket: the request has no Sec-WebSocket-Key"))?;
-    let accept = derive_accept_key(key.as_bytes());
+    let token = token(headers);
+    let accepted = accept(headers, token.is_some().then_some(BEARER));
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let out = response.headers_mut();
-    out.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    out.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
-    let accept = HeaderValue::from_bytes(accept.as_bytes()).map_err(|e| Status::internal(e.to_string()))?;
-    out.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
+    *response.headers_mut() = accepted.map_err(|error| Status::invalid_argument(error.to_string()))?;
+
     let mut call = Call::new(headers, None);
-    if let Some(token) = token(headers) {
-        call.token = Some(token);
-        out.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
+    if token.is_some() {
+        call.token = token;
     }
     let (member, path) = (member.clone(), path.to_owned());
     erased::spawn(async move {
