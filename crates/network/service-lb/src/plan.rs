@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use const_fnv1a_hash::fnv1a_hash_str_64;
 use erased::Sort;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -285,8 +286,7 @@ pub fn targets<'a>(
 
 /// FNV-1a with a final mixing step: the same in every release, as nodes of two releases have to agree.
 pub fn hash(text: &str) -> u64 {
-    let hash =
-        text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3));
+    let hash = fnv1a_hash_str_64(text);
     (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -315,6 +315,11 @@ mod tests {
             object[key] = value.clone();
         }
         serde_json::from_value(object).unwrap()
+    }
+
+    #[test]
+    fn the_hash_on_which_nodes_agree_never_changes() {
+        assert_eq!(hash("192.0.2.1/a"), 0xcbd4_ca8b_1e92_9cb3);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Comparing and naming pod templates.
 
+use const_fnv1a_hash::fnv1a_hash_32;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde_json::Value;
 
@@ -49,13 +50,9 @@ fn prune(value: &mut Value) {
 
 /// A short template hash, stable across runs; `collisions` varies it for the same template.
 pub(crate) fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
-    let mut hash: u32 = 0x811c_9dc5;
-    let text = canonical(template).to_string();
-    let salt = collisions.map(|c| c.to_le_bytes());
-    for byte in text.bytes().chain(salt.into_iter().flatten()) {
-        hash = (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    }
-    apimachinery::names::safe_encode(&hash.to_string())
+    let mut bytes = canonical(template).to_string().into_bytes();
+    bytes.extend(collisions.into_iter().flat_map(i32::to_le_bytes));
+    apimachinery::names::safe_encode(&fnv1a_hash_32(&bytes, None).to_string())
 }
 
 /// `owner-hash`, with the owner's name shortened if the whole would be too long for a name.
@@ -88,6 +85,13 @@ mod tests {
         assert!(!same(&a, &c));
         assert_ne!(hash(&a, None), hash(&c, None));
         assert_ne!(hash(&a, None), hash(&a, Some(1)));
+    }
+
+    #[test]
+    fn the_hash_in_the_names_of_stored_sets_never_changes() {
+        let template = template(json!({"spec": {"containers": [{"name": "c"}]}}));
+        assert_eq!(hash(&template, None), "57fd66d564");
+        assert_eq!(hash(&template, Some(1)), "6b779cccbf");
     }
 
     #[test]

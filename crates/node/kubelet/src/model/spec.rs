@@ -1,5 +1,6 @@
 //! Properties of a pod's spec.
 
+use const_fnv1a_hash::fnv1a_hash_str_32;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, EphemeralContainer, Pod, PodSpec, Volume};
 
 /// A container's role in its pod.
@@ -195,13 +196,8 @@ pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// A hash of the fields, such as the image, whose change replaces the container.
 pub fn container_hash(container: &Container) -> String {
-    // FNV-1a: short, and only ever compared with itself.
     let text = format!("{}\0{}", container.name, container.image.as_deref().unwrap_or_default());
-    let mut hash: u32 = 0x811c_9dc5;
-    for byte in text.bytes() {
-        hash = (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    }
-    format!("{hash:x}")
+    format!("{:x}", fnv1a_hash_str_32(&text))
 }
 
 pub use pod_rules::QosClass as Qos;
@@ -209,4 +205,16 @@ pub use pod_rules::QosClass as Qos;
 /// The quality of service class.
 pub fn qos(pod: &Pod) -> Qos {
     Qos::of(pod)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hash_never_changes_so_that_an_upgrade_replaces_no_container() {
+        let container =
+            Container { name: "web".into(), image: Some("nginx:1".into()), ..Container::default() };
+        assert_eq!(container_hash(&container), "49819f64");
+    }
 }

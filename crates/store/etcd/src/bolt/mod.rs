@@ -25,11 +25,9 @@ const FREE_LIST: u16 = 0x10;
 /// Marks a leaf's element as a bucket.
 const IS_BUCKET: u32 = 0x01;
 
-/// FNV-1a, the checksum of meta pages.
-fn fnv64a(bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+/// The checksum of meta pages.
+fn checksum(bytes: &[u8]) -> u64 {
+    const_fnv1a_hash::fnv1a_hash_64(bytes, None)
 }
 
 #[cfg(test)]
@@ -40,6 +38,11 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
+
+    #[test]
+    fn the_checksum_is_the_64_bit_fnv_1a_of_bbolt() {
+        assert_eq!(checksum(b"foobar"), 0x8594_4171_f739_67e8);
+    }
 
     fn written(buckets: &Buckets) -> std::fs::File {
         let mut writer = Writer::new(tempfile::tempfile().unwrap()).unwrap();

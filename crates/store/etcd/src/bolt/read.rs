@@ -2,7 +2,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use super::{
-    BRANCH, BUCKET_HEADER, ELEMENT, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, PAGE_HEADER, VERSION, fnv64a,
+    BRANCH, BUCKET_HEADER, ELEMENT, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, PAGE_HEADER, VERSION, checksum,
 };
 
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=(1 << 20);
@@ -206,7 +206,7 @@ fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64, u64)> {
         && word(4)? == VERSION
         && PAGE_SIZES.contains(&page_bytes)
         && page_bytes.is_power_of_two()
-        && sum == fnv64a(&meta[..56]);
+        && sum == checksum(&meta[..56]);
     let high = long(40)?;
     (whole && high < u64::from(u32::MAX) * 64).then_some((page_bytes, long(16)?, long(32)?, high, long(48)?))
 }

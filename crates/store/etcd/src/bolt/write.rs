@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 
 use super::{
     BRANCH, BUCKET_HEADER, ELEMENT, FREE_LIST, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, PAGE_HEADER,
-    VERSION, fnv64a,
+    VERSION, checksum,
 };
 
 const PAGE: usize = 4096;
@@ -164,7 +164,7 @@ fn meta_page(id: u64, root: u64, high: u64, transaction: u64) -> Vec<u8> {
     for word in [root, 0, FREE_LIST_PAGE, high, transaction] {
         out.extend_from_slice(&word.to_le_bytes());
     }
-    let sum = fnv64a(&out[PAGE_HEADER..]);
+    let sum = checksum(&out[PAGE_HEADER..]);
     out.extend_from_slice(&sum.to_le_bytes());
     debug_assert_eq!(out.len(), PAGE_HEADER + META_BYTES);
     out

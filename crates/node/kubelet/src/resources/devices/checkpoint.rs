@@ -7,6 +7,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use const_fnv1a_hash::fnv1a_hash_str_32;
 use prost::Message as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -51,11 +52,6 @@ fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: D)
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// 32-bit FNV-1a.
-pub fn fnv(text: &str) -> u32 {
-    text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
-}
-
 /// Upstream's checksum, computed over the data as Go's spew library prints it.
 fn checksum(data: &Data) -> u64 {
     let mut text = "(checkpoint.checkpointData){PodDeviceEntries:([]checkpoint.PodDevicesEntry)[".to_owned();
@@ -82,7 +78,7 @@ fn checksum(data: &Data) -> u64 {
     });
     let registered: Vec<String> = registered.collect();
     let _ = write!(text, "] RegisteredDevices:(map[string][]string)map[{}]}}", registered.join(" "));
-    fnv(&text).into()
+    fnv1a_hash_str_32(&text).into()
 }
 
 /// Replaces the file atomically.
