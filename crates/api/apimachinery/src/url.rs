@@ -1,6 +1,23 @@
 //! URLs as Go reads them in requests.
 
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
 use crate::status::quote;
+
+/// The characters that Go escapes in a path. `%` is not among them, so existing escapes stay.
+const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'<')
+    .add(b'>')
+    .add(b'?')
+    .add(b'\\')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {
@@ -95,7 +112,8 @@ impl Url {
         if let Some(escape) = bad_escape(path) {
             return bad(UrlErrorKind::Escape(escape));
         }
-        Ok(Url { text: text.to_owned(), scheme, host, path: escaped_path(path), raw_query: query.to_owned() })
+        let path = utf8_percent_encode(path, ESCAPED_IN_PATH).to_string();
+        Ok(Url { text: text.to_owned(), scheme, host, path, raw_query: query.to_owned() })
     }
 
     pub fn hostname(&self) -> &str {
@@ -121,18 +139,4 @@ fn bad_escape(path: &str) -> Option<String> {
                 && bytes.get(i + 2).is_some_and(u8::is_ascii_hexdigit));
         (!fits).then(|| String::from_utf8_lossy(&bytes[i..bytes.len().min(i + 3)]).into_owned())
     })
-}
-
-/// Percent-encodes a path, preserving existing escapes.
-fn escaped_path(path: &str) -> String {
-    let mut out = String::with_capacity(path.len());
-    for b in path.bytes() {
-        let plain = b.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:@/%[]".contains(&b);
-        if plain {
-            out.push(b as char);
-        } else {
-            out.push_str(&format!("%{b:02X}"));
-        }
-    }
-    out
 }

@@ -1,10 +1,12 @@
 //! Names in URLs. Many come from fields that users write and nobody validates, such as a claim's volume or an owner
 //! reference, and a component must not follow one to another object, subresource or query.
 
-use std::fmt::Write as _;
-
 use apimachinery::validation::path_segment_name;
 use kube::core::request::Error;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+const ESCAPED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ESCAPED_IN_SEGMENT: &AsciiSet = &ESCAPED_IN_QUERY.remove(b':').remove(b'@');
 
 /// Escapes a [`checked`] name as one segment of a path. The requests of `kube` escape names themselves.
 pub fn segment(name: &str) -> kube::Result<String> {
@@ -23,21 +25,20 @@ pub fn checked(name: &str) -> kube::Result<&str> {
 
 /// Text as the value of a query parameter.
 pub fn query_value(text: &str) -> String {
-    percent_encoded(text, b"-._~")
+    utf8_percent_encode(text, ESCAPED_IN_QUERY).to_string()
 }
 
 pub(crate) fn escaped(name: &str) -> String {
-    percent_encoded(name, b"-._~:@")
+    utf8_percent_encode(name, ESCAPED_IN_SEGMENT).to_string()
 }
 
-fn percent_encoded(text: &str, plain: &[u8]) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || plain.contains(&byte) {
-            out.push(byte.into());
-        } else {
-            let _ = write!(out, "%{byte:02X}");
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_cannot_leave_its_segment_or_parameter() {
+        assert_eq!(escaped("a-._~:@/?# ü"), "a-._~:@%2F%3F%23%20%C3%BC");
+        assert_eq!(query_value("a-._~:@&=+%"), "a-._~%3A%40%26%3D%2B%25");
     }
-    out
 }
