@@ -16,7 +16,6 @@ use serde_json::Value;
 use storage::Store;
 use terminal::command;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
 
 use crate::claims::Claims;
 pub use crate::health::Server;
@@ -368,17 +367,14 @@ async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, S
 }
 
 /// Retries for a while: membership changes are rejected just after a leader change.
-async fn with_retries<T, E, F>(mut attempt: impl FnMut() -> F) -> Result<T, E>
+async fn with_retries<T, E, F>(attempt: impl FnMut() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {
-    let began = Instant::now();
-    loop {
-        match attempt().await {
-            Err(_) if began.elapsed() < CHANGE_TIMEOUT => tokio::time::sleep(RETRY_INTERVAL).await,
-            outcome => return outcome,
-        }
-    }
+    retry::repeat(attempt, |outcome, tried| {
+        (outcome.is_err() && tried.elapsed < CHANGE_TIMEOUT).then_some(RETRY_INTERVAL)
+    })
+    .await
 }
 
 fn value(answer: &impl Serialize) -> Result<Value, Status> {

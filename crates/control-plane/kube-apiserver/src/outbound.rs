@@ -248,18 +248,15 @@ impl Backoff {
     /// Like [`Backoff::retry`], for the failures that `again` accepts.
     pub async fn retry_if<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        mut call: impl FnMut() -> F,
+        call: impl FnMut() -> F,
         again: impl Fn(&Failure) -> bool,
     ) -> Result<T, Failure> {
-        let mut delays = backoff::Backoff::new(self.initial, Duration::MAX).with_factor(1.5).delays();
-        for _ in 1..self.steps {
-            match call().await {
-                Err(failure) if again(&failure) => {}
-                done => return done,
-            }
-            tokio::time::sleep(delays.next_delay()).await;
-        }
-        call().await
+        let delays = backoff::Backoff::new(self.initial, Duration::MAX).with_factor(1.5);
+        retry::repeat(call, move |outcome, tried| {
+            let is_repeated = tried.attempts < self.steps && outcome.as_ref().is_err_and(&again);
+            is_repeated.then(|| delays.after(tried.attempts))
+        })
+        .await
     }
 }
 

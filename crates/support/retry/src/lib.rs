@@ -1,7 +1,8 @@
-//! Retries HTTP requests to outside services, because a single failure says little about a service.
+//! Repeats an operation that has failed. [`repeat`] is the loop, and its caller decides when to try again.
 //!
+//! [`send`] decides that for HTTP requests to outside services, because a single failure says little about a service.
 //! Registries, DNS providers, CAs and the receivers of notifications all refuse a request now and then, and accept the
-//! same request a moment later. This crate bridges a few seconds. Longer outages are left to the caller.
+//! same request a moment later. [`send`] bridges a few seconds. Longer outages are left to the caller.
 
 #![forbid(unsafe_code)]
 
@@ -13,9 +14,40 @@ use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 use tokio::time::{Instant, sleep};
 
-const ATTEMPTS_MAX: usize = 5;
+const ATTEMPTS_MAX: u32 = 5;
 /// The pause between two attempts at an HTTP request, unless the response's `Retry-After` asks for a longer one.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long an operation has been tried.
+#[derive(Clone, Copy, Debug)]
+pub struct Tried {
+    /// The number of attempts that have ended, which is at least 1.
+    pub attempts: u32,
+    /// The time since the first attempt began.
+    pub elapsed: Duration,
+}
+
+/// Calls `attempt` until `pause_after` returns `None` for its outcome, and returns that outcome. Otherwise `pause_after`
+/// returns how long to wait before the next attempt.
+pub async fn repeat<T, F: Future<Output = T>>(
+    mut attempt: impl FnMut() -> F,
+    mut pause_after: impl FnMut(&T, Tried) -> Option<Duration>,
+) -> T {
+    let began = Instant::now();
+    let mut attempts = 0;
+    loop {
+        // The outcome is dropped before the pause, because a response holds its connection.
+        let pause = {
+            let outcome = attempt().await;
+            attempts += 1;
+            match pause_after(&outcome, Tried { attempts, elapsed: began.elapsed() }) {
+                Some(pause) => pause,
+                None => return outcome,
+            }
+        };
+        sleep(pause).await;
+    }
+}
 
 /// Calls `attempt` until its outcome is final, five times at most, and returns the last outcome.
 ///
@@ -25,30 +57,28 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub async fn send<B, E, F>(
     patience: Duration,
     is_transient: impl Fn(&E) -> bool,
-    mut attempt: impl FnMut() -> F,
+    attempt: impl FnMut() -> F,
 ) -> Result<Response<B>, E>
 where
     F: Future<Output = Result<Response<B>, E>>,
 {
-    let began = Instant::now();
-    for _ in 1..ATTEMPTS_MAX {
-        let outcome = attempt().await;
-        let pause = match &outcome {
+    repeat(attempt, move |outcome, tried| {
+        let pause = match outcome {
             Ok(response) if matches!(response.status().as_u16(), 429 | 500 | 502..=504) => {
                 requested_pause(response, Timestamp::now()).unwrap_or_default().max(PAUSE)
             }
             Err(error) if is_transient(error) => PAUSE,
-            _ => return outcome,
+            _ => return None,
         };
-        if began.elapsed() + pause > patience {
-            return outcome;
+        if tried.attempts == ATTEMPTS_MAX || tried.elapsed + pause > patience {
+            return None;
         }
 
-        let status = outcome.ok().map(|response| response.status().as_u16());
+        let status = outcome.as_ref().ok().map(|response| response.status().as_u16());
         tracing::debug!(status, ?pause, "repeating a request that has failed");
-        sleep(pause).await;
-    }
-    attempt().await
+        Some(pause)
+    })
+    .await
 }
 
 /// Returns how long a response's `Retry-After` header asks the client to wait. The header may give seconds or a date.

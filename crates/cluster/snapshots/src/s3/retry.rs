@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result};
 use backoff::Backoff;
+use futures::FutureExt;
 use http::response::Parts;
 
 pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
-pub const MAX_ATTEMPTS: usize = 6;
+pub const MAX_ATTEMPTS: u32 = 6;
 /// Fewer attempts may time out, because each of those can take minutes.
 const MAX_TIMEOUTS: usize = 2;
 
@@ -26,6 +27,11 @@ impl ConnectionError {
         !self.0.downcast_ref::<outbound::Error>().is_some_and(outbound::Error::is_untrusted)
     }
 }
+
+/// An attempt has taken all of its time.
+#[derive(Debug, thiserror::Error)]
+#[error("not done within {} (--etcd-s3-timeout)", apimachinery::duration::format(*.0))]
+struct TimedOut(Duration);
 
 /// The service has answered with an error.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +83,9 @@ fn minimum_delay(error: &anyhow::Error) -> Option<Duration> {
     if let Some(error) = error.downcast_ref::<ServiceError>() {
         return error.is_transient().then_some(error.retry_after);
     }
+    if error.is::<TimedOut>() {
+        return Some(Duration::ZERO);
+    }
     error.downcast_ref::<ConnectionError>()?.is_transient().then_some(Duration::ZERO)
 }
 
@@ -90,29 +99,22 @@ pub async fn run<T, F>(
 where
     F: Future<Output = Result<T>>,
 {
-    let mut delays = backoff.delays();
-    let mut attempts = 0;
+    let within_timeout = || {
+        tokio::time::timeout(timeout, attempt())
+            .map(move |outcome| outcome.unwrap_or_else(|_| Err(TimedOut(timeout).into())))
+    };
+
     let mut timeouts = 0;
+    let outcome = ::retry::repeat(within_timeout, |outcome, tried| {
+        let error = outcome.as_ref().err()?;
+        timeouts += usize::from(error.is::<TimedOut>());
+        if tried.attempts == MAX_ATTEMPTS || timeouts == MAX_TIMEOUTS {
+            return None;
+        }
 
-    loop {
-        attempts += 1;
-        let error = match tokio::time::timeout(timeout, attempt()).await {
-            Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) => error,
-            Err(_) => {
-                timeouts += 1;
-                let limit = apimachinery::duration::format(timeout);
-                ConnectionError(anyhow!("not done within {limit} (--etcd-s3-timeout)")).into()
-            }
-        };
-
-        let may_retry = attempts < MAX_ATTEMPTS && timeouts < MAX_TIMEOUTS;
-        let Some(minimum) = minimum_delay(&error).filter(|_| may_retry) else {
-            return Err(error.context(operation.to_owned()));
-        };
-
-        let delay = delays.next_delay().max(minimum).min(backoff.max);
+        let delay = backoff.after(tried.attempts).max(minimum_delay(error)?).min(backoff.max);
         tracing::info!(?delay, "failed to {operation}, trying again: {error:#}");
-        tokio::time::sleep(delay).await;
-    }
+        Some(delay)
+    });
+    outcome.await.with_context(|| operation.to_owned())
 }

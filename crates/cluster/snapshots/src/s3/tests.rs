@@ -187,5 +187,5 @@ async fn retries_wait_as_the_service_asks_and_come_to_an_end() {
 
     bucket(&service.flags()).unwrap().list().await.unwrap_err();
     assert!(started.elapsed() >= Duration::from_secs(1));
-    assert_eq!(service.requests().len() + service.hiccups.failures(), retry::MAX_ATTEMPTS);
+    assert_eq!(service.requests().len() + service.hiccups.failures(), retry::MAX_ATTEMPTS as usize);
 }

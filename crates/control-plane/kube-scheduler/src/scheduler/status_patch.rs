@@ -48,15 +48,17 @@ impl StatusPatch {
 
     pub(super) async fn send(self) {
         let Some(request) = self.request else { return };
-        for attempt in 1..=ATTEMPTS_MAX {
-            let Err(error) = self.client.write((*request).clone()).await else { return };
-            let is_final =
-                matches!(&error, kube::Error::Api(status) if !matches!(status.code, 409 | 429 | 500 | 503));
-            if is_final || attempt == ATTEMPTS_MAX {
-                tracing::debug!(path = request.uri().path(), %error, "failed to write the pod's status");
-                return;
-            }
-            tokio::time::sleep(BETWEEN_ATTEMPTS.after(attempt)).await;
+        let outcome = retry::repeat(
+            || self.client.write((*request).clone()),
+            |outcome, tried| {
+                let error = outcome.as_ref().err()?;
+                let is_final = matches!(error, kube::Error::Api(status) if !matches!(status.code, 409 | 429 | 500 | 503));
+                (!is_final && tried.attempts < ATTEMPTS_MAX).then(|| BETWEEN_ATTEMPTS.after(tried.attempts))
+            },
+        );
+
+        if let Err(error) = outcome.await {
+            tracing::debug!(path = request.uri().path(), %error, "failed to write the pod's status");
         }
     }
 }
