@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use host::namespaces::{Machine, NamespaceDir, Overlay};
 use host::{dns_relay, process, purge, run_dir};
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use joining::node_token;
 use k8s_openapi::api::core::v1::Node;
@@ -62,17 +63,9 @@ const OWN_FLAGS: [&str; 9] = [
     "allow-routing-from",
 ];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Family {
-    #[serde(rename = "IPv4")]
-    V4,
-    #[serde(rename = "IPv6")]
-    V6,
-}
-
 /// The IP families of a stored plan that names none. Early builds of Isopod 0.1.0 supported only IPv4.
-fn ipv4() -> Vec<Family> {
-    vec![Family::V4]
+fn ipv4() -> Vec<IpFamily> {
+    vec![IpFamily::V4]
 }
 
 /// The cluster that `isopod up --nodes` asks for. The first machine's server gets the other flags as the user has given
@@ -123,7 +116,7 @@ pub struct Plan {
     subnet: [u8; 3],
     /// The IP families of the machines' node IPs: IPv4, IPv6 or both, in the order of the cluster's pod CIDRs.
     #[serde(default = "ipv4")]
-    families: Vec<Family>,
+    families: Vec<IpFamily>,
     /// The address ranges for LoadBalancer Services, within the machines' network. Empty in a plan from early builds of
     /// Isopod 0.1.0, and the Services then use the nodes' addresses.
     #[serde(default)]
@@ -165,7 +158,7 @@ impl Plan {
         };
         let subnet = free_subnet(hash)?;
         let prefix = node.node_name.clone().unwrap_or_else(|| "node".into());
-        let family = |range: &IpNet| if range.addr().is_ipv4() { Family::V4 } else { Family::V6 };
+        let family = |range: &IpNet| IpFamily::of(range.addr());
         let families = node.cluster.cluster_cidr.iter().map(family).collect();
 
         let mut plan = Plan {
@@ -221,14 +214,14 @@ impl Plan {
     }
 
     fn has_ipv6(&self) -> bool {
-        self.families.contains(&Family::V6)
+        self.families.contains(&IpFamily::V6)
     }
 
     /// A machine's node IPs.
     fn addresses(&self, number: u8) -> Vec<IpAddr> {
-        let address = |family: &Family| match family {
-            Family::V4 => IpAddr::V4(self.address(number)),
-            Family::V6 => IpAddr::V6(self.ipv6_address(number)),
+        let address = |family: &IpFamily| match family {
+            IpFamily::V4 => IpAddr::V4(self.address(number)),
+            IpFamily::V6 => IpAddr::V6(self.ipv6_address(number)),
         };
         self.families.iter().map(address).collect()
     }

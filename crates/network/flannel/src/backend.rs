@@ -6,20 +6,20 @@ use std::net::IpAddr;
 use anyhow::Context;
 use cni::BRIDGE;
 use erased::Sort;
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netlink::route::{Entries, Link, Mac, Neighbour, Netlink, ReportedNeighbour, Route, Vxlan};
 
 use crate::config::{Backend, Config, Tuning, iface_address};
-use crate::family::Family;
 use crate::lease::{End, Node, Peer};
 use crate::links::Event;
 use crate::wireguard;
 
 /// Encapsulation overhead: the IP, UDP, VXLAN and Ethernet headers.
-fn vxlan_overhead(family: Family) -> u32 {
+fn vxlan_overhead(family: IpFamily) -> u32 {
     match family {
-        Family::V4 => 50,
-        Family::V6 => 70,
+        IpFamily::V4 => 50,
+        IpFamily::V6 => 70,
     }
 }
 
@@ -38,19 +38,19 @@ pub fn find_external(
     netlink: &mut Netlink,
     config: &Config,
     node: &Node,
-    family: Family,
+    family: IpFamily,
 ) -> anyhow::Result<External> {
     let links = netlink.links().context("listing links")?;
     let addresses = netlink.all_addresses().context("listing addresses")?;
     let first_of = |index: u32| {
         let mut mine = addresses.iter().filter(|(i, _)| *i == index).map(|(_, net)| net.addr());
-        mine.find(|ip| Family::of(*ip) == family && is_reachable(*ip))
+        mine.find(|ip| IpFamily::of(*ip) == family && is_reachable(*ip))
     };
     let carrier = |ip: IpAddr| addresses.iter().find(|(_, net)| net.addr() == ip).map(|(index, _)| *index);
     let by_node = || node.internal_ip(family).and_then(carrier);
     let chosen: (u32, Option<IpAddr>) = match &config.iface {
         Some(iface) => match iface_address(iface) {
-            Some(ip) if Family::of(ip) == family => {
+            Some(ip) if IpFamily::of(ip) == family => {
                 (carrier(ip).with_context(|| format!("no interface has the address {ip}"))?, Some(ip))
             }
             // The configured address is of the other IP family. Use its interface, unless the node's address is on another one.
@@ -67,7 +67,7 @@ pub fn find_external(
             let routes = netlink.routes().context("listing routes")?;
             let mut defaults: Vec<&Route> = routes
                 .iter()
-                .filter(|r| r.dst.prefix_len() == 0 && Family::of(r.dst.addr()) == family && r.device != 0)
+                .filter(|r| r.dst.prefix_len() == 0 && IpFamily::of(r.dst.addr()) == family && r.device != 0)
                 .collect();
             defaults.order_by_key(|r| r.metric);
             let by_route = defaults.first().map(|r| r.device);
@@ -100,13 +100,13 @@ fn is_ours(link: &Link) -> bool {
 pub fn is_tunnel(link: &Link) -> bool {
     match link.kind.as_str() {
         "vxlan" => ["flannel.", "flannel-v6."].iter().any(|prefix| link.name.starts_with(prefix)),
-        "wireguard" => Family::ALL.iter().any(|family| link.name == wireguard::device_name(*family)),
+        "wireguard" => IpFamily::ALL.iter().any(|family| link.name == wireguard::device_name(*family)),
         _ => false,
     }
 }
 
 /// The name of the backend's tunnel for an IP family, if it has one.
-pub fn tunnel_name(backend: Backend, family: Family) -> Option<String> {
+pub fn tunnel_name(backend: Backend, family: IpFamily) -> Option<String> {
     match backend {
         Backend::Vxlan { vni, .. } => Some(vxlan_name(vni, family)),
         Backend::Wireguard(_) => Some(wireguard::device_name(family).to_owned()),
@@ -114,10 +114,10 @@ pub fn tunnel_name(backend: Backend, family: Family) -> Option<String> {
     }
 }
 
-fn vxlan_name(vni: u32, family: Family) -> String {
+fn vxlan_name(vni: u32, family: IpFamily) -> String {
     match family {
-        Family::V4 => format!("flannel.{vni}"),
-        Family::V6 => format!("flannel-v6.{vni}"),
+        IpFamily::V4 => format!("flannel.{vni}"),
+        IpFamily::V6 => format!("flannel-v6.{vni}"),
     }
 }
 
@@ -141,7 +141,7 @@ pub struct Network {
     backend: Backend,
     /// The networks of the external interface, whose nodes need no tunnel; empty without direct routing.
     direct: Vec<IpNet>,
-    pub family: Family,
+    pub family: IpFamily,
     pub lease: IpNet,
     device: u32,
     wireguard: Option<wireguard::Device>,
@@ -164,11 +164,11 @@ impl Network {
         lease: IpNet,
         mac: Option<Mac>,
     ) -> anyhow::Result<Network> {
-        let family = Family::of(lease.addr());
+        let family = IpFamily::of(lease.addr());
         let outer = tuning.mtu.unwrap_or(external.mtu);
         let mut direct = vec![];
         // Links that carry IPv6 have an MTU of 1280 at least.
-        let least = if family == Family::V4 { 576 } else { 1280 };
+        let least = if family == IpFamily::V4 { 576 } else { 1280 };
         let mut encrypted = None;
         let (device, end, mtu) = match backend {
             Backend::HostGw => (external.index, None, outer),
@@ -196,7 +196,7 @@ impl Network {
                     let all =
                         netlink.addresses(external.index).context("listing the interface's addresses")?;
                     let reachable =
-                        all.iter().filter(|n| Family::of(n.addr()) == family && is_reachable(n.addr()));
+                        all.iter().filter(|n| IpFamily::of(n.addr()) == family && is_reachable(n.addr()));
                     direct.extend(reachable.map(IpNet::trunc));
                 }
                 let link = ensure_vxlan(&mut netlink, &vxlan_name(vni, family), mtu, mac, &wanted)?;
@@ -377,8 +377,8 @@ impl Network {
     /// The neighbours of the tunnel by their addresses.
     fn entries_kind(&self) -> Entries {
         match self.family {
-            Family::V4 => Entries::Ipv4,
-            Family::V6 => Entries::Ipv6,
+            IpFamily::V4 => Entries::Ipv4,
+            IpFamily::V6 => Entries::Ipv6,
         }
     }
 
@@ -552,10 +552,10 @@ mod tests {
     }
 
     impl TestNode {
-        fn lease(index: usize, family: Family) -> IpNet {
+        fn lease(index: usize, family: IpFamily) -> IpNet {
             match family {
-                Family::V4 => format!("10.244.{index}.0/24").parse().unwrap(),
-                Family::V6 => format!("fd00:1:0:{index}::/64").parse().unwrap(),
+                IpFamily::V4 => format!("10.244.{index}.0/24").parse().unwrap(),
+                IpFamily::V6 => format!("fd00:1:0:{index}::/64").parse().unwrap(),
             }
         }
 
@@ -575,17 +575,17 @@ mod tests {
             other.namespace.run(move || configure(&mut Netlink::open().unwrap(), b));
         }
 
-        fn start(&self, backend: Backend, family: Family) -> Network {
+        fn start(&self, backend: Backend, family: IpFamily) -> Network {
             self.start_tuned(backend, Tuning::default(), family)
         }
 
-        fn start_tuned(&self, backend: Backend, tuning: Tuning, family: Family) -> Network {
+        fn start_tuned(&self, backend: Backend, tuning: Tuning, family: IpFamily) -> Network {
             let index = self.index;
             self.namespace.run(move || {
                 let mut netlink = Netlink::open().unwrap();
                 let config = Config::new("n", "10.244.0.0/16".parse().unwrap());
                 let external = find_external(&mut netlink, &config, &Node::default(), family).unwrap();
-                let wanted = if family == Family::V4 { "192.0.2." } else { "2001:db8::" };
+                let wanted = if family == IpFamily::V4 { "192.0.2." } else { "2001:db8::" };
                 assert_eq!(external.ip.to_string(), format!("{wanted}{index}"));
                 let lease = TestNode::lease(index, family);
                 Network::start(netlink, backend, tuning, external, lease, None).unwrap()
@@ -657,7 +657,7 @@ mod tests {
                 let eth0 = netlink.link("eth0").unwrap().unwrap().index;
                 netlink.set_mtu(eth0, 1280).unwrap();
             });
-            node.start(Backend::default(), Family::V6)
+            node.start(Backend::default(), IpFamily::V6)
         });
 
         assert_eq!(of_a.mtu, 1280);
@@ -682,17 +682,17 @@ mod tests {
         let server = TestNode::new(1);
         let home = TestNode::new(2);
         server.wire(&home);
-        let mut of_server = server.start(backend, Family::V4);
-        let mut of_home = home.start(backend, Family::V4);
+        let mut of_server = server.start(backend, IpFamily::V4);
+        let mut of_home = home.start(backend, IpFamily::V4);
 
         let hidden = Peer { public_ip: IpAddr::from([0; 4]), ..home.peer(&of_home) };
-        let relayed = Peer { subnet: TestNode::lease(3, Family::V4), ..server.peer(&of_server) };
+        let relayed = Peer { subnet: TestNode::lease(3, IpFamily::V4), ..server.peer(&of_server) };
         of_server.set("home", Some(hidden.clone())).unwrap();
         of_home.set("server", Some(server.peer(&of_server))).unwrap();
         of_home.set("office", Some(relayed)).unwrap();
         assert!(talk(&home.namespace, &server.namespace, "10.244.1.1:80"));
 
-        server.start(backend, Family::V4).set("home", Some(hidden)).unwrap();
+        server.start(backend, IpFamily::V4).set("home", Some(hidden)).unwrap();
         of_home.set("office", None).unwrap();
         assert!(talk(&server.namespace, &home.namespace, "10.244.2.1:80"));
     }
@@ -704,12 +704,12 @@ mod tests {
         }
         let wireguard = Backend::Wireguard(Default::default());
         for (backend, family, target, cluster, mtu) in [
-            (Backend::default(), Family::V4, "10.244.2.1:80", "10.244.0.0/16", 1450),
-            (Backend::HostGw, Family::V4, "10.244.2.1:80", "10.244.0.0/16", 1500),
-            (Backend::default(), Family::V6, "[fd00:1:0:2::1]:80", "fd00:1::/56", 1430),
-            (Backend::HostGw, Family::V6, "[fd00:1:0:2::1]:80", "fd00:1::/56", 1500),
-            (wireguard, Family::V4, "10.244.2.1:80", "10.244.0.0/16", 1420),
-            (wireguard, Family::V6, "[fd00:1:0:2::1]:80", "fd00:1::/56", 1420),
+            (Backend::default(), IpFamily::V4, "10.244.2.1:80", "10.244.0.0/16", 1450),
+            (Backend::HostGw, IpFamily::V4, "10.244.2.1:80", "10.244.0.0/16", 1500),
+            (Backend::default(), IpFamily::V6, "[fd00:1:0:2::1]:80", "fd00:1::/56", 1430),
+            (Backend::HostGw, IpFamily::V6, "[fd00:1:0:2::1]:80", "fd00:1::/56", 1500),
+            (wireguard, IpFamily::V4, "10.244.2.1:80", "10.244.0.0/16", 1420),
+            (wireguard, IpFamily::V6, "[fd00:1:0:2::1]:80", "fd00:1::/56", 1420),
         ] {
             if backend == wireguard && !kernel_has_wireguard() {
                 continue;
@@ -753,7 +753,7 @@ mod tests {
         for (backend, range) in
             [(Backend::default(), "10.244.200.0/24"), (Backend::HostGw, "10.244.128.0/20")]
         {
-            let mut network = node.start(backend, Family::V4);
+            let mut network = node.start(backend, IpFamily::V4);
             let route =
                 Route::via(range.parse().unwrap(), IpAddr::from([192, 0, 2, 2]), network.external.index);
             network.netlink.replace_route(&route).unwrap();
@@ -782,7 +782,7 @@ mod tests {
             if backend == wireguard && !kernel_has_wireguard() {
                 continue;
             }
-            let family = Family::of(subnet.parse::<IpNet>().unwrap().addr());
+            let family = IpFamily::of(subnet.parse::<IpNet>().unwrap().addr());
             let (a, b) = (TestNode::new(1), TestNode::new(2));
             a.wire(&b);
             let (mut na, mut nb) =
@@ -816,10 +816,13 @@ mod tests {
         }
         let [a, b] = [1, 2].map(TestNode::new);
         a.wire(&b);
-        let mut network = a.start(Backend::default(), Family::V4);
-        let peer = b.peer(&b.start(Backend::default(), Family::V4));
-        let clone =
-            Peer { subnet: TestNode::lease(3, Family::V4), public_ip: [192, 0, 2, 3].into(), ..peer.clone() };
+        let mut network = a.start(Backend::default(), IpFamily::V4);
+        let peer = b.peer(&b.start(Backend::default(), IpFamily::V4));
+        let clone = Peer {
+            subnet: TestNode::lease(3, IpFamily::V4),
+            public_ip: [192, 0, 2, 3].into(),
+            ..peer.clone()
+        };
         network.set("b", Some(peer.clone())).unwrap();
         network.set("clone", Some(clone.clone())).unwrap();
 
@@ -848,10 +851,10 @@ mod tests {
         }
         let (a, b) = (TestNode::new(1), TestNode::new(2));
         a.wire(&b);
-        a.start(Backend::default(), Family::V4);
-        a.start(Backend::default(), Family::V6);
+        a.start(Backend::default(), IpFamily::V4);
+        a.start(Backend::default(), IpFamily::V6);
         a.namespace.run(|| {
-            for (family, cluster) in [(Family::V4, "10.244.0.0/16"), (Family::V6, "fd00:1::/56")] {
+            for (family, cluster) in [(IpFamily::V4, "10.244.0.0/16"), (IpFamily::V6, "fd00:1::/56")] {
                 let rules = crate::masquerade::script(cluster.parse().unwrap(), TestNode::lease(1, family));
                 cni::nft::apply(&rules).unwrap();
             }

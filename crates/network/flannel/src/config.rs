@@ -5,11 +5,10 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use apimachinery::config_file;
+use ip_family::IpFamily;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netlink::route::Key;
 use serde_json::{Map, Value};
-
-use crate::family::Family;
 
 /// How pods of different nodes reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,10 +39,10 @@ impl Default for WireguardSettings {
 }
 
 impl WireguardSettings {
-    pub fn port(&self, family: Family) -> u16 {
+    pub fn port(&self, family: IpFamily) -> u16 {
         match family {
-            Family::V4 => self.port,
-            Family::V6 => self.port_v6,
+            IpFamily::V4 => self.port,
+            IpFamily::V6 => self.port_v6,
         }
     }
 }
@@ -148,14 +147,14 @@ impl Config {
         }
     }
 
-    pub(crate) fn cluster_cidr(&self, family: Family) -> Option<IpNet> {
-        self.cluster_cidrs.iter().copied().find(|c| Family::of(c.addr()) == family)
+    pub(crate) fn cluster_cidr(&self, family: IpFamily) -> Option<IpNet> {
+        self.cluster_cidrs.iter().copied().find(|c| IpFamily::of(c.addr()) == family)
     }
 
-    pub(crate) fn public_ip(&self, family: Family) -> Option<IpAddr> {
+    pub(crate) fn public_ip(&self, family: IpFamily) -> Option<IpAddr> {
         match family {
-            Family::V4 => self.public_ip.map(IpAddr::V4),
-            Family::V6 => self.public_ipv6.map(IpAddr::V6),
+            IpFamily::V4 => self.public_ip.map(IpAddr::V4),
+            IpFamily::V6 => self.public_ipv6.map(IpAddr::V6),
         }
     }
 }

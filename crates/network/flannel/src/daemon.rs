@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use client::{Api, Client, Delta, Informer, WorkQueue};
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node as ApiNode;
 use kube::api::{Patch, PatchParams};
@@ -14,7 +15,6 @@ use tracing::Instrument;
 
 use crate::backend::{self, Network};
 use crate::config::Config;
-use crate::family::Family;
 use crate::guard::Guard;
 use crate::lease::{Node, Peer, SITE_LABEL};
 use crate::links::{Event, Links};
@@ -175,7 +175,7 @@ async fn start_without_server(config: &Config, guard: Option<&mut Guard>) -> any
 
     let mut netlink = Netlink::open().context("opening netlink")?;
     for lease in &leases {
-        forwarding::enable(Family::of(lease.addr()), &mut netlink)?;
+        forwarding::enable(IpFamily::of(lease.addr()), &mut netlink)?;
     }
     let mut rules = Rules::new(config.cluster_cidrs.clone(), config.ip_masq);
     rules.apply(&leases).await.context("applying the masquerading rules")?;
@@ -310,7 +310,7 @@ impl Daemon {
 
     /// The node's pod CIDRs, in the families of the cluster's network.
     fn leases(&self, node: &Node) -> Vec<IpNet> {
-        let families = Family::ALL.into_iter().filter(|family| self.config.cluster_cidr(*family).is_some());
+        let families = IpFamily::ALL.into_iter().filter(|family| self.config.cluster_cidr(*family).is_some());
         families.filter_map(|family| node.subnet(family)).collect()
     }
 
@@ -419,7 +419,7 @@ impl Daemon {
             self.nodes.get("", &self.config.node_name).and_then(|o| Node::decode(&o)).unwrap_or_default();
         let found = |lease: &IpNet| {
             let mut netlink = Netlink::open().ok()?;
-            backend::find_external(&mut netlink, &self.config, &node, Family::of(lease.addr())).ok()
+            backend::find_external(&mut netlink, &self.config, &node, IpFamily::of(lease.addr())).ok()
         };
         if pod_network.leases.iter().all(|lease| found(lease).is_some()) {
             self.pod_network = None;
@@ -442,7 +442,7 @@ impl Daemon {
         let mut missing = None;
         let mut netlink = Netlink::open().context("opening netlink")?;
         for lease in &leases {
-            match backend::find_external(&mut netlink, &config, node, Family::of(lease.addr())) {
+            match backend::find_external(&mut netlink, &config, node, IpFamily::of(lease.addr())) {
                 Ok(external) => externals.push((*lease, external)),
                 Err(error) => missing = Some(error),
             }
@@ -455,7 +455,7 @@ impl Daemon {
 
         let mut families = vec![];
         for (lease, external) in externals {
-            let family = Family::of(lease.addr());
+            let family = IpFamily::of(lease.addr());
             let mut netlink = Netlink::open().context("opening netlink")?;
             forwarding::enable(family, &mut netlink)?;
             let mac = node.tunnel_mac(family);

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use cni::{NETWORK, first_address};
+use ip_family::IpFamily;
 use ipnet::IpNet;
 
 use crate::config::Config;
-use crate::family::Family;
 use crate::{conflist, launchers};
 
 /// Replaces a file atomically, unless its content is unchanged.
@@ -27,9 +27,9 @@ fn write_if_changed(path: &Path, content: &str) -> anyhow::Result<()> {
 pub fn write_subnet_env(config: &Config, leases: &[IpNet], mtu: u32) -> anyhow::Result<()> {
     let mut content = String::new();
     for lease in leases {
-        let family = Family::of(lease.addr());
+        let family = IpFamily::of(lease.addr());
         let Some(network) = config.cluster_cidr(family) else { continue };
-        let name = if family == Family::V4 { "FLANNEL" } else { "FLANNEL_IPV6" };
+        let name = if family == IpFamily::V4 { "FLANNEL" } else { "FLANNEL_IPV6" };
         let gateway = first_address(*lease);
         content += &format!("{name}_NETWORK={network}\n{name}_SUBNET={gateway}/{}\n", lease.prefix_len());
     }

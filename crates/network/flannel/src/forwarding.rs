@@ -3,33 +3,33 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netlink::route::Netlink;
 
-use crate::family::Family;
 use crate::modules::{self, Missing};
 
 /// How often the settings are read. The kernel sends no event when those of bridges change.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Without this setting, traffic between pods of one node bypasses Services and network policies.
-fn bridge_filter_path(family: Family) -> &'static str {
+fn bridge_filter_path(family: IpFamily) -> &'static str {
     match family {
-        Family::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",
-        Family::V6 => "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
+        IpFamily::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",
+        IpFamily::V6 => "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
     }
 }
 
-fn forwarding_path(family: Family) -> &'static str {
+fn forwarding_path(family: IpFamily) -> &'static str {
     match family {
-        Family::V4 => "/proc/sys/net/ipv4/ip_forward",
-        Family::V6 => "/proc/sys/net/ipv6/conf/all/forwarding",
+        IpFamily::V4 => "/proc/sys/net/ipv4/ip_forward",
+        IpFamily::V6 => "/proc/sys/net/ipv6/conf/all/forwarding",
     }
 }
 
 /// Enables IP forwarding and passes bridged traffic through the service rules.
-pub fn enable(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
-    if family == Family::V6 {
+pub fn enable(family: IpFamily, netlink: &mut Netlink) -> anyhow::Result<()> {
+    if family == IpFamily::V6 {
         keep_advertised_routes(netlink)?;
     }
     std::fs::write(forwarding_path(family), "1").context("enabling IP forwarding")?;
@@ -38,7 +38,7 @@ pub fn enable(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
         tracing::warn!(%error, "failed to load br_netfilter");
         return Ok(());
     }
-    for path in Family::ALL.map(bridge_filter_path) {
+    for path in IpFamily::ALL.map(bridge_filter_path) {
         if let Err(error) = std::fs::write(path, "1") {
             tracing::warn!(
                 path,
@@ -51,8 +51,8 @@ pub fn enable(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
 }
 
 /// Repeats [`enable`] if a setting has been turned off. A read-only one, as in some containers, is left alone.
-pub fn restore(family: Family) -> anyhow::Result<()> {
-    let mut paths = std::iter::once(forwarding_path(family)).chain(Family::ALL.map(bridge_filter_path));
+pub fn restore(family: IpFamily) -> anyhow::Result<()> {
+    let mut paths = std::iter::once(forwarding_path(family)).chain(IpFamily::ALL.map(bridge_filter_path));
     let Some(path) = paths.find(|path| can_be_turned_on(path)) else { return Ok(()) };
 
     tracing::warn!(
@@ -71,7 +71,7 @@ fn can_be_turned_on(path: &str) -> bool {
 /// Fails unless bridged traffic passes the rules for network policies, in the IP families of these pod ranges.
 pub fn check_bridge_filter(ranges: &[IpNet]) -> anyhow::Result<()> {
     for range in ranges {
-        let path = bridge_filter_path(Family::of(range.addr()));
+        let path = bridge_filter_path(IpFamily::of(range.addr()));
         match std::fs::read_to_string(path) {
             Ok(value) if value.trim() != "0" => {}
             Ok(_) => bail!(
@@ -90,7 +90,7 @@ pub fn check_bridge_filter_can_work(cluster_cidrs: &[IpNet]) -> anyhow::Result<(
     modules::load_bridge_filter()?;
 
     let mut ranges = cluster_cidrs.to_vec();
-    ranges.retain(|range| !can_be_turned_on(bridge_filter_path(Family::of(range.addr()))));
+    ranges.retain(|range| !can_be_turned_on(bridge_filter_path(IpFamily::of(range.addr()))));
     check_bridge_filter(&ranges)
 }
 
@@ -126,7 +126,7 @@ mod tests {
             let ranges: [IpNet; 2] = ["10.244.0.0/16", "fd00:1::/56"].map(|range| range.parse().unwrap());
             check_bridge_filter(&ranges).unwrap();
 
-            std::fs::write(bridge_filter_path(Family::V6), "0").unwrap();
+            std::fs::write(bridge_filter_path(IpFamily::V6), "0").unwrap();
             check_bridge_filter_can_work(&ranges).unwrap();
             check_bridge_filter(&ranges[..1]).unwrap();
             let error = check_bridge_filter(&ranges).unwrap_err().to_string();
@@ -140,10 +140,10 @@ mod tests {
             return;
         }
         Namespace::new().run(|| {
-            for family in Family::ALL {
+            for family in IpFamily::ALL {
                 enable(family, &mut Netlink::open().unwrap()).unwrap();
 
-                let filters = Family::ALL
+                let filters = IpFamily::ALL
                     .map(bridge_filter_path)
                     .into_iter()
                     .filter(|path| std::path::Path::new(path).exists());

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use apimachinery::object::Encoded;
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netlink::route::{Key, Mac};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::config::Backend;
-use crate::family::Family;
 
 const PREFIX: &str = "flannel.alpha.coreos.com";
 /// The label whose value the nodes behind one router share.
@@ -82,19 +82,19 @@ struct WireguardData {
     port: u16,
 }
 
-impl Family {
-    fn backend_data(self) -> &'static str {
-        match self {
-            Family::V4 => "backend-data",
-            Family::V6 => "backend-v6-data",
-        }
+/// The annotation with a node's backend data for one family, without its prefix.
+fn backend_data_key(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "backend-data",
+        IpFamily::V6 => "backend-v6-data",
     }
+}
 
-    fn public_ip(self) -> &'static str {
-        match self {
-            Family::V4 => "public-ip",
-            Family::V6 => "public-ipv6",
-        }
+/// The annotation with a node's public address of one family, without its prefix.
+fn public_ip_key(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "public-ip",
+        IpFamily::V6 => "public-ipv6",
     }
 }
 
@@ -144,47 +144,48 @@ impl Node {
     }
 
     /// The pod CIDR of a family.
-    pub fn subnet(&self, family: Family) -> Option<IpNet> {
+    pub fn subnet(&self, family: IpFamily) -> Option<IpNet> {
         let all = self.spec.pod_cidrs.iter().chain([&self.spec.pod_cidr]);
         all.filter_map(|c| c.parse::<IpNet>().ok())
-            .find(|c| Family::of(c.addr()) == family)
+            .find(|c| IpFamily::of(c.addr()) == family)
             .map(|c| c.trunc())
     }
 
-    pub fn internal_ip(&self, family: Family) -> Option<IpAddr> {
+    pub fn internal_ip(&self, family: IpFamily) -> Option<IpAddr> {
         self.address("InternalIP", family)
     }
 
-    pub fn external_ip(&self, family: Family) -> Option<IpAddr> {
+    pub fn external_ip(&self, family: IpFamily) -> Option<IpAddr> {
         self.address("ExternalIP", family)
     }
 
-    fn address(&self, kind: &str, family: Family) -> Option<IpAddr> {
+    fn address(&self, kind: &str, family: IpFamily) -> Option<IpAddr> {
         let of_kind = self.status.addresses.iter().filter(|a| a.kind == kind);
-        of_kind.filter_map(|a| a.address.parse().ok()).find(|ip| Family::of(*ip) == family)
+        of_kind.filter_map(|a| a.address.parse().ok()).find(|ip| IpFamily::of(*ip) == family)
     }
 
     /// All addresses from which the node may send to other nodes: those in its status, and those that it announces.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let listed = self.status.addresses.iter().filter(|a| matches!(&*a.kind, "InternalIP" | "ExternalIP"));
-        let announced = Family::ALL.into_iter().filter_map(move |family| self.annotation(family.public_ip()));
+        let announced =
+            IpFamily::ALL.into_iter().filter_map(move |family| self.annotation(public_ip_key(family)));
         listed.map(|a| a.address.as_str()).chain(announced).filter_map(|address| address.parse().ok())
     }
 
     /// The public IP set by an administrator, which overrides the interface's address.
-    pub fn public_ip_overwrite(&self, family: Family) -> Option<IpAddr> {
-        let ip = self.annotation(&format!("{}-overwrite", family.public_ip()))?.parse().ok()?;
-        (Family::of(ip) == family).then_some(ip)
+    pub fn public_ip_overwrite(&self, family: IpFamily) -> Option<IpAddr> {
+        let ip = self.annotation(&format!("{}-overwrite", public_ip_key(family)))?.parse().ok()?;
+        (IpFamily::of(ip) == family).then_some(ip)
     }
 
     /// The address of this node's tunnel end, as the other nodes know it.
-    pub fn tunnel_mac(&self, family: Family) -> Option<Mac> {
-        let data: VxlanData = serde_json::from_str(self.annotation(family.backend_data())?).ok()?;
+    pub fn tunnel_mac(&self, family: IpFamily) -> Option<Mac> {
+        let data: VxlanData = serde_json::from_str(self.annotation(backend_data_key(family))?).ok()?;
         data.vtep_mac.parse().ok()
     }
 
     /// How to reach this node's pods of a family over `backend`; `None` while it has no lease of that kind.
-    pub fn peer(&self, backend: Backend, family: Family) -> Option<Peer> {
+    pub fn peer(&self, backend: Backend, family: IpFamily) -> Option<Peer> {
         if self.annotation("kube-subnet-manager") != Some("true")
             || self.annotation("backend-type") != Some(backend.name())
         {
@@ -193,7 +194,8 @@ impl Node {
         let end = match backend {
             Backend::HostGw => None,
             Backend::Vxlan { vni, .. } => {
-                let data: VxlanData = serde_json::from_str(self.annotation(family.backend_data())?).ok()?;
+                let data: VxlanData =
+                    serde_json::from_str(self.annotation(backend_data_key(family))?).ok()?;
                 if data.vni != vni {
                     return None;
                 }
@@ -201,14 +203,14 @@ impl Node {
             }
             Backend::Wireguard(settings) => {
                 let data: WireguardData =
-                    serde_json::from_str(self.annotation(family.backend_data())?).ok()?;
+                    serde_json::from_str(self.annotation(backend_data_key(family))?).ok()?;
                 // Older flannel releases do not announce their port.
                 let port = if data.port == 0 { settings.port(family) } else { data.port };
                 Some(End::Wireguard { key: Key::from_base64(&data.public_key)?, port })
             }
         };
         let public_ip =
-            self.annotation(family.public_ip())?.parse().ok().filter(|ip| Family::of(*ip) == family)?;
+            self.annotation(public_ip_key(family))?.parse().ok().filter(|ip| IpFamily::of(*ip) == family)?;
         Some(Peer { subnet: self.subnet(family)?, public_ip, end })
     }
 
@@ -229,9 +231,9 @@ impl Node {
                 _ => "null".to_owned(),
             };
             let data = if answers_probes { announcing_probes(&data) } else { data };
-            let family = Family::of(own.public_ip);
-            wanted.push((family.backend_data(), data));
-            wanted.push((family.public_ip(), own.public_ip.to_string()));
+            let family = IpFamily::of(own.public_ip);
+            wanted.push((backend_data_key(family), data));
+            wanted.push((public_ip_key(family), own.public_ip.to_string()));
         }
         let mut patch = json!({});
         for (name, value) in wanted {
@@ -279,15 +281,15 @@ mod tests {
             "flannel.alpha.coreos.com/kube-subnet-manager": "true",
             "flannel.alpha.coreos.com/public-ip": "192.0.2.2"}},
             "spec": {"podCIDR": "10.244.1.0/24", "podCIDRs": ["10.244.1.0/24"]}});
-        let peer = node(value.clone()).peer(VXLAN, Family::V4).unwrap();
+        let peer = node(value.clone()).peer(VXLAN, IpFamily::V4).unwrap();
         assert_eq!(peer.public_ip.to_string(), "192.0.2.2");
         assert_eq!(peer.end, Some(End::Vxlan("0e:11:22:33:44:55".parse().unwrap())));
-        assert_eq!(node(value.clone()).peer(Backend::HostGw, Family::V4), None);
-        assert_eq!(node(value.clone()).peer(Backend::Vxlan { vni: 2, port: 8472 }, Family::V4), None);
+        assert_eq!(node(value.clone()).peer(Backend::HostGw, IpFamily::V4), None);
+        assert_eq!(node(value.clone()).peer(Backend::Vxlan { vni: 2, port: 8472 }, IpFamily::V4), None);
         value["metadata"]["annotations"]["flannel.alpha.coreos.com/backend-data"] = json!("nonsense");
-        assert_eq!(node(value.clone()).peer(VXLAN, Family::V4), None);
+        assert_eq!(node(value.clone()).peer(VXLAN, IpFamily::V4), None);
         value["spec"] = json!({});
-        assert_eq!(node(value).peer(VXLAN, Family::V4), None);
+        assert_eq!(node(value).peer(VXLAN, IpFamily::V4), None);
     }
 
     #[test]
@@ -305,9 +307,9 @@ mod tests {
             let patch = node(bare.clone()).patch(VXLAN, &own, false, "2026-01-01T00:00:00Z").unwrap();
             assert_eq!(patch["status"]["conditions"][0]["reason"], "FlannelIsUp");
             for peer in &own {
-                let data = match Family::of(peer.public_ip) {
-                    Family::V4 => "flannel.alpha.coreos.com/backend-data",
-                    Family::V6 => "flannel.alpha.coreos.com/backend-v6-data",
+                let data = match IpFamily::of(peer.public_ip) {
+                    IpFamily::V4 => "flannel.alpha.coreos.com/backend-data",
+                    IpFamily::V6 => "flannel.alpha.coreos.com/backend-v6-data",
                 };
                 let text = r#"{"VNI":1,"VtepMAC":"0e:11:22:33:44:55"}"#;
                 assert_eq!(patch["metadata"]["annotations"][data], text);
@@ -316,7 +318,7 @@ mod tests {
             after["metadata"]["annotations"] = patch["metadata"]["annotations"].clone();
             after["status"] = patch["status"].clone();
             let read = node(after);
-            let peers: Vec<Peer> = Family::ALL.iter().filter_map(|f| read.peer(VXLAN, *f)).collect();
+            let peers: Vec<Peer> = IpFamily::ALL.iter().filter_map(|f| read.peer(VXLAN, *f)).collect();
             assert_eq!(peers, own);
             assert_eq!(read.patch(VXLAN, &own, false, ""), None);
         }
@@ -337,11 +339,11 @@ mod tests {
         let data = format!(r#"{{"PublicKey":"{text}","Port":4000}}"#);
         assert_eq!(annotations["flannel.alpha.coreos.com/backend-data"], data);
         value["metadata"]["annotations"] = annotations.clone();
-        assert_eq!(node(value.clone()).peer(backend, Family::V4), Some(own));
-        assert_eq!(node(value.clone()).peer(VXLAN, Family::V4), None);
+        assert_eq!(node(value.clone()).peer(backend, IpFamily::V4), Some(own));
+        assert_eq!(node(value.clone()).peer(VXLAN, IpFamily::V4), None);
         value["metadata"]["annotations"]["flannel.alpha.coreos.com/backend-data"] =
             json!(format!(r#"{{"PublicKey":"{text}"}}"#));
-        let end = node(value).peer(backend, Family::V4).unwrap().end;
+        let end = node(value).peer(backend, IpFamily::V4).unwrap().end;
         std::assert_matches!(end, Some(End::Wireguard { port: 51820, .. }));
     }
 }

@@ -21,7 +21,6 @@ mod cleanup;
 mod config;
 pub mod conflist;
 mod daemon;
-mod family;
 mod files;
 mod forwarding;
 mod guard;

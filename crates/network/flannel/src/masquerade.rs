@@ -1,8 +1,8 @@
 //! Node-wide masquerading of traffic that leaves the pod network.
 
+use ip_family::IpFamily;
 use ipnet::IpNet;
 
-use crate::family::Family;
 use crate::wireguard;
 
 pub const TABLE: &str = "isopod-flannel";
@@ -20,7 +20,7 @@ pub fn script(cluster: IpNet, lease: IpNet) -> String {
     let ip = family(&cluster);
     let multicast = if ip == "ip" { "224.0.0.0/4" } else { "ff00::/8" };
     // What a server relays between two sites keeps its source, which network policies depend on.
-    let wireguard = wireguard::device_name(Family::of(cluster.addr()));
+    let wireguard = wireguard::device_name(IpFamily::of(cluster.addr()));
     format!(
         "table {ip} {TABLE} {{
             chain postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}

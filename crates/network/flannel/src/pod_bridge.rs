@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use anyhow::Context;
 use cni::BRIDGE;
 use cni::first_address;
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netlink::pod_ports;
 use netlink::route::{Link, Mac, Netlink};
-
-use crate::family::Family;
 
 /// Restores the bridge, its gateway addresses and its ports. Does nothing on a node without pods. Continues
 /// after a port or address that fails, and returns the first error.
@@ -67,7 +66,7 @@ pub fn remove_former_gateways(cluster_cidrs: &[IpNet], leases: &[IpNet]) -> anyh
 
 /// Whether the node has a lease in the IP family of `address`, and that lease does not contain the address.
 pub fn is_outside_leases(address: IpAddr, leases: &[IpNet]) -> bool {
-    let lease = leases.iter().find(|lease| Family::of(lease.addr()) == Family::of(address));
+    let lease = leases.iter().find(|lease| IpFamily::of(lease.addr()) == IpFamily::of(address));
     lease.is_some_and(|lease| !lease.contains(&address))
 }
 

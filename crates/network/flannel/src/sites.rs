@@ -5,8 +5,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use ip_family::IpFamily;
+
 use crate::config::Backend;
-use crate::family::Family;
 use crate::lease::{Node, Peer};
 
 /// What the ways to all other nodes depend on.
@@ -27,17 +28,20 @@ impl Position {
         servers.retain(|node| node.is_server() && node.site().is_none());
 
         // All sites must choose the same one: WireGuard accepts a source only from the peer that it routes it to.
-        let relay = |family: Family| {
+        let relay = |family: IpFamily| {
             let peers = servers
                 .iter()
                 .filter_map(|server| Some((server.is_lost(), from_outside(server, backend, family)?)));
             peers.min_by_key(|(is_lost, peer)| (*is_lost, peer.subnet)).map(|(_, peer)| peer)
         };
-        Position { site: Some(site.to_owned()), relays: Family::ALL.into_iter().filter_map(relay).collect() }
+        Position {
+            site: Some(site.to_owned()),
+            relays: IpFamily::ALL.into_iter().filter_map(relay).collect(),
+        }
     }
 
     /// How to reach the pods of `other`; `None` if there is no way.
-    pub fn peer(&self, other: &Node, backend: Backend, family: Family) -> Option<Peer> {
+    pub fn peer(&self, other: &Node, backend: Backend, family: IpFamily) -> Option<Peer> {
         let announced = other.peer(backend, family)?;
         match (self.site.as_deref(), site(other, backend)) {
             (None, None) => Some(announced),
@@ -45,7 +49,7 @@ impl Position {
             (None, Some(_)) => Some(Peer { public_ip: IpAddr::V4(Ipv4Addr::UNSPECIFIED), ..announced }),
             (Some(_), None) => from_outside(other, backend, family),
             (Some(_), Some(_)) => {
-                let relay = self.relays.iter().find(|relay| Family::of(relay.subnet.addr()) == family)?;
+                let relay = self.relays.iter().find(|relay| IpFamily::of(relay.subnet.addr()) == family)?;
                 Some(Peer { subnet: announced.subnet, ..relay.clone() })
             }
         }
@@ -57,7 +61,7 @@ fn site(node: &Node, backend: Backend) -> Option<&str> {
 }
 
 /// A rented machine's interface may have a private address, which the provider maps to its external one.
-fn from_outside(node: &Node, backend: Backend, family: Family) -> Option<Peer> {
+fn from_outside(node: &Node, backend: Backend, family: IpFamily) -> Option<Peer> {
     let announced = node.peer(backend, family)?;
     let external = node.public_ip_overwrite(family).or(node.external_ip(family));
     Some(Peer { public_ip: external.unwrap_or(announced.public_ip), ..announced })
@@ -107,10 +111,10 @@ mod tests {
             (5, 3, "203.0.113.2", 2),
         ] {
             let position = Position::of(&nodes[from], backend, || nodes.to_vec());
-            let peer = position.peer(&nodes[to], backend, Family::V4).unwrap();
+            let peer = position.peer(&nodes[to], backend, IpFamily::V4).unwrap();
             assert_eq!(peer.public_ip.to_string(), address, "{from} to {to}");
             assert!(peer.has_key(Key([key; 32])), "{from} to {to}");
-            assert_eq!(Some(peer.subnet), nodes[to].subnet(Family::V4));
+            assert_eq!(Some(peer.subnet), nodes[to].subnet(IpFamily::V4));
         }
     }
 }

@@ -6,20 +6,20 @@ use std::io::{self, Read};
 use std::net::SocketAddr;
 
 use anyhow::Context;
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netlink::route::{Key, Netlink, Wireguard, WireguardPeer};
 
 use crate::config::WireguardSettings;
-use crate::family::Family;
 use crate::lease::{End, Peer};
 
 /// WireGuard's worst-case overhead per packet: headers of IPv6 and UDP, its own, and the authentication tag.
 const OVERHEAD: u32 = 80;
 
-pub fn device_name(family: Family) -> &'static str {
+pub fn device_name(family: IpFamily) -> &'static str {
     match family {
-        Family::V4 => "flannel-wg",
-        Family::V6 => "flannel-wg-v6",
+        IpFamily::V4 => "flannel-wg",
+        IpFamily::V6 => "flannel-wg-v6",
     }
 }
 
@@ -40,7 +40,7 @@ impl Device {
     /// Reuses an existing device, whose key other nodes already know.
     pub fn ensure(
         netlink: &mut Netlink,
-        family: Family,
+        family: IpFamily,
         mtu: u32,
         settings: WireguardSettings,
     ) -> anyhow::Result<Device> {

@@ -1,29 +1,29 @@
 //! Removes what the proxy has left on the host.
 
 use anyhow::Context;
+use ip_family::IpFamily;
 use serde_json::Value;
 
 use crate::conntrack;
 use crate::host::{ROUTE_LOCALNET, set_parameter};
-use crate::model::Family;
 use crate::ruleset::{HAIRPINS, LocalTraffic};
 use crate::table::TABLE;
 
 /// Removes the tables that this proxy made and their UDP flows, and leaves the tables of another kube-proxy. Safe to
 /// repeat.
 pub async fn cleanup() -> anyhow::Result<()> {
-    let (ipv4, ipv6) = (remove_table(Family::V4).await, remove_table(Family::V6).await);
+    let (ipv4, ipv6) = (remove_table(IpFamily::V4).await, remove_table(IpFamily::V6).await);
     ipv4.and(ipv6)
 }
 
-async fn remove_table(family: Family) -> anyhow::Result<()> {
-    let ip = family.name();
+async fn remove_table(family: IpFamily) -> anyhow::Result<()> {
+    let ip = family.nft_name();
     if !has_own_table(ip).await.with_context(|| format!("inspecting table {ip} {TABLE}"))? {
         return Ok(());
     }
 
     // Without the table's guard, the setting would open the loopback addresses to the neighbours.
-    if family == Family::V4 {
+    if family == IpFamily::V4 {
         set_parameter(ROUTE_LOCALNET, "0");
     }
     let frontends = conntrack::frontends_in_kernel(family);

@@ -7,11 +7,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
 
+use ip_family::IpFamily;
 use netwatch::conntrack::{Flow, forget_udp};
 use netwatch::netlink::{as_ip, nft_sets};
 
 use crate::host::local_ips;
-use crate::model::Family;
 use crate::ruleset::{ALL_PORT_IPS, Frontend, LocalTraffic, NODE_PORTS, SERVICE_IPS, UdpService};
 use crate::table::TABLE;
 
@@ -20,7 +20,7 @@ const UDP: u8 = 17;
 /// Deletes the entries of the UDP flows to `changed` frontends that `services`, the node's current mappings, do not
 /// allow. Returns how many.
 pub fn forget_stale(
-    family: Family,
+    family: IpFamily,
     changed: &BTreeSet<Frontend>,
     services: &[UdpService],
     pods: &LocalTraffic,
@@ -29,15 +29,15 @@ pub fn forget_stale(
     for service in services {
         mappings.current.entry(service.frontend).or_default().push(service);
     }
-    forget_udp(family == Family::V6, |flow| mappings.is_stale(flow))
+    forget_udp(family == IpFamily::V6, |flow| mappings.is_stale(flow))
 }
 
 /// The UDP frontends that the kernel's table translates now. Before the first sync, these are the previous run's,
 /// whose Services may have been deleted since.
-pub fn frontends_in_kernel(family: Family) -> BTreeSet<Frontend> {
+pub fn frontends_in_kernel(family: IpFamily) -> BTreeSet<Frontend> {
     let mut frontends = BTreeSet::new();
     for map in [SERVICE_IPS, NODE_PORTS, ALL_PORT_IPS] {
-        match nft_sets::elements(family == Family::V6, TABLE, map) {
+        match nft_sets::elements(family == IpFamily::V6, TABLE, map) {
             Ok(elements) => frontends.extend(elements.iter().filter_map(|e| udp_frontend(map, &e.key))),
             Err(error) => tracing::warn!(
                 map,

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use apimachinery::object::Encoded;
 use apimachinery::validation::parse_range;
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-pub use nftables::Family;
 
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The endpoint slice controller puts it on slices of services without a cluster IP.
@@ -207,7 +207,7 @@ pub struct Endpoint {
 /// The endpoints of one slice: which ports they have, and the endpoints without them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slice {
-    pub family: Family,
+    pub family: IpFamily,
     pub ports: Vec<(String, Protocol, u16)>,
     pub endpoints: Vec<Endpoint>,
 }
@@ -222,11 +222,7 @@ impl Slice {
     }
 
     pub fn of(slice: &EndpointSlice, node: &str, silent_nodes: &BTreeSet<String>) -> Option<Slice> {
-        let family = match slice.address_type.as_str() {
-            "IPv4" => Family::V4,
-            "IPv6" => Family::V6,
-            _ => return None,
-        };
+        let family = IpFamily::named(&slice.address_type)?;
         let ports = slice.ports.iter().flatten().filter_map(|p| {
             let port = p.port?.try_into().ok()?;
             Some((p.name.clone().unwrap_or_default(), Protocol::parse(p.protocol.as_deref())?, port))
@@ -259,14 +255,14 @@ impl Slice {
             })
         });
         let ports = ports.collect();
-        Some(Slice { family, ports, endpoints: endpoints.filter(|e| Family::of(e.ip) == family).collect() })
+        Some(Slice { family, ports, endpoints: endpoints.filter(|e| IpFamily::of(e.ip) == family).collect() })
     }
 }
 
 /// The endpoints of a service port over all slices, each once: while an endpoint moves from one slice to another it is
 /// in both for a moment, and the copy that can serve traffic wins. Nodes behind different routers may have the same
 /// address, which here leads to this node.
-pub fn endpoints_of(slices: &[Slice], family: Family, port: &ServicePort) -> Vec<Endpoint> {
+pub fn endpoints_of(slices: &[Slice], family: IpFamily, port: &ServicePort) -> Vec<Endpoint> {
     let mut out: Vec<Endpoint> = vec![];
     for slice in slices.iter().filter(|s| s.family == family) {
         for (name, protocol, number) in &slice.ports {
@@ -300,7 +296,7 @@ mod tests {
             node_hints: vec![],
         };
         let ports = vec![(String::new(), Protocol::Udp, 53)];
-        let slice = Slice { family: Family::V4, ports, endpoints: vec![endpoint(false), endpoint(true)] };
+        let slice = Slice { family: IpFamily::V4, ports, endpoints: vec![endpoint(false), endpoint(true)] };
         let port = ServicePort {
             name: String::new(),
             protocol: Protocol::Udp,
@@ -309,6 +305,6 @@ mod tests {
             balanced: false,
         };
 
-        assert_eq!(endpoints_of(&[slice], Family::V4, &port), [endpoint(true)]);
+        assert_eq!(endpoints_of(&[slice], IpFamily::V4, &port), [endpoint(true)]);
     }
 }

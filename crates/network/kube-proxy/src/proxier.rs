@@ -10,6 +10,7 @@ use apimachinery::object::Encoded;
 use client::{Client, EventRecorder, Informer, SERVICE_INDEX, Selection};
 use component::feature_gates::Component;
 use component::plain;
+use ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Node, Service as ApiService};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::{Names, SilentNodes};
@@ -27,11 +28,11 @@ use crate::conntrack;
 use crate::health::{Health, ServiceHealth};
 use crate::host::{ROUTE_LOCALNET, local_ips, set_parameter};
 use crate::metrics::Metrics;
-use crate::model::{Family, HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice, service_reference};
+use crate::model::{HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice, service_reference};
 use crate::ruleset::{CLUSTER_IPS, Context, Frontend, service_rules};
 use crate::table::{Base, NodePortAddresses, TABLE, Table};
 
-const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+const FAMILIES: [IpFamily; 2] = [IpFamily::V4, IpFamily::V6];
 /// How many Services are decoded at a time, which bounds the memory of a sync.
 const DECODE_BATCH: usize = 250;
 /// The delay before retrying a health check port that was in use, or a failed deletion of conntrack flows.
@@ -231,10 +232,10 @@ struct Proxier {
     /// The nodes that had stopped answering their peers at the last sync, and whose endpoints the current tables avoid.
     avoided: Names,
     /// The desired nftables table of each IP family that is in use.
-    tables: Vec<(Family, Table)>,
+    tables: Vec<(IpFamily, Table)>,
     /// The UDP frontends (Service addresses and node ports) that have appeared, changed or gone, and whose stale
     /// conntrack flows have yet to be deleted.
-    unchecked: BTreeMap<Family, BTreeSet<Frontend>>,
+    unchecked: BTreeMap<IpFamily, BTreeSet<Frontend>>,
     /// True if the last deletion of stale conntrack flows failed. Failures of the retries are then not logged.
     conntrack_fails: bool,
     driver: Driver,
@@ -248,7 +249,7 @@ impl Proxier {
     /// Syncs whenever something changes or a retry is due, until `shutdown`.
     async fn run(&mut self, shutdown: CancellationToken) {
         if kernel_has_ipv6_services() {
-            self.tables.push((Family::V6, Table::new(self.base(Family::V6))));
+            self.tables.push((IpFamily::V6, Table::new(self.base(IpFamily::V6))));
         }
 
         let mut tracking_configured = false;
@@ -260,7 +261,7 @@ impl Proxier {
             }
 
             // Change the sysctls only once the rule that guards the loopback addresses is in place.
-            if !tracking_configured && self.driver.is_in_sync(Family::V4.name()) {
+            if !tracking_configured && self.driver.is_in_sync(IpFamily::V4.nft_name()) {
                 configure_connection_tracking(&self.config);
                 if self.config.localhost_node_ports {
                     set_parameter(ROUTE_LOCALNET, "1");
@@ -361,9 +362,9 @@ impl Proxier {
                 let used = |state: &Option<(Service, Vec<Slice>)>| {
                     state
                         .as_ref()
-                        .is_some_and(|(s, _)| s.cluster_ips.iter().any(|ip| Family::of(*ip) == family))
+                        .is_some_and(|(s, _)| s.cluster_ips.iter().any(|ip| IpFamily::of(*ip) == family))
                 };
-                if family == Family::V6 && !changes.iter().any(|(_, state)| used(state)) {
+                if family == IpFamily::V6 && !changes.iter().any(|(_, state)| used(state)) {
                     return;
                 }
                 self.tables.push((family, Table::new(base.clone())));
@@ -372,7 +373,7 @@ impl Proxier {
         };
         let table = &mut self.tables[at].1;
         if table.set_base(base.clone()) {
-            self.driver.invalidate(family.name());
+            self.driver.invalidate(family.nft_name());
         }
 
         let unchecked = self.unchecked.entry(family).or_default();
@@ -387,7 +388,7 @@ impl Proxier {
         }
 
         let difference = table.update(updates, begin);
-        if self.driver.is_in_sync(family.name()) {
+        if self.driver.is_in_sync(family.nft_name()) {
             script.push_str(&difference);
         }
     }
@@ -395,16 +396,16 @@ impl Proxier {
     /// Syncs a family's rules in the kernel with its desired table: by `script`, the commands for this sync's changes,
     /// or else by replacing the table. Services whose rules nftables refuses are left out. Returns whether the sync
     /// succeeded, which it does too if the family has no table. `begin` is when this sync began, for the metrics.
-    async fn apply(&mut self, family: Family, script: &str, begin: Instant) -> bool {
+    async fn apply(&mut self, family: IpFamily, script: &str, begin: Instant) -> bool {
         let Some((_, table)) = self.tables.iter_mut().find(|(f, _)| *f == family) else { return true };
-        let mut outcome = self.driver.sync_keeping_addresses(family.name(), script, table.rules()).await;
+        let mut outcome = self.driver.sync_keeping_addresses(family.nft_name(), script, table.rules()).await;
 
         // The table is replaced unless the difference was applied, and flows may have begun without rules.
         if !matches!(outcome, Ok(Applied::Nothing | Applied::Difference)) {
             self.unchecked.entry(family).or_default().extend(table.udp().map(|mapping| mapping.frontend));
         }
         if outcome.is_err() && leave_out_refused(table, &self.events).await {
-            outcome = self.driver.sync_keeping_addresses(family.name(), "", table.rules()).await;
+            outcome = self.driver.sync_keeping_addresses(family.nft_name(), "", table.rules()).await;
         }
 
         self.metrics.sync_failures.store(self.driver.failures(), Ordering::Relaxed);
@@ -414,7 +415,7 @@ impl Proxier {
                 let full = applied == Applied::Whole;
                 self.metrics.synced(begin.elapsed(), full);
                 tracing::debug!(
-                    family = family.label(),
+                    family = family.name(),
                     full,
                     took = ?begin.elapsed(),
                     "applied the rules for Services"
@@ -423,7 +424,7 @@ impl Proxier {
             }
             Err(error) => {
                 tracing::error!(
-                    family = family.label(),
+                    family = family.name(),
                     %error,
                     "failed to apply the nftables rules for Services; will retry"
                 );
@@ -440,7 +441,7 @@ impl Proxier {
         let failed_before = std::mem::take(&mut self.conntrack_fails);
         for (family, table) in &self.tables {
             let unchecked = self.unchecked.entry(*family).or_default();
-            if unchecked.is_empty() || !self.driver.is_in_sync(family.name()) {
+            if unchecked.is_empty() || !self.driver.is_in_sync(family.nft_name()) {
                 continue;
             }
 
@@ -503,8 +504,8 @@ impl Proxier {
     }
 
     /// The settings for the rules of one IP family that belong to no Service.
-    fn base(&self, family: Family) -> Base {
-        let of_family = |ips: Vec<IpAddr>| ips.into_iter().filter(|ip| Family::of(*ip) == family).collect();
+    fn base(&self, family: IpFamily) -> Base {
+        let of_family = |ips: Vec<IpAddr>| ips.into_iter().filter(|ip| IpFamily::of(*ip) == family).collect();
         Base {
             family,
             local_traffic: self.config.local_traffic.clone(),

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use nftables::Part;
 use sha2::{Digest, Sha256};
 
 use crate::categorize::{Choice, Place, categorize};
-use crate::model::{Endpoint, Family, Protocol, Service, ServicePort, Slice, endpoints_of};
+use crate::model::{Endpoint, Protocol, Service, ServicePort, Slice, endpoints_of};
 
 /// The name of the set of all cluster IPs.
 pub const CLUSTER_IPS: &str = "cluster-ips";
@@ -70,13 +71,13 @@ pub enum LocalTraffic {
 
 impl LocalTraffic {
     /// The nftables expression that matches pod traffic. `None` if that traffic cannot be recognized in this IP family.
-    pub fn matches(&self, family: Family) -> Option<String> {
+    pub fn matches(&self, family: IpFamily) -> Option<String> {
         self.expression(family, "")
     }
 
     /// The nftables expression that matches all but pod traffic. `None` if pod traffic cannot be recognized in this IP
     /// family.
-    pub fn does_not_match(&self, family: Family) -> Option<String> {
+    pub fn does_not_match(&self, family: IpFamily) -> Option<String> {
         self.expression(family, "!= ")
     }
 
@@ -90,16 +91,16 @@ impl LocalTraffic {
         }
     }
 
-    fn expression(&self, family: Family, not: &str) -> Option<String> {
+    fn expression(&self, family: IpFamily, not: &str) -> Option<String> {
         match self {
             LocalTraffic::Unknown => None,
             LocalTraffic::Cidrs(all) => {
                 let mine: Vec<String> =
-                    all.iter().filter(|c| Family::of(c.addr()) == family).map(|c| c.to_string()).collect();
+                    all.iter().filter(|c| IpFamily::of(c.addr()) == family).map(|c| c.to_string()).collect();
                 if mine.is_empty() {
                     return None;
                 }
-                Some(format!("{} saddr {not}{{ {} }}", family.name(), mine.join(", ")))
+                Some(format!("{} saddr {not}{{ {} }}", family.nft_name(), mine.join(", ")))
             }
             LocalTraffic::Bridge(name) => Some(format!("iifname {not}\"{name}\"")),
             LocalTraffic::InterfacePrefix(prefix) => Some(format!("iifname {not}\"{prefix}*\"")),
@@ -164,9 +165,14 @@ pub struct UdpService {
 }
 
 /// The nftables rules that send the connections for one Service to its endpoints, in one IP family.
-pub fn service_rules(service: &Service, slices: &[Slice], family: Family, context: &Context) -> ServiceRules {
+pub fn service_rules(
+    service: &Service,
+    slices: &[Slice],
+    family: IpFamily,
+    context: &Context,
+) -> ServiceRules {
     let mut rules = ServiceRules::default();
-    let Some(cluster_ip) = service.cluster_ips.iter().copied().find(|ip| Family::of(*ip) == family) else {
+    let Some(cluster_ip) = service.cluster_ips.iter().copied().find(|ip| IpFamily::of(*ip) == family) else {
         return rules;
     };
 
@@ -189,7 +195,7 @@ struct Port<'a> {
     service: &'a Service,
     port: &'a ServicePort,
     cluster_ip: IpAddr,
-    family: Family,
+    family: IpFamily,
     context: &'a Context,
     endpoints: &'a [Endpoint],
     choice: Choice<'a>,
@@ -275,7 +281,7 @@ impl Port<'_> {
         }
 
         let of_family = |ips: &[IpAddr]| -> Vec<IpAddr> {
-            ips.iter().copied().filter(|ip| Family::of(*ip) == self.family).collect()
+            ips.iter().copied().filter(|ip| IpFamily::of(*ip) == self.family).collect()
         };
         let external_ips = of_family(&service.external_ips);
         let vips = if self.port.balanced { of_family(&service.load_balancer_ips) } else { vec![] };
@@ -326,12 +332,12 @@ impl Port<'_> {
         if let Some(timeout) = service.affinity_s {
             for e in &reachable {
                 let set = self.endpoint_name("affinity", e);
-                let saddr = format!("{} saddr", self.family.name());
+                let saddr = format!("{} saddr", self.family.nft_name());
                 let rules = vec![
                     format!("update @{set} {{ {saddr} }}"),
                     format!("meta l4proto {protocol} dnat to {}", socket(e.ip, e.port)),
                 ];
-                let kind = self.family.address_type();
+                let kind = self.family.nft_address_type();
                 let kind = format!("type {kind}; flags dynamic,timeout; timeout {timeout}s;");
                 self.rules.part.sets.insert(set.into(), kind);
                 self.put_chain(self.endpoint_name("endpoint", e), rules);
@@ -373,7 +379,7 @@ impl Port<'_> {
         let Some(ip) = chosen.first().map(|endpoint| endpoint.ip) else { return };
 
         let chain = self.chain("all-ports");
-        let hairpin = format!("{} saddr {ip} jump {MARK_CHAIN}", self.family.name());
+        let hairpin = format!("{} saddr {ip} jump {MARK_CHAIN}", self.family.nft_name());
         self.put(ALL_PORT_IPS, self.cluster_ip.to_string(), Some(format!("goto {chain}")));
         self.put_chain(chain, vec![hairpin, format!("dnat to {ip}")]);
         self.rules.udp.insert(UdpService {
@@ -422,7 +428,7 @@ impl Port<'_> {
             return;
         }
 
-        let ranges = self.service.source_ranges.iter().filter(|r| Family::of(r.addr()) == self.family);
+        let ranges = self.service.source_ranges.iter().filter(|r| IpFamily::of(r.addr()) == self.family);
         let mut sources: Vec<IpNet> = ranges.copied().collect();
         // A node allowed to connect may do so with the load balancer's address as its own source.
         if sources.iter().any(|r| self.context.node_ips.iter().any(|ip| r.contains(ip))) {
@@ -432,7 +438,7 @@ impl Port<'_> {
         let sources: Vec<String> = IpNet::aggregate(&sources).iter().map(ToString::to_string).collect();
         let rule = match sources.is_empty() {
             true => "drop".to_owned(),
-            false => format!("{} saddr != {{ {} }} drop", self.family.name(), sources.join(", ")),
+            false => format!("{} saddr != {{ {} }} drop", self.family.nft_name(), sources.join(", ")),
         };
         for ip in vips {
             let key = self.key(*ip);
@@ -444,7 +450,7 @@ impl Port<'_> {
     /// Adds a chain that picks one of `endpoints` at random, preferring the client's previous one under session
     /// affinity.
     fn balance(&mut self, chain: String, endpoints: &[&Endpoint]) {
-        let (family, protocol, n) = (self.family.name(), self.port.protocol.name(), endpoints.len());
+        let (family, protocol, n) = (self.family.nft_name(), self.port.protocol.name(), endpoints.len());
         let mut rules = vec![];
         if self.service.affinity_s.is_some() {
             let mut choices = vec![];

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
+use ip_family::IpFamily;
 use ipnet::IpNet;
 
-use crate::model::Family;
 use crate::ruleset::*;
 
 pub const TABLE: &str = "kube-proxy";
@@ -24,7 +24,7 @@ pub enum NodePortAddresses {
 /// The inputs to the base rules, which belong to no service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
-    pub family: Family,
+    pub family: IpFamily,
     pub local_traffic: LocalTraffic,
     pub masquerade_all: bool,
     pub masquerade_mark: u32,
@@ -53,7 +53,7 @@ pub struct Facts {
 
 impl Table {
     pub fn new(base: Base) -> Table {
-        let name = format!("{} {TABLE}", base.family.name());
+        let name = format!("{} {TABLE}", base.family.nft_name());
         let table = nftables::Table::new(name, base.render());
         Table { base, table, services: BTreeMap::new() }
     }
@@ -117,8 +117,8 @@ impl Table {
 
 /// Maps and chains for services with a cluster IP alone: `balance-3` picks one of three endpoints, `endpoint-2` sends
 /// to the last of them.
-fn shared_chains(family: Family) -> String {
-    let (ip, kind) = (family.name(), family.address_type());
+fn shared_chains(family: IpFamily) -> String {
+    let (ip, kind) = (family.nft_name(), family.nft_address_type());
     let mut out = String::new();
     for (number, map) in ENDPOINTS.iter().enumerate() {
         let choices: Vec<String> = (0..=number).map(|n| format!("{n} : goto endpoint-{n}")).collect();
@@ -146,18 +146,18 @@ impl Base {
     /// after it, and only for packets that were not translated: the policy Local refuses outsiders, but not pods and
     /// the node itself, and an endpoint on a host's network can have the address and port of a load balancer.
     fn render(&self) -> String {
-        let (ip, kind) = (self.family.name(), self.family.address_type());
+        let (ip, kind) = (self.family.nft_name(), self.family.nft_address_type());
         let mark = self.masquerade_mark;
         let no_localhost = match (self.family, self.localhost_node_ports) {
-            (Family::V4, true) => "",
-            (Family::V4, false) => "ip daddr != 127.0.0.0/8 ",
-            (Family::V6, _) => "ip6 daddr != ::1 ",
+            (IpFamily::V4, true) => "",
+            (IpFamily::V4, false) => "ip daddr != 127.0.0.0/8 ",
+            (IpFamily::V6, _) => "ip6 daddr != ::1 ",
         };
         let (node_port_set, node_port_match) = match &self.node_port_ips {
             None => (String::new(), format!("fib daddr type local {no_localhost}")),
             Some(ips) => {
                 let mut ips: Vec<String> = ips.iter().map(ToString::to_string).collect();
-                if self.localhost_node_ports && self.family == Family::V4 {
+                if self.localhost_node_ports && self.family == IpFamily::V4 {
                     ips.push("127.0.0.1".into());
                 }
                 let elements = if ips.is_empty() {
@@ -181,7 +181,7 @@ impl Base {
         let cidrs: Vec<String> = self
             .service_cidrs
             .iter()
-            .filter(|c| Family::of(c.addr()) == self.family)
+            .filter(|c| IpFamily::of(c.addr()) == self.family)
             .map(ToString::to_string)
             .collect();
         let drop_unallocated = match cidrs.is_empty() {
@@ -191,8 +191,8 @@ impl Base {
         // With route_localnet, other hosts on the link could reach our loopback addresses. It may be
         // left on from a run with other settings.
         let guard_loopback = match self.family {
-            Family::V4 => "ip daddr 127.0.0.0/8 iifname != \"lo\" ct status & dnat == 0 ct state new drop",
-            Family::V6 => "",
+            IpFamily::V4 => "ip daddr 127.0.0.0/8 iifname != \"lo\" ct status & dnat == 0 ct state new drop",
+            IpFamily::V6 => "",
         };
         let shared = shared_chains(self.family);
         format!(

@@ -8,10 +8,11 @@ mod traffic;
 
 use std::time::Instant;
 
+use ip_family::IpFamily;
 use serde_json::{Value, json};
 
 use crate::categorize::Place;
-use crate::model::{Family, Service, Slice};
+use crate::model::{Service, Slice};
 use crate::ruleset::{Context, LocalTraffic, ServiceRules, service_rules};
 use crate::table::{Base, Table};
 
@@ -23,7 +24,7 @@ fn context() -> Context {
     }
 }
 
-fn base(family: Family) -> Base {
+fn base(family: IpFamily) -> Base {
     Base {
         family,
         local_traffic: context().local_traffic,
@@ -60,7 +61,7 @@ fn slice(protocol: &str, port: u16, endpoints: &[(&str, &str)]) -> Slice {
 }
 
 fn rules(service: &Service, slices: &[Slice]) -> ServiceRules {
-    service_rules(service, slices, Family::V4, &context())
+    service_rules(service, slices, IpFamily::V4, &context())
 }
 
 fn change(table: &mut Table, rules: Option<ServiceRules>) -> String {

@@ -1,7 +1,8 @@
 //! The ways in which the pod network fails, in words for the user.
 
+use ip_family::IpFamily;
+
 use crate::targets::{Backend, PodRange};
-use crate::verdicts::IpFamily;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {

@@ -52,7 +52,7 @@ mod tests {
     fn the_file_lists_the_silent_nodes_and_goes_with_the_last() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("silent");
-        let silent = BTreeSet::from(["m2".to_owned(), crate::verdicts::IpFamily::V6.of_node("m3")]);
+        let silent = BTreeSet::from(["m2".to_owned(), "m3/IPv6".to_owned()]);
 
         write(&file, &silent);
         assert_eq!(std::fs::read_to_string(&file).unwrap(), r#"["m2","m3/IPv6"]"#);

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 use serde_json::Value;
 
 use crate::gateway::ANNOUNCEMENT;
-use crate::verdicts::IpFamily;
 
 const BACKEND_ANNOTATION: &str = "flannel.alpha.coreos.com/backend-type";
 const DATA_ANNOTATION_V4: &str = "flannel.alpha.coreos.com/backend-data";

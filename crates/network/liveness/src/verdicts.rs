@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ip_family::IpFamily;
 use tokio::sync::watch;
 
 /// The names of the silent nodes, and an entry such as `NODE/IPv6` for each pod range that is lost. No node's name has
@@ -12,7 +13,8 @@ pub type Names = Arc<BTreeSet<String>>;
 
 /// Whether traffic in the IP family of `address` should avoid `node`.
 pub fn is_avoided(silent: &BTreeSet<String>, node: &str, address: IpAddr) -> bool {
-    !silent.is_empty() && (silent.contains(node) || silent.contains(&IpFamily::of(address).of_node(node)))
+    !silent.is_empty()
+        && (silent.contains(node) || silent.contains(&range_entry(node, IpFamily::of(address))))
 }
 
 /// The entries of [`Names`] that stand for whole nodes.
@@ -20,24 +22,9 @@ pub fn whole_nodes(names: &BTreeSet<String>) -> BTreeSet<String> {
     names.iter().filter(|name| !name.contains('/')).cloned().collect()
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IpFamily {
-    V4,
-    V6,
-}
-
-impl IpFamily {
-    pub fn of(ip: IpAddr) -> IpFamily {
-        if ip.is_ipv4() { IpFamily::V4 } else { IpFamily::V6 }
-    }
-
-    /// The entry in [`Names`] for the node's pod range of this family.
-    pub fn of_node(self, node: &str) -> String {
-        match self {
-            IpFamily::V4 => format!("{node}/IPv4"),
-            IpFamily::V6 => format!("{node}/IPv6"),
-        }
-    }
+/// The entry in [`Names`] for a node's pod range of one family.
+pub fn range_entry(node: &str, family: IpFamily) -> String {
+    format!("{node}/{family}")
 }
 
 /// What is wrong with the pod network, in words for the user, by node.

@@ -2,29 +2,34 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ip_family::IpFamily;
 use ipnet::IpNet;
-use nftables::{Family, Name, Part};
+use nftables::{Name, Part};
 
 use crate::model::{Direction, PodPeer, Port, Protocol, Rule, short_hash};
 
-pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+pub const FAMILIES: [IpFamily; 2] = [IpFamily::V4, IpFamily::V6];
 
-pub fn pods_set(family: Family, peer: &PodPeer) -> String {
+pub fn pods_set(family: IpFamily, peer: &PodPeer) -> String {
     format!("pods{}-{}", family.digit(), peer.id)
 }
 
 /// Declares the set of the pod network's ranges.
-pub fn ranges_set(family: Family, ranges: &[IpNet]) -> String {
-    let of_family = ranges.iter().filter(|range| Family::of(range.addr()) == family);
+pub fn ranges_set(family: IpFamily, ranges: &[IpNet]) -> String {
+    let of_family = ranges.iter().filter(|range| IpFamily::of(range.addr()) == family);
     let ranges: Vec<String> = of_family.map(|range| range.trunc().to_string()).collect();
     let elements = match ranges.is_empty() {
         true => String::new(),
         false => format!("elements = {{ {} }}; ", ranges.join(", ")),
     };
-    format!("set ranges{} {{ type {}; flags interval; {elements}}}\n", family.digit(), family.address_type())
+    format!(
+        "set ranges{} {{ type {}; flags interval; {elements}}}\n",
+        family.digit(),
+        family.nft_address_type()
+    )
 }
 
-pub fn port_set(family: Family, name: &str) -> String {
+pub fn port_set(family: IpFamily, name: &str) -> String {
     format!("port{}-{name}", family.digit())
 }
 
@@ -35,7 +40,7 @@ fn is_port_name(name: &str) -> bool {
 }
 
 /// A condition, and the family it holds for where it names addresses.
-type Condition = (Option<Family>, String);
+type Condition = (Option<IpFamily>, String);
 
 /// Sets with constant elements, named after their content.
 pub type Constants = BTreeMap<Name, String>;
@@ -61,16 +66,16 @@ pub fn conditions(rule: &Rule, direction: Direction, sets: &mut Constants) -> Ve
         peers.push((None, String::new()));
     }
     for family in FAMILIES {
-        let ip = family.name();
+        let ip = family.nft_name();
         for peer in &rule.pods {
             peers.push((Some(family), format!("{ip} {side} @{} ", pods_set(family, peer))));
         }
-        let blocks: Vec<_> = rule.blocks.iter().filter(|b| Family::of(b.addr()) == family).collect();
+        let blocks: Vec<_> = rule.blocks.iter().filter(|b| IpFamily::of(b.addr()) == family).collect();
         if blocks.iter().any(|b| b.prefix_len() == 0) {
             peers.push((Some(family), format!("meta nfproto ipv{} ", family.digit())));
         } else if !blocks.is_empty() {
             let blocks: Vec<String> = blocks.iter().map(ToString::to_string).collect();
-            let blocks = any_of(family.address_type(), &blocks, sets);
+            let blocks = any_of(family.nft_address_type(), &blocks, sets);
             peers.push((Some(family), format!("{ip} {side} {blocks} ")));
         }
     }
@@ -114,7 +119,7 @@ fn port_conditions(ports: &[Port], sets: &mut Constants) -> Vec<Condition> {
             .collect();
         for port in names {
             for family in FAMILIES {
-                let (ip, set) = (family.name(), port_set(family, port));
+                let (ip, set) = (family.nft_name(), port_set(family, port));
                 let text = format!("meta l4proto {name} {ip} daddr . meta l4proto . th dport @{set} ");
                 out.push((Some(family), text));
             }
@@ -140,7 +145,7 @@ fn merged(mut ranges: Vec<(u16, u16)>) -> Vec<String> {
 pub fn declare_sets<'a>(rules: impl Iterator<Item = &'a Rule>, part: &mut Part) {
     for rule in rules {
         for family in FAMILIES {
-            let kind = family.address_type();
+            let kind = family.nft_address_type();
             for peer in &rule.pods {
                 part.sets.insert(pods_set(family, peer).into(), format!("type {kind};"));
             }

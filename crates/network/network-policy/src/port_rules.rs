@@ -9,9 +9,10 @@
 
 use std::net::IpAddr;
 
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netwatch::pod_ports::{self, PREFIX};
-use nftables::{Family, Part};
+use nftables::Part;
 
 use crate::conditions::{FAMILIES, ranges_set};
 use crate::model::Direction;
@@ -24,7 +25,7 @@ pub fn base(ranges: &[IpNet]) -> String {
     let mut out = String::from("comment \"ties addresses to pods for network policies\"\n");
     for family in FAMILIES {
         let digit = family.digit();
-        let kind = family.address_type();
+        let kind = family.nft_address_type();
         out.push_str(&format!("set known{digit} {{ type {kind}; }}\n"));
         out.push_str(&format!("set own{digit} {{ type ifname . {kind}; }}\n"));
         out.push_str(&ranges_set(family, ranges));
@@ -80,7 +81,7 @@ pub fn part(addresses: &[IpAddr], open: &[Direction]) -> Part {
     // The pod's status may list its addresses in another order than the plugin did.
     for port in addresses.iter().map(|address| format!("\"{}\"", pod_ports::name(*address))) {
         for address in addresses {
-            let digit = Family::of(*address).digit();
+            let digit = IpFamily::of(*address).digit();
             put(format!("known{digit}"), address.to_string());
             put(format!("own{digit}"), format!("{port} . {address}"));
         }

@@ -13,8 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ip_family::IpFamily;
 use ipnet::IpNet;
-use nftables::{Family, Name, Part, Rules};
+use nftables::{Name, Part, Rules};
 
 use crate::cluster_policy::{ClusterPolicy, Stage, Tier};
 use crate::conditions::{FAMILIES, conditions, declare_sets, pods_set, port_names, port_set, ranges_set};
@@ -22,7 +23,7 @@ use crate::model::{Direction, Labels, Pod, PodPeer, Policy, Rule, Scope, short_h
 use crate::tiers::Tiers;
 use crate::tunnels::{Tunnel, admitting};
 
-/// Family and name. Isopod's tables have the prefix `isopod`, so that flannel does not open them to pods as it does the
+/// IpFamily and name. Isopod's tables have the prefix `isopod`, so that flannel does not open them to pods as it does the
 /// host's firewall.
 pub const TABLE: &str = "inet isopod-network-policy";
 pub const TABLE_NAME: &str = "isopod-network-policy";
@@ -35,9 +36,9 @@ pub fn base(dns: &[IpAddr], ranges: &[IpNet]) -> String {
     out.push_str("set node-guarded { type nf_proto; }\n");
     for family in FAMILIES {
         out.push_str(&ranges_set(family, ranges));
-        let (ip, digit, kind) = (family.name(), family.digit(), family.address_type());
+        let (ip, digit, kind) = (family.nft_name(), family.digit(), family.nft_address_type());
         let dns: Vec<String> =
-            dns.iter().filter(|ip| Family::of(**ip) == family).map(ToString::to_string).collect();
+            dns.iter().filter(|ip| IpFamily::of(**ip) == family).map(ToString::to_string).collect();
         let dns = match dns.is_empty() {
             true => String::new(),
             false => format!("elements = {{ {} }}; ", dns.join(", ")),
@@ -500,7 +501,7 @@ impl Cluster {
         for (_, peer) in scopes.into_iter().flatten().flat_map(|peers| peers.values()) {
             if peer.selects(pod, namespace) {
                 for ip in &pod.ips {
-                    put(pods_set(Family::of(*ip), peer), ip.to_string(), None);
+                    put(pods_set(IpFamily::of(*ip), peer), ip.to_string(), None);
                 }
             }
         }
@@ -508,26 +509,26 @@ impl Cluster {
             if self.port_names.contains_key(name) {
                 for ip in &pod.ips {
                     let key = format!("{ip} . {} . {port}", protocol.name());
-                    put(port_set(Family::of(*ip), name), key, None);
+                    put(port_set(IpFamily::of(*ip), name), key, None);
                 }
             }
         }
         if self.guarded && !pod.is_node && self.is_open(pod, Direction::Ingress) {
             for ip in &pod.ips {
-                put(format!("open{}", Family::of(*ip).digit()), ip.to_string(), None);
+                put(format!("open{}", IpFamily::of(*ip).digit()), ip.to_string(), None);
             }
         }
         if pod.node != self.node {
             return part;
         }
         for ip in pod.ips.iter().filter(|_| self.guarded) {
-            put(format!("known{}", Family::of(*ip).digit()), ip.to_string(), None);
+            put(format!("known{}", IpFamily::of(*ip).digit()), ip.to_string(), None);
         }
         for ports in
             self.selecting(pod, Direction::Egress).filter_map(|policy| policy.own_node_ports.as_ref())
         {
             for ip in &pod.ips {
-                let digit = Family::of(*ip).digit();
+                let digit = IpFamily::of(*ip).digit();
                 put(format!("node-limited{digit}"), ip.to_string(), None);
                 for port in ports {
                     put(format!("node-ports{digit}"), format!("{ip} . {port}"), None);
@@ -540,7 +541,7 @@ impl Cluster {
             let chains = self.chains(pod, namespace, direction);
             let Some((chain, _)) = chains.last() else { continue };
             for ip in &pod.ips {
-                let digit = Family::of(*ip).digit();
+                let digit = IpFamily::of(*ip).digit();
                 // A pod may always reach itself, through a service too.
                 put(format!("self{digit}"), format!("{ip} . {ip}"), None);
                 put(format!("{}{digit}", direction.name()), ip.to_string(), Some(format!("goto {chain}")));

@@ -8,7 +8,6 @@
 
 mod command;
 mod driver;
-mod family;
 mod learned;
 mod refused;
 mod table;
@@ -16,7 +15,6 @@ mod watch;
 
 pub use command::{apply, exists, list};
 pub use driver::{Applied, Driver};
-pub use family::Family;
 pub use refused::refused_parts;
 pub use table::{ElementKey, Name, Part, Rules, Table};
 pub use watch::Watch;

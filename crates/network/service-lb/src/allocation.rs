@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use erased::Sort;
+use ip_family::IpFamily;
 use k8s_openapi::api::core::v1::Service;
 
 use crate::conditions::Conditions;
 use crate::pool::Pool;
 use crate::ports::{self, Port};
 use crate::request::{InvalidRequest, Request, local_selector, names_pool, sharing_key};
-use crate::service::{addresses_now, families, family, key};
+use crate::service::{addresses_now, families, key};
 
 /// The result of the assignment for one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +83,7 @@ enum NoAddress {
 struct Applicant<'a> {
     service: &'a Service,
     /// The Service's IP families in which the pools have addresses.
-    families: Vec<&'static str>,
+    families: Vec<IpFamily>,
     /// After an error, the Service keeps what it has and gets nothing new.
     request: Result<Request, String>,
     addresses: Vec<IpAddr>,
@@ -126,12 +127,12 @@ pub fn allocate(
 impl<'a> Applicant<'a> {
     fn new(service: &'a Service, pools: &[Pool]) -> Applicant<'a> {
         let mut families = families(service);
-        families.retain(|wanted| pools.iter().any(|pool| family(pool.first()) == *wanted));
+        families.retain(|wanted| pools.iter().any(|pool| IpFamily::of(pool.first()) == *wanted));
 
         let request = Request::of(service).map_err(|error| error.to_string()).and_then(|request| {
-            let missing = families.iter().find(|wanted| request.address(wanted).is_none());
+            let missing = families.iter().find(|wanted| request.address(**wanted).is_none());
             if let Some(missing) = missing.filter(|_| request.is_annotated) {
-                return Err(InvalidRequest::MissingFamily(missing).to_string());
+                return Err(InvalidRequest::MissingFamily(*missing).to_string());
             }
             postponement(service, &request, pools).map_or(Ok(request), Err)
         });
@@ -171,7 +172,7 @@ impl<'a> Allocator<'a> {
         for wanted in applicant.families.clone() {
             let named = applicant.request.as_ref().ok().and_then(|request| request.address(wanted));
             let kept = has.iter().copied().find(|address| {
-                family(*address) == wanted
+                IpFamily::of(*address) == wanted
                     && named.is_none_or(|named| named == *address)
                     && self.admits(*address, applicant.service).is_ok()
             });
@@ -198,7 +199,8 @@ impl<'a> Allocator<'a> {
         };
 
         let Applicant { mut addresses, families, .. } = applicant;
-        addresses.order_by_key(|address| families.iter().position(|listed| *listed == family(*address)));
+        addresses
+            .order_by_key(|address| families.iter().position(|listed| *listed == IpFamily::of(*address)));
         match unmet {
             None => Outcome::Addresses(addresses),
             Some(why) if addresses.is_empty() => Outcome::Refused(why),
@@ -215,17 +217,17 @@ impl<'a> Allocator<'a> {
         }
 
         for wanted in &applicant.families {
-            if !applicant.addresses.iter().chain(&chosen).any(|address| family(*address) == *wanted) {
-                chosen.push(self.any(wanted, applicant.service).ok_or(NoAddress::Exhausted)?);
+            if !applicant.addresses.iter().chain(&chosen).any(|address| IpFamily::of(*address) == *wanted) {
+                chosen.push(self.any(*wanted, applicant.service).ok_or(NoAddress::Exhausted)?);
             }
         }
         Ok(chosen)
     }
 
     /// An address that the Service can share, or else the lowest free address.
-    fn any(&self, of_family: &str, service: &Service) -> Option<IpAddr> {
+    fn any(&self, of_family: IpFamily, service: &Service) -> Option<IpAddr> {
         if sharing_key(service).is_some() {
-            let mut in_use = self.users.keys().copied().filter(|address| family(*address) == of_family);
+            let mut in_use = self.users.keys().copied().filter(|address| IpFamily::of(*address) == of_family);
             if let Some(shared) = in_use.find(|address| self.admits(*address, service).is_ok()) {
                 return Some(shared);
             }
@@ -236,7 +238,7 @@ impl<'a> Allocator<'a> {
         };
         self.pools
             .iter()
-            .filter(|pool| family(pool.first()) == of_family)
+            .filter(|pool| IpFamily::of(pool.first()) == of_family)
             .find_map(|pool| pool.free(is_taken))
     }
 

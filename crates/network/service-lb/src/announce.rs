@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::{Client, EventRecorder, Informer, Projection, SERVICE_INDEX, reference};
+use ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::{Failover, SilentNodes};
@@ -23,7 +24,7 @@ use crate::links::Wiring;
 use crate::plan::{Mode, Serving, hash};
 use crate::pool::Pool;
 use crate::responder::Responder;
-use crate::rules::{Balancer, Family, Peer, Target};
+use crate::rules::{Balancer, Peer, Target};
 use crate::service::{addresses_now, affinity_s, is_local, key};
 use crate::spread::{Spreader, cleanup, remove_tables};
 use crate::survey::Survey;
@@ -110,7 +111,7 @@ pub async fn run(
         ((), (), ()) = async { tokio::join!(services.synced(), slices.synced(), nodes.synced()) } => {}
     }
 
-    let in_use = |family: &Family| config.pools.iter().any(|pool| Family::of(pool.first()) == *family);
+    let in_use = |family: &IpFamily| config.pools.iter().any(|pool| IpFamily::of(pool.first()) == *family);
     let spreader = (config.mode == Mode::Spread).then(|| Spreader::new(in_use));
     let removed = if spreader.is_some() { remove_tables(hand_over::TABLE).await } else { cleanup().await };
     if let Err(error) = removed {

@@ -6,7 +6,9 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::rules::{Family, Peer};
+use ip_family::IpFamily;
+
+use crate::rules::Peer;
 
 pub const TABLE: &str = "isopod-hand-over";
 
@@ -34,9 +36,9 @@ impl HandOvers {
 /// dropped there, so the connection's later packets count as new too.
 fn script(before: &[(IpAddr, Peer)], wanted: &[(IpAddr, Peer)]) -> String {
     let mut lines = vec![];
-    for family in [Family::V4, Family::V6] {
-        let ip = family.ip;
-        let is_of_family = |(address, _): &&(IpAddr, Peer)| Family::of(*address) == family;
+    for family in IpFamily::ALL {
+        let ip = family.nft_name();
+        let is_of_family = |(address, _): &&(IpAddr, Peer)| IpFamily::of(*address) == family;
         if before.iter().any(|entry| is_of_family(&entry)) {
             lines.push(format!("add table {ip} {TABLE}; delete table {ip} {TABLE}\n"));
         }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use const_fnv1a_hash::fnv1a_hash_str_64;
 use erased::Sort;
+use ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::OwnFault;
@@ -15,7 +16,7 @@ use crate::conditions::Conditions;
 use crate::pool::Pool;
 use crate::ports::{self, FamilyPort};
 use crate::request::{Request, names_pool};
-use crate::service::{FAMILIES, addresses_now, families, family, is_local, is_wanted, key};
+use crate::service::{addresses_now, families, is_local, is_wanted, key};
 
 /// Nodes that carry this label with any value but `false` take no traffic of load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -178,7 +179,7 @@ pub fn plan(
 
     let mut taken: HashMap<FamilyPort, String> = HashMap::new();
     for (port, owner) in &config.reserved_ports {
-        taken.extend(FAMILIES.map(|family| ((family, ("TCP".into(), *port)), (*owner).into())));
+        taken.extend(IpFamily::ALL.map(|family| ((family, ("TCP".into(), *port)), (*owner).into())));
     }
     for service in &wanted {
         for port in ports::held(service) {
@@ -209,7 +210,7 @@ pub fn plan(
         let local = is_local(service);
         let with_endpoints = nodes_with_endpoints(&slices);
         let families = families(service);
-        let is_spoken = |ip: &IpAddr| families.contains(&family(*ip));
+        let is_spoken = |ip: &IpAddr| families.contains(&IpFamily::of(*ip));
         let serving = nodes.iter().filter(|n| !local || with_endpoints.contains(n.name.as_str()));
         let mut addresses: Vec<IpAddr> =
             serving.flat_map(|n| n.addresses.iter().copied()).filter(is_spoken).collect();
@@ -258,7 +259,7 @@ pub fn targets<'a>(
     slices: &[EndpointSlice],
     silent: &BTreeSet<String>,
 ) -> Vec<(&'a Serving, bool)> {
-    let of_family = slices.iter().filter(|slice| slice.address_type == family(address));
+    let of_family = slices.iter().filter(|slice| slice.address_type == IpFamily::of(address).name());
     let mut found: BTreeMap<&str, (&Serving, bool, bool)> = BTreeMap::new();
     for endpoint in of_family.flat_map(|slice| slice.endpoints.iter().flatten()) {
         let Some(node) = nodes.iter().find(|n| endpoint.node_name.as_ref() == Some(&n.name)) else {
@@ -446,7 +447,7 @@ mod tests {
     #[test]
     fn a_service_keeps_its_ports_and_gets_no_protected_or_foreign_one() {
         let nodes = serving(&[node("n1", "192.0.2.1", json!({}))]);
-        let protected = HashMap::from([(("IPv4", ("TCP".to_owned(), 22)), "SSH".to_owned())]);
+        let protected = HashMap::from([((IpFamily::V4, ("TCP".to_owned(), 22)), "SSH".to_owned())]);
         let holding = |ports: &str, ingress: Value| {
             json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": HOLDS_PORTS, "message": ports,
                 "status": "True", "reason": "Granted", "lastTransitionTime": "2026-01-01T00:00:00Z"}]})

@@ -6,19 +6,20 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 
+use ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use tokio::sync::watch;
 
 use crate::conditions::Conditions;
-use crate::service::{FAMILIES, families, family};
+use crate::service::families;
 
 /// Another Ingress controller may take them from whatever listens there, unless the built-in one serves sites.
 const WEB: [i32; 2] = [80, 443];
 
 /// Protocol and number.
 pub type Port = (String, i32);
-/// A port of the nodes' addresses of one IP family, such as `("IPv4", ("TCP", 80))`.
-pub type FamilyPort = (&'static str, Port);
+/// A port of the nodes' addresses of one IP family, such as `(V4, ("TCP", 80))`.
+pub type FamilyPort = (IpFamily, Port);
 
 /// The ports of the nodes that no load balancer gets anew.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +38,7 @@ impl Protected {
     /// The ports with their owners, including the node ports of `services`. Reads this machine's sockets.
     pub fn owners(&self, services: impl Iterator<Item = Service>) -> HashMap<FamilyPort, String> {
         let mut owners = HashMap::new();
-        let mut reserve = |families: &[&'static str], protocol: &str, number: i32, owner: &str| {
+        let mut reserve = |families: &[IpFamily], protocol: &str, number: i32, owner: &str| {
             for family in families {
                 owners.insert((*family, (protocol.to_owned(), number)), owner.to_owned());
             }
@@ -48,8 +49,11 @@ impl Protected {
             let protocol = file[..3].to_ascii_uppercase();
             for (address, port) in listening(&table).filter(|(_, port)| !WEB.contains(port)) {
                 // A socket at `::` usually takes IPv4 too, and the table does not tell.
-                let families =
-                    if address == Ipv6Addr::UNSPECIFIED { &FAMILIES[..] } else { &[family(address)] };
+                let families = if address == Ipv6Addr::UNSPECIFIED {
+                    &IpFamily::ALL[..]
+                } else {
+                    &[IpFamily::of(address)]
+                };
                 reserve(families, &protocol, port, "a program that listens on it");
             }
         }
@@ -62,11 +66,11 @@ impl Protected {
             }
         }
         for (protocol, port, owner) in &self.ports {
-            reserve(&FAMILIES, protocol, i32::from(*port), owner);
+            reserve(&IpFamily::ALL, protocol, i32::from(*port), owner);
         }
         if self.serves_sites.as_ref().is_some_and(|serves| *serves.borrow()) {
             for port in WEB {
-                reserve(&FAMILIES, "TCP", port, "the sites of the built-in Ingress");
+                reserve(&IpFamily::ALL, "TCP", port, "the sites of the built-in Ingress");
             }
         }
 
@@ -119,7 +123,7 @@ pub fn published(service: &Service) -> BTreeSet<Port> {
 /// The record of the ports and IP families that the service wants, such as `53/TCP, 53/UDP, IPv4`.
 pub fn record(service: &Service) -> String {
     let ports = wanted(service).into_iter().map(|(protocol, number)| format!("{number}/{protocol}"));
-    ports.chain(families(service).into_iter().map(str::to_owned)).collect::<Vec<_>>().join(", ")
+    ports.chain(families(service).iter().map(IpFamily::to_string)).collect::<Vec<_>>().join(", ")
 }
 
 /// The ports that the service wants and already has.
@@ -129,9 +133,10 @@ pub fn held(service: &Service) -> BTreeSet<FamilyPort> {
         Some(record) => {
             let items: BTreeSet<&str> = record.split(", ").collect();
             // 0.6.0 and earlier recorded no families, as a port was held in both.
-            let has_families = FAMILIES.iter().any(|family| items.contains(family));
+            let has_families = IpFamily::ALL.iter().any(|family| items.contains(family.name()));
             held.retain(|(family, (protocol, number))| {
-                items.contains(&*format!("{number}/{protocol}")) && (!has_families || items.contains(family))
+                items.contains(&*format!("{number}/{protocol}"))
+                    && (!has_families || items.contains(family.name()))
             });
         }
         // Isopod 0.1.0 recorded only addresses in a Service's status, and no ports.
@@ -172,10 +177,10 @@ mod tests {
             ("TCP", 30080, true),
             ("TCP", 30081, false),
         ] {
-            let is_protected = owners.contains_key(&("IPv4", (protocol.to_owned(), port.into())));
+            let is_protected = owners.contains_key(&(IpFamily::V4, (protocol.to_owned(), port.into())));
             assert_eq!(is_protected, want, "{port}/{protocol}");
         }
-        assert!(!owners.contains_key(&("IPv6", ("TCP".to_owned(), open.into()))));
+        assert!(!owners.contains_key(&(IpFamily::V6, ("TCP".to_owned(), open.into()))));
     }
 
     #[test]

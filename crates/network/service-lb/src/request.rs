@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use ip_family::IpFamily;
 use k8s_openapi::api::core::v1::Service;
 
-use crate::service::{families, family, is_local};
+use crate::service::{families, is_local};
 
 /// MetalLB's prefixes. If an annotation is there with both, the first prefix counts.
 const PREFIXES: [&str; 2] = ["metallb.io", "metallb.universe.tf"];
@@ -29,9 +30,9 @@ pub enum InvalidRequest {
     #[error("the requested address {0:?} is no IP address")]
     Malformed(String),
     #[error("the annotation {ADDRESSES} lists several {0} addresses")]
-    SameFamily(&'static str),
+    SameFamily(IpFamily),
     #[error("the annotation {ADDRESSES} lists no {0} address, although the service has that IP family")]
-    MissingFamily(&'static str),
+    MissingFamily(IpFamily),
     #[error("the requested address {0} is of none of the service's IP families")]
     OtherFamily(IpAddr),
     #[error("the annotation {ADDRESSES} and spec.loadBalancerIP ask for different addresses")]
@@ -52,18 +53,18 @@ impl Request {
         }
 
         for (index, &address) in addresses.iter().enumerate() {
-            if !families(service).contains(&family(address)) {
+            if !families(service).contains(&IpFamily::of(address)) {
                 return Err(InvalidRequest::OtherFamily(address));
             }
-            if addresses[..index].iter().any(|earlier| family(*earlier) == family(address)) {
-                return Err(InvalidRequest::SameFamily(family(address)));
+            if addresses[..index].iter().any(|earlier| IpFamily::of(*earlier) == IpFamily::of(address)) {
+                return Err(InvalidRequest::SameFamily(IpFamily::of(address)));
             }
         }
         Ok(Request { addresses, in_spec, is_annotated: listed.is_some() })
     }
 
-    pub fn address(&self, of_family: &str) -> Option<IpAddr> {
-        self.addresses.iter().copied().find(|address| family(*address) == of_family)
+    pub fn address(&self, of_family: IpFamily) -> Option<IpAddr> {
+        self.addresses.iter().copied().find(|address| IpFamily::of(*address) == of_family)
     }
 
     /// The addresses as one word, such as `192.0.2.8,2001:db8::8`.

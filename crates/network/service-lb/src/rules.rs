@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ip_family::IpFamily;
 use nftables::Part;
 
 /// The limit of each set that packets fill. Flows that do not fit follow the hash alone.
@@ -43,33 +44,20 @@ pub struct Peer {
     pub interface: u32,
 }
 
-/// nft's names for an IP family.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Family {
-    pub ip: &'static str,
-    address_type: &'static str,
-    too_big: &'static str,
+/// The expression that identifies a packet's flow.
+fn flow(family: IpFamily) -> String {
+    format!("{0} saddr . {0} daddr . meta l4proto . th sport . th dport", family.nft_name())
 }
 
-impl Family {
-    pub const V4: Family = Family {
-        ip: "ip",
-        address_type: "ipv4_addr",
-        too_big: "icmp type destination-unreachable icmp code frag-needed",
-    };
-    pub const V6: Family =
-        Family { ip: "ip6", address_type: "ipv6_addr", too_big: "icmpv6 type packet-too-big" };
+fn flow_set(family: IpFamily) -> String {
+    dynamic_set(&format!("{0} . {0} . inet_proto . inet_service . inet_service", family.nft_address_type()))
+}
 
-    pub fn of(address: IpAddr) -> Family {
-        if address.is_ipv4() { Family::V4 } else { Family::V6 }
-    }
-
-    fn flow(self) -> String {
-        format!("{0} saddr . {0} daddr . meta l4proto . th sport . th dport", self.ip)
-    }
-
-    fn flow_set(self) -> String {
-        dynamic_set(&format!("{0} . {0} . inet_proto . inet_service . inet_service", self.address_type))
+/// The condition that matches the error for a packet that is too big.
+fn too_big(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "icmp type destination-unreachable icmp code frag-needed",
+        IpFamily::V6 => "icmpv6 type packet-too-big",
     }
 }
 
@@ -86,9 +74,9 @@ fn label(address: IpAddr) -> String {
 ///
 /// `prerouting` runs between kube-proxy's check of source ranges and its DNAT. `forward` drops what kube-proxy did
 /// not translate, which a peer would otherwise route back to the announcing node.
-pub fn base(family: Family) -> String {
-    let Family { ip, address_type, .. } = family;
-    let flow_set = family.flow_set();
+pub fn base(family: IpFamily) -> String {
+    let (ip, address_type) = (family.nft_name(), family.nft_address_type());
+    let flow_set = flow_set(family);
     format!(
         "    set addresses {{ type {address_type}; }}
     map announced {{ type {address_type} : verdict; }}
@@ -121,7 +109,7 @@ impl Peer {
 
     /// Records a packet's flow and passes it on. Updates have rules of their own, because a full set ends a rule.
     fn rules(self) -> Vec<String> {
-        let (flow, flows) = (Family::of(self.address).flow(), self.flows());
+        let (flow, flows) = (flow(IpFamily::of(self.address)), self.flows());
         vec![
             format!("tcp flags syn delete @closing {{ {flow} }}"),
             format!("tcp flags fin,rst update @closing {{ {flow} timeout {SHORT_TIMEOUT} }}"),
@@ -156,12 +144,12 @@ impl Balancer {
 
     /// Sends packets of known flows to the peer that has them.
     fn keep_flows(&self, part: &mut Part, rules: &mut Vec<String>) {
-        let family = Family::of(self.address);
-        let flow = family.flow();
+        let family = IpFamily::of(self.address);
+        let flow = flow(family);
         let peers = || self.targets.iter().filter_map(|target| Some((target.peer?, target.draining)));
         // Path MTU discovery: only the node that has the connection can match the error to it.
         for (peer, _) in peers() {
-            rules.push(format!("{} limit rate 1000/second {}", family.too_big, peer.send_copy()));
+            rules.push(format!("{} limit rate 1000/second {}", too_big(family), peer.send_copy()));
         }
         rules.push("meta l4proto != { tcp, udp, sctp } accept".into());
         for (peer, draining) in peers() {
@@ -170,14 +158,15 @@ impl Balancer {
             rules.push(format!("tcp flags syn delete @{flows} {{ {flow} }}"));
             let protocols = if draining { "meta l4proto != udp " } else { "" };
             rules.push(format!("{protocols}{flow} @{flows} goto {chain}"));
-            part.sets.insert(flows.into(), family.flow_set());
+            part.sets.insert(flows.into(), flow_set(family));
             part.chains.insert(chain.into(), Arc::new(peer.rules()));
         }
     }
 
     /// Picks the node for a new flow.
     fn choose_target(&self, part: &mut Part, rules: &mut Vec<String>) {
-        let Family { ip, address_type, .. } = Family::of(self.address);
+        let family = IpFamily::of(self.address);
+        let (ip, address_type) = (family.nft_name(), family.nft_address_type());
         let mut choices = vec![];
         for target in self.targets.iter().filter(|target| !target.draining) {
             let mut verdict = target.peer.map_or("accept".into(), |peer| format!("goto {}", peer.chain()));
@@ -241,7 +230,7 @@ mod tests {
             let rules = part.chains[format!("spread-{}", label(address)).as_str()].iter();
             let jumps = rules.filter(|rule| rule.contains("goto") || rule.contains("vmap"));
             let got: Vec<String> =
-                jumps.map(|rule| rule.replace(&Family::of(address).flow(), "FLOW")).collect();
+                jumps.map(|rule| rule.replace(&flow(IpFamily::of(address)), "FLOW")).collect();
             assert_eq!(got, want);
             assert!(part.sets.values().all(|set| set.contains("size")), "{:?}", part.sets);
         }

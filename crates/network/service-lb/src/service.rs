@@ -2,22 +2,16 @@
 
 use std::net::IpAddr;
 
+use ip_family::IpFamily;
 use k8s_openapi::api::core::v1::Service;
 
 const DEFAULT_AFFINITY_S: i32 = 10_800;
-pub const FAMILIES: [&str; 2] = ["IPv4", "IPv6"];
-
-/// The API's name of an address's IP family.
-pub fn family(address: IpAddr) -> &'static str {
-    FAMILIES[usize::from(address.is_ipv6())]
-}
 
 /// The service's IP families, in its order. A service that lists none has both.
-pub fn families(service: &Service) -> Vec<&'static str> {
+pub fn families(service: &Service) -> Vec<IpFamily> {
     let listed = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
-    let known: Vec<&str> =
-        listed.filter_map(|name| FAMILIES.into_iter().find(|known| known == name)).collect();
-    if known.is_empty() { FAMILIES.to_vec() } else { known }
+    let known: Vec<IpFamily> = listed.filter_map(|name| IpFamily::named(name)).collect();
+    if known.is_empty() { IpFamily::ALL.to_vec() } else { known }
 }
 
 /// Whether this controller provides the service's load balancer.

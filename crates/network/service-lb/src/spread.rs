@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
+use ip_family::IpFamily;
 use nftables::{Driver, Part, Table};
 
-use crate::rules::{Balancer, Family, base};
+use crate::rules::{Balancer, base};
 
 /// Without the prefix, flannel would take it for the host's firewall and insert rules.
 const TABLE: &str = "isopod-service-lb";
-/// `dup` is not available in tables of the family `inet`.
-const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 /// Removes all rules. Safe to repeat.
 pub async fn cleanup() -> anyhow::Result<()> {
@@ -20,7 +19,7 @@ pub async fn cleanup() -> anyhow::Result<()> {
 }
 
 pub async fn remove_tables(name: &str) -> anyhow::Result<()> {
-    for Family { ip, .. } in FAMILIES {
+    for ip in IpFamily::ALL.map(IpFamily::nft_name) {
         // Most nodes never had the tables, and a transaction would wake every firewall watcher.
         if nftables::exists(ip, name).await {
             nftables::apply(&format!("delete table {ip} {name}\n")).await?;
@@ -30,7 +29,8 @@ pub async fn remove_tables(name: &str) -> anyhow::Result<()> {
 }
 
 pub struct Spreader {
-    tables: Vec<(Family, Table)>,
+    /// One table for each family, because `dup` is not available in tables of the family `inet`.
+    tables: Vec<(IpFamily, Table)>,
     /// The addresses that have parts in the tables.
     owners: Vec<String>,
     driver: Driver,
@@ -38,10 +38,11 @@ pub struct Spreader {
 
 impl Spreader {
     /// `in_use` selects the families that get a table, as a kernel may lack IPv6.
-    pub fn new(in_use: impl Fn(&Family) -> bool) -> Spreader {
-        let table = |family: Family| (family, Table::new(format!("{} {TABLE}", family.ip), base(family)));
+    pub fn new(in_use: impl Fn(&IpFamily) -> bool) -> Spreader {
+        let table =
+            |family: IpFamily| (family, Table::new(format!("{} {TABLE}", family.nft_name()), base(family)));
         Spreader {
-            tables: FAMILIES.into_iter().filter(in_use).map(table).collect(),
+            tables: IpFamily::ALL.into_iter().filter(in_use).map(table).collect(),
             owners: vec![],
             driver: Driver::new(TABLE, "for load balancers"),
         }
@@ -53,11 +54,12 @@ impl Spreader {
         for (family, table) in &mut self.tables {
             let mut parts: BTreeMap<String, Option<Part>> = BTreeMap::new();
             parts.extend(self.owners.iter().map(|owner| (owner.clone(), None)));
-            let of_family = balancers.iter().filter(|balancer| Family::of(balancer.address) == *family);
+            let of_family = balancers.iter().filter(|balancer| IpFamily::of(balancer.address) == *family);
             parts.extend(of_family.map(|balancer| (balancer.address.to_string(), Some(balancer.part()))));
             let difference = table.update(parts.into_iter().collect(), now) + &table.sweep(now);
             // Replacing a table forgets its flows.
-            let synced = self.driver.sync(family.ip, &difference, || vec![table.full().concat()]).await;
+            let synced =
+                self.driver.sync(family.nft_name(), &difference, || vec![table.full().concat()]).await;
             outcome = outcome.and(synced.map(drop));
         }
         self.owners = balancers.iter().map(|balancer| balancer.address.to_string()).collect();

@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use ip_family::IpFamily;
 use serde::{Deserialize, Serialize};
 
-use crate::facts::{Assigned, Family, Identity};
+use crate::facts::{Assigned, Identity};
 
 /// A bridge without ports, which stands in for a missing network.
 pub const STAND_IN_INTERFACE: &str = "isopod-local";
@@ -32,8 +33,8 @@ impl Address {
     }
 
     /// It has the MTU of the `lost` address, so that pods which start meanwhile fit that network when it returns.
-    pub(crate) fn stand_in(family: Family, lost: Option<&Address>) -> Address {
-        let ip = if family == Family::V4 { STAND_IN_V4.into() } else { STAND_IN_V6.into() };
+    pub(crate) fn stand_in(family: IpFamily, lost: Option<&Address>) -> Address {
+        let ip = if family == IpFamily::V4 { STAND_IN_V4.into() } else { STAND_IN_V6.into() };
         let mtu = lost.map_or(ETHERNET_MTU, |lost| lost.mtu.min(ETHERNET_MTU));
         Address { ip, interface: STAND_IN_INTERFACE.to_owned(), mtu }
     }
@@ -129,9 +130,9 @@ impl Assumptions {
     }
 
     /// The address that the node last had in a real network of this family.
-    pub(crate) fn last(&self, family: Family) -> Option<&Address> {
+    pub(crate) fn last(&self, family: IpFamily) -> Option<&Address> {
         let mut known = self.addresses.iter().chain(&self.lost);
-        known.find(|address| Family::of(address.ip) == family && !address.is_stand_in())
+        known.find(|address| IpFamily::of(address.ip) == family && !address.is_stand_in())
     }
 
     /// Volumes and pods are bound to the node's name, so it outlasts a change of the host's.

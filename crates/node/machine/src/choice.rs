@@ -2,15 +2,17 @@
 
 use std::net::IpAddr;
 
+use ip_family::IpFamily;
+
 use crate::assumptions::Address;
 use crate::config::{Config, Role};
-use crate::facts::{Assigned, Facts, Family};
+use crate::facts::{Assigned, Facts};
 
 /// The address in one family, for a node that had `last`. `None` if the machine is in no such network.
 pub fn choose<'a>(
     config: &Config,
     facts: &'a Facts,
-    family: Family,
+    family: IpFamily,
     last: Option<&Address>,
 ) -> Option<&'a Assigned> {
     let is_last = |address: &Assigned| last.is_some_and(|last| last.ip == address.ip());
@@ -23,7 +25,7 @@ pub fn choose<'a>(
         .addresses
         .iter()
         .filter(|address| {
-            Family::of(address.ip()) == family && is_eligible(config, address, is_last(address))
+            IpFamily::of(address.ip()) == family && is_eligible(config, address, is_last(address))
         })
         .filter(|address| address.link.is_up && may_move_to(address) || is_last(address))
         .collect();
@@ -76,16 +78,16 @@ pub fn choose<'a>(
 }
 
 /// The address of a new node without flags.
-pub fn first_choice(facts: &Facts, family: Family) -> Option<&Assigned> {
+pub fn first_choice(facts: &Facts, family: IpFamily) -> Option<&Assigned> {
     choose(&Config::default(), facts, family, None)
 }
 
 pub fn is_ipv6_only(facts: &Facts) -> bool {
-    let has_network = |family: Family| {
+    let has_network = |family: IpFamily| {
         first_choice(facts, family)
             .is_some_and(|address| !address.link.is_tunnel || facts.has_default_route(family))
     };
-    has_network(Family::V6) && !has_network(Family::V4)
+    has_network(IpFamily::V6) && !has_network(IpFamily::V4)
 }
 
 fn is_eligible(config: &Config, address: &Assigned, is_last: bool) -> bool {

@@ -3,16 +3,17 @@
 use std::net::IpAddr;
 
 use anyhow::{Result, bail, ensure};
+use ip_family::IpFamily;
 
 use crate::assumptions::{Address, Assumptions, ETHERNET_MTU};
 use crate::choice::{choose, first_choice};
 use crate::config::{Config, Role};
-use crate::facts::{Facts, Family};
+use crate::facts::Facts;
 
 /// An address that the node should have.
 #[derive(Clone, Copy)]
 struct Desired {
-    family: Family,
+    family: IpFamily,
     /// From `--node-ip`.
     given: Option<IpAddr>,
 }
@@ -123,11 +124,13 @@ fn desired(config: &Config) -> Vec<Desired> {
         return config
             .pod_ranges
             .iter()
-            .map(|range| Desired { family: Family::of(range.addr()), given: None })
+            .map(|range| Desired { family: IpFamily::of(range.addr()), given: None })
             .collect();
     }
-    let given =
-        |ip: &IpAddr| Desired { family: Family::of(*ip), given: Some(*ip).filter(|ip| !ip.is_unspecified()) };
+    let given = |ip: &IpAddr| Desired {
+        family: IpFamily::of(*ip),
+        given: Some(*ip).filter(|ip| !ip.is_unspecified()),
+    };
     config.node_ips.iter().map(given).collect()
 }
 
@@ -164,7 +167,7 @@ fn do_without(
             (None, None) => true,
         };
         ensure!(has_matched && config.role == Role::SingleServer, "{problem}");
-        if config.is_new && Family::ALL.into_iter().any(|family| first_choice(facts, family).is_some()) {
+        if config.is_new && IpFamily::ALL.into_iter().any(|family| first_choice(facts, family).is_some()) {
             bail!(
                 "{problem}, or choose --cluster-cidr and --service-cidr in the IP family that the machine has"
             );

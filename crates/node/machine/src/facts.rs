@@ -6,6 +6,7 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netwatch::netlink::{NLM_F_ACK, NLM_F_DUMP, Payload, Protocol, Socket, as_ip, as_u32, attrs};
 
@@ -31,26 +32,6 @@ const INTERNAL_PREFIXES: [&str; 12] = [
 ];
 /// How the bridges of virtual machines begin. Administrators may put the network card into one.
 const GUEST_BRIDGE_PREFIXES: [&str; 3] = ["virbr", "lxcbr", "lxdbr"];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
-    V4,
-    V6,
-}
-
-impl Family {
-    pub const ALL: [Family; 2] = [Family::V4, Family::V6];
-
-    pub fn of(ip: IpAddr) -> Family {
-        if ip.is_ipv4() { Family::V4 } else { Family::V6 }
-    }
-}
-
-impl std::fmt::Display for Family {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if *self == Family::V4 { "IPv4" } else { "IPv6" })
-    }
-}
 
 #[derive(Clone, Debug, Default)]
 pub struct Link {
@@ -135,7 +116,7 @@ pub struct Facts {
 
 impl Facts {
     pub fn read() -> Result<Facts> {
-        let uplinks: Vec<u32> = Family::ALL.into_iter().filter_map(uplink).collect();
+        let uplinks: Vec<u32> = IpFamily::ALL.into_iter().filter_map(uplink).collect();
         let links = dump(libc::RTM_GETLINK, LINK_HEADER_BYTES, |body| parse_link(body, &uplinks))
             .context("list the interfaces")?;
         let addresses = dump(libc::RTM_GETADDR, ADDRESS_HEADER_BYTES, |body| parse_address(body, &links))
@@ -146,7 +127,7 @@ impl Facts {
             cgroup_version: if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { 2 } else { 1 },
             links,
             addresses,
-            default_sources: Family::ALL.into_iter().filter_map(default_source).collect(),
+            default_sources: IpFamily::ALL.into_iter().filter_map(default_source).collect(),
         })
     }
 
@@ -158,8 +139,8 @@ impl Facts {
         self.links.iter().find(|link| link.name == name)
     }
 
-    pub fn has_default_route(&self, family: Family) -> bool {
-        self.default_sources.iter().any(|source| Family::of(*source) == family)
+    pub fn has_default_route(&self, family: IpFamily) -> bool {
+        self.default_sources.iter().any(|source| IpFamily::of(*source) == family)
     }
 }
 
@@ -230,10 +211,10 @@ fn parse_address(body: &[u8], links: &[Link]) -> Option<Assigned> {
 }
 
 /// A documentation address, which only a default route matches.
-fn outside(family: Family) -> IpAddr {
+fn outside(family: IpFamily) -> IpAddr {
     match family {
-        Family::V4 => Ipv4Addr::new(198, 51, 100, 1).into(),
-        Family::V6 => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
+        IpFamily::V4 => Ipv4Addr::new(198, 51, 100, 1).into(),
+        IpFamily::V6 => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
     }
 }
 
@@ -242,7 +223,7 @@ pub fn family_number(ip: IpAddr) -> u8 {
 }
 
 /// The index of the default route's interface. The route's source address may be that of another one.
-fn uplink(family: Family) -> Option<u32> {
+fn uplink(family: IpFamily) -> Option<u32> {
     let destination = outside(family);
     let mut header = [0; ROUTE_HEADER_BYTES];
     header[0] = family_number(destination);
@@ -260,13 +241,13 @@ fn uplink(family: Family) -> Option<u32> {
 }
 
 /// Nothing is sent: connecting a datagram socket only performs a route lookup.
-fn default_source(family: Family) -> Option<IpAddr> {
+fn default_source(family: IpFamily) -> Option<IpAddr> {
     let any: IpAddr = match family {
-        Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
-        Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
+        IpFamily::V4 => Ipv4Addr::UNSPECIFIED.into(),
+        IpFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    if family == Family::V6 {
+    if family == IpFamily::V6 {
         avoid_temporary_addresses(&socket);
     }
 

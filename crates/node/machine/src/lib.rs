@@ -22,10 +22,11 @@ mod watch;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
+use ip_family::IpFamily;
 
 pub use assumptions::{Address, Assumptions, default_node_name};
 pub use config::{Config, Role};
-use facts::{Facts, Family};
+use facts::Facts;
 pub use preparation::{cleanup, has_stand_in_interface, prepare};
 pub use watch::changed;
 
@@ -40,7 +41,7 @@ pub fn assume(config: &Config) -> Result<Assumptions> {
 /// Chooses the machine's IP address, preferring IPv4. This is for programs that store no [`Assumptions`].
 pub fn default_address() -> Result<IpAddr> {
     let facts = Facts::read()?;
-    let found = Family::ALL.into_iter().find_map(|family| choice::first_choice(&facts, family));
+    let found = IpFamily::ALL.into_iter().find_map(|family| choice::first_choice(&facts, family));
     Ok(found.context("no interface has an address")?.ip())
 }
 

@@ -4,12 +4,13 @@ use std::io;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use netwatch::netlink::{NLM_F_CREATE, NLM_F_EXCL, Payload, Protocol, Socket};
 
 use crate::assumptions::{Assumptions, STAND_IN_INTERFACE};
 use crate::config::Config;
-use crate::facts::{Facts, Family, family_number, ipv6_setting, ipv6_setting_path};
+use crate::facts::{Facts, family_number, ipv6_setting, ipv6_setting_path};
 
 /// High, so that the administrator's own route to the services wins.
 const ROUTE_METRIC: u32 = 1 << 30;
@@ -85,8 +86,8 @@ fn keep_router_advertisements(config: &Config, facts: &Facts) {
 /// Without any route to a cluster IP, the kernel refuses the host's connections before a service's rules see them.
 fn route_services(config: &Config, assumed: &Assumptions, facts: &Facts) -> io::Result<()> {
     for range in &config.service_ranges {
-        let family = Family::of(range.addr());
-        let source = assumed.addresses.iter().find(|address| Family::of(address.ip) == family);
+        let family = IpFamily::of(range.addr());
+        let source = assumed.addresses.iter().find(|address| IpFamily::of(address.ip) == family);
 
         if let Some(source) = source.filter(|_| !facts.has_default_route(family)) {
             let mut message = route(*range, ensure_link()?);

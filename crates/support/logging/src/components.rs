@@ -68,6 +68,7 @@ pub const COMPONENTS: Table = &[
             "host",
             "import",
             "in_process",
+            "ip_family",
             "joining",
             "jwt",
             "local_cluster",

@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use apimachinery::object::Encoded;
 use client::{Client, Informer, WorkQueue};
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node as ApiNode, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -23,7 +24,6 @@ use serde::Deserialize;
 
 use self::rules::{FURTHER_SERVICES, Layout, NODES, OWN, SERVERS};
 use crate::config::{Backend, Config, GuardConfig};
-use crate::family::Family;
 use crate::lease::Node;
 
 pub const TABLE: &str = "isopod-guard";
@@ -108,12 +108,12 @@ impl Guard {
     pub async fn apply(&mut self, leases: &[IpNet], external_ips: &[IpAddr]) -> io::Result<()> {
         self.families.clear();
         for &lease in leases {
-            let family = Family::of(lease.addr());
+            let family = IpFamily::of(lease.addr());
             let Some(pods) = self.network.cluster_cidr(family) else { continue };
             let layout = Layout {
                 pods: pods.trunc(),
                 lease,
-                external_ip: external_ips.iter().copied().find(|ip| Family::of(*ip) == family),
+                external_ip: external_ips.iter().copied().find(|ip| IpFamily::of(*ip) == family),
                 backend: self.network.backend,
                 has_plain_routes: self.network.backend == Backend::HostGw
                     || self.network.tuning.direct_routing,

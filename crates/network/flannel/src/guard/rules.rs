@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use cni::BRIDGE;
+use ip_family::IpFamily;
 use ipnet::IpNet;
 use nftables::Part;
 
 use crate::backend;
 use crate::config::{Backend, GuardConfig};
-use crate::family::Family;
 use crate::masquerade::{self, KUBE_PROXY_MARK};
 
 /// The set with the addresses of this node.
@@ -40,8 +40,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub fn family(&self) -> Family {
-        Family::of(self.lease.addr())
+    pub fn family(&self) -> IpFamily {
+        IpFamily::of(self.lease.addr())
     }
 
     /// The family's name in nftables.
@@ -51,7 +51,7 @@ impl Layout {
 
     /// The part that puts the `addresses` of this family into `set`.
     pub fn part(&self, set: &'static str, addresses: impl IntoIterator<Item = IpAddr>) -> Part {
-        let addresses = addresses.into_iter().filter(|address| Family::of(*address) == self.family());
+        let addresses = addresses.into_iter().filter(|address| IpFamily::of(*address) == self.family());
         let elements = addresses.map(|address| ((set.into(), address.to_string()), None));
         Part { elements: elements.collect(), ..Part::default() }
     }
@@ -85,7 +85,7 @@ impl Layout {
     /// `forward` keeps a neighbour with a pod's address from being masqueraded as this node, which other nodes trust.
     pub fn base(&self, config: &GuardConfig) -> String {
         let (ip, pods) = (self.ip(), self.pods);
-        let address_type = nftables::Family::of(pods.addr()).address_type();
+        let address_type = IpFamily::of(pods.addr()).nft_address_type();
         let sets = [OWN, NODES, SERVERS, FURTHER_SERVICES, POD_SUBNETS]
             .map(|set| format!("set {set} {{ type {address_type}; }}\n"))
             .concat();
@@ -123,7 +123,7 @@ impl Layout {
 
     /// The `networks` of this family as the elements of a set, in which they must not overlap.
     fn list<'a>(&self, networks: impl IntoIterator<Item = &'a IpNet>) -> String {
-        let of_family = networks.into_iter().filter(|network| Family::of(network.addr()) == self.family());
+        let of_family = networks.into_iter().filter(|network| IpFamily::of(network.addr()) == self.family());
         let merged = IpNet::aggregate(&of_family.map(IpNet::trunc).collect());
         merged.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }

@@ -6,12 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, U
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ip_family::IpFamily;
 use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use testkit::netns::{Namespace, privileged};
 
 use super::proxy::{Proxy, ports, service, slice};
-use crate::model::Family;
 
 const NODE_1: &str = "192.0.2.1";
 const NODE_2: &str = "192.0.2.2";
@@ -23,17 +23,17 @@ const MASQUERADES: [(&str, &str); 3] = [("node-1", NODE_1), ("node-2", NODE_2), 
 const CLIENTS: [&str; 7] = ["endpoint", "pod-1", "pod-2", "node-1", "node-2", "outsider-1", "outsider-2"];
 
 /// An IPv4 address of this file, or its twin in `fd00::/96`.
-fn address(family: Family, ipv4: &str) -> IpAddr {
+fn address(family: IpFamily, ipv4: &str) -> IpAddr {
     let ipv4: Ipv4Addr = ipv4.parse().unwrap();
     match family {
-        Family::V4 => ipv4.into(),
-        Family::V6 => Ipv6Addr::from_bits(0xfd00 << 112 | u128::from(ipv4.to_bits())).into(),
+        IpFamily::V4 => ipv4.into(),
+        IpFamily::V6 => Ipv6Addr::from_bits(0xfd00 << 112 | u128::from(ipv4.to_bits())).into(),
     }
 }
 
 /// An IPv4 range of this file, or its twin.
-fn cidr(family: Family, ipv4: &str, prefix: u8) -> String {
-    format!("{}/{}", address(family, ipv4), if family == Family::V4 { prefix } else { prefix + 96 })
+fn cidr(family: IpFamily, ipv4: &str, prefix: u8) -> String {
+    format!("{}/{}", address(family, ipv4), if family == IpFamily::V4 { prefix } else { prefix + 96 })
 }
 
 /// Two nodes with pods, and two outsiders, on one network.
@@ -44,7 +44,7 @@ struct Machines {
 }
 
 impl Machines {
-    fn new(family: Family) -> Machines {
+    fn new(family: IpFamily) -> Machines {
         let (router, clients) = (Namespace::new(), CLIENTS.map(|_| Namespace::new()));
         for namespace in clients.iter().chain([&router]) {
             // Addresses work at once, every refusal is sent, and routes stay as they are.
@@ -129,11 +129,11 @@ fn rows() -> Vec<Row> {
 }
 
 impl Row {
-    fn cluster_ip(&self, family: Family) -> IpAddr {
+    fn cluster_ip(&self, family: IpFamily) -> IpAddr {
         address(family, &format!("10.96.0.{}", self.number))
     }
 
-    fn destination(&self, family: Family) -> SocketAddr {
+    fn destination(&self, family: IpFamily) -> SocketAddr {
         let ip = match self.target {
             "cluster-ip" => self.cluster_ip(family),
             "node-port-1" | "address-of-1" => address(family, NODE_1),
@@ -144,7 +144,7 @@ impl Row {
     }
 
     /// The Service and its EndpointSlice.
-    fn objects(&self, family: Family) -> (Value, Value) {
+    fn objects(&self, family: IpFamily) -> (Value, Value) {
         let (name, ip) = (format!("row-{}", self.number), self.destination(family).ip().to_string());
         let node_port = if self.kind == "ClusterIP" { 0 } else { 30000 + self.number };
         let spec = json!({"type": self.kind, "ports": ports(1000 + self.number, node_port),
@@ -207,7 +207,7 @@ fn ask_udp(to: SocketAddr, timeout: Duration) -> io::Result<Sources> {
 }
 
 /// The table's word for an outcome.
-fn describe(family: Family, outcome: io::Result<Sources>) -> String {
+fn describe(family: IpFamily, outcome: io::Result<Sources>) -> String {
     match outcome {
         Ok((own, seen)) if own.to_string() == seen => "own".into(),
         Ok((_, seen)) => {
@@ -220,7 +220,7 @@ fn describe(family: Family, outcome: io::Result<Sources>) -> String {
     }
 }
 
-fn check_table(family: Family) {
+fn check_table(family: IpFamily) {
     if !privileged() {
         return;
     }
@@ -260,10 +260,10 @@ fn check_table(family: Family) {
 
 #[test]
 fn every_client_reaches_every_ipv4_service_as_upstream() {
-    check_table(Family::V4);
+    check_table(IpFamily::V4);
 }
 
 #[test]
 fn every_client_reaches_every_ipv6_service_as_upstream() {
-    check_table(Family::V6);
+    check_table(IpFamily::V6);
 }

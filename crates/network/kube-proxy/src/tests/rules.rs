@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use ip_family::IpFamily;
+
 use super::*;
 
 /// Everything a service has, one line each.
@@ -143,19 +145,19 @@ fn services_produce_the_expected_rules() {
 fn a_service_of_the_other_family_has_no_rules() {
     let dual = service(json!({"clusterIPs": ["10.96.0.10", "fd00:96::1"]}), json!([]));
     let slices = [slice("TCP", 80, &[("fd00::2", "n1")])];
-    let v6 = service_rules(&dual, &slices, Family::V6, &context());
+    let v6 = service_rules(&dual, &slices, IpFamily::V6, &context());
     assert!(
         show(&v6).iter().any(|l| l == "endpoints-0 { fd00:96::1 . tcp . 80 : fd00::2 . 80 }"),
         "{:?}",
         show(&v6)
     );
     let single = service(json!({}), json!([]));
-    assert_eq!(service_rules(&single, &slices, Family::V6, &context()), ServiceRules::default());
+    assert_eq!(service_rules(&single, &slices, IpFamily::V6, &context()), ServiceRules::default());
 }
 
 #[test]
 fn changes_touch_only_what_differs() {
-    let mut table = Table::new(base(Family::V4));
+    let mut table = Table::new(base(IpFamily::V4));
     let svc = service(json!({}), json!([]));
     let one = rules(&svc, &[slice("TCP", 80, REMOTE)]);
     let two = rules(&svc, &[slice("TCP", 80, TWO)]);

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use ip_family::IpFamily;
 use testkit::fake_api::FakeApi;
 use testkit::netns::{Namespace, privileged};
 
@@ -65,7 +66,7 @@ fn set<const N: usize>(names: [&str; N]) -> BTreeSet<String> {
 #[test]
 fn service_traffic_reaches_endpoints() {
     let Some(c) = cluster() else { return };
-    let mut table = Table::new(base(Family::V4));
+    let mut table = Table::new(base(IpFamily::V4));
     c.node.nft(table.full().concat());
     // A cluster IP alone is the plain case, with rules of its own.
     let plain = service(json!({}), json!([]));
@@ -124,11 +125,12 @@ fn service_traffic_reaches_endpoints() {
     assert_eq!(c.outside.ask("192.0.2.1:30080").unwrap(), "b 192.0.2.2");
     assert!(c.node.ask("127.0.0.1:30080").unwrap().starts_with("b "));
     // The kernel accepts every other variant of the table.
-    let primary = Base { node_port_ips: Some(context().node_ips), masquerade_all: true, ..base(Family::V4) };
+    let primary =
+        Base { node_port_ips: Some(context().node_ips), masquerade_all: true, ..base(IpFamily::V4) };
     for other in [
-        base(Family::V6),
+        base(IpFamily::V6),
         primary,
-        Base { local_traffic: LocalTraffic::Bridge("cni0".into()), ..base(Family::V6) },
+        Base { local_traffic: LocalTraffic::Bridge("cni0".into()), ..base(IpFamily::V6) },
     ] {
         c.outside.nft(Table::new(other).full().concat());
     }
@@ -146,7 +148,7 @@ fn service_traffic_reaches_endpoints() {
 #[test]
 fn session_affinity_and_source_ranges_are_enforced() {
     let Some(c) = cluster() else { return };
-    let mut table = Table::new(base(Family::V4));
+    let mut table = Table::new(base(IpFamily::V4));
     let mut spec = json!({"type": "LoadBalancer", "sessionAffinity": "ClientIP",
         "loadBalancerSourceRanges": ["198.51.100.0/24"]});
     let ingress = json!([{"ip": "203.0.113.9"}]);
@@ -262,7 +264,7 @@ fn neighbours_never_reach_the_loopback_addresses() {
     let reached = || c.outside.ask_within("127.0.0.1:9000", Duration::from_millis(300)).is_ok();
     assert!(c.outside.ask("127.0.0.1:9000").is_ok());
     for localhost_node_ports in [true, false] {
-        c.node.nft(Table::new(Base { localhost_node_ports, ..base(Family::V4) }).full().concat());
+        c.node.nft(Table::new(Base { localhost_node_ports, ..base(IpFamily::V4) }).full().concat());
         assert!(!reached(), "{localhost_node_ports}");
     }
     c.node.run(|| {
@@ -280,7 +282,7 @@ fn cleanup_leaves_the_table_of_another_kube_proxy() {
     let node = Namespace::new();
     for theirs in ["chain filter-output-post-dnat { }", "set hairpin-connections { type ipv6_addr; }"] {
         node.nft(format!("flush ruleset\ntable ip6 kube-proxy {{\n{theirs}\n}}"));
-        node.nft(Table::new(base(Family::V4)).full().concat());
+        node.nft(Table::new(base(IpFamily::V4)).full().concat());
 
         node.run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -294,7 +296,7 @@ fn cleanup_leaves_the_table_of_another_kube_proxy() {
 #[test]
 fn a_service_of_all_ports_forwards_undeclared_ones() {
     let Some(c) = cluster() else { return };
-    let mut table = Table::new(base(Family::V4));
+    let mut table = Table::new(base(IpFamily::V4));
     c.node.nft(table.full().concat());
     let ports = json!([{"name": "p80", "port": 80, "appProtocol": "isopod.io/all-ports"}]);
     let svc = service(json!({"ports": ports}), json!([]));

@@ -47,6 +47,7 @@ use self::ring::scramble;
 pub use self::tally::{CHECKS_TO_SILENCE, Standing};
 use crate::fault::Fault;
 use crate::targets::{PodRange, Target};
+use crate::verdicts::range_entry;
 
 /// The least time between two rounds.
 pub const ROUND: Duration = Duration::from_millis(250);
@@ -183,7 +184,7 @@ impl Detector {
     pub fn resume_silence(&mut self, avoided: &BTreeSet<String>) {
         for (index, peer) in self.peers.iter_mut().enumerate() {
             for range in &mut peer.ranges {
-                if avoided.contains(&range.target.family().of_node(&peer.name)) {
+                if avoided.contains(&range_entry(&peer.name, range.target.family())) {
                     range.resume_loss();
                 }
             }
@@ -459,7 +460,7 @@ impl Detector {
     /// The silent nodes and the lost pod ranges, in the form of [`crate::Names`].
     pub fn avoided(&self) -> BTreeSet<String> {
         let lost = self.ranges().filter(|(_, range)| range.is_lost());
-        let lost = lost.map(|(node, range)| range.target.family().of_node(node));
+        let lost = lost.map(|(node, range)| range_entry(node, range.target.family()));
         lost.chain(self.nodes(Standing::Silent).cloned()).collect()
     }
 

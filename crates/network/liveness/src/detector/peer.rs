@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use ip_family::IpFamily;
+
 use super::agenda::{Lane, PING_EVERY, Slot};
 use super::hang::{Hang, Program};
 use super::probes::{Hint, Network, Path, Probe, Trend};
@@ -10,7 +12,6 @@ use super::ring::{NodeId, scramble};
 use super::tally::{Standing, Tally};
 use crate::fault::Fault;
 use crate::targets::Target;
-use crate::verdicts::IpFamily;
 
 /// The rounds between two checks of a neighbour that is not under suspicion.
 const ROUTINE_CHECK_EVERY: u64 = 20;

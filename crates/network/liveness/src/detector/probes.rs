@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use ip_family::IpFamily;
+
 use super::hang::{Program, Reaction};
 use super::ring::NodeId;
-use crate::verdicts::IpFamily;
 
 /// So many hints fit into a ping that no tunnel has to fragment.
 pub const HINTS_PER_PING: usize = 96;

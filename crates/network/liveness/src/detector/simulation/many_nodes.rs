@@ -142,7 +142,7 @@ impl Network for Wire {
 
     fn tell(&mut self, _: NodeId, ip: IpAddr, hints: &[Hint]) {
         assert!(hints.len() <= HINTS_PER_PING);
-        if self.carry(number_of(ip), Path::Input(crate::verdicts::IpFamily::V4)) {
+        if self.carry(number_of(ip), Path::Input(ip_family::IpFamily::V4)) {
             self.deliver_ping(number_of(ip), hints);
         }
     }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use ip_family::IpFamily;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -9,7 +10,6 @@ use super::*;
 use crate::detector::peer::CLOSED_PORT;
 use crate::detector::*;
 use crate::targets::Backend;
-use crate::verdicts::IpFamily;
 
 /// Which probes get through.
 type Filter = fn(Path, Probe) -> bool;
