@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, bail};
 use host::process::find_program;
+use image_name::ImageName;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
@@ -99,7 +100,8 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
 
 /// Renames `app:1` to `docker.io/library/app:1`, which is what a pod's `app:1` means. Returns the full name.
 async fn complete_name(socket: &Path, name: &str) -> Result<String> {
-    let full = image_sources::full_image_name(name)
+    let full = ImageName::new(name)
+        .full()
         .with_context(|| format!("no pod can use the image {name:?}, because that is not a valid name"))?;
     if full == name {
         return Ok(full);

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use compose::{Container, Login, Runtime};
 use cri::Cri;
 use cri::api::AuthConfig;
+use image_name::ImageName;
 use node::{compose_init, images};
 use serde_json::Value;
 
@@ -79,7 +80,7 @@ pub struct Containerd {
 }
 
 fn full_name(image: &str) -> Result<String> {
-    image_sources::full_image_name(image).with_context(|| format!("{image:?} is not an image's name"))
+    ImageName::new(image).full().with_context(|| format!("{image:?} is not an image's name"))
 }
 
 /// Empty if the image lacks the file. A link out of the image would lead to this machine's.
@@ -169,7 +170,7 @@ impl Runtime for Containerd {
 
     async fn registry_digest(&self, image: &str) -> Result<Option<String>> {
         let name = full_name(image)?;
-        let repository = name.rsplit_once(':').map_or(name.as_str(), |(repository, _tag)| repository);
+        let repository = ImageName::new(&name).repository();
         let names = self.cri.image_status(&name).await?.context("the image is gone")?.repo_digests;
         let digests = names.iter().filter_map(|name| name.strip_prefix(repository)?.strip_prefix('@'));
         Ok(digests.min().map(str::to_owned))

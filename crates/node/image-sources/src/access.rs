@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use cri::api::{AuthConfig, Image};
+use image_name::ImageName;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-
-use crate::names::{full_image_name, repository};
 
 const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
 /// Bounds the secrets added to an image's record by matching a recorded one, since namespaces may churn.
@@ -58,7 +57,7 @@ impl Policy {
                 for pattern in &allowed {
                     let name = pattern.strip_suffix("/*").unwrap_or(pattern);
                     let example = if name == pattern { name.to_owned() } else { format!("{name}/a") };
-                    let is_repository = full_image_name(&example) == Some(format!("{example}:latest"));
+                    let is_repository = ImageName::new(&example).full() == Some(format!("{example}:latest"));
                     // A prefix may consist of only a registry.
                     let is_registry =
                         name != pattern && !name.is_empty() && !name.contains(['*', '/', '@', ' ']);
@@ -80,7 +79,7 @@ impl Policy {
 
     /// Whether all pods may use an image that was imported under this full name.
     pub fn opens_import(&self, name: &str) -> bool {
-        !self.verifies(repository(name), false)
+        !self.verifies(ImageName::new(name).repository(), false)
     }
 
     fn verifies(&self, repository: &str, pulled: bool) -> bool {
@@ -255,13 +254,15 @@ impl ImageAccess {
     pub fn settle_interrupted_pulls(&self, present: &[Image]) {
         let mut records = self.records.lock();
         for name in std::mem::take(&mut records.interrupted) {
-            let digest = name.split_once('@').map(|(_, digest)| format!("{}@{digest}", repository(&name)));
+            let digest = ImageName::new(&name)
+                .digest()
+                .map(|digest| format!("{}@{digest}", ImageName::new(&name).repository()));
             let is_it = |image: &&Image| {
                 image.repo_tags.contains(&name) || digest.iter().any(|name| image.repo_digests.contains(name))
             };
             if let Some(image) = present.iter().find(is_it) {
                 let record = records.pulled.entry(image.id.clone()).or_default();
-                record.credential_mapping.entry(repository(&name).to_owned()).or_default();
+                record.credential_mapping.entry(ImageName::new(&name).repository().to_owned()).or_default();
                 record.describe(&image.id, &name);
                 if !self.write("pulled", &image.id, record) {
                     records.interrupted.insert(name);
@@ -305,11 +306,13 @@ impl ImageAccess {
             || self.path("pulled", reference).try_exists().unwrap_or(true)
             || records.pulling.contains_key(image)
             || records.interrupted.contains(image);
-        if !self.policy.verifies(repository(image), pulled) {
+        if !self.policy.verifies(ImageName::new(image).repository(), pulled) {
             return true;
         }
         let Some(record) = records.pulled.get_mut(reference) else { return false };
-        let Some(access) = record.credential_mapping.get_mut(repository(image)) else { return false };
+        let Some(access) = record.credential_mapping.get_mut(ImageName::new(image).repository()) else {
+            return false;
+        };
         if access.node_pods_accessible {
             return true;
         }
@@ -340,8 +343,9 @@ impl ImageAccess {
             return !names.contains(name);
         }
         // The record may be damaged, but a pull also leaves a digest in its repository.
-        let has_digest = image.repo_digests.iter().any(|digest| repository(digest) == repository(name));
-        !has_digest && record.is_none_or(|record| !record.credential_mapping.contains_key(repository(name)))
+        let own = ImageName::new(name).repository();
+        let has_digest = image.repo_digests.iter().any(|digest| ImageName::new(digest).repository() == own);
+        !has_digest && record.is_none_or(|record| !record.credential_mapping.contains_key(own))
     }
 
     /// Whether the policy lets all pods use `image` by this name, because it was imported.
@@ -378,7 +382,8 @@ impl ImageAccess {
                 let is_first = !self.path("pulled", reference).exists();
                 Pulled { pulled_names: is_first.then(BTreeSet::new), ..Pulled::default() }
             });
-            let access = record.credential_mapping.entry(repository(image).to_owned()).or_default();
+            let access =
+                record.credential_mapping.entry(ImageName::new(image).repository().to_owned()).or_default();
             match credential.and_then(|c| c.secret.as_ref()) {
                 None => *access = Access { node_pods_accessible: true, ..Access::default() },
                 Some(secret) if !access.node_pods_accessible => {

@@ -1,7 +1,6 @@
 //! Where a node's images come from, and with which logins. The kubelet pulls by these rules, and the tools that ask
 //! registries or move images follow them too. This crate itself contacts neither a registry nor a runtime.
 //!
-//! - [`full_image_name`] completes a name such as `nginx` to `docker.io/library/nginx:latest`.
 //! - [`Registries`] reads the mirrors, TLS settings and logins of `registries.yaml`, and writes containerd's
 //!   `hosts.toml` files from them.
 //! - [`logins`] finds an image's logins in a pull Secret, and [`DockerConfig`] in the node's `docker login` file.
@@ -14,11 +13,9 @@
 pub mod access;
 mod docker_config;
 pub mod logins;
-mod names;
 mod registries;
 mod source;
 
 pub use docker_config::DockerConfig;
-pub use names::{full_image_name, repository};
 pub use registries::Registries;
 pub use source::{ImageSource, Provided};

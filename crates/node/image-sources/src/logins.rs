@@ -98,11 +98,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::names::full_image_name;
 
     #[test]
     fn secrets_are_for_registries_repositories_and_wildcards() {
-        let image = |name: &str| full_image_name(name).unwrap();
+        let image = |name: &str| image_name::ImageName::new(name).full().unwrap();
         for (server, name, want) in [
             ("https://index.docker.io/v1/", "nginx", true),
             ("index.docker.io", "index.docker.io/a/b", true),

@@ -1,6 +1,7 @@
 //! What an image consists of.
 
 use anyhow::{Context, Result, ensure};
+use image_name::ImageName;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -101,5 +102,5 @@ pub struct Binding {
 
 /// Completes `app:1` to `docker.io/library/app:1`, which is what a pod means by it.
 pub fn full_name(name: &str) -> Result<String> {
-    image_sources::full_image_name(name).with_context(|| format!("{name:?} is not a valid name of an image"))
+    ImageName::new(name).full().with_context(|| format!("{name:?} is not a valid name of an image"))
 }

@@ -66,6 +66,7 @@ pub const COMPONENTS: Table = &[
             "evidence",
             "health",
             "host",
+            "image_name",
             "import",
             "in_process",
             "ip_family",

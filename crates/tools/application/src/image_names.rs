@@ -1,30 +1,28 @@
-//! The tags and digests in the names of images.
+//! What the tools do with the digests in the names of images.
+
+use image_name::ImageName;
 
 /// Removes the digest from an image reference, so that `nginx:1@sha256:…` becomes `nginx:1`.
 pub fn without_digest(image: &str) -> &str {
-    image.split_once('@').map_or(image, |(name, _)| name)
+    ImageName::new(image).without_digest()
 }
 
 /// Returns the digest in an image reference or in a container's `imageID`. `None` if there is none, or if the image was
 /// imported from an archive.
 pub fn digest_in(image: &str) -> Option<&str> {
-    let (name, digest) = image.split_once('@')?;
+    let name = ImageName::new(image);
     // containerd makes up such a repository for the content of an archive.
-    let is_imported = name.trim_start_matches("docker.io/library/").starts_with("import-");
-    (!is_imported).then_some(digest)
+    let is_imported = name.repository().trim_start_matches("docker.io/library/").starts_with("import-");
+    name.digest().filter(|_| !is_imported)
 }
 
 /// Returns a reference that pins `image` to `digest`. The reference keeps the tag, so that later updates can follow the
 /// tag. A missing tag becomes `latest`, except in a Compose project (`is_of_project`), because Compose recognizes only
 /// the exact name in its file.
 pub fn pinned(image: &str, digest: &str, is_of_project: bool) -> String {
-    let name = without_digest(image);
-    let tag = if has_tag(name) || is_of_project { "" } else { ":latest" };
-    format!("{name}{tag}@{digest}")
-}
-
-pub fn has_tag(name: &str) -> bool {
-    name.rsplit('/').next().is_some_and(|last| last.contains(':'))
+    let name = ImageName::new(image);
+    let tag = if name.tag().is_some() || is_of_project { "" } else { ":latest" };
+    format!("{}{tag}@{digest}", name.without_digest())
 }
 
 /// Returns the first 12 hex digits of a digest, to show to people.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
+use image_name::ImageName;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_ignored::Path;
 use serde_json::Value;
@@ -400,11 +401,12 @@ impl Project {
             "" => format!("{}-{name}", self.name).to_lowercase(),
             image => image.to_owned(),
         };
-        match image.split_once('/') {
-            _ if service.is_none_or(|service| service.build.is_none()) => image,
-            Some((host, _)) if host == "localhost" || host.contains(['.', ':']) => image,
-            Some(_) => format!("docker.io/{image}"),
-            None => format!("docker.io/library/{image}"),
+        if service.is_none_or(|service| service.build.is_none()) || ImageName::new(&image).has_registry() {
+            image
+        } else if image.contains('/') {
+            format!("docker.io/{image}")
+        } else {
+            format!("docker.io/library/{image}")
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use api::value::Read;
 use base64::prelude::*;
+use image_name::ImageName;
 use nix::unistd::User;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
@@ -27,10 +28,7 @@ pub struct Login {
 }
 
 fn registry_of(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((host, _)) if host == "localhost" || host.contains(['.', ':']) => canonical(host),
-        _ => HUB,
-    }
+    canonical(ImageName::new(image).registry())
 }
 
 /// Old entries are URLs.

@@ -2,7 +2,8 @@
 
 use application::Application;
 use application::compose::Settings;
-use application::image_names::{has_tag, without_digest};
+use application::image_names::without_digest;
+use image_name::ImageName;
 
 /// The made-up registry in the names of images that no registry has: Compose's local images, and Isopod's own.
 const LOCAL_REGISTRY: &str = "isopod.local";
@@ -26,11 +27,6 @@ impl Tag {
     pub fn repository_name(&self) -> String {
         format!("{}/{}", self.registry, self.repository)
     }
-}
-
-/// Removes the tag from an image's name, which must have no digest: `nginx:1` becomes `nginx`.
-pub fn without_tag(name: &str) -> &str {
-    name.rsplit_once(':').filter(|_| has_tag(name)).map_or(name, |(repository, _)| repository)
 }
 
 /// Classifies an image's name by whether it has a registry's tag, at which newer images may appear.
@@ -73,21 +69,21 @@ impl Reference {
 
     /// Classifies an image's name by its text alone.
     pub fn parse(image: &str) -> Reference {
-        let name = without_digest(image);
-        if name != image && !has_tag(name) {
+        let name = ImageName::new(image);
+        if name.digest().is_some() && name.tag().is_none() {
             return Reference::DigestOnly;
         }
+        if ImageName::new(name.without_digest()).full().is_none() {
+            return Reference::Invalid;
+        }
 
-        let Some(full) = image_sources::full_image_name(name) else { return Reference::Invalid };
-        let Some((path, tag)) = full.rsplit_once(':') else { return Reference::Invalid };
-        match path.split_once('/') {
-            Some((LOCAL_REGISTRY, _)) => Reference::Local,
-            Some((registry, repository)) => Reference::Tag(Tag {
+        match name.registry() {
+            LOCAL_REGISTRY => Reference::Local,
+            registry => Reference::Tag(Tag {
                 registry: registry.into(),
-                repository: repository.into(),
-                tag: tag.into(),
+                repository: name.path(),
+                tag: name.tag().unwrap_or("latest").into(),
             }),
-            None => Reference::Invalid,
         }
     }
 }

@@ -4,10 +4,10 @@ use application::Application;
 use application::image_names::without_digest;
 use application::versions::{ImageVersion, NewerTag, Versions};
 use client::JsonApi;
+use image_name::ImageName;
 
 use crate::helm;
 use crate::record::Change;
-use crate::reference::without_tag;
 
 /// Joins newer tags for display, such as `1.2.9, 2.0.1 (major)`.
 pub fn list(tags: &[NewerTag]) -> String {
@@ -40,7 +40,7 @@ fn changes(application: &Application, image: &ImageVersion, newer: &NewerTag) ->
     let containers = application.workloads.iter().flat_map(|workload| &workload.images);
     let own = containers.filter(|container| without_digest(&container.image) == image.image);
 
-    let new = format!("{}:{}", without_tag(&image.image), newer.tag);
+    let new = format!("{}:{}", ImageName::new(&image.image).repository(), newer.tag);
     own.map(|container| Change { written: container.image.clone(), new: new.clone(), ..Change::default() })
         .collect()
 }

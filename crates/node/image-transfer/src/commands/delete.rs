@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use erased::Sort;
+use image_name::ImageName;
 use serde::Serialize;
 use terminal::{Consent, Plan, print_line};
 
@@ -150,15 +151,17 @@ async fn delete_from(link: &Link, plan: &Deletions) -> Result<()> {
 
 /// The tags beyond the newest `keep` in each repository of those that were just `loaded`, which all stay.
 fn older_tags(earlier: &[Binding], loaded: &[&str], keep: usize) -> BTreeSet<String> {
-    let repository = |name: &str| name.rsplit_once(':').map(|(repository, _)| repository.to_owned());
     let mut earlier =
         Vec::from_iter(earlier.iter().filter(|binding| !loaded.contains(&binding.image.name.as_str())));
     earlier.order_by_key(|binding| std::cmp::Reverse(binding.loaded_at));
 
     let mut older = BTreeSet::new();
-    for own in loaded.iter().map(|name| repository(name)) {
-        let new = loaded.iter().filter(|name| repository(name) == own).count();
-        let tags = earlier.iter().map(|binding| &binding.image.name).filter(|name| repository(name) == own);
+    for own in loaded.iter().map(|name| ImageName::new(name).repository()) {
+        let new = loaded.iter().filter(|name| ImageName::new(name).repository() == own).count();
+        let tags = earlier
+            .iter()
+            .map(|binding| &binding.image.name)
+            .filter(|name| ImageName::new(name).repository() == own);
         older.extend(tags.skip(keep.saturating_sub(new)).cloned());
     }
     older

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use api::value::Read as _;
 use client::JsonApi;
-use image_sources::full_image_name;
+use image_name::ImageName;
 use serde_json::Value;
 use terminal::command;
 
@@ -35,7 +35,7 @@ pub async fn users(api: &JsonApi) -> Result<Users> {
                 let spec = object.at(field);
                 let volumes = spec.list("volumes").iter().map(|volume| volume.text("image.reference"));
                 let names = containers(spec).map(|container| container.text("image")).chain(volumes);
-                for name in names.filter_map(full_image_name) {
+                for name in names.filter_map(|name| ImageName::new(name).full()) {
                     users.entry(name).or_default().insert(workload(object));
                 }
             }
@@ -61,7 +61,8 @@ fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
 fn runs_another(pod: &Value, name: &str, ids: &[String]) -> bool {
     let has_name = |status: &Value| {
         let container = containers(&pod["spec"]).find(|container| container["name"] == status["name"]);
-        container.and_then(|container| full_image_name(container.text("image"))).as_deref() == Some(name)
+        container.and_then(|container| ImageName::new(container.text("image")).full()).as_deref()
+            == Some(name)
     };
     let is_outdated = |status: &Value| {
         status["state"]["running"].is_object()

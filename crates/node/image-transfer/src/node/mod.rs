@@ -14,6 +14,7 @@ use client::JsonApi;
 use client::path::query_value;
 use futures::StreamExt;
 use hyper::body::Incoming;
+use image_name::ImageName;
 use image_sources::access::Policy as ImageAccessPolicy;
 use image_sources::{ImageSource, Provided};
 use jiff::Timestamp;
@@ -168,7 +169,7 @@ impl Node {
         let bindings: Vec<Binding> = self.api.with_timeout(limit).get_as(CATALOG_PATH).await.ok()?;
 
         for binding in &bindings {
-            if binding.image.name.rsplit_once(':').is_some_and(|(loaded, _)| loaded == repository)
+            if ImageName::new(&binding.image.name).repository() == repository
                 && let Ok(variant) = binding.image.variant(oci_image::architecture())
                 && variant.manifest.digest.as_str() == digest
                 && matches!(self.follow(binding).await, Ok(Provided::Present))

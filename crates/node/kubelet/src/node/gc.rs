@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cri::api::{Container, Image};
 use erased::Sort;
-use image_sources::full_image_name;
+use image_name::ImageName;
 use jiff::SignedDuration;
 use mounts::Space;
 use tokio::task::JoinHandle;
@@ -243,7 +243,7 @@ pub(super) fn removable(
 fn volume_images(deps: &ReclaimDependencies) -> Vec<String> {
     let active = deps.pods.list().into_iter().filter(|handle| !handle.is_inactive());
     let volumes = active.filter_map(|handle| handle.decode()?.spec?.volumes).flatten();
-    volumes.filter_map(|volume| full_image_name(&volume.image?.reference?)).collect()
+    volumes.filter_map(|volume| ImageName::new(&volume.image?.reference?).full()).collect()
 }
 
 /// Removes the `unused` images in order, until `target` bytes are freed. Returns the bytes freed.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use cri::api::Image;
-use image_sources::repository;
+use image_name::ImageName;
 
 /// Twice as long as the history is kept by default, from which `isopod undo` takes earlier images.
 pub const UNUSED_FOR: Duration = Duration::from_secs(14 * 24 * 3600);
@@ -16,7 +16,7 @@ pub fn select(unused: Vec<Image>) -> Vec<Image> {
     let mut newer: HashMap<String, usize> = HashMap::new();
     let is_superseded = |image: &Image| {
         let Some(name) = image.repo_tags.iter().chain(&image.repo_digests).next() else { return false };
-        let count = newer.entry(repository(name).to_owned()).or_default();
+        let count = newer.entry(ImageName::new(name).repository().to_owned()).or_default();
         *count += 1;
         *count > KEPT
     };

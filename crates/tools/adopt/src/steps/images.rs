@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use cri::Cri;
 use cri::api::Image;
+use image_name::ImageName;
 use image_sources::access::ImageAccess;
 use terminal::print_line;
 
@@ -66,8 +67,8 @@ pub async fn export(context: &Context<'_>, may_lose: bool) -> Result<()> {
 /// A pull leaves a digest in the repository of its tag. k3s pins the images that it imports from archives.
 fn was_pulled(image: &Image) -> bool {
     let has_digest = |tag: &String| {
-        let repository = tag.rsplit_once(':').map(|(repository, _)| repository);
-        image.repo_digests.iter().any(|digest| digest.split('@').next() == repository)
+        let repository = ImageName::new(tag).repository();
+        image.repo_digests.iter().any(|digest| ImageName::new(digest).repository() == repository)
     };
     !image.pinned && image.repo_tags.iter().all(has_digest)
 }
@@ -91,7 +92,7 @@ async fn write_archive(cri: &Cri, images: &[Image], archive: &Path) -> Result<()
     // The CRI also reports names that it has derived, and that containerd does not have.
     let stored = program::output(ctr().args(["list", "--quiet"])).await?;
     let is_wanted = |name: &&str| {
-        let full = image_sources::full_image_name(name);
+        let full = ImageName::new(name).full();
         images.iter().flat_map(names).any(|wanted| wanted == name || full.as_ref() == Some(wanted))
     };
 

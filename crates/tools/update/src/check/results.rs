@@ -6,6 +6,7 @@ use application::Application;
 use application::image_names::{digest_in, without_digest};
 use application::image_version::Label;
 use application::versions::{Checks, ImageVersion, MovedTag, NewerTag, StoredCheck};
+use image_name::ImageName;
 use jiff::Timestamp;
 
 use crate::newer_tags::{merge_newer_tags, newer_tags};
@@ -217,7 +218,7 @@ impl News {
 /// recorded, and a text for people. Leaves out a rebuild of the running version, and a newer image whose update was
 /// undone.
 fn new_versions(image: &ImageVersion) -> Vec<(String, String)> {
-    let repository = crate::reference::without_tag(&image.image);
+    let repository = ImageName::new(&image.image).repository();
     let mut versions = Vec::new();
 
     if let Some(newer) = image.newer_image.as_ref().filter(|newer| !newer.was_taken_back) {

@@ -1,5 +1,6 @@
 //! Why an image is not pulled, from the runtime's message.
 
+use image_name::ImageName;
 use serde_json::Value;
 
 use super::pod;
@@ -26,9 +27,7 @@ pub fn not_pulled(facts: &Facts, pod: &Value, source: Object, image: &str, messa
         lower.split(' ').filter(|word| !(word.contains('/') && word.contains(repository))).collect();
     let error = words.join(" ").replace(&image.to_lowercase(), "");
     let says = |parts: &[&str]| parts.iter().any(|part| error.contains(part));
-    let host =
-        image.split_once('/').map(|(host, _)| host).filter(|h| h.contains(['.', ':']) || *h == "localhost");
-    let registry = host.unwrap_or("docker.io");
+    let registry = ImageName::new(image).registry();
     let local = local_images(facts, pod)?;
     let is_always = inputs::containers(pod)
         .any(|container| container["image"] == image && container["imagePullPolicy"] == "Always");

@@ -9,9 +9,9 @@ use anyhow::{Context, Result, bail, ensure};
 use apimachinery::config_file;
 use cri::api::AuthConfig;
 use erased::Sort;
+use image_name::ImageName;
 use image_sources::access::Credential;
 use image_sources::logins::{SecretData, in_secret, location, matches};
-use image_sources::{full_image_name, repository};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -48,7 +48,7 @@ pub async fn of<'a, E: std::fmt::Display, F: Future<Output = Result<Option<(Stri
     read: impl Fn(&'a str, &'a str) -> F,
 ) -> Candidates {
     let mut out = Candidates::default();
-    let Some(image) = full_image_name(image) else { return out };
+    let Some(image) = ImageName::new(image).full() else { return out };
     let (namespace, deadline) = (spec::namespace(pod), tokio::time::Instant::now() + SECRETS_TIMEOUT);
     for name in secret_names(pod) {
         let answer = tokio::time::timeout_at(deadline, read(namespace, name)).await;
@@ -188,7 +188,7 @@ impl Plugins {
     }
 
     pub(super) async fn ask(&self, image: &str) -> Vec<AuthConfig> {
-        let image = repository(image);
+        let image = ImageName::new(image).repository();
         let mut found: Vec<(usize, AuthConfig)> = Vec::new();
         for plugin in self.plugins.iter().filter(|p| p.match_images.iter().any(|m| matches(m, image))) {
             match self.answer(plugin, image).await {

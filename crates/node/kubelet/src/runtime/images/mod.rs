@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 use backoff::Backoff;
 use cri::Cri;
 use cri::api::{AuthConfig, Image, PodSandboxConfig};
+use image_name::ImageName;
 use image_sources::access::{Credential, ImageAccess, Pull};
-use image_sources::{DockerConfig, ImageSource, Provided, full_image_name};
+use image_sources::{DockerConfig, ImageSource, Provided};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use parking_lot::Mutex;
@@ -128,7 +129,9 @@ impl Images {
         usual: impl Future<Output = Result<Image, ImageError>>,
     ) -> Result<Image, ImageError> {
         let wanted = container.image.as_deref().unwrap_or_default();
-        let (Some(source), Some(name)) = (&self.source, full_image_name(wanted)) else { return usual.await };
+        let (Some(source), Some(name)) = (&self.source, ImageName::new(wanted).full()) else {
+            return usual.await;
+        };
 
         let why = match source.provide(&name, must_start(pod)).await {
             Provided::PresentAs(id) => match self.cri.image_status(&id).await {
@@ -177,7 +180,7 @@ impl Images {
         let had =
             |i: &Image| last.is_some_and(|s| s.image_id == i.id || i.repo_digests.contains(&s.image_id));
         let error = |reason, message, retry_at| ImageError { reason, message, retry_at };
-        let Some(name) = full_image_name(wanted) else {
+        let Some(name) = ImageName::new(wanted).full() else {
             let message = format!(
                 "Failed to apply default image tag \"{wanted}\": couldn't parse image name \"{wanted}\": invalid reference format"
             );

@@ -13,6 +13,7 @@ use ::mounts::{is_same_file, remove_tree};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use image_name::ImageName;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use volume_copy::{HookOutcome, Images, PROTOCOL, Reserve};
@@ -208,11 +209,11 @@ impl volume_copy::Node for ThisNode {
         for image in self.runtime.block_on(cri.list_images()).map_err(io::Error::other)? {
             for name in image.repo_tags {
                 // A pull also records the image under its digest.
-                let repository = name.rsplit_once(':').map(|(repository, _)| repository);
+                let repository = ImageName::new(&name).repository();
                 let was_pulled =
-                    image.repo_digests.iter().any(|digest| digest.split('@').next() == repository);
+                    image.repo_digests.iter().any(|digest| ImageName::new(digest).repository() == repository);
                 let is_built_in =
-                    matches!(repository, Some("isopod.local/pause" | pod_options::INIT_IMAGE_REPOSITORY));
+                    matches!(repository, "isopod.local/pause" | pod_options::INIT_IMAGE_REPOSITORY);
                 if was_pulled || runtime != "containerd" || is_built_in {
                     images.others.push(name);
                 } else {
