@@ -43,7 +43,7 @@ mod model;
 mod object_ref;
 mod objects;
 mod read;
-mod references;
+pub mod references;
 pub mod restart;
 mod routes;
 mod scope;

@@ -1,5 +1,6 @@
 //! What a container is given: its variables and its mounts, with the ConfigMaps and Secrets behind them.
 
+use application::references::{Reference, of_container};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -9,17 +10,6 @@ use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::json::{Json, Read};
 use crate::kinds::{CONFIG_MAP, Kind, SECRET};
 use crate::secrets;
-
-/// A container's use of a ConfigMap or Secret.
-pub struct Reference<'a> {
-    pub kind: Kind<'static>,
-    pub name: &'a str,
-    /// Empty for all keys.
-    pub keys: Vec<&'a str>,
-    pub is_optional: bool,
-    /// Whether the container gets it only when it starts: as variables, or by a subPath.
-    pub is_read_once: bool,
-}
 
 pub struct Variable {
     pub name: String,
@@ -101,54 +91,14 @@ pub fn volume_of<'a>(pod: &'a Value, mount: &Value) -> Option<&'a Value> {
     pod.list("spec.volumes").iter().find(|volume| volume["name"] == mount["name"])
 }
 
-/// Whether it is the volume that admission adds for the service account's token.
-pub fn is_token(volume: &Value) -> bool {
-    volume.text("name").starts_with("kube-api-access-")
-}
-
+/// The ConfigMaps and Secrets whose values a container gets.
 pub fn references<'a>(pod: &'a Value, container: &'a Value) -> Vec<Reference<'a>> {
-    let whole =
-        container.list("envFrom").iter().map(|from| either(&from["configMapRef"], &from["secretRef"]));
-    let single = container
-        .list("env")
-        .iter()
-        .map(|entry| either(entry.at("valueFrom.configMapKeyRef"), entry.at("valueFrom.secretKeyRef")));
-    let mut all = vec![];
-    for (kind, name, field) in whole.chain(single).flatten() {
-        let keys = field["key"].as_str().into_iter().collect();
-        all.push(Reference { kind, name, keys, is_optional: field.flag("optional"), is_read_once: true });
-    }
-
-    for mount in container.list("volumeMounts") {
-        let Some(volume) = volume_of(pod, mount).filter(|volume| !is_token(volume)) else { continue };
-        let sub_path = mount.text("subPath");
-        for (kind, name, field) in
-            sources(volume).iter().filter_map(|from| either(&from["configMap"], &from["secret"]))
-        {
-            let items = field
-                .list("items")
-                .iter()
-                .filter(|item| sub_path.is_empty() || below(item.text("path"), sub_path).is_some());
-            let mut keys: Vec<&str> = items.map(|item| item.text("key")).collect();
-            if keys.is_empty() && !sub_path.is_empty() {
-                keys.push(sub_path);
-            }
-            all.push(Reference {
-                kind,
-                name,
-                keys,
-                is_optional: field.flag("optional"),
-                is_read_once: !sub_path.is_empty(),
-            });
-        }
-    }
-    all
+    of_container(&pod["spec"], container)
 }
 
-impl Reference<'_> {
-    pub fn reads(&self, key: &str) -> bool {
-        self.keys.is_empty() || self.keys.contains(&key)
-    }
+/// The kind of one of the [`references`].
+pub fn kind_of(used: &Reference<'_>) -> Kind<'static> {
+    if used.kind == SECRET.name { SECRET } else { CONFIG_MAP }
 }
 
 impl Variable {
@@ -273,7 +223,7 @@ impl<'a> Inputs<'a> {
     pub fn of(facts: &Facts, pod: &'a Value, container: &'a Value) -> Flow<Inputs<'a>> {
         // Counted, so that all are asked for at once.
         let is_wanted = |used: &&Reference<'_>| {
-            matches!(facts.get(used.kind, pod.namespace(), used.name), Err(Stop::Wanted))
+            matches!(facts.get(kind_of(used), pod.namespace(), used.name), Err(Stop::Wanted))
         };
         if references(pod, container).iter().filter(is_wanted).count() > 0 {
             return Err(Stop::Wanted);

@@ -333,7 +333,9 @@ impl Values {
             Some(before) => FIELDS.iter().any(|field| before[field][key] != written[field][key]),
         };
         self.add_restarts(&id, live, |pod| {
-            references(pod.json()).iter().any(|used| used.id == id && used.is_read_once && changes(used.key))
+            let mut uses =
+                references(pod.json()).into_iter().filter(|used| used.id == id).map(|used| used.reference);
+            uses.any(|used| used.is_read_once && changes(used.keys.first().copied().unwrap_or_default()))
         });
     }
 

@@ -515,7 +515,7 @@ fn changes_of_inputs(facts: &Facts, pod: &Value) -> Flow<Vec<Entry>> {
     for container in inputs::containers(pod) {
         let started = pod::status_of(pod, container).time("state.running.startedAt");
         for used in inputs::references(pod, container) {
-            let entries = facts.history(&pod.beside(used.kind.name, used.name), &[Category::Changes])?;
+            let entries = facts.history(&pod.beside(used.kind, used.name), &[Category::Changes])?;
             let replaced =
                 entries.windows(2).find(|pair| pair[0].action == Action::Created).map(|pair| pair[0].clone());
             let changed = relevant_entries(entries, "", |change| {

@@ -116,7 +116,7 @@ pub fn users(chain: &mut Chain<'_>, object: &Value) -> Flow {
             {
                 true
             }
-            kind => references.any(|used| used.kind.name == kind && used.name == id.name),
+            kind => references.any(|used| used.kind == kind && used.name == id.name),
         }
     };
     let all = chain.facts.list(POD, object.namespace())?.iter();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use application::references::Reference;
 use history::{Action, Category};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -9,7 +10,7 @@ use serde_json::Value;
 use super::Subject;
 use crate::chain::broken;
 use crate::facts::{Flow, Optional};
-use crate::inputs::{self, Reference, data_key};
+use crate::inputs::{self, data_key, kind_of};
 use crate::json::{Json, Read};
 use crate::kinds::SECRET;
 use crate::words::list;
@@ -20,9 +21,11 @@ pub fn deleted_input(subject: &Subject<'_>) -> Flow {
     }
 
     for used in inputs::references(subject.pod, subject.spec).iter().filter(|used| !used.is_optional) {
-        if subject.chain.facts.get(used.kind, subject.pod.namespace(), used.name).optional()? == Some(None) {
-            let id = subject.pod.beside(used.kind.name, used.name);
-            let cause = if used.kind == SECRET { "missing-secret" } else { "missing-configmap" };
+        if subject.chain.facts.get(kind_of(used), subject.pod.namespace(), used.name).optional()?
+            == Some(None)
+        {
+            let id = subject.pod.beside(used.kind, used.name);
+            let cause = if used.kind == SECRET.name { "missing-secret" } else { "missing-configmap" };
             let text = format!(
                 "{id} no longer exists. Container {} still runs, but a new pod cannot start.",
                 subject.name()
@@ -47,7 +50,7 @@ pub fn pending(subject: &Subject<'_>) -> Flow<Vec<String>> {
         changes.push(format!("The node got another image {}", subject.spec.text("image")));
     }
     for used in inputs::references(subject.pod, subject.spec).iter().filter(|used| used.is_read_once) {
-        let found = subject.chain.facts.get(used.kind, subject.pod.namespace(), used.name).optional()?;
+        let found = subject.chain.facts.get(kind_of(used), subject.pod.namespace(), used.name).optional()?;
         let Some(object) = found.flatten() else { continue };
         match changed_keys(subject, used, object, started)? {
             Some(keys) if !keys.is_empty() => {
