@@ -9,6 +9,7 @@
 
 mod certificate;
 pub mod data_directory;
+pub mod journal;
 pub mod kubelet_directory;
 mod progress_file;
 #[cfg(test)]

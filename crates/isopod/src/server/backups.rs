@@ -1,5 +1,6 @@
 //! A server's part in backups: their schedule, their metrics, and completing interrupted moves.
 
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use backoff::Backoff;
 use backup::status::{CONFIG_MAP, Status};
-use client::Client;
+use client::{Client, JsonApi};
 use component::Supervisor;
 use futures::FutureExt as _;
 use kube_apiserver::Handle;
@@ -51,6 +52,18 @@ pub fn start(
             let (backups, config) = context.clone();
             async move { shutdown.run_until_cancelled(backups.run(&config)).await.unwrap_or(Ok(())) }
         });
+    });
+}
+
+pub fn migrate_journal(components: &mut Supervisor, data_dir: &Path, admin: &Client) {
+    let (ca_key, api) = (data_dir.join("pki/ca.key"), JsonApi::new(admin.kube()));
+
+    components.restart_on_failure("journal", move |shutdown| {
+        let (ca_key, api) = (ca_key.clone(), api.clone());
+        async move {
+            let migration = migrations::journal::migrate(&api, &ca_key, host::on_trial::is_on_trial());
+            shutdown.run_until_cancelled(migration).await.unwrap_or(Ok(()))
+        }
     });
 }
 

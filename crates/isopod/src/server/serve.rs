@@ -330,6 +330,7 @@ impl Server<'_> {
         let mut components = Supervisor::default();
 
         let reloader = self.start_credentials(&mut components, api, &admin, loaded).await?;
+        super::backups::migrate_journal(&mut components, &config.data_dir, &admin);
         node_approver::returning_nodes::serve(&api.handle, local.clone(), api.shutdown.clone());
         let is_only_server = control_plane::start(
             &mut components,
