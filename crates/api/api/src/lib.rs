@@ -69,7 +69,3 @@ pub mod warnings;
 mod well_known;
 
 pub use groups::strategy;
-/// The name that the first build of Isopod 0.1.0 gave `Rules`, the type that [`strategy()`] returns. It is kept for
-/// compatibility.
-#[doc(hidden)]
-pub use strategy::Rules as Strategy;

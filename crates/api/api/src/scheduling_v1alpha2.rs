@@ -13,10 +13,6 @@ use crate::scheduling_v1::GROUP;
 use crate::strategy::{DEFAULT, Errors, Rules, SPEC_AND_METADATA, WITH_STATUS};
 use crate::value::{Read, Write};
 
-/// Re-exported at its original path for compatibility.
-#[doc(hidden)]
-pub use crate::features::Features;
-
 const TEMPLATES_MAX: usize = 8;
 const TEMPLATES: &str = "spec.podGroupTemplates";
 

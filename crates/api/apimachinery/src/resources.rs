@@ -116,8 +116,8 @@ impl ResourceInfo {
         }
     }
 
-    /// The API version in which objects of this resource are written to the store. It is one that Isopod 0.3.0 and
-    /// earlier, which follow Kubernetes 1.36, can read too, if they know the resource.
+    /// The API version in which objects of this resource are written to the store. It is one that Kubernetes 1.36,
+    /// which can be emulated, has too, if it knows the resource.
     pub fn storage_version(&self) -> &'static str {
         match (self.group, self.resource) {
             ("events.k8s.io", "events") => "v1",

@@ -245,7 +245,7 @@ pub async fn revoke(operator: &Operator, name: &str) -> Result<String> {
     let mut change = operator.keyring.begin(Wait::Running).await?;
     let mut holders = Holders::read(&change.files()?)?;
     let revoked: Vec<User> = holders.users.extract_if(.., |user| user.name == name).collect();
-    ensure!(!revoked.is_empty(), "{name} has no kubeconfig; see isopod kubeconfig --list");
+    ensure!(!revoked.is_empty(), "{name} has no kubeconfig; see isopod kubeconfig list");
     change.publish(holders.changes()?).await?;
     unbind(operator, &revoked).await;
     Ok(operator.conclude(&change, vec![format!("revoked the kubeconfigs of {name}")]))

@@ -21,12 +21,6 @@ pub const SETTINGS: &str = "isopod-cluster";
 pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
 /// The annotation of [`SETTINGS`] with the URL for join commands, which must not trust the copy in `kube-public`.
 pub const SERVER_ANNOTATION: &str = "isopod.io/server";
-/// The annotation of the ConfigMap [`SETTINGS`] that holds the value of `--trash-retention`. Agents of Isopod 0.2.0 and
-/// earlier do not know that flag, and would refuse it in the ConfigMap's data.
-pub const TRASH_RETENTION_ANNOTATION: &str = "isopod.io/trash-retention";
-/// The annotation of the ConfigMap [`SETTINGS`] that holds the value of `--failover`. Agents of Isopod 0.3.0 and
-/// earlier do not know that flag, and would refuse it in the ConfigMap's data.
-pub const FAILOVER_ANNOTATION: &str = "isopod.io/failover";
 /// The annotation of the ConfigMap [`SETTINGS`] that holds the value of `--allow-routing-from`. Agents of Isopod 0.7.0
 /// and earlier do not know that flag, and would refuse it in the ConfigMap's data.
 pub const ALLOW_ROUTING_ANNOTATION: &str = "isopod.io/allow-routing-from";
@@ -48,10 +42,6 @@ pub struct Config {
     pub cluster_dns: Vec<IpAddr>,
     /// The data of [`SETTINGS`]: the name and value of each flag that nodes share with the servers.
     pub shared_flags: Vec<(String, String)>,
-    /// The value of `--trash-retention`; `None` if it is the default.
-    pub trash_retention: Option<String>,
-    /// The value of `--failover`; `None` if it is the default.
-    pub failover: Option<&'static str>,
     /// The networks of `--allow-routing-from`, separated by commas.
     pub allow_routing_from: String,
 }
@@ -67,12 +57,6 @@ pub async fn publish(admin: &Client, config: &Config, server: &str, ca: &str) ->
         if name == SETTINGS {
             object["metadata"]["annotations"] =
                 json!({AUTHORITIES_ANNOTATION: ca, SERVER_ANNOTATION: server});
-            if let Some(retention) = &config.trash_retention {
-                object["metadata"]["annotations"][TRASH_RETENTION_ANNOTATION] = json!(retention);
-            }
-            if let Some(failover) = config.failover {
-                object["metadata"]["annotations"][FAILOVER_ANNOTATION] = json!(failover);
-            }
             if !config.allow_routing_from.is_empty() {
                 object["metadata"]["annotations"][ALLOW_ROUTING_ANNOTATION] =
                     json!(config.allow_routing_from);

@@ -90,7 +90,7 @@ impl Editions {
         });
         let mut latest: HashMap<String, Latest> = parsed.collect();
 
-        // Builds between Isopod 0.3.0 and 0.4.0 have their editions only among their claims.
+        // A server's editions may be stored only among its claims.
         for (server, claimed) in claims.of_others(Subject::Objects).await? {
             for (object, edition) in claimed.iter().flatten().filter_map(|claim| Edition::parse(claim)) {
                 if latest.get(object).is_none_or(|known| known.edition.number < edition.number) {

@@ -37,12 +37,10 @@ pub fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
 }
 
 /// The name of another server whose manifests have the object, or `None` if no other server has it. Fails if a server
-/// has not published its objects: it is starting, or runs Isopod 0.1.0.
+/// has not published its objects yet.
 pub async fn other_holder(claims: &Claims, object: &Applied) -> Result<Option<String>> {
     for (server, claimed) in claims.of_others(Subject::Objects).await? {
-        let claimed = claimed.with_context(|| {
-            format!("server {server} may have it: it is starting, or runs an earlier release")
-        })?;
+        let claimed = claimed.with_context(|| format!("server {server} may have it: it is starting"))?;
         if object.claims().any(|claim| claimed.contains(&claim)) {
             return Ok(Some(server));
         }

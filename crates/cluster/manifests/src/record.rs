@@ -27,7 +27,7 @@ pub struct Applied {
     /// The UID of the object in the cluster. `None` if the object was not applied yet.
     pub uid: Option<String>,
     /// The version of the object's manifest that this server has last applied or seen. `None` if the object was not
-    /// applied yet, or was applied by Isopod 0.3.0 or earlier, which kept no editions.
+    /// applied yet, or was recorded without an edition.
     pub edition: Option<Edition>,
 }
 

@@ -9,7 +9,7 @@ use crate::expiries::Expiry;
 use crate::tasks::Task;
 use crate::{Config, Settings};
 
-/// What a server reports about itself. All fields are empty for a server of Isopod 0.1.0, which makes no reports.
+/// What a server reports about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct About {
@@ -22,9 +22,9 @@ pub struct About {
     /// A digest of the protections that it runs with, such as its audit policy. `None` for 0.7.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protections: Option<String>,
-    /// Whether it restarts by itself when they change. False for 0.6.0.
+    /// Always true, and read only by 0.7.0, which otherwise holds back every change of the flags.
     pub follows_flags: bool,
-    /// Whether it serves the published console. False for 0.6.0.
+    /// Always true, and read only by 0.7.0, which otherwise refuses to publish the console.
     pub serves_console: bool,
     /// Whether its flags forbid Isopod to begin encrypting Secrets with a key of its own.
     pub declines_encryption: bool,

@@ -15,7 +15,7 @@ pub struct Usage {
     pub limit: u64,
 }
 
-/// What one server reports. All fields are empty for a server of version 0.6.0.
+/// What one server reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Capacity {

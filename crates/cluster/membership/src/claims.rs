@@ -73,7 +73,7 @@ impl Claims {
     }
 
     /// The claims of the other servers that have not been removed, by name. The value is `None` for a server that has
-    /// not stated any: it is starting, or runs Isopod 0.1.0, which has no claims.
+    /// not stated any yet, because it is starting.
     pub async fn of_others(
         &self,
         subject: Subject,

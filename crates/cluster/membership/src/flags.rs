@@ -1,4 +1,4 @@
-//! Compares the servers' cluster-wide flags, and keeps the copy of them that servers of 0.6.0 read.
+//! Compares the servers' cluster-wide flags, and keeps a copy of the cluster's that a member can read without a quorum.
 
 use anyhow::Result;
 use etcd::rpc::Member;
@@ -7,7 +7,7 @@ use crate::Settings;
 use crate::about::About;
 use crate::store::label;
 
-/// The key of the copy, in the store's meta bucket. A server of 0.6.0 exits if its flags differ from the copy.
+/// The key of the copy, in the store's meta bucket. During a trial, a server of 0.7.0 takes its flags from it.
 const COPY: &str = "isopod/settings";
 
 /// The flag that a joining server of any release takes from the cluster.
@@ -49,17 +49,10 @@ pub async fn servers(member: &Member) -> Vec<(String, Option<About>)> {
     member.engine.members().iter().map(|record| (label(record), about(record.id))).collect()
 }
 
-/// Names a server that could not follow a change of the flags, because it runs 0.6.0 or may return to that.
-/// With `were_all_upgraded`, a server that does not answer is known to run a later release.
-pub fn unfinished_upgrade(servers: &[(String, Option<About>)], were_all_upgraded: bool) -> Option<String> {
-    servers.iter().find_map(|(name, about)| match about {
-        Some(about) if !about.follows_flags => Some(format!("server {name} runs an earlier release")),
-        Some(about) if about.installed.is_some() => Some(format!("server {name} is trying a new release")),
-        None if !were_all_upgraded => {
-            Some(format!("server {name} does not answer, and may run an earlier release"))
-        }
-        _ => None,
-    })
+/// Names a server that is on trial. A change of the flags waits for its end, because it restarts the servers.
+pub fn on_trial(servers: &[(String, Option<About>)]) -> Option<&str> {
+    let is_on_trial = |about: &About| about.installed.is_some();
+    servers.iter().find(|(_, about)| about.as_ref().is_some_and(is_on_trial)).map(|(name, _)| name.as_str())
 }
 
 #[cfg(test)]
@@ -67,22 +60,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_change_only_if_no_server_runs_0_6_0_or_may_return_to_it() {
-        let upgraded = r#"{"version": "0.7.0", "followsFlags": true}"#;
-        for (report, were_all_upgraded, want) in [
-            (Some(upgraded), false, None),
-            (Some(r#"{"version": "0.6.0"}"#), true, Some("server b runs an earlier release")),
-            (
-                Some(r#"{"installed": "0.6.0", "followsFlags": true}"#),
-                true,
-                Some("server b is trying a new release"),
-            ),
-            (None, false, Some("server b does not answer, and may run an earlier release")),
-            (None, true, None),
+    fn only_a_server_that_reports_another_installed_release_is_on_trial() {
+        let installed = r#"{"version": "0.8.0"}"#;
+        for (report, want) in [
+            (Some(installed), None),
+            (Some(r#"{"version": "0.8.0", "installed": "0.7.0"}"#), Some("b")),
+            (None, None),
         ] {
-            let servers = [("a", Some(upgraded)), ("b", report)]
+            let servers = [("a", Some(installed)), ("b", report)]
                 .map(|(name, text)| (name.to_owned(), text.map(|text| serde_json::from_str(text).unwrap())));
-            assert_eq!(unfinished_upgrade(&servers, were_all_upgraded).as_deref(), want, "{report:?}");
+            assert_eq!(on_trial(&servers), want, "{report:?}");
         }
     }
 }

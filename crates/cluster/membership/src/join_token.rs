@@ -16,8 +16,8 @@ use ring::{digest, hmac, pbkdf2};
 use x509_parser::pem::Pem;
 
 const PREFIX: &str = "K10";
-/// Limits how many earlier states of the CA bundle are compared with a token's hash. Tokens of Isopod 0.1.0 pin the
-/// whole bundle, to which each rotation adds a certificate. The limit guards against an impostor's huge bundle.
+/// Limits how many earlier states of the CA bundle are compared with a token's hash. A saved token may pin the whole
+/// bundle, to which each rotation adds a certificate. The limit guards against an impostor's huge bundle.
 const ROTATIONS_MAX: usize = 100;
 /// Anybody can read the signature of a bootstrap token, and try to guess from it a token that a person chose.
 const DERIVATION_ROUNDS: NonZeroU32 = NonZeroU32::new(200_000).expect("not zero");

@@ -35,10 +35,10 @@ pub struct Joining {
     pub name: String,
     /// The peer URL of its store member.
     pub url: String,
-    /// Its disabled components, as named in `--disable`.
-    pub disable: Vec<String>,
-    /// The joining server's cluster-wide flags. Isopod 0.1.0 does not send this field, but only `disable`.
+    /// The value of `disable` in `settings` again. Only 0.7.0 reads it, and refuses a request without it.
     #[serde(default)]
+    pub disable: Vec<String>,
+    /// The joining server's cluster-wide flags.
     pub settings: Settings,
     /// Those of them whose values it takes from the cluster.
     #[serde(default)]
@@ -55,7 +55,7 @@ pub struct Joining {
 #[derive(Deserialize)]
 struct Check {
     check: Joining,
-    /// Whether the machine listens at its peer URL, so that the connection can be tried. 0.6.0 ignores this.
+    /// Whether the machine listens at its peer URL, so that the connection can be tried.
     #[serde(default)]
     listens: bool,
 }
@@ -147,7 +147,6 @@ impl Servers {
         }
 
         let mut theirs = joining.settings.clone();
-        theirs.insert("disable".into(), joining.disable.join(","));
         theirs.retain(|flag, _| !joining.inherits(flag));
         match flags::differences(&self.config.shared_flags, &theirs) {
             Some(differences) => Err(Status::bad_request(format!(
@@ -333,7 +332,7 @@ fn all_others_answer(members: &[Record], answering: &[u64], joining: &Joining) -
     {
         Some(silent) => Err(Status::service_unavailable(format!(
             "server {silent} does not answer. Start it, or run on another server: {}",
-            command!("isopod server remove", silent)
+            command!("isopod server delete", silent)
         ))),
         None => Ok(()),
     }

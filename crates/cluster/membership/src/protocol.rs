@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn a_join_is_read_whichever_version_it_states() {
-        let unversioned = json!({"name": "b", "url": "https://192.0.2.2:2380", "disable": []});
+        let unversioned = json!({"name": "b", "url": "https://192.0.2.2:2380", "settings": {}});
         let mut later = unversioned.clone();
         later["protocol"] = (VERSION + 1).into();
 

@@ -26,7 +26,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// How soon a change of the members reaches the marker.
 const REMEMBER_EVERY: Duration = Duration::from_secs(1);
 
-/// How `isopod server remove` knows a member: one that has never started has no name.
+/// How `isopod server delete` knows a member: one that has never started has no name.
 pub(crate) fn label(record: &Record) -> String {
     if record.started() { record.name.clone() } else { record.peer_urls.join(",") }
 }

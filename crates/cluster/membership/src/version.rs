@@ -10,6 +10,7 @@ use crate::about::About;
 pub const ANNOTATION: &str = "isopod.io/release";
 /// On the Node of each server.
 pub const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+/// Always true in [`ANNOTATION`], and read only by 0.7.0, whose health check otherwise hides the node's failed attempts.
 const REPORTS_ATTEMPTS: &str = "reportsAttempts";
 const ADVICE: &str = "Upgrade the servers first, one minor version at a time";
 
@@ -23,14 +24,6 @@ pub struct Running {
     pub installed: Option<String>,
 }
 
-/// Whether the node with this Lease keeps the conditions about its components' failed attempts up to date. Isopod 0.5.0
-/// writes [`ANNOTATION`] without `reportsAttempts`, and leaves those conditions as a later release wrote them.
-pub fn reports_attempts(lease: &Lease) -> bool {
-    let text = lease.metadata.annotations.as_ref().and_then(|annotations| annotations.get(ANNOTATION));
-    let published = text.and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
-    Running::of_lease(lease).is_some() && published.is_some_and(|fields| fields[REPORTS_ATTEMPTS] == true)
-}
-
 impl Running {
     /// The value of [`ANNOTATION`] for a node that runs this program.
     pub fn annotation(&self) -> String {
@@ -39,8 +32,8 @@ impl Running {
         fields.to_string()
     }
 
-    /// What a node publishes in its Lease. Isopod 0.4.0 and earlier publish nothing: after a rollback to them, the
-    /// annotation stays, but the Lease loses its `acquireTime`.
+    /// What a node publishes in its Lease. If another kubelet takes the node over, the annotation stays, but the Lease
+    /// loses its `acquireTime`.
     pub fn of_lease(lease: &Lease) -> Option<Running> {
         lease.spec.as_ref()?.acquire_time.as_ref()?;
         serde_json::from_str(lease.metadata.annotations.as_ref()?.get(ANNOTATION)?).ok()
@@ -55,9 +48,9 @@ fn release(version: &str) -> Option<Release> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-/// Isopod's version in one of Kubernetes such as `v1.36.2+isopod.0.2.0`; `None` for upstream's programs.
+/// Isopod's version in one of Kubernetes such as `v1.37.0+isopod.0.8.0`; `None` for upstream's programs.
 pub fn within(kubernetes: &str) -> Option<&str> {
-    // 0.1.0 did not add its number.
+    // The first release has no number there.
     Some(kubernetes.split_once("+isopod")?.1.strip_prefix('.').unwrap_or("0.1.0"))
 }
 
@@ -130,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_published_release_counts_until_an_earlier_kubelet_renews_the_lease() {
+    fn a_published_release_counts_until_another_kubelet_renews_the_lease() {
         let mut lease: Lease = serde_json::from_value(serde_json::json!({
             "metadata": {"annotations": {"isopod.io/release": r#"{"version":"0.5.0+abc","installed":"0.4.0"}"#}},
             "spec": {"acquireTime": "2027-01-01T00:00:00.000000Z"}}))
@@ -140,6 +133,12 @@ mod tests {
 
         lease.spec = Some(Default::default());
         assert_eq!(Running::of_lease(&lease), None);
+    }
+
+    #[test]
+    fn a_published_release_has_the_mark_that_0_7_0_needs() {
+        let annotation = Running { version: "0.8.0".into(), installed: None }.annotation();
+        assert!(annotation.contains(r#""reportsAttempts":true"#), "{annotation}");
     }
 
     #[test]

@@ -39,11 +39,10 @@ pub struct User {
     pub namespace: Option<String>,
     /// In seconds since 1970.
     pub expires: i64,
-    /// In seconds since 1970. Isopod 0.4.0 and earlier do not record it.
+    /// In seconds since 1970. `None` if the stored record lacks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued: Option<i64>,
-    /// The `key_id` of the CA that signed the user's certificate. `None` in the records of Isopod 0.4.0 and earlier,
-    /// which do not store it.
+    /// The `key_id` of the CA that signed the user's certificate. `None` if the stored record lacks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
 }

@@ -26,8 +26,8 @@ use keys::{Key, Keys};
 /// The name of the file with the encryption keys, in the directory `pki`.
 pub const FILE: &str = pki::SECRETS_ENCRYPTION;
 /// The name of a marker file in this server's keyring directory. It holds the name of the key after whose rotation the
-/// store's files were last defragmented, to erase earlier versions of Secrets. The marker `secrets-erased` of Isopod
-/// before 0.4.0 is not trusted, because that rewrite could miss data that a snapshot was reading.
+/// store's files were last defragmented, to erase earlier versions of Secrets. A marker named `secrets-erased` is not
+/// trusted, because its rewrite may have missed data that a snapshot was reading.
 const ERASED: &str = "secrets-erased-2";
 /// The prefix of the Secrets' keys in the store.
 const SECRETS: &str = "/registry/secrets/";

@@ -59,7 +59,7 @@ impl Series {
     pub(crate) fn time_of(&self, file: &str, is_local: bool) -> Option<Timestamp> {
         let rest = file.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
         let before_id = self.id.as_ref().and_then(|id| rest.strip_suffix(&format!("-{id}")));
-        // Isopod 0.1.0 put no ID in a snapshot's name, and uploaded no snapshots to a bucket.
+        // A name without an ID is this cluster's only on its own disk.
         let time = before_id.or(is_local.then_some(rest))?;
 
         Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()

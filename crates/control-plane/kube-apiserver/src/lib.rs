@@ -117,28 +117,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The name of [`interfaces`] in the first build of Isopod 0.1.0, kept for compatibility.
-#[doc(hidden)]
-pub use crate::interfaces as seams;
-/// The path of [`resource::custom`] in the first build of Isopod 0.1.0, kept for compatibility.
-#[doc(hidden)]
-pub use crate::resource::custom;
-/// The name of [`encode`] in the first build of Isopod 0.1.0, kept for compatibility.
-#[doc(hidden)]
-pub mod wire {
-    pub use crate::encode::{decoding::*, patching::*, *};
-}
-/// The interface that Isopod 0.2.0 had in place of `outbound::Trust`, kept for compatibility.
-#[doc(hidden)]
-pub mod server_certificates {
-    use ::outbound::Trust;
-
-    /// Returns TLS client settings that trust the CAs in the PEM `bundle`. With `None`, they trust any server.
-    pub fn checked_by(bundle: Option<&[u8]>) -> anyhow::Result<rustls::ClientConfig> {
-        Ok(bundle.map_or(Trust::Anybody, |pem| Trust::Bundle(pem.to_vec())).tls_config()?)
-    }
-}
-
 pub use crate::config::Config;
 pub use crate::flags::{
     AuditWebhookFlags, AuthenticationFlags, AuthorizationFlags, ConnectionFlags, EncryptionFlags, Flags,

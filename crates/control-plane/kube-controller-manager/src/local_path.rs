@@ -169,8 +169,8 @@ fn node_path(class: &StorageClass) -> Option<&str> {
     class.parameters.as_ref()?.get(NODE_PATH).map(String::as_str).filter(|path| !path.is_empty())
 }
 
-/// Returns the StorageClass's `nodePath` directory, if the volume at `path` is in it. Kubelets of Isopod 0.3.0 and
-/// earlier ignore `nodePath`, and use their default directory.
+/// Returns the StorageClass's `nodePath` directory, if the volume at `path` is in it. The kubelet has the last word on
+/// the path.
 fn honoured_node_path<'a>(class: &'a StorageClass, path: &str) -> Option<&'a str> {
     node_path(class).filter(|root| Path::new(path).parent() == Some(Path::new(root)))
 }

@@ -608,13 +608,7 @@ fn configure(config: PluginConfig, profile: &mut Profile) -> Result<()> {
             );
             profile.volume_binding_timeout = Duration::from_secs(seconds.unsigned_abs());
             if let Some(points) = args.shape.filter(|points| !points.is_empty()) {
-                // Isopod 0.3.0 and earlier accepted a file with an invalid shape, so it must still start the scheduler.
-                match shape("shape", &points) {
-                    Ok(shape) => profile.storage_shape = shape,
-                    Err(error) => {
-                        tracing::warn!(%error, "VolumeBinding's shape is invalid and has no effect")
-                    }
-                }
+                profile.storage_shape = shape("shape", &points)?;
             }
         }
         "DynamicResources" => {
@@ -826,11 +820,11 @@ profiles:
     }
 
     #[test]
-    fn an_invalid_storage_shape_gives_way_to_the_default() {
-        for (score, want) in [(10, vec![(0, 100)]), (100, Profile::default().storage_shape)] {
+    fn an_invalid_storage_shape_is_refused() {
+        for (score, want) in [(10, Some(vec![(0, 100)])), (100, None)] {
             let plugin = json!({"name": "VolumeBinding", "args": {"shape": [{"score": score}]}});
-            let configuration = parse(&format!("profiles: [{{pluginConfig: [{plugin}]}}]")).unwrap();
-            assert_eq!(configuration.profiles[0].storage_shape, want);
+            let configuration = parse(&format!("profiles: [{{pluginConfig: [{plugin}]}}]")).ok();
+            assert_eq!(configuration.map(|parsed| parsed.profiles[0].storage_shape.clone()), want);
         }
     }
 }

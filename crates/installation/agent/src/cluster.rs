@@ -15,23 +15,23 @@ pub struct Cluster {
     pub servers: Vec<String>,
     /// Flags that all nodes share with the server, by their names.
     pub settings: BTreeMap<String, String>,
-    /// The agent's own flags at its last start, as in [`crate::Config::flags`]. 0.6.0 and earlier save none.
+    /// The agent's own flags at its last start, as in [`crate::Config::flags`]. `None` if it has saved none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flags: Option<BTreeMap<String, Vec<String>>>,
 }
 
-/// A [`Cluster`] as its file stores it. Some flags are kept outside `settings`, where an agent refuses unknown ones
-/// after a downgrade: Isopod 0.2.0 does not know `--trash-retention`, 0.3.0 `--failover`, and 0.7.0
-/// `--allow-routing-from`.
+/// A [`Cluster`] as its file stores it.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SavedCluster {
     #[serde(flatten)]
     cluster: Cluster,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// A stored file may have this flag and the next outside `settings`.
+    #[serde(skip_serializing)]
     trash_retention: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing)]
     failover: Option<String>,
+    /// Kept outside `settings`, where an agent of 0.7.0 would refuse it after a downgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
     allow_routing_from: Option<String>,
 }
@@ -55,10 +55,8 @@ impl Cluster {
 
     pub fn save(&self, data_dir: &Path) -> Result<()> {
         let mut cluster = self.clone();
-        let trash_retention = cluster.settings.remove(published::TRASH_RETENTION);
-        let failover = cluster.settings.remove(published::FAILOVER);
         let allow_routing_from = cluster.settings.remove(published::ALLOW_ROUTING_FROM);
-        let saved = SavedCluster { cluster, trash_retention, failover, allow_routing_from };
+        let saved = SavedCluster { cluster, trash_retention: None, failover: None, allow_routing_from };
         pki::write_private(&Cluster::file(data_dir), &serde_json::to_string_pretty(&saved)?)
     }
 }

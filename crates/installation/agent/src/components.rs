@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::{Request, Response, StatusCode};
+use http::{Request, Response};
 use kube::client::Body;
 
 /// Sends each request under the identity that may make it.
@@ -17,24 +17,12 @@ pub struct Identities {
     pub node: kube::Client,
     /// `system:network-policy`, which may read what any component needs.
     pub reader: kube::Client,
-    /// `system:cluster-dns`. Servers of 0.6.0 let only this identity read Services, EndpointSlices and DNS' ConfigMaps.
-    pub reader_of_0_6: kube::Client,
 }
 
 impl Identities {
     async fn send(self, request: Request<Body>) -> kube::Result<Response<Body>> {
-        if !request.method().is_safe() {
-            return self.node.send(request).await;
-        }
-
-        let (head, body) = request.into_parts();
-        let response = self.reader.send(Request::from_parts(head.clone(), body)).await?;
-        if response.status() != StatusCode::FORBIDDEN {
-            return Ok(response);
-        }
-
-        drop(response);
-        self.reader_of_0_6.send(Request::from_parts(head, Body::empty())).await
+        let identity = if request.method().is_safe() { self.reader } else { self.node };
+        identity.send(request).await
     }
 }
 
@@ -58,27 +46,22 @@ mod tests {
 
     use super::*;
 
-    /// Answers with its name, and refuses the path `forbidden`.
-    fn identity(name: &'static str, forbidden: &'static str) -> kube::Client {
-        let answer = move |request: Request<Body>| {
-            let status = if request.uri() == forbidden { StatusCode::FORBIDDEN } else { StatusCode::OK };
-            std::future::ready(Response::builder().status(status).body(Body::from(name.as_bytes().to_vec())))
+    /// Answers with its name.
+    fn identity(name: &'static str) -> kube::Client {
+        let answer = move |_: Request<Body>| {
+            std::future::ready(Response::builder().body(Body::from(name.as_bytes().to_vec())))
         };
         kube::Client::new(tower::service_fn(answer), "default")
     }
 
     #[tokio::test]
-    async fn components_write_as_the_node_and_read_as_one_identity_unless_a_server_refuses_that() {
-        let identities = Identities {
-            node: identity("node", ""),
-            reader: identity("reader", "/services"),
-            reader_of_0_6: identity("cluster-dns", ""),
-        };
+    async fn components_write_as_the_node_and_read_as_one_identity() {
+        let identities = Identities { node: identity("node"), reader: identity("reader") };
         let client = kube::Client::new(identities, "default");
 
         for (method, path, want) in [
             (Method::GET, "/nodes", "reader"),
-            (Method::GET, "/services", "cluster-dns"),
+            (Method::GET, "/services", "reader"),
             (Method::PATCH, "/nodes", "node"),
             (Method::POST, "/events", "node"),
         ] {

@@ -57,11 +57,7 @@ impl Member {
     /// The components' clients. They use two identities, and so two connections: see [`super::components`].
     pub fn clients(&self, informers: &Informers) -> Clients {
         let node = self.node.kube();
-        let identities = Identities {
-            node: node.clone(),
-            reader: self.network_policy.kube(),
-            reader_of_0_6: self.cluster_dns.kube(),
-        };
+        let identities = Identities { node: node.clone(), reader: self.network_policy.kube() };
         let shared = kube::Client::new(identities, "default");
         let source = Arc::new(RemoteSource::new(shared.clone()));
         let component = |name: &str| Client::new(shared.clone(), source.clone(), informers.clone(), name);

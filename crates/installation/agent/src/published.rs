@@ -5,11 +5,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use anyhow::{Result, anyhow};
-use joining::cluster_info::{ALLOW_ROUTING_ANNOTATION, FAILOVER_ANNOTATION, TRASH_RETENTION_ANNOTATION};
+use joining::cluster_info::ALLOW_ROUTING_ANNOTATION;
 use k8s_openapi::api::core::v1::ConfigMap;
 use node::ClusterConfig;
 
-/// The names of the flags that servers publish as annotations, and not in the config map's data.
+/// The names of the flags that may also be stored apart from the others.
 pub const TRASH_RETENTION: &str = "trash-retention";
 pub const FAILOVER: &str = "failover";
 pub const ALLOW_ROUTING_FROM: &str = "allow-routing-from";
@@ -19,9 +19,10 @@ pub fn shared_flags(map: ConfigMap) -> BTreeMap<String, String> {
     let mut flags = map.data.unwrap_or_default();
     let mut annotations = map.metadata.annotations.unwrap_or_default();
     for (flag, annotation) in [
-        (TRASH_RETENTION, TRASH_RETENTION_ANNOTATION),
-        (FAILOVER, FAILOVER_ANNOTATION),
         (ALLOW_ROUTING_FROM, ALLOW_ROUTING_ANNOTATION),
+        // Only servers of 0.7.0 publish these two as annotations.
+        (TRASH_RETENTION, "isopod.io/trash-retention"),
+        (FAILOVER, "isopod.io/failover"),
     ] {
         flags.extend(annotations.remove(annotation).map(|value| (flag.to_owned(), value)));
     }
@@ -102,9 +103,25 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_failover_annotation_reaches_the_node() {
+    fn flags_that_were_saved_beside_the_settings_are_loaded_and_saved_among_them() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let file = Cluster::file(data_dir.path());
+        let stored = r#"{"servers": [], "settings": {}, "trashRetention": "5h", "failover": "upstream"}"#;
+        std::fs::write(&file, stored).unwrap();
+
+        Cluster::load(data_dir.path()).unwrap().save(data_dir.path()).unwrap();
+
+        assert_eq!(
+            serde_json::from_slice::<serde_json::Value>(&std::fs::read(&file).unwrap()).unwrap(),
+            serde_json::json!({"servers": [], "settings": {"trash-retention": "5h", "failover": "upstream"}})
+        );
+    }
+
+    #[test]
+    fn the_published_failover_reaches_the_node() {
         for (stored, is_fast) in [
             (r#"{"metadata": {"annotations": {"isopod.io/failover": "upstream"}}}"#, false),
+            (r#"{"data": {"failover": "upstream"}}"#, false),
             (r#"{"metadata": {}}"#, true),
         ] {
             let flags = shared_flags(serde_json::from_str(stored).unwrap());

@@ -22,8 +22,8 @@ pub enum Obstacle {
     Other(Failure),
 }
 
-/// Asks each server until one renews the `expired` certificate. A refusal is not final, because that server may run
-/// Isopod 0.4.0 or earlier, which renews no expired certificates.
+/// Asks each server until one renews the `expired` certificate. A refusal is not final, because that server may be
+/// starting, or have left the cluster.
 pub async fn renew(servers: &[String], certificates: &Certificates, expired: &Pair) -> Result<(), Obstacle> {
     let mut errors = Vec::new();
     for server in servers {
@@ -68,13 +68,13 @@ fn obstacle(errors: Vec<anyhow::Error>) -> Obstacle {
     let explained = refusals.iter().find(|status| status.reason == CANNOT_RETURN);
     Obstacle::Other(match (explained, refusals.is_empty()) {
         (Some(status), _) => Failure::Refused(status.message.clone()),
-        (None, false) => Failure::Refused(
-            "its certificate has expired, and either its CA was revoked, or the servers run Isopod 0.4.0 or earlier".into(),
-        ),
+        (None, false) => Failure::Refused("its certificate has expired, and its CA was revoked".into()),
         (None, true) => {
             let first = errors.into_iter().next().unwrap_or_else(|| anyhow::anyhow!("no server is known"));
             let now = jiff::Timestamp::now();
-            Failure::Unavailable(first.context(format!("renew the certificate that has expired by this machine's clock ({now:.0})")))
+            Failure::Unavailable(first.context(format!(
+                "renew the certificate that has expired by this machine's clock ({now:.0})"
+            )))
         }
     })
 }

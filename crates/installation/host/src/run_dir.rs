@@ -22,7 +22,7 @@ pub const FLAGS: &str = "flags.json";
 pub const FALLBACK: &str = "fallback.json";
 pub(crate) const LEAVING: &str = "leaving";
 pub const SILENT_NODES: &str = "silent-nodes.json";
-/// The file in which Isopod 0.4.0 kept the pods of silent nodes. No other release writes it; it is only deleted.
+/// Nothing writes this file, but a run directory that outlasts reboots may have it.
 const LOST_PODS: &str = "silent-nodes.pods.json";
 const CONFINED: &str = "confined";
 pub const INGRESS_PROCESS: &str = "isopod-ingress";
@@ -79,8 +79,6 @@ pub struct Progress {
     pub steps: Vec<Step>,
     /// The latest warning or error in the log of this start.
     pub warning: Option<String>,
-    /// Why a server of 0.6.0 does not start, although its process keeps running.
-    pub refusal: Option<String>,
     pub ready: bool,
 }
 
@@ -135,8 +133,8 @@ fn whole_file(kind: i32) -> libc::flock {
     lock
 }
 
-/// The process that holds the directory's lock.
-fn holder(run_dir: &Path) -> Option<i32> {
+/// The Isopod server that runs with this run directory, and so holds its lock. Never to be called in a server.
+pub fn server(run_dir: &Path) -> Option<i32> {
     let path = run_dir.join(LOCK);
     let Ok(file) = File::open(&path) else {
         // Other users cannot open the file, but may read the kernel's list.
@@ -158,36 +156,6 @@ fn is_listed(locks: &str, pid: i32, inode: u64) -> bool {
         }
         _ => false,
     })
-}
-
-/// The Isopod server that runs with this run directory. Never to be called in a server.
-pub fn server(run_dir: &Path) -> Option<i32> {
-    holder(run_dir).or_else(|| {
-        // The first build of Isopod 0.1.0 took no lock and left only a PID file, whose PID may have been reused.
-        let pid = std::fs::read_to_string(run_dir.join(PID)).ok()?.trim().parse().ok()?;
-        let process = Path::new("/proc").join(i32::to_string(&pid));
-        let exe = std::fs::read_link(process.join("exe")).ok()?;
-        let command = std::fs::read(process.join("cmdline")).ok()?;
-        let environment = std::fs::read(process.join("environ")).ok()?;
-        (crate::process::alive(pid) && is_server_of(run_dir, &exe, &command, &environment)).then_some(pid)
-    })
-}
-
-/// Whether a process is `isopod server` with this run directory, judged by its program, command line and environment.
-fn is_server_of(run_dir: &Path, exe: &Path, command: &[u8], environment: &[u8]) -> bool {
-    // The kernel adds " (deleted)" to a program that an upgrade replaced.
-    let isopod = exe.file_name().is_some_and(|name| name.to_string_lossy().starts_with("isopod"));
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let words: Vec<String> = command.split(|b| *b == 0).map(text).collect();
-    let flag = words.windows(2).find(|w| w[0] == "--run-dir").map(|w| w[1].clone());
-    let flag = flag.or_else(|| words.iter().find_map(|w| w.strip_prefix("--run-dir=").map(str::to_owned)));
-    let used = flag
-        .or_else(|| {
-            let mut variables = environment.split(|b| *b == 0).map(text);
-            variables.find_map(|v| v.strip_prefix("ISOPOD_RUN_DIR=").map(str::to_owned))
-        })
-        .unwrap_or_else(|| crate::RUN_DIR.to_owned());
-    isopod && words.iter().any(|w| w == "server") && Path::new("/").join(used) == run_dir
 }
 
 /// The directory of the processes that face the network.
@@ -361,24 +329,6 @@ mod tests {
         assert!(error.as_ref().is_some_and(|error| error.contains(&format!("process {other}"))), "{error:?}");
         assert_eq!(server(directory.path()), None);
         Lock::take(directory.path()).unwrap();
-    }
-
-    #[test]
-    fn a_server_process_is_identified_by_program_and_run_directory() {
-        let words = |line: &str| line.replace(' ', "\0").into_bytes();
-        for (exe, command, environment, want) in [
-            ("/usr/bin/isopod", "isopod server", "", true),
-            ("/usr/bin/isopod (deleted)", "isopod server --run-dir /run/isopod", "", true),
-            ("/usr/bin/isopod", "isopod server --run-dir=/run/isopod", "ISOPOD_RUN_DIR=/x", true),
-            ("/usr/bin/isopod", "isopod server --run-dir /run/other", "", false),
-            ("/usr/bin/isopod", "isopod server", "A=b ISOPOD_RUN_DIR=/run/other", false),
-            ("/usr/bin/isopod", "isopod kubelet", "", false),
-            ("/usr/bin/node", "node server", "", false),
-        ] {
-            let is =
-                is_server_of(Path::new("/run/isopod"), Path::new(exe), &words(command), &words(environment));
-            assert_eq!(is, want, "{command} {environment}");
-        }
     }
 
     #[test]

@@ -63,7 +63,7 @@ const OWN_FLAGS: [&str; 9] = [
     "allow-routing-from",
 ];
 
-/// The IP families of a stored plan that names none. Early builds of Isopod 0.1.0 supported only IPv4.
+/// The IP families of a stored plan that names none.
 fn ipv4() -> Vec<IpFamily> {
     vec![IpFamily::V4]
 }
@@ -117,8 +117,8 @@ pub struct Plan {
     /// The IP families of the machines' node IPs: IPv4, IPv6 or both, in the order of the cluster's pod CIDRs.
     #[serde(default = "ipv4")]
     families: Vec<IpFamily>,
-    /// The address ranges for LoadBalancer Services, within the machines' network. Empty in a plan from early builds of
-    /// Isopod 0.1.0, and the Services then use the nodes' addresses.
+    /// The address ranges for LoadBalancer Services, within the machines' network. If a stored plan has none, the
+    /// Services use the nodes' addresses.
     #[serde(default)]
     load_balancer_pool: Vec<String>,
     pub data_dir: PathBuf,

@@ -19,7 +19,7 @@ pub fn start(
         has_flannel: settings.has(Part::Flannel),
         dns_port: crate::addons::DNS_PORT,
         memory_file: settings.run_dir.join(host::run_dir::SILENT_NODES),
-        // Isopod 0.4.0 and earlier do not know this file, but their purge deletes the kubelet's directory too.
+        // A purge deletes it with the kubelet's directory.
         proven_file: settings.data_dir.join("kubelet/proven-nodes.json"),
         eviction_rates: settings.eviction_rates,
         verdicts: node.liveness.clone(),

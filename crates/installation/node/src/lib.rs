@@ -139,7 +139,7 @@ pub fn migrate_kubelet_directory(config: &kubelet::Config) -> Result<()> {
 /// Installs the pod helper (Isopod's containerd shim and CNI plugins in one program), and returns its path. It is
 /// always installed, because pods that were started with it need it even if the flags no longer select it.
 fn install_pod_helper(settings: &Config) -> std::io::Result<PathBuf> {
-    // Isopod 0.2.0 and earlier have no pod helper, but purge these directories too.
+    // A purge deletes it with containerd's directories.
     let directories =
         [&settings.data_dir, &settings.run_dir].map(|directory| directory.join("containerd/bin"));
     embedded_helper::install(&directories)
@@ -240,7 +240,7 @@ pub fn start(
     }
     let loaded = image_transfer::Node::new(images::transfer_config(&config), clients.kubelet.kube());
     config.image_source = Some(Arc::new(loaded));
-    // Isopod 0.3.0 and earlier keep no evidence, but purge the kubelet's directory too.
+    // A purge deletes the evidence with the kubelet's directory.
     let evidence = settings.components.evidence.config(settings.data_dir.join("kubelet/evidence"));
     config.evidence = Some(evidence::Recorder::new(evidence));
     failover::start(components, settings, &node, &config, clients.kube_proxy.clone(), clients.failover);

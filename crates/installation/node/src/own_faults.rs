@@ -22,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 /// Until the first checks are done, a fault from before a restart of Isopod would seem to have ended.
 const FIRST_CHECKS_WITHIN: Duration = Duration::from_secs(5);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// A component that is disabled stays healthy, which removes the conditions of an earlier run.
@@ -146,18 +145,7 @@ pub fn start(components: &mut Supervisor, checks: Checks, kubelet: Client, node_
 async fn run(checks: Checks, client: Client, name: String, shutdown: CancellationToken) -> Result<()> {
     let nodes: Informer<Node> = client.informer_selected(Selection::all().with_name(&name));
     shutdown.run_until_cancelled(publish(&checks, &client, &nodes, &name)).await;
-
-    // The next release to run may be 0.5.0 or earlier, which would leave these conditions for ever.
-    let node = nodes.list_typed(None).pop().unwrap_or_default();
-    let withdrawn: Vec<_> = OwnFault::ALL
-        .into_iter()
-        .filter(|fault| matches!(fault, OwnFault::NotApplied(_)) && fault.find(&node).is_some())
-        .map(|fault| (fault, Finding::Absent))
-        .collect();
-    if withdrawn.is_empty() {
-        return Ok(());
-    }
-    timeout(WITHDRAWAL_TIMEOUT, write(&client, &name, &withdrawn)).await?
+    Ok(())
 }
 
 async fn publish(checks: &Checks, client: &Client, nodes: &Informer<Node>, name: &str) {

@@ -101,9 +101,6 @@ async fn follow_process(noun: &str, flags: &ServerFlags, pid: i32, log: Log) -> 
         if progress.ready {
             return Ok(());
         }
-        if let Some(why) = progress.refusal {
-            bail!("{why}");
-        }
         if !alive {
             let last = match log {
                 Log::Journal => unit::log_tail().await,

@@ -29,7 +29,6 @@ const NEEDS_SERVER: &str = "this machine is an agent. Run the command on a serve
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Back up the cluster and its applications' files now, or the files of one application
-    #[command(alias = "save")]
     Create(CreateOptions),
     /// List the backups in the repository, or the volumes in one of them
     #[command(alias = "ls")]

@@ -54,15 +54,6 @@ fn parse_request(component: &str, value: &str) -> Result<VersionRequest> {
     }
 }
 
-/// Replaces `v1.36.2`, the Kubernetes version of Isopod 0.3.0 and earlier, at the start of a custom version with this
-/// release's, and keeps the suffix. Any other version is returned unchanged.
-fn in_this_release(version: &str) -> String {
-    match version.strip_prefix("v1.36.2") {
-        Some(suffix) => format!("{}{suffix}", apimachinery::version::RELEASE),
-        None => version.to_owned(),
-    }
-}
-
 /// Handles `--version`. Returns true if the process should exit.
 pub fn handle_flag(matches: &ArgMatches) -> Result<bool> {
     let Some((component, inner)) = matches.subcommand() else { return Ok(false) };
@@ -74,13 +65,7 @@ pub fn handle_flag(matches: &ArgMatches) -> Result<bool> {
     match parse_request(component, value)? {
         VersionRequest::Nothing => return Ok(false),
         VersionRequest::Report(given) => {
-            let version = in_this_release(&given);
-            discovery::report_version(&version).map_err(|why| anyhow!("--version: {why}"))?;
-            if version != given {
-                terminal::note!(
-                    "{component}: --version {given} names an earlier release; reporting {version}"
-                );
-            }
+            discovery::report_version(&given).map_err(|why| anyhow!("--version: {why}"))?;
             return Ok(false);
         }
         VersionRequest::Short | VersionRequest::Raw if component == ETCD => {
@@ -125,11 +110,5 @@ mod tests {
         );
         assert!(parse_request("kubelet", "v1.37.0-mine").is_err());
         assert!(parse_request("kube-apiserver", "new").is_err());
-    }
-
-    #[test]
-    fn a_custom_version_of_an_earlier_release_keeps_its_suffix() {
-        assert_eq!(in_this_release("v1.36.2-mine"), "v1.37.0-mine");
-        assert_eq!(in_this_release("v1.35.0-mine"), "v1.35.0-mine");
     }
 }

@@ -105,9 +105,7 @@ fn keep_usual_flags(command: Command, usage: &Usage) -> Command {
     let end = format!("{}\nisopod {} --help lists all flags.", examples(&usage.examples), usage.command);
     command.after_help(end).next_line_help(false).mut_args(|flag| {
         let is_usual = flag.get_long().is_none_or(|name| usage.usual_flags.contains(&name));
-        // The get-isopod.sh of 0.5.0 saves an agent's variable only if `agent -h` lists its flag.
-        let is_set = usage.command == "agent" && flag.get_env().and_then(std::env::var_os).is_some();
-        flag.hide_short_help(!is_usual && !is_set).hide_env(true).help_heading(None)
+        flag.hide_short_help(!is_usual).hide_env(true).help_heading(None)
     })
 }
 

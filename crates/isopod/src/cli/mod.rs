@@ -192,7 +192,6 @@ pub enum Command {
     /// Run the installed crictl on this node's runtime
     Crictl(Tool),
     /// List the applications with their deployers, addresses and data
-    #[command(alias = "apps")]
     Applications(applications::Flags),
     /// Open a read-only page with the applications, their problems, logs and usage
     Console(console::Flags),

@@ -128,7 +128,7 @@ async fn check(
             ),
             None => ensure!(
                 agent::Cluster::load(&flags.data_dir).is_some_and(|cluster| cluster.flags.is_some()),
-                "the agent runs Isopod 0.6.0 or earlier, which does not save its flags. Restart it first"
+                "the agent has not saved its flags. Restart it first"
             ),
         }
     }

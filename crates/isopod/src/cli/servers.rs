@@ -1,4 +1,4 @@
-//! `isopod server remove` and `rejoin`, and the list of servers in `isopod status`.
+//! `isopod server delete` and `rejoin`, and the list of servers in `isopod status`.
 
 use anyhow::{Context, Result, ensure};
 use client::{Api, JsonApi};

@@ -29,7 +29,7 @@ enum Command {
     #[command(alias = "ls")]
     List(Output),
     /// Erase deleted volumes for good
-    #[command(aliases = ["empty", "rm", "remove"])]
+    #[command(aliases = ["rm", "remove"])]
     Delete {
         /// Volumes as `isopod trash list` names them [default: all]
         #[arg(value_name = "VOLUME")]

@@ -115,9 +115,8 @@ pub async fn start_server(flags: &ServerFlags, settings: &Settings, keep: KeepFl
     }
 
     settings.remember_protections()?;
-    let keeps_flags = |pid, outcome: &Result<()>| {
-        has_started(&flags.run_dir, pid) && (outcome.is_ok() || keep == KeepFlags::IfRunning)
-    };
+    let keeps_flags =
+        |pid, outcome: &Result<()>| process::alive(pid) && (outcome.is_ok() || keep == KeepFlags::IfRunning);
     if flags.has_unit().await {
         let trial = Trial::begin(Path::new(unit::FLAGS), &saved_for_unit(settings))?;
         warn_about_unit(settings);
@@ -234,11 +233,6 @@ fn warn_about_unit(settings: &Settings) {
             warn([format!("cannot tell whether the unit's variables override a setting: {error:#}")])
         }
     }
-}
-
-/// Whether the server runs and has not refused its flags.
-fn has_started(run_dir: &Path, pid: i32) -> bool {
-    process::alive(pid) && Progress::read(run_dir).is_none_or(|progress| progress.refusal.is_none())
 }
 
 /// Saves the flags `kept` and the node's name in the data directory, for later starts. Volumes and pods are bound to

@@ -24,9 +24,6 @@ pub enum Command {
     },
     /// Move local-path volumes to another node; their pods are stopped meanwhile
     Move(MoveOptions),
-    /// List, erase or restore deleted volumes; the same as isopod trash
-    #[command(hide = true)]
-    Trash(trash::Flags),
 }
 
 pub async fn run(installation: &Installation, command: Command) -> Result<()> {
@@ -36,7 +33,6 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
             recovery::volume_list::run(&api, node.as_deref(), output, trash::find_down_nodes).await
         }
         Command::Move(options) => move_volumes(installation, options).await,
-        Command::Trash(flags) => trash::run(installation, flags).await,
     }
 }
 

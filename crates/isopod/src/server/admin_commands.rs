@@ -18,7 +18,7 @@ use crate::settings::secret_flags;
 
 /// The argument of `admin-worker` for [`backup::interrupted::complete`], which only the server itself asks for.
 pub const COMPLETE_INTERRUPTED: &str = "complete-interrupted";
-pub const EXTERNAL_DATASTORE: &str = "this server uses an external datastore; save a snapshot with its tools";
+const EXTERNAL_DATASTORE: &str = "this server uses an external datastore; save a snapshot with its tools";
 
 pub fn config(
     commands: OwnCommands,

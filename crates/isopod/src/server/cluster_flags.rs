@@ -214,16 +214,12 @@ impl ClusterFlags {
         let copy = self.member.as_deref().map(flags::read_copy).unwrap_or_default();
         let mut local = self.local(stored.as_ref(), &copy);
 
-        let is_settled = stored == Some(local.merged(own))
-            && flags::differences(&copy, &complete(&local.cluster.values())).is_none();
-        let upgrade = if is_settled { None } else { self.unfinished_upgrade(stored.is_some()).await };
+        let is_settled = stored == Some(local.merged(own));
+        let upgrade = if is_settled { None } else { self.unfinished_upgrade().await };
         local.is_held = upgrade.is_some();
 
         let had_edits = local.has_edits(own);
-        if local.is_held {
-            // Servers of 0.6.0 change only the copy.
-            local.cluster = local.cluster.with_values(&copy);
-        } else {
+        if !local.is_held {
             if !had_edits || is_ready && local.wanted(own) == *running {
                 local.cluster = local.merged(own);
                 local.seen = if is_ready { own.clone() } else { local.seen };
@@ -253,8 +249,8 @@ impl ClusterFlags {
         })
     }
 
-    /// This server's record, with the cluster's present flags. If the store has none yet, they are those of the `copy`
-    /// that 0.6.0 has left, or else this server's.
+    /// This server's record, with the cluster's present flags. If the store has none yet, they are those of the `copy`,
+    /// which a store can have without them, or else this server's.
     fn local(&self, stored: Option<&Stored>, copy: &Values) -> Local {
         let Config { data_dir, server, own, running, .. } = &self.config;
         let first = || Stored::default().with_values(running).with_values(copy);
@@ -271,15 +267,16 @@ impl ClusterFlags {
         }
     }
 
-    /// Says why the flags cannot change at present. The store has flags once all servers were upgraded.
-    async fn unfinished_upgrade(&self, has_stored_flags: bool) -> Option<String> {
+    /// Says why the flags cannot change at present.
+    async fn unfinished_upgrade(&self) -> Option<String> {
         if on_trial::is_on_trial() {
             return Some("this server is trying a new release".into());
         }
-        flags::unfinished_upgrade(&flags::servers(self.member.as_ref()?).await, has_stored_flags)
+        let servers = flags::servers(self.member.as_ref()?).await;
+        flags::on_trial(&servers).map(|name| format!("server {name} is trying a new release"))
     }
 
-    /// Keeps the cluster's values in the marker, where a restore and 0.6.0 look for them.
+    /// Keeps the cluster's values in the marker, where a restore looks for them.
     fn record_in_marker(&self, local: &Local) -> Result<()> {
         let running = &self.config.running;
         if local.is_held || complete(&local.cluster.values()) != *running {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use client::Client;
 use ingress::HttpsOverview;
 use joining::cluster_info;
-use joining::identities::{CLUSTER_DNS, FLANNEL, NETWORK_POLICY, NODES};
+use joining::identities::{FLANNEL, NETWORK_POLICY, NODES};
 use joining::rbac::{Grant, grant, group, let_read, user};
 use kube_apiserver::authentication::returning_node;
 use serde_json::{Value, json};
@@ -64,21 +64,27 @@ fn published_settings(node: &node::Config, flag_values: &FlagValues) -> Result<c
         (!value.is_empty()).then(|| ((*name).to_owned(), value.to_owned()))
     });
 
+    let mut shared_flags = Vec::from_iter(shared);
+    if let Some(retention) = changed_trash_retention(node.cluster.trash_retention) {
+        shared_flags.push(("trash-retention".into(), retention));
+    }
+    if let Some(failover) = node.cluster.failover.unless_default() {
+        shared_flags.push(("failover".into(), failover.into()));
+    }
+
     Ok(cluster_info::Config {
         cluster_domain: node.cluster.cluster_domain.clone(),
         cluster_cidr: join(&node.cluster.cluster_cidr),
         service_cidr: join(&node.cluster.service_cidr),
         cluster_dns: node.cluster_dns()?,
-        shared_flags: shared.collect(),
-        trash_retention: changed_trash_retention(node.cluster.trash_retention),
-        failover: node.cluster.failover.unless_default(),
+        shared_flags,
         allow_routing_from: join(&node.cluster.allow_routing_from),
     })
 }
 
-/// Agents read for all their components as [`NETWORK_POLICY`], over one connection. Those of 0.6.0 use [`CLUSTER_DNS`].
+/// Agents read for all their components as [`NETWORK_POLICY`], over one connection.
 fn dns_readers() -> Value {
-    json!([user(CLUSTER_DNS), user(NETWORK_POLICY)])
+    json!([user(NETWORK_POLICY)])
 }
 
 /// The rights that a node's components have in the whole cluster.

@@ -211,8 +211,7 @@ pub struct ServerFlags {
     pub load_balancer_pool: Vec<service_lb::Pool>,
     /// Which nodes serve a pool address with externalTrafficPolicy Local: single (the one that announces it) or spread
     /// (all with endpoints) [default: single]
-    // No default value: it would be published to agents, and agents of early builds of Isopod 0.1.0 reject settings
-    // that they do not know.
+    // No default value: it would be published to agents, which restart when a published setting changes.
     #[arg(long, value_name = "MODE")]
     pub load_balancer_mode: Option<service_lb::Mode>,
     /// Ports that LoadBalancer services may take on the nodes although SSH, the cluster or another program uses them

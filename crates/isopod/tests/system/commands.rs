@@ -128,7 +128,7 @@ pub fn take_their_flags_from_everywhere(cluster: &Cluster) {
         assert!(alone.directory.join(name).exists(), "{name} is not where the user was");
     }
     assert!(alone.kubectl("get service kubernetes -o jsonpath={.spec.clusterIP}").starts_with("10.50."));
-    output(&mut alone.isopod("kubeconfig --merge"));
+    output(&mut alone.isopod("kubeconfig merge"));
     let contexts = output(
         alone
             .machine

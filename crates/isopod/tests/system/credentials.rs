@@ -223,7 +223,7 @@ pub fn a_colleagues_kubeconfig_is_limited_and_can_be_revoked(cluster: &Cluster) 
         let path = server.directory.join(file);
         std::fs::write(
             &path,
-            server.isopod("kubeconfig --user ada --role view --namespace default --ttl 1h"),
+            server.isopod("kubeconfig create ada --role view --namespace default --ttl 1h"),
         )
         .unwrap();
         path
@@ -234,10 +234,7 @@ pub fn a_colleagues_kubeconfig_is_limited_and_can_be_revoked(cluster: &Cluster) 
         assert!(server.kubectl_as(&first, line).unwrap_err().contains("User \"ada\" cannot"), "{line}");
     }
     assert!(
-        server
-            .isopod("kubeconfig --list")
-            .lines()
-            .any(|line| line.starts_with("ada") && line.contains("view"))
+        server.isopod("kubeconfig list").lines().any(|line| line.starts_with("ada") && line.contains("view"))
     );
     let (mut watch, seen) = (server.machine.command("timeout"), server.directory.join("seen"));
     watch
@@ -253,7 +250,7 @@ pub fn a_colleagues_kubeconfig_is_limited_and_can_be_revoked(cluster: &Cluster) 
         watch.stdout(std::fs::File::create(&seen).unwrap()).stderr(Stdio::null()).spawn().unwrap();
     until("the watch", || std::fs::read_to_string(&seen).ok().filter(|text| text.contains("ADDED")));
 
-    server.isopod("kubeconfig --revoke ada");
+    server.isopod("kubeconfig revoke ada");
     assert_ne!(watch.wait().unwrap().code(), Some(124), "the watch outlived the revocation");
     assert!(!server.kubectl("get rolebindings -o name").contains("ada"));
     let second = issue("second");

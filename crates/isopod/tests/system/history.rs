@@ -26,7 +26,7 @@ pub fn limited_user(namespace: &Namespace<'_>, name: &str) -> PathBuf {
 fn user_with_role(namespace: &Namespace<'_>, name: &str, role: &str) -> PathBuf {
     let cluster = namespace.cluster;
     let mut isopod = cluster.machine.command(crate::sandbox::isopod());
-    isopod.args(["kubeconfig", "--user", name, "--role", role, "--namespace", namespace.name]);
+    isopod.args(["kubeconfig", "create", name, "--role", role, "--namespace", namespace.name]);
     isopod.arg("--data-dir").arg(cluster.data_dir()).arg("--run-dir").arg(cluster.run_dir());
     let path = cluster.directory.join(format!("{name}.yaml"));
     std::fs::write(&path, output(isopod.arg("--write-kubeconfig").arg(cluster.kubeconfig()))).unwrap();

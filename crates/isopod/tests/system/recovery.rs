@@ -179,7 +179,7 @@ pub fn runbooks_work_as_printed(cluster: &Cluster) {
     m.assert_cluster(["a", "b", "d"], "first");
     m.assert_refused("c", "isopod up", "isopod server rejoin");
     m.run("c", "isopod server rejoin --token-file ../a/data/server-token");
-    m.run("a", "isopod server remove d");
+    m.run("a", "isopod server delete d");
     m.await_end("d");
 
     // After a reset, only the Node of a lost server is left, and `why` advises the same command for it.
@@ -258,7 +258,7 @@ pub fn joins_resume_and_flags_must_agree(cluster: &Cluster) {
     m.run("c", "isopod down");
 
     m.run("d", &format!("export ISOPOD_DISABLE=ingress; {start}"));
-    logs("d", "isopod server remove c");
-    m.run("a", "isopod server remove c");
+    logs("d", "isopod server delete c");
+    m.run("a", "isopod server delete c");
     m.assert_cluster(["a", "b", "d"], "first second");
 }

@@ -210,9 +210,9 @@ fn move_and_erase_a_volume(site: &Site<'_>) {
     assert!(moved["claim"] == "default/notes" && moved["usedBytes"].as_u64() > Some(0), "{moved}");
 
     site.eventually("isopod trash list | grep default/notes");
-    site.on_laptop("isopod volume trash delete --dry-run");
-    assert_eq!(site.count("volume trash list"), 1);
-    site.on_laptop("isopod volume trash delete --yes");
+    site.on_laptop("isopod trash delete --dry-run");
+    assert_eq!(site.count("trash list"), 1);
+    site.on_laptop("isopod trash delete --yes");
     assert_eq!(site.count("trash list"), 0);
 }
 

@@ -104,7 +104,7 @@ pub fn secrets_are_encrypted_and_rotated_on_all_servers(cluster: &Cluster) {
     assert!(contains(&new) && !contains(&old) && !contains(VALUE.1));
     let restored = Server::new(cluster, 5);
 
-    // Isopod 0.1.0 sometimes left the file of --encryption-provider-config out of a snapshot.
+    // A stored snapshot may lack the file of --encryption-provider-config.
     let released =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster/snapshots/tests/released/joined-server.tar.gz");
     let remove_keys = r#"gzip -dc "$0" | tar --delete pki/encryption.yaml | gzip >"$1.keyless""#;

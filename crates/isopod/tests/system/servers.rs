@@ -179,7 +179,7 @@ fn has_lease_durations(server: &Server<'_>, of_leaders: &str, of_node: &str) -> 
 }
 
 pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
-    // A server started standalone, like every server of the first build of Isopod 0.1.0, which had no replication.
+    // A server started standalone, without replication.
     let first = Server::new(cluster, 2);
     first.up(&[]);
     first.kubectl("create configmap from-before --from-literal=a=b");

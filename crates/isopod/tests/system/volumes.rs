@@ -115,8 +115,8 @@ fn a_deleted_volume_returns_from_the_trash(several: &Several, name: &str, disk: 
     fs::write(disk.join(name).join("table"), vec![1; 4 << 20]).unwrap();
     several.apply(&volumes.to_string());
     wait_for_trash();
-    assert!(try_output(several.client("trash").arg("empty")).unwrap_err().contains("pass --yes"));
-    assert!(trash("empty --yes").contains("erased 1 volume, 4.2 MB"));
+    assert!(try_output(several.client("trash").arg("delete")).unwrap_err().contains("pass --yes"));
+    assert!(trash("delete --yes").contains("erased 1 volume, 4.2 MB"));
     assert_eq!(trash("list"), "the trash is empty\n");
 }
 

@@ -122,7 +122,7 @@ fn attached_owners<'a>(
         }
     }
 
-    // Isopod 0.2.0 and earlier, like other bridge plugins, name links at random, so their links can only be counted.
+    // Links with random names, such as those of other bridge plugins, can only be counted.
     let owners: BTreeSet<&str> = reservations.iter().map(|(_, owner)| owner.as_str()).collect();
     if unknown_ports > owners.difference(&attached).filter(|owner| is_listed(owner)).count() {
         return Err(Error::generic("the bridge has a pod that the container runtime does not list"));

@@ -72,16 +72,13 @@ fn chain(config: &Config, earlier: &Value) -> Vec<Value> {
     chain
 }
 
-/// Merges our plugins into one entry, which the runtime executes once, unless another program depends on the chain.
+/// Merges our plugins into one entry, which the runtime executes once, unless another program has replaced one.
 fn merge_own(config: &Config, mut chain: Vec<Value>) -> Vec<Value> {
     let own = own_plugins(config);
     let mut names = own.iter().filter_map(|plugin| plugin["type"].as_str());
     let is_replaced = names.any(|name| launchers::is_third_party(config, name));
-    // Multus keeps copies of this file. After a downgrade to Isopod 0.2.0 or earlier, the plugin `flannel` would ignore
-    // the host ports in a merged entry.
-    let is_wrapped = file_in_use(config).is_some_and(|first| first < path(config));
-    if is_replaced || is_wrapped {
-        tracing::debug!(is_replaced, is_wrapped, "keeping portmap and bandwidth as separate CNI plugins");
+    if is_replaced {
+        tracing::debug!("keeping portmap and bandwidth as separate CNI plugins");
         return chain;
     }
 
@@ -202,13 +199,13 @@ mod tests {
     }
 
     #[test]
-    fn multus_and_replaced_plugins_get_the_whole_chain() {
+    fn replaced_plugins_get_the_whole_chain() {
         let dir = tempfile::tempdir().unwrap();
         let config = config_in(dir.path());
         let merged = json!({"type": "flannel", "capabilities": {"portMappings": true, "bandwidth": true}});
         store(&path(&config), &json!({"plugins": [merged, {"type": "linkerd-cni"}]})).unwrap();
 
-        for theirs in ["net.d/00-multus.conf", "bin/flannel", "bin/portmap", "bin/bandwidth"] {
+        for theirs in ["bin/flannel", "bin/portmap", "bin/bandwidth"] {
             store(&dir.path().join(theirs), &json!({})).unwrap();
             assert_eq!(written_types(&config), "flannel portmap bandwidth linkerd-cni", "{theirs}");
 

@@ -2,7 +2,6 @@
 //!
 //! Each plugin is a relative link to a one-line script in `.isopod/`, whose interpreter is that program. A link to the
 //! program itself would dangle in a container that has mounted only the directory, where Multus looks for plugins.
-//! Isopod 0.2.0 and earlier replace links but not files, so the script is not in the link's place.
 
 use std::fs;
 use std::io::{self, ErrorKind, Read};
@@ -46,7 +45,7 @@ pub fn install(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the links and scripts that [`install`] made, and the plain links of Isopod 0.2.0 and earlier.
+/// Removes the links and scripts that [`install`] made, and links that lead straight to Isopod's program.
 pub fn remove(config: &Config) -> anyhow::Result<()> {
     let binary = binary(config)?;
     let scripts = config.cni_bin_dir.join(DIRECTORY);

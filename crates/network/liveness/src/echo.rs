@@ -1,8 +1,7 @@
 //! The bytes of pings, and of the other ICMP messages that matter. Pure.
 //!
-//! A ping's payload begins with a nonce. In release 0.6.0 that is all. Now a prober adds [`MAGIC`], its node's ID, and
-//! any number of hints, each a trend in two bytes and an ID. Hints thus need no port of their own, and pass wherever
-//! pings do. Release 0.6.0 does not read the pings that it receives.
+//! A ping's payload begins with a nonce. A prober adds [`MAGIC`], its node's ID, and any number of hints, each a trend
+//! in two bytes and an ID. Hints thus need no port of their own, and pass wherever pings do.
 
 use std::net::IpAddr;
 
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_of_release_0_6_0_shows_only_its_source() {
+    fn a_ping_with_only_a_nonce_shows_only_its_source() {
         let packet = [&[ECHO_REQUEST_V6; ICMP_HEADER_BYTES][..], &[7; 16]].concat();
         assert_eq!(read_request(&packet, SOURCE), Some(Heard::Other { source: SOURCE }));
     }

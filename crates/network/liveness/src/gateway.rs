@@ -12,8 +12,8 @@ pub const FORWARDING_PORT: u16 = 9;
 /// The destination port of that probe while it is forwarded. No program can listen there, and no Service leads there.
 pub const PORT_IN_TRANSIT: u16 = 0;
 
-/// The key in flannel's backend data by which a node says that it answers probes. Any other flannel, such as that of
-/// Isopod 0.4.0 and earlier, overwrites the data without this key, and so withdraws the promise.
+/// The key in flannel's backend data by which a node says that it answers probes. Any other flannel overwrites the data
+/// without this key, and so withdraws the promise.
 pub const ANNOUNCEMENT: &str = "AnswersProbes";
 
 /// The nftables condition for a probe that is being forwarded.

@@ -18,7 +18,7 @@ pub struct Survey {
     pub faults: Vec<String>,
     /// The ranges for which no time was left.
     pub undecided: usize,
-    /// The number of nodes that share no probed IP family with this one. Nodes of Isopod 0.4.0 and earlier are among
+    /// The number of nodes that share no probed IP family with this one. Nodes with another network plugin are among
     /// them, because they do not announce that they answer probes.
     pub skipped_nodes: usize,
 }

@@ -21,8 +21,7 @@ pub fn name(address: IpAddr) -> String {
     format!("{PREFIX}{last_bits:08x}")
 }
 
-/// Whether every port of `bridge` has a [`name`]. Ports that Isopod 0.2.0 and earlier or other plugins attached have
-/// random names instead.
+/// Whether every port of `bridge` has a [`name`]. Ports that other plugins attached have random names instead.
 pub fn are_all_named(bridge: &str) -> io::Result<bool> {
     let mut bridge_index = None;
     let mut masters_of_others = vec![];

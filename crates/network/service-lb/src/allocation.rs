@@ -140,8 +140,8 @@ impl<'a> Applicant<'a> {
     }
 }
 
-/// Explains that the Service stays at another address than its annotation names, if 0.6.0 or earlier gave it that
-/// address. Those releases ignored the annotation, and clients rely on the address by now.
+/// Explains that the Service stays at another address than its annotation names, if it got that address while the
+/// annotation had no effect. Clients rely on the address by now.
 ///
 /// The explanation begins with the request. Once the request differs from the stored explanation, the Service moves.
 fn postponement(service: &Service, request: &Request, pools: &[Pool]) -> Option<String> {

@@ -41,10 +41,11 @@ impl Config {
 
     /// Whether the service shares the nodes' addresses, unless it gets a pool address that it names.
     pub(crate) fn defaults_to_nodes(&self, service: &Service) -> bool {
-        // Isopod 0.1.0 recorded only addresses in a Service's status, and no ports.
+        // A stored status may have only addresses, and no ports.
         let has = addresses_now(service);
-        let is_from_0_1 = ports::published(service).is_empty() && has.iter().any(|ip| !self.is_in_pool(ip));
-        self.pools.is_empty() || Conditions::of(service).ports.is_some() || is_from_0_1
+        let has_only_addresses =
+            ports::published(service).is_empty() && has.iter().any(|ip| !self.is_in_pool(ip));
+        self.pools.is_empty() || Conditions::of(service).ports.is_some() || has_only_addresses
     }
 
     /// Whether `addresses`, which [`plan`] has given the service, are those of the nodes.
@@ -547,7 +548,7 @@ mod tests {
         let holds = json!([{"type": HOLDS_PORTS, "message": "80/TCP, IPv4", "status": "True", "reason": "Granted",
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
         let on_nodes = json!({"loadBalancer": at("192.0.2.1"), "conditions": holds});
-        let of_0_1 = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        let without_ports = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
         let naming = |address: &str| json!({"loadBalancerIP": address});
 
         struct Case<'a> {
@@ -562,7 +563,7 @@ mod tests {
         for case in [
             unchanged(),
             Case { name: "after no node was ready", status: &json!({"conditions": holds}), ..unchanged() },
-            Case { name: "of 0.1.0", status: &of_0_1, ..unchanged() },
+            Case { name: "without ports", status: &without_ports, ..unchanged() },
             Case { name: "with another port", spec: json!({"ports": [{"port": 81}]}), ..unchanged() },
             Case { name: "names the node", spec: naming("192.0.2.1"), ..unchanged() },
             Case {

@@ -132,14 +132,14 @@ pub fn held(service: &Service) -> BTreeSet<FamilyPort> {
     match Conditions::of(service).ports {
         Some(record) => {
             let items: BTreeSet<&str> = record.split(", ").collect();
-            // 0.6.0 and earlier recorded no families, as a port was held in both.
+            // A record without families holds its ports in both.
             let has_families = IpFamily::ALL.iter().any(|family| items.contains(family.name()));
             held.retain(|(family, (protocol, number))| {
                 items.contains(&*format!("{number}/{protocol}"))
                     && (!has_families || items.contains(family.name()))
             });
         }
-        // Isopod 0.1.0 recorded only addresses in a Service's status, and no ports.
+        // A stored status may have only addresses, and no ports.
         None if ingress(service).next().is_some() && published(service).is_empty() => {}
         None => held.clear(),
     }

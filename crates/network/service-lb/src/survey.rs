@@ -67,7 +67,7 @@ impl Survey<'_> {
             is_schedulable: own.is_some_and(|node| !node.is_cordoned),
         };
 
-        // Nodes of 0.6.0 also take the last Service for a shared address, and ignore messages about any other.
+        // All nodes must name the same Service for a shared address, so each takes the last.
         let uid = backends.last().and_then(|backend| backend.service.metadata.uid.as_deref());
         View {
             address,

@@ -163,8 +163,8 @@ struct Pulled {
     image_ref: String,
     /// By the image's name without tag and digest.
     credential_mapping: BTreeMap<String, Access>,
-    /// All full names by which the image was pulled. `None` if some are unknown, as in the records of Isopod 0.3.0 and
-    /// earlier, which stored no names.
+    /// All full names by which the image was pulled. `None` if some are unknown, as in a record that was stored without
+    /// names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pulled_names: Option<BTreeSet<String>>,
 }

@@ -42,10 +42,10 @@
 //! `local_path` manages the directories of the default StorageClass: it checks them before a deletion, and keeps the
 //! deleted directories in a `trash`.
 //!
-//! `host::bounded` makes the calls that a dead mount could block. `plugins::host_view` keeps the links that the
-//! host sees in `/var/lib/kubelet`. `runtime::anonymous_volumes` takes an image's `VOLUME` out of a container's OCI
-//! spec where it would hide one of the pod's volumes, and saves the files that containers have written there under
-//! Isopod 0.3.0 and earlier, which left the `VOLUME` in the spec.
+//! `host::bounded` makes the calls that a dead mount could block. `plugins::host_view` keeps the links that the host
+//! sees in `/var/lib/kubelet`. `runtime::anonymous_volumes` takes an image's `VOLUME` out of a container's OCI spec
+//! where it would hide one of the pod's volumes, and saves the files of containers that were started with the `VOLUME`
+//! in their spec.
 //!
 //! # Invariants
 //!

@@ -18,8 +18,8 @@ pub struct Config {
     pub has_node_name: bool,
     /// `--node-ip`.
     pub node_ips: Vec<IpAddr>,
-    /// True if the node has run before, and its pod network does not depend on `--node-ip`. Isopod 0.2.0 and earlier
-    /// kept no record of the machine's addresses, and accepted a `--node-ip` that a provider maps to the machine.
+    /// True if the node has run before, and its pod network does not depend on `--node-ip`. Without a record of the
+    /// machine's addresses, it may have run with a `--node-ip` that a provider maps to the machine.
     pub may_have_mapped_ip: bool,
     /// `--flannel-iface`.
     pub interface: Option<String>,

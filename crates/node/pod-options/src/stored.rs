@@ -1,7 +1,7 @@
 //! The names that objects and nodes hold from `isopod compose`, which was the first to use these features.
 //!
-//! No other part of a component spells them. They stay because a new name in a pod's template would restart the pod, and
-//! because administrators' policies and nodes of Isopod 0.4.0 know only these.
+//! No other part of a component spells them. They stay because a new name in a pod's template would restart the pod,
+//! and because administrators' policies may know only these.
 
 /// The other spelling of [`ANNOTATION`](crate::ANNOTATION).
 pub const EARLIER_ANNOTATION: &str = "compose.isopod.io/extras";

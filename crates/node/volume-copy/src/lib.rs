@@ -47,7 +47,6 @@ pub mod mirror;
 pub mod mounted;
 mod node;
 pub mod occupant;
-mod older_releases;
 mod pack;
 mod place;
 pub mod plan;

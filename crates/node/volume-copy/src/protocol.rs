@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::exclusions::Exclusions;
 use crate::listing::{Listing, Record};
-use crate::older_releases;
 pub use crate::place::DataLocation;
 use crate::replaced::{BringBack, Replaced};
 use crate::tree::CHUNK_BYTES;
@@ -23,7 +22,7 @@ use crate::wire::printable;
 
 /// The value of the `Upgrade` header that opens a connection.
 pub const PROTOCOL: &str = "isopod-volume-copy/1";
-/// Rises with each release that adds a request. Requests are never removed, so [`PROTOCOL`] stays.
+/// Rises with each release that adds a request. The last release's requests are always served, so [`PROTOCOL`] stays.
 const VERSION: u32 = 2;
 
 const MESSAGE: u8 = b'm';
@@ -46,15 +45,6 @@ pub enum Message {
     /// Asks whether a volume's directory exists. The answer is `Found`.
     Find {
         path: PathBuf,
-    },
-    /// Like `ReadPlaces`, for volumes only. Servers up to 0.5.0 send it.
-    Read {
-        paths: Vec<PathBuf>,
-        /// The fingerprints of archives that the server has. Such an archive is left out between `Begin` and `End`.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        known: Vec<u64>,
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        excluded: Vec<Exclusions>,
     },
     /// Asks to create a volume. The answer is `Placed`, or else `Ready`, and `Placed` after an archive and `End`.
     Write {
@@ -146,9 +136,6 @@ pub enum Message {
     Opened {
         in_use: bool,
         has_hooks: bool,
-        /// Always true. Without it, a server of 0.5.0 does not send `FetchChecksums`.
-        #[serde(default)]
-        has_checksums: bool,
     },
 
     /// Begins to write a new volume file by file. The answer is `Placed` if it exists, or else as for `Update`.
@@ -184,7 +171,7 @@ pub enum Message {
     Writable {
         /// The name of a single file.
         file: Option<Vec<u8>>,
-        /// Whether the node knows `MeasureKeeping`, `FindDatabase` and `ApplyKeeping`, as it does since 0.5.0.
+        /// Always true, and read only by 0.7.0, which otherwise refuses to restore onto the node.
         #[serde(default)]
         can_keep: bool,
     },
@@ -524,9 +511,6 @@ impl Connection {
             match decode(&payload)? {
                 Message::Working => self.note_progress(),
                 Message::UnknownRequest { version } => return Err(unknown_request(version)),
-                Message::Failed(why) if older_releases::is_unknown_request(&why) => {
-                    return Err(unknown_request(older_releases::VERSION));
-                }
                 Message::Failed(why) => return Err(io::Error::other(printable(&why))),
                 Message::End(mut report) => {
                     let texts = report

@@ -17,11 +17,7 @@ use crate::{checksums, stamp};
 pub fn serve_files(mut capture: Capture<'_>) -> io::Result<()> {
     let connection = capture.connection;
     let in_use = !capture.users.cgroups()?.is_empty();
-    connection.send(&Message::Opened {
-        in_use,
-        has_hooks: capture.users.has_hooks()?,
-        has_checksums: true,
-    })?;
+    connection.send(&Message::Opened { in_use, has_hooks: capture.users.has_hooks()? })?;
     send_changes(connection, |receiver| capture.catch_up(receiver).map(|()| Report::default()))?;
 
     while let Some(request) = connection.next_request()? {

@@ -36,7 +36,7 @@ pub struct Replaced {
     pub is_exact: bool,
     /// The receipt that the place had with these files.
     pub(crate) receipt: Option<String>,
-    /// Whether it is among the deleted volumes, where 0.5.0 put the replaced files of volumes.
+    /// Whether it is among the deleted volumes, and expires with them. Only stored records say so.
     pub(crate) expires: bool,
     /// Whether the directory is that of a retained volume, whose files are only copied.
     #[serde(default)]

@@ -85,13 +85,6 @@ impl Session<'_> {
                     known,
                 }));
             }
-            Message::Read { paths, known, excluded } => {
-                let places: Vec<DataLocation> = paths.into_iter().map(DataLocation::Volume).collect();
-                return Ok(Some(Job::ReadArchives {
-                    roots: self.prepare_reading(&places, excluded)?,
-                    known,
-                }));
-            }
             Message::Write { name, bytes, capacity } => {
                 let prepared = self.prepare_volume(&name, bytes, capacity)?;
                 return Ok(prepared.map(|(unfinished, path)| Job::WriteArchive { unfinished, path }));

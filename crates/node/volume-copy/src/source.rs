@@ -45,7 +45,7 @@ impl Source {
         let mut listings = vec![Listing::default(); places.len()];
         let is_urgent = !crate::priority::is_low();
         let conversation = Conversation::begin(stream, &Message::Open { places, is_urgent, excluded })?;
-        let Message::Opened { in_use, has_hooks, .. } = conversation.receive()? else {
+        let Message::Opened { in_use, has_hooks } = conversation.receive()? else {
             return Err(unexpected());
         };
 

@@ -38,22 +38,12 @@ pub enum NewVolume {
     Exists(Placed),
 }
 
-/// Receives the node's first answer. Refuses a node of 0.4.0, which would fail only after files have changed.
-fn first_answer(conversation: &Conversation) -> io::Result<Message> {
-    match conversation.receive()? {
-        Message::Writable { can_keep: false, .. } => {
-            Err(io::Error::other("the node cannot keep replaced files; upgrade Isopod there"))
-        }
-        answer => Ok(answer),
-    }
-}
-
 impl Target {
     pub fn new_volume(stream: UnixStream, volume: &Upload<'_>) -> io::Result<NewVolume> {
         let name = volume.name.to_owned();
         let request = Message::Create { name: name.clone(), bytes: volume.bytes, capacity: volume.capacity };
         let conversation = Conversation::begin(stream, &request)?;
-        match first_answer(&conversation)? {
+        match conversation.receive()? {
             Message::Placed(placed) if placed.path.ends_with(&name) => Ok(NewVolume::Exists(placed)),
             Message::Writable { .. } => Ok(NewVolume::Empty(Target {
                 conversation,
@@ -68,7 +58,7 @@ impl Target {
 
     pub fn on_node(stream: UnixStream, place: DataLocation, is_file: bool) -> io::Result<Target> {
         let conversation = Conversation::begin(stream, &Message::Update { place, is_file })?;
-        let single_file = match first_answer(&conversation)? {
+        let single_file = match conversation.receive()? {
             Message::Writable { file, .. } if file.is_some() == is_file => file.map(|name| join(ROOT, &name)),
             _ => return Err(unexpected()),
         };

@@ -63,8 +63,7 @@ fn unreadable(what: &str) -> impl Fn(io::Error) -> Error + '_ {
     move |e| Error::Unavailable(format!("{what}: {e}"))
 }
 
-/// Records the member and cluster that own the directory. The first build of Isopod 0.1.0, which has no replication,
-/// then refuses the directory.
+/// Records the member and cluster that own the directory. It then no longer opens as an unreplicated store.
 pub fn mark_owner(disk: &dyn Disk, owner: Owner) -> io::Result<()> {
     let temporary = format!("{VERSION_FILE}.tmp");
     let mut file = disk.append_to(&temporary, 0)?;
@@ -85,7 +84,8 @@ pub fn check_version(disk: &dyn Disk) -> Result<Option<Owner>, Error> {
             return Ok(None);
         }
         if let Some(owner) = Owner::parse(&text) {
-            // Isopod 0.1.0 marked a restored store for member 0, which Raft refused before anything was replicated.
+            // A store that was once restored may be marked for member 0, which Raft refused before anything was
+            // replicated.
             return Ok(Some(owner).filter(|owner| owner.member != 0));
         }
         if !text.is_empty() {

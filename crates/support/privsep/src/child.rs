@@ -29,7 +29,7 @@ use crate::sockets::{Port, WeakSocket};
 use crate::wire::{self, Reader, Writer};
 
 /// How often a child without a parent checks whether the file that it is tied to was deleted or replaced. Short, since
-/// Isopod 0.1.0, which does not know this process, tries only once to bind the child's ports.
+/// another program may be about to bind the child's ports.
 const CHECK_TIE_EVERY: Duration = Duration::from_millis(20);
 const AWAIT_PARENT_EVERY: Duration = Duration::from_secs(1);
 

@@ -51,7 +51,7 @@ impl Directory {
     }
 
     /// Children without a parent exit once `file` is deleted or replaced. Tie them to a file that every start replaces,
-    /// before it does: then they give up their ports to Isopod 0.1.0, which does not know them.
+    /// before it does: then they give up their ports if that start has no use for them.
     pub fn tie_to(&self, file: &Path) -> Result<(), Error> {
         let link = || {
             self.create()?;

@@ -57,7 +57,7 @@ pub async fn check(api: &JsonApi) -> Findings {
     let mut findings = Findings::default();
     match add_missing(api, &mut findings).await {
         Ok(()) => {}
-        // The role of a monitor that was made for 0.6.0 does not allow these requests.
+        // A monitor's role may not allow these requests.
         Err(error) if error.code() == Some(403) => {
             let text = "The scheduler and the controller manager were not checked, for lack of a permission.";
             findings.unobserved.push(text.to_owned());

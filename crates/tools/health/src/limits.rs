@@ -91,9 +91,7 @@ pub fn of_servers(capacities: &[Capacity], nodes: &[Node]) -> Vec<Limit> {
             usage,
             text: format!("Server {server} uses {} of its {} API connections", usage.used, usage.limit),
             consequence: "further clients wait, even kubelets and kubectl",
-            fix: "Upgrade the agents of version 0.6.0, which need 20 connections or more each. Stop clients that \
-                  leak connections, or add a server."
-                .to_owned(),
+            fix: "Stop clients that leak connections, or add a server.".to_owned(),
         }));
         limits.extend(store_disk.map(|usage| Limit {
             cause: "store-space",
@@ -212,7 +210,7 @@ pub async fn service_addresses(api: &JsonApi) -> Result<Vec<Limit>, ApiError> {
 pub async fn read_service_addresses(api: &JsonApi, findings: &mut Findings) -> Vec<Limit> {
     let prefix = format!("{PREFIX}service-addresses/");
     match service_addresses(api).await {
-        // The role of a monitor that was made for 0.6.0 does not allow these requests.
+        // A monitor's role may not allow these requests.
         Err(error) if error.code() == Some(403) => {
             findings
                 .unobserved
@@ -236,7 +234,7 @@ pub struct NeighbourTable {
     limit: u64,
 }
 
-/// Empty for the kubelets of upstream and of version 0.6.0.
+/// Empty for upstream's kubelets.
 pub async fn ask_for_neighbours(api: &JsonApi, node: &str) -> Result<Vec<NeighbourTable>, ApiError> {
     #[derive(Default, Deserialize)]
     #[serde(default)]

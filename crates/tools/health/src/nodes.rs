@@ -42,7 +42,7 @@ pub async fn check(api: &JsonApi, nodes: &[Node], roll: &RollCall) -> (Findings,
         let name = node.name();
         if node.has_readiness("True") && !roll.absent.contains_key(name) {
             ready.insert(name, node);
-            crate::own_faults::check(api, node, &mut findings).await;
+            crate::own_faults::check(node, &mut findings);
         } else {
             findings.notices.undecided.extend([
                 format!("disk/{name}/"),

@@ -1,6 +1,5 @@
 //! What a node reports of its own components and resolvers.
 
-use client::JsonApi;
 use liveness::OwnFault;
 use why::{Object, Step, Verdict};
 
@@ -8,21 +7,13 @@ use crate::findings::Findings;
 use crate::node::Node;
 
 /// `node` has to be Ready, as a machine that is down cannot withdraw its report.
-pub async fn check(api: &JsonApi, node: &Node, findings: &mut Findings) {
+pub fn check(node: &Node, findings: &mut Findings) {
     let name = node.name();
     for fault in OwnFault::ALL {
-        let Some(step) = problem(node, fault) else { continue };
-        if !matches!(fault, OwnFault::NotApplied(_)) || !runs_earlier_release(api, name).await {
+        if let Some(step) = problem(node, fault) {
             findings.add(format!("node/{name}/{}/", fault.cause()), step);
         }
     }
-}
-
-/// Whether `node` runs Isopod 0.5.0 or earlier, which does not update the conditions about failed attempts. A machine
-/// that loses power on trial boots its installed release, which may then leave the trial's conditions as they are.
-async fn runs_earlier_release(api: &JsonApi, node: &str) -> bool {
-    let lease = api.get_object(Some("kube-node-lease"), node).await;
-    lease.is_ok_and(|lease| !membership::version::reports_attempts(&lease))
 }
 
 fn problem(node: &Node, fault: OwnFault) -> Option<Step> {

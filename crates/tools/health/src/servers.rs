@@ -60,7 +60,7 @@ pub async fn check(api: &JsonApi) -> Checked {
         findings.tasks = findings.read("background tasks", "server/", answer).flatten().unwrap_or_default();
         let answer = unless_absent(api.get_as::<Vec<Expiry>>(expiries::PATH).await);
         expiring = findings.read("credentials", PREFIX, answer).flatten().unwrap_or_default();
-        // The role of a monitor that was made for 0.6.0 does not allow this request.
+        // A monitor's role may not allow this request.
         let answer = unless_absent(api.get_as::<Capacity>(capacity::PATH).await);
         if !answer.as_ref().is_err_and(|error| error.code() == Some(403)) {
             capacities.extend(findings.read("limits of the server", limits::PREFIX, answer).flatten());
@@ -122,7 +122,7 @@ fn add_server(findings: &mut Findings, server: &Server, now: Timestamp) {
     if !server.answers {
         let fix = format!(
             "Start it, or see isopod logs there. If it is gone for good: {}",
-            command!("isopod server remove", name)
+            command!("isopod server delete", name)
         );
         findings.add(key(server, "down"), broken("server-down", server, "does not answer").fix(fix));
         findings.notices.undecided.push(format!("server/{name}/"));

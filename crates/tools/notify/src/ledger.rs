@@ -27,8 +27,7 @@ struct Entry {
     absent_since: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reminded_at: Option<Timestamp>,
-    /// For a problem of several nodes: the keys of the single problems that it stands for. Version 0.6.0 ignores
-    /// them, and posts the single problems.
+    /// For a problem of several nodes: the keys of the single problems that it stands for.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     members: BTreeSet<String>,
 }

@@ -20,7 +20,7 @@ const RESTART_TIME: Duration = Duration::from_secs(3);
 /// A call to a machine that is off fails after this time.
 const CALL_LIMIT: Duration = Duration::from_secs(20);
 
-/// Servers `s1`, `s2` and so on, then agents `a001` and so on. All go from 0.5.0 to 0.6.0.
+/// Servers `s1`, `s2` and so on, then agents `a001` and so on. All go to the next minor version.
 pub fn machines(servers: usize, agents: usize) -> Vec<Machine> {
     let release = |version: &str| Release {
         version: version.into(),

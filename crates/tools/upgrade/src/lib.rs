@@ -11,7 +11,7 @@
 //! command.
 //!
 //! No progress is stored: a repeated command asks the machines what they have. The command needs nothing of the cluster
-//! that Isopod 0.4.0 lacks.
+//! that the last release lacks.
 
 #![forbid(unsafe_code)]
 

@@ -95,7 +95,7 @@ impl Machine {
     }
 }
 
-/// The three numbers of a version such as `0.6.0`.
+/// The three numbers of a version such as `1.2.3`.
 pub fn numbers(version: &str) -> [u32; 3] {
     let mut parts = version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or_default());
     [(); 3].map(|()| parts.next().unwrap_or_default())

@@ -394,8 +394,6 @@ install_package() {
 }
 
 install_tarball() {
-  # The installer of 0.4.0 would replace a unit that the user has edited.
-  grep -q share/isopod $work/tree/install.sh || cp "/etc/systemd/system/$unit" $work/tree/systemd/
   sh $work/tree/install.sh "${program%/bin/isopod}"
 }
 

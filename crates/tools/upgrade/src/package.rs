@@ -38,7 +38,7 @@ pub struct Contents {
     pub version: String,
     pub architecture: String,
     pub unpacked_bytes: u64,
-    /// The digest of its program. The Debian packages of 0.4.0 do not state it.
+    /// The digest of its program. `None` if a Debian package does not state it.
     pub program_sha256: Option<String>,
 }
 

@@ -81,7 +81,7 @@ impl Plan {
         } else if voters > 2 && answering.saturating_sub(1) * 2 <= voters {
             self.obstacles.push(format!(
                 "only {answering} of {voters} servers answer, so a restart would cost the quorum. Start the others, \
-                 or remove them with isopod server remove"
+                 or remove them with isopod server delete"
             ));
         }
     }
@@ -309,7 +309,7 @@ mod tests {
         Release { version: version.into(), sha256: format!("sha-{version}"), kubernetes: "v1.37.0".into() }
     }
 
-    /// `machines` is such as `s1:0.4.0 leader:0.4.0 a1:0.3.0:skipped`. Names of agents begin with `a`.
+    /// `machines` is such as `s1:1.2.0 leader:1.2.0 a1:1.1.0:skipped`. Names of agents begin with `a`.
     fn machines(machines: &str, target: &str) -> Vec<Machine> {
         let machine = |text: &str| {
             let words = Vec::from_iter(text.split(':'));

@@ -40,7 +40,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// Longer than a lease, so that a server that has crashed does not fail a change.
 const APPLIED_WITHIN: Duration = Duration::from_secs(40);
 /// How long to wait for a running server that the keyring does not know. A server that has just joined or ended may
-/// look for this long like one of Isopod 0.1.0, which has no keyring.
+/// look for this long like one without a keyring.
 const KNOWN_WITHIN: Duration = Duration::from_secs(12);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
@@ -54,13 +54,13 @@ pub enum Error {
     #[error("another server has changed the cluster's keys meanwhile; run the command again")]
     Overtaken,
     #[error(
-        "{0} cannot receive new keys: it runs an earlier release, or has not started. Upgrade it, start it, or remove it"
+        "{0} cannot receive new keys: it is no server of Isopod, or has not started. Start it, or remove it"
     )]
     Stranger(String),
     #[error(
         "this change needs all servers, and {} is not running. Start it, or remove it: {}",
         .0,
-        command!("isopod server remove", .0)
+        command!("isopod server delete", .0)
     )]
     Stopped(String),
     #[error(

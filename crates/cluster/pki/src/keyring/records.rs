@@ -23,7 +23,7 @@ const NEWEST: &str = "/registry/isopod-keyring/generation";
 const SERVERS: &str = "/registry/isopod-keyring/servers/";
 /// A key for each running server, which ends with its lease.
 const RUNNING: &str = "/registry/isopod-keyring/running/";
-/// A key for each running API server, of any release.
+/// A key for each running API server, with or without a keyring.
 const API_SERVERS: &str = "/registry/masterleases/";
 
 /// The newest generation.
@@ -191,7 +191,8 @@ impl Records {
             known = running.len();
         }
 
-        // A server that was downgraded to Isopod 0.1.0, which has no keyring, looks stopped here although it serves.
+        // An API server without a keyring, such as a standalone one on the same external datastore, would get no new
+        // keys.
         let serving = self.store.range(RangeRequest::new(KeyRange::prefix(API_SERVERS))).await?.count;
         let stranger = stranger
             .or_else(|| (serving > known).then(|| format!("one of the {serving} running API servers")));

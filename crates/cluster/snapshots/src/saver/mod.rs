@@ -133,8 +133,8 @@ impl Saver {
         if let Some(inventory) = inventory {
             let scheduled = match name {
                 SCHEDULED => Some(file_name(&snapshot.path)),
-                // Isopod 0.2.0 and earlier counted no objects, so the present count stands in for that of their last
-                // scheduled snapshot.
+                // The last scheduled snapshot before an upgrade may have no count of objects, so the present count
+                // stands in for it.
                 UPGRADE => self.newest_scheduled(),
                 _ => None,
             };

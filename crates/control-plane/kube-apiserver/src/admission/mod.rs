@@ -68,9 +68,6 @@ pub(crate) use plugins::Selection;
 pub use plugins::{DEFAULT_PLUGINS, SelectionError};
 
 pub use metrics::AdmissionMetrics;
-/// The name of `AdmissionMetrics` in the first build of Isopod 0.1.0, kept for compatibility.
-#[doc(hidden)]
-pub use metrics::AdmissionMetrics as Figures;
 
 /// The dependencies of admission plugins.
 pub struct Context {
@@ -380,8 +377,7 @@ impl Chain {
 impl Admission for Chain {
     async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         let began = Instant::now();
-        let outcome =
-            self.change(request).await.and_then(|()| options_annotation::add_earlier_spelling(request));
+        let outcome = self.change(request).await;
         pod_security::limited_users::mark_delegation(&self.context, request);
         self.context.metrics.step(Step::Admit, request.operation, outcome.is_err(), began.elapsed());
         outcome

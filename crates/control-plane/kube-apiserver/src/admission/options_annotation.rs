@@ -15,23 +15,25 @@ fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a Value> {
     object.at("metadata.annotations").get(key)
 }
 
-/// Copies a new pod's options annotation to its earlier name, `compose.isopod.io/extras`. Kubelets of Isopod 0.4.0 read
-/// only that name, and would start the pod without its options. Administrators' policies may also know only that name.
-pub(super) fn add_earlier_spelling(request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-    let target = (request.operation, request.group, request.resource, request.subresource);
-    if !matches!(target, (Operation::Create, "", "pods", "")) {
-        return Ok(());
-    }
-    let Some(text) = annotation(request.object, ANNOTATION).cloned() else { return Ok(()) };
-
-    if let Err(error) = Options::read(|key| annotation(request.object, key)?.as_str()) {
-        return Err(refuse(request, error.to_string()));
-    }
-    request.object["metadata"]["annotations"][EARLIER_ANNOTATION] = text;
-    Ok(())
+/// Refuses a new pod whose options are invalid, and any change of them.
+pub(super) fn check(request: &AdmissionRequest<'_>) -> Result<(), Status> {
+    check_new_pod(request)?;
+    check_unchanged(request)
 }
 
-pub(super) fn check(request: &AdmissionRequest<'_>) -> Result<(), Status> {
+fn check_new_pod(request: &AdmissionRequest<'_>) -> Result<(), Status> {
+    let target = (request.operation, request.group, request.resource, request.subresource);
+    if !matches!(target, (Operation::Create, "", "pods", ""))
+        || annotation(request.object, ANNOTATION).is_none()
+    {
+        return Ok(());
+    }
+
+    let options = Options::read(|key| annotation(request.object, key)?.as_str());
+    options.map(drop).map_err(|error| refuse(request, error.to_string()))
+}
+
+fn check_unchanged(request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let is_changed =
         |key: &str| match (request.operation, request.group, request.resource, request.subresource) {
             (Operation::Update, "", "pods", _) => {
@@ -90,7 +92,7 @@ mod tests {
     #[test]
     fn a_new_pod_may_have_options_and_a_binding_may_not() {
         for (resource, subresource, text, is_allowed) in [
-            ("pods", "", Some("a"), true),
+            ("pods", "", Some("{}"), true),
             ("pods", "binding", None, true),
             ("pods", "binding", Some("a"), false),
             ("bindings", "", Some("a"), false),
@@ -105,19 +107,18 @@ mod tests {
     }
 
     #[test]
-    fn a_new_pod_gets_valid_options_in_the_spelling_of_earlier_kubelets_too() {
+    fn a_new_pods_options_must_be_valid_and_agree_with_their_other_spelling() {
         const LIMIT: &str = r#"{"pidsLimit":5}"#;
-        for (given, expected) in [
-            (json!({ANNOTATION: LIMIT}), Some(json!({ANNOTATION: LIMIT, EARLIER_ANNOTATION: LIMIT}))),
-            (json!({EARLIER_ANNOTATION: LIMIT}), Some(json!({EARLIER_ANNOTATION: LIMIT}))),
-            (json!({ANNOTATION: LIMIT, EARLIER_ANNOTATION: "{}"}), None),
-            (json!({ANNOTATION: r#"{"pidLimit":5}"#}), None),
+        for (given, is_allowed) in [
+            (json!({ANNOTATION: LIMIT}), true),
+            (json!({EARLIER_ANNOTATION: LIMIT}), true),
+            (json!({ANNOTATION: LIMIT, EARLIER_ANNOTATION: LIMIT}), true),
+            (json!({ANNOTATION: LIMIT, EARLIER_ANNOTATION: "{}"}), false),
+            (json!({ANNOTATION: r#"{"pidLimit":5}"#}), false),
         ] {
             let mut request = Request::create("", "pods", json!({"metadata": {"annotations": given}}));
 
-            let outcome = request
-                .with(|r| add_earlier_spelling(r).map(|()| r.object["metadata"]["annotations"].clone()));
-            assert_eq!(outcome.ok(), expected, "{given}");
+            assert_eq!(request.with(|r| check(r)).is_ok(), is_allowed, "{given}");
         }
     }
 }

@@ -26,9 +26,6 @@ use tokio::time::Instant;
 
 use crate::census::Census;
 use crate::interfaces::{Allocators, Locked, Objects, Reservation, Writer};
-/// The name of [`number_range`] in the first build of Isopod 0.1.0, kept for compatibility.
-#[doc(hidden)]
-pub use number_range as band;
 use number_range::NumberRange;
 use service::Values;
 

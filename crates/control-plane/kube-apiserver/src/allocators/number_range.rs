@@ -14,9 +14,6 @@ pub struct NumberRange {
     pub static_part: u128,
 }
 
-#[doc(hidden)]
-pub use NumberRange as Band;
-
 impl NumberRange {
     pub fn contains(&self, number: u128) -> bool {
         (self.first..=self.last).contains(&number)

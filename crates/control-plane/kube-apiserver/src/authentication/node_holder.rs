@@ -85,7 +85,7 @@ impl Holder {
 
     /// Whether the holder has got a later certificate, for another key.
     pub fn has_renewed(&self, certificate: &Certificate) -> bool {
-        // Isopod 0.4.0 knows no renewals, so a join that it records leaves the previous machine's renewal in place.
+        // A renewal from before the join is the previous machine's.
         let own = self.renewed.as_ref().filter(|(time, _)| *time >= self.joined);
         own.is_some_and(|(time, key)| {
             !is_issued_since(certificate, *time) && *key != fingerprint(&certificate.public_key)
@@ -234,7 +234,7 @@ mod tests {
             assert!(answer.message.contains("kube-system/isopod-node-shed is malformed"), "{data}");
             assert_ne!(answer.reason, REPLACED);
 
-            // Isopod 0.4.0 and earlier write no entry for renewals.
+            // A stored record may have no entry for renewals.
             put_record(&objects, json!({"joined": joined, "keys": ""}));
             assert!(refusal(&objects, &certificates, &user, &chain).is_none());
         }

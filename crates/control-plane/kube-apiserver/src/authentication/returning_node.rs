@@ -68,7 +68,7 @@ fn judge(node: &str, certificate: &Certificate, known: &Known) -> Result<(), Sta
     if known.registered.is_none_or(is_after_expiry) {
         return refuse("its Node was deleted");
     }
-    // Isopod 0.4.0 and earlier record no renewals, but a node that outlived this certificate had another.
+    // The record may lack the renewal, but a node that outlived this certificate had another.
     if holder.has_renewed(certificate) || known.last_heard.is_some_and(is_after_expiry) {
         return refuse("the node has had a newer one");
     }

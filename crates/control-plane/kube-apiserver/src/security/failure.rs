@@ -13,44 +13,6 @@ pub fn internal(message: impl std::fmt::Display) -> Status {
     failure(500, "InternalError", format!("Internal error occurred: {message}"))
 }
 
-// These functions forward to `Status`, and are kept for programs written against the first build of Isopod 0.1.0. They
-// take the group before the resource.
-
-#[doc(hidden)]
-pub fn unauthorized() -> Status {
-    Status::unauthorized()
-}
-
-#[doc(hidden)]
-pub fn bad_request(message: impl Into<String>) -> Status {
-    Status::bad_request(message)
-}
-
-#[doc(hidden)]
-pub fn group_resource(group: &str, resource: &str) -> String {
-    apimachinery::status::qualified(resource, group)
-}
-
-#[doc(hidden)]
-pub fn forbidden(group: &str, resource: &str, name: &str, message: impl std::fmt::Display) -> Status {
-    Status::forbidden(resource, group, name, message)
-}
-
-#[doc(hidden)]
-pub fn not_found(group: &str, resource: &str, name: &str) -> Status {
-    Status::not_found(resource, group, name)
-}
-
-#[doc(hidden)]
-pub fn already_exists(group: &str, resource: &str, name: &str) -> Status {
-    Status::already_exists(resource, group, name)
-}
-
-#[doc(hidden)]
-pub fn conflict(group: &str, resource: &str, name: &str, why: impl std::fmt::Display) -> Status {
-    Status::conflict(resource, group, name, why)
-}
-
 /// A 422 for one field; `value` as it is printed.
 pub fn invalid_field(group: &str, kind: &str, name: &str, field: &str, value: &str, detail: &str) -> Status {
     invalid_cause(group, kind, name, "FieldValueInvalid", field, &format!("Invalid value: {value}: {detail}"))

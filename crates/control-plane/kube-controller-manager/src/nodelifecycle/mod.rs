@@ -253,12 +253,8 @@ impl Controller {
 
         let renewal = |lease: Lease| Some(lease.spec?.renew_time?.0);
         let cached = self.leases.get_typed(LEASE_NAMESPACE, name).and_then(renewal);
-        let live = match self.ctx.client.namespaced::<Lease>(LEASE_NAMESPACE).get_opt(name).await {
-            // The role that Isopod 0.3.0 and earlier give this controller forbids the read, and dead nodes must still
-            // be noticed.
-            Err(error) if error.code() == 403 => None,
-            result => result?.and_then(renewal),
-        };
+        let live =
+            self.ctx.client.namespaced::<Lease>(LEASE_NAMESPACE).get_opt(name).await?.and_then(renewal);
 
         let mut health = self.health.lock();
         let Some(health) = health.get_mut(name) else { return Ok(false) };
@@ -438,22 +434,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_silent_only_when_its_live_lease_stands_still_or_may_not_be_read() {
+    async fn a_node_is_silent_only_when_its_live_lease_stands_still() {
         let lease =
             |second: &str| json!({"spec": {"renewTime": format!("2026-01-01T00:00:{second}.000000Z")}});
-        for is_forbidden in [false, true] {
-            let mut api = FakeApi::with(vec![node(json!([]))]).await;
-            Arc::get_mut(&mut api.ctx.config).unwrap().node_monitor_grace_period = Duration::ZERO;
-            tokio::spawn(run(api.ctx.clone()));
+        let mut api = FakeApi::with(vec![node(json!([]))]).await;
+        Arc::get_mut(&mut api.ctx.config).unwrap().node_monitor_grace_period = Duration::ZERO;
+        tokio::spawn(run(api.ctx.clone()));
 
-            api.next(READ_LEASE).await.answer(200, &lease("10")).await;
-            api.next(READ_LEASE).await.fail(500, "InternalError").await;
-            api.next(READ_LEASE).await.answer(200, &lease("20")).await;
-            match is_forbidden {
-                true => api.next(READ_LEASE).await.fail(403, "Forbidden").await,
-                false => api.next(READ_LEASE).await.answer(200, &lease("20")).await,
-            }
-            api.next("PUT /api/v1/nodes/a/status").await;
-        }
+        api.next(READ_LEASE).await.answer(200, &lease("10")).await;
+        api.next(READ_LEASE).await.fail(500, "InternalError").await;
+        api.next(READ_LEASE).await.answer(200, &lease("20")).await;
+        api.next(READ_LEASE).await.answer(200, &lease("20")).await;
+        api.next("PUT /api/v1/nodes/a/status").await;
     }
 }

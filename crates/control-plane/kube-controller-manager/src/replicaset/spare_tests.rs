@@ -19,8 +19,7 @@ fn set(replicas: i32) -> Value {
         "selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}}}}})
 }
 
-/// Reads a name, a state, and the age of both in seconds. The pods `a1` and `a2` are spares for `a`. The replica `f` has
-/// files in an `emptyDir`.
+/// Reads a name, a state, and the age of both in seconds. The pods `a1` and `a2` are spares for `a`.
 fn pod(text: &str) -> Value {
     let words: Vec<&str> = text.split(' ').collect();
     let [name, state, seconds] = words[..] else { panic!("{text}") };
@@ -39,9 +38,6 @@ fn pod(text: &str) -> Value {
 
     if name.len() > 1 {
         pod["metadata"]["annotations"] = json!({"isopod.io/spare-for": &name[..1]});
-    }
-    if name.starts_with('f') {
-        pod["spec"]["volumes"] = json!([{"name": "files", "emptyDir": {}}]);
     }
     if state == "evicted" {
         pod["metadata"]["deletionTimestamp"] = json!(since);
@@ -114,18 +110,6 @@ async fn a_spare_becomes_an_ordinary_pod_when_the_original_is_deleted() {
 async fn a_spare_on_another_silent_node_gets_a_spare_too() {
     check(1, "a stranded 90, a1 stranded 0", "spare for a").await;
     check(1, "a stranded 90, a1 stranded 60, a2 ready 0", "delete a a1").await;
-}
-
-#[tokio::test]
-async fn a_pod_with_an_empty_dir_gets_no_spare_even_if_an_older_server_requests_one() {
-    check(1, "f stranded 0", "nothing").await;
-}
-
-#[tokio::test]
-async fn an_original_with_an_empty_dir_outlasts_the_spare_that_an_older_release_made() {
-    check(1, "f stranded 90, f1 ready 80", "nothing").await;
-    check(1, "f unready 9000, f1 ready 9000", "nothing").await;
-    check(1, "f ready 0, f1 ready 80", "delete f1").await;
 }
 
 #[tokio::test]

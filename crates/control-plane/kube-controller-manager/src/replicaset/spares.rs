@@ -60,9 +60,7 @@ impl Spares {
 
     /// The names of the replicas that need a spare, because all their pods are on silent nodes.
     pub(super) fn missing(&self) -> impl Iterator<Item = &String> {
-        // Only a server that runs 0.5.0 requests a spare for a pod with an `emptyDir`.
-        let needs_spare = |pod: &Arc<PodView>| pod.is_stranded() && !pod.spec.has_empty_dir;
-        self.0.iter().filter(move |(_, copies)| copies.iter().all(needs_spare)).map(|(name, _)| name)
+        self.0.iter().filter(|(_, copies)| copies.iter().all(|pod| pod.is_stranded())).map(|(name, _)| name)
     }
 
     /// The copies that a ready copy of the same replica has made needless.
@@ -79,12 +77,6 @@ impl Spares {
 
 /// The copy that stays, or `None` while that is open. `copies` begins with the original.
 fn survivor(copies: &[Arc<PodView>]) -> Option<&Arc<PodView>> {
-    // Only 0.5.0 creates a spare for a pod with an `emptyDir`. It keeps the original's files, and so must an upgrade.
-    let original = copies.first()?;
-    if original.spec.has_empty_dir {
-        return original.is_ready().then_some(original);
-    }
-
     // If several copies are ready, the newest has had the clients while the others were away.
     copies.iter().rfind(|copy| copy.is_ready())
 }

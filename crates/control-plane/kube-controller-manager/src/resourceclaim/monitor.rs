@@ -1,5 +1,4 @@
-//! Metrics about ResourceClaims. Each has the name that Kubernetes gives it and, for existing dashboards, the name that
-//! it had in Isopod 0.3.0.
+//! Metrics about ResourceClaims, with the names that Kubernetes gives them.
 
 use apimachinery::pod_resources::EXTENDED_CLAIM_ANNOTATION;
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -28,31 +27,25 @@ fn source(claim: &ResourceClaim) -> &'static str {
 }
 
 pub(super) fn count_create(families: &Families, claim: &ResourceClaim, succeeded: bool) {
-    for name in
-        ["dynamic_resource_allocation_resourceclaim_creates_total", "resourceclaim_controller_creates_total"]
-    {
-        let counter = families.counter(
-            name,
-            "[ALPHA] Attempts to create a ResourceClaim from a template.",
-            &["status", "admin_access"],
-        );
-        counter.inc(&[if succeeded { "success" } else { "failure" }, label(has_admin_access(claim))]);
-    }
+    let counter = families.counter(
+        "dynamic_resource_allocation_resourceclaim_creates_total",
+        "[ALPHA] Attempts to create a ResourceClaim from a template.",
+        &["status", "admin_access"],
+    );
+    counter.inc(&[if succeeded { "success" } else { "failure" }, label(has_admin_access(claim))]);
 }
 
 /// Adds `change` to the series of a claim. A series without claims is removed, as upstream exports none.
 pub(super) fn count_claim(families: &Families, claim: &ResourceClaim, change: f64) {
-    for name in ["dynamic_resource_allocation_resource_claims", "resourceclaim_controller_resource_claims"] {
-        let gauge = families.gauge(
-            name,
-            "[ALPHA] ResourceClaims that exist. Those that users created have no source.",
-            &["allocated", "admin_access", "source"],
-        );
-        let labels = [label(claims::is_allocated(claim)), label(has_admin_access(claim)), source(claim)];
-        gauge.add(&labels, change);
-        if gauge.get(&labels) <= 0.0 {
-            gauge.forget(|series| series.iter().map(String::as_str).eq(labels));
-        }
+    let gauge = families.gauge(
+        "dynamic_resource_allocation_resource_claims",
+        "[ALPHA] ResourceClaims that exist. Those that users created have no source.",
+        &["allocated", "admin_access", "source"],
+    );
+    let labels = [label(claims::is_allocated(claim)), label(has_admin_access(claim)), source(claim)];
+    gauge.add(&labels, change);
+    if gauge.get(&labels) <= 0.0 {
+        gauge.forget(|series| series.iter().map(String::as_str).eq(labels));
     }
 }
 

@@ -63,8 +63,6 @@ pub(crate) struct Spec {
     /// The node that the pod's affinity names.
     #[serde(rename = "affinity", deserialize_with = "named_node")]
     pinned_to: Option<Box<str>>,
-    #[serde(rename = "volumes", deserialize_with = "any_empty_dir")]
-    pub(crate) has_empty_dir: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -127,17 +125,6 @@ struct ContainerStatus {
 
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Ok(Option::<IgnoredAny>::deserialize(deserializer)?.is_some())
-}
-
-fn any_empty_dir<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Volume {
-        empty_dir: Option<IgnoredAny>,
-    }
-
-    let volumes = Option::<Vec<Volume>>::deserialize(deserializer)?.unwrap_or_default();
-    Ok(volumes.iter().any(|volume| volume.empty_dir.is_some()))
 }
 
 fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Readiness, D::Error> {

@@ -139,7 +139,7 @@ impl UsualPaths {
             return Ok(host_view::create(root)?);
         }
 
-        // The kubelet's directory may have moved, and Isopod 0.3.0 linked to the directory itself.
+        // The kubelet's directory may have moved, and an existing link may lead to the directory itself.
         self.unlink_kubelet_dir()?;
         self.remove_abandoned_link()?;
         if is_same_file(root, &self.kubelet_dir) {

@@ -77,10 +77,6 @@ pub async fn publish(installation: &Installation, host: &str, consent: Consent) 
 fn check_servers(servers: &[Server]) -> Result<()> {
     for Server { name, about, .. } in servers.iter().filter(|server| server.answers) {
         ensure!(
-            about.serves_console,
-            "the server {name} is too old to serve the console. Run: isopod upgrade"
-        );
-        ensure!(
             about.installed.is_none(),
             "the server {name} is trying a new release, and may yet undo the upgrade. Publish the console after the upgrade"
         );
@@ -279,12 +275,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_server_that_answers_must_have_installed_a_release_with_the_console() {
+    fn the_console_is_not_published_during_a_trial() {
         for (answers, about, want) in [
-            (true, json!({"servesConsole": true}), "allowed"),
+            (true, json!({"version": "0.8.0"}), "allowed"),
             (false, json!({}), "allowed"),
-            (true, json!({"version": "0.6.0"}), "the server b is too old"),
-            (true, json!({"servesConsole": true, "installed": "0.6.0"}), "after the upgrade"),
+            (true, json!({"version": "0.8.0", "installed": "0.7.0"}), "after the upgrade"),
         ] {
             let server = json!({"name": "b", "url": "", "votes": true, "leads": false, "answers": answers, "about": about});
             let outcome = check_servers(&[serde_json::from_value(server).unwrap()]);

@@ -113,27 +113,12 @@ fn the_short_help_has_the_usual_flags_and_the_long_help_has_all() {
 }
 
 #[test]
-fn the_agents_short_help_has_the_flags_whose_variables_are_set() {
-    let agent = Command::new("agent")
-        .arg(Arg::new("set").long("set").env("PATH"))
-        .arg(Arg::new("unset").long("unset").env("ISOPOD_NO_SUCH_VARIABLE"));
-    let usage = Usage { command: "agent", usual_flags: Vec::new(), examples: Vec::new() };
-
-    let text = keep_usual_flags(agent, &usage).render_help().to_string();
-
-    // The get-isopod.sh of 0.5.0 depends on the indentation.
-    assert!(text.contains("\n      --set ") && !text.contains("--unset"), "{text}");
-}
-
-#[test]
 fn second_spellings_work_but_are_not_shown() {
     let mut definition = built();
-    for line in ["isopod volume trash ls", "isopod kubeconfig --merge", "isopod apps"] {
+    for line in ["isopod trash ls", "isopod snapshot save", "isopod server remove a"] {
         match_line(&mut definition, words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
     }
 
-    assert!(!help("volume --help").contains("trash"));
-    assert!(!help("kubeconfig --help").contains("--merge"));
     for (path, command) in shown_commands(&definition) {
         assert_eq!(command.get_visible_aliases().next(), None, "{path}");
     }

@@ -160,12 +160,6 @@ impl Local {
 }
 
 fn starting(progress: Progress, log: &str) -> Outage {
-    if let Some(refusal) = progress.refusal {
-        let fix = format!("Remove this cause. The server's log has more ({log}).");
-        return Outage::new("server-refuses-to-start", "The server refuses to start.", fix)
-            .with(refusal.lines());
-    }
-
     let fix = format!("Wait. If it takes minutes, read the server's log ({log}).");
     Outage::new("server-starting", "The server is still starting.", fix)
         .with(progress.steps.last().map(|step| format!("Its latest step: {}", step.what)))

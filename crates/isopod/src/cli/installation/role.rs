@@ -93,8 +93,8 @@ impl Local {
         has("cluster.json") && (!has_store || self.runs_agent() || self.has_joined_after_removal())
     }
 
-    /// Whether this is a server that was removed from its cluster, and has joined as an agent since. An agent of 0.6.0
-    /// saved no flags, and its file may also be left from before it became a server.
+    /// Whether this is a server that was removed from its cluster, and has joined as an agent since. An agent's file
+    /// without flags may be left from before it became a server.
     fn has_joined_after_removal(&self) -> bool {
         let marker = Marker::read(&self.data_dir).ok().flatten();
         marker.is_some_and(|marker| marker.stage == Some(Stage::Removed))

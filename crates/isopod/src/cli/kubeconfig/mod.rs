@@ -8,7 +8,7 @@ mod merge;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use clap::builder::NonEmptyStringValueParser;
 use credentials::users::Wanted;
 use serde_json::Value;
@@ -24,27 +24,6 @@ const TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 pub struct Flags {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The same as the command merge
-    #[arg(long, hide = true)]
-    merge: bool,
-    /// As the command create, with the server's own address and the context isopod
-    #[arg(long, value_name = "NAME", requires = "role", hide = true)]
-    user: Option<String>,
-    /// The role of --user
-    #[arg(long, requires = "user", hide = true)]
-    role: Option<String>,
-    /// The namespace of --user [default: the whole cluster]
-    #[arg(short, long, requires = "user", hide = true)]
-    namespace: Option<String>,
-    /// Lifetime of the kubeconfig of --user [default: 90d]
-    #[arg(long, requires = "user", value_parser = terminal::duration::parse, hide = true)]
-    ttl: Option<Duration>,
-    /// The same as the command list
-    #[arg(long, hide = true)]
-    list: bool,
-    /// The same as the command revoke
-    #[arg(long, value_name = "NAME", hide = true)]
-    revoke: Option<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -88,20 +67,9 @@ enum Command {
 }
 
 pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
-    let Flags { command, merge, user, role, namespace, ttl, list, revoke } = flags;
-    match (command, merge, user.zip(role), list, revoke) {
-        (None, false, None, false, None) => admin::issue(installation, "printed").await.map(print),
-        (Some(command), false, None, false, None) => run_command(installation, command).await,
-        (None, true, None, false, None) => merge::own(installation).await,
-        (None, false, Some((name, role)), false, None) => {
-            let wanted = Wanted { name, role, namespace, ttl: ttl.unwrap_or(TTL) };
-            colleagues::issue(installation, wanted).await.map(print)
-        }
-        (None, false, None, true, None) => colleagues::list(installation, Output::default()).await,
-        (None, false, None, false, Some(name)) => {
-            colleagues::revoke(installation, &name, Consent::default()).await
-        }
-        _ => bail!("choose one of --merge, --user, --list and --revoke, or a command"),
+    match flags.command {
+        None => admin::issue(installation, "printed").await.map(print),
+        Some(command) => run_command(installation, command).await,
     }
 }
 

@@ -2,16 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use admin_api::{Call, Error, Request};
+use admin_api::{Call, Request};
 use anyhow::{Context, Result, bail};
-use client::{JsonApi, unless_absent};
-use serde_json::json;
 use snapshots::{Bucket, Config, Saved};
 use terminal::{note, print_line};
 
 use crate::cli::installation::Installation;
 use crate::cli::remote;
-use crate::server::admin_commands::EXTERNAL_DATASTORE;
 
 const NOT_UPLOADED: &str = "the snapshot was saved, but not uploaded";
 const SEALED: &str =
@@ -28,14 +25,8 @@ pub async fn run(installation: &Installation, name: &str) -> Result<()> {
 
     let client = installation.client().await?;
     installation.announce();
-    let saved: Saved = serde_json::from_value(match Call::start(&client, &request).await {
-        // Servers of Isopod 0.3.0 and earlier have only the route below, and scripts may have a role only for it.
-        Err(Error::Unsupported | Error::Forbidden(_)) => {
-            let answer = JsonApi::new(client).post(snapshots::PATH, &json!({"name": name})).await;
-            unless_absent(answer)?.context(EXTERNAL_DATASTORE)?
-        }
-        call => remote::follow(call?).await?,
-    })?;
+    let call = Call::start(&client, &request).await?;
+    let saved: Saved = serde_json::from_value(remote::follow(call).await?)?;
 
     if saved.without_quorum {
         note!(

@@ -196,7 +196,7 @@ fn stop_ingress(machine: &Machine) {
 
 /// "A server is lost" of docs/guides/recovery.md. The new server has no configuration, and inherits the cluster's.
 fn replace(stage: &mut Stage<'_>, victim: usize) {
-    stage.cluster.run(stage.witness, &format!("server remove {}", stage.name(victim)));
+    stage.cluster.run(stage.witness, &format!("server delete {}", stage.name(victim)));
     stage.cluster.members.retain(|at| *at != victim);
 
     let machine = &stage.cluster.machines[victim];

@@ -47,7 +47,7 @@ impl Operator<'_> {
             self.machine(at).cut_power();
         }
         command.kill();
-        let asks_server = ["token", "certificates", "secrets-encrypt", "snapshot save", "server remove"];
+        let asks_server = ["token", "certificates", "secrets-encrypt", "snapshot save", "server delete"];
         if cuts_power && asks_server.iter().any(|begin| line.starts_with(begin)) {
             self.cluster.run(at, "up");
         }
@@ -91,7 +91,7 @@ impl Operator<'_> {
     /// A command that was killed after it had done its work is refused the second time.
     fn finish_as_told(&self, at: usize, line: &str, why: String) -> Result<String, String> {
         let is = |command: &str, refusal: &str| line.starts_with(command) && why.contains(refusal);
-        if is("server remove", "not found") || is("certificates revoke", "no earlier") {
+        if is("server delete", "not found") || is("certificates revoke", "no earlier") {
             Ok(why)
         } else if is("snapshot restore", "restore with --force") {
             self.cluster.finish(self.cluster.start(at, &format!("{line} --force")))

@@ -144,7 +144,7 @@ impl Operator<'_> {
 
     fn take_out(&mut self, at: usize) {
         let others: Vec<usize> = self.sound().into_iter().filter(|other| *other != at).collect();
-        let (other, line) = (self.any(&others), format!("server remove {}", self.machine(at).name));
+        let (other, line) = (self.any(&others), format!("server delete {}", self.machine(at).name));
         self.run(other, &line);
         self.forget(at);
         until_true("the exit of a removed server", || !self.machine(at).runs());

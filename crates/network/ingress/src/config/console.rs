@@ -1,6 +1,7 @@
 //! The Ingress that publishes Isopod's console, and the backend that the proxy gives it. Pure.
 //!
-//! The Ingress' backend is a resource and not a Service, so a proxy of 0.6.0 answers 503 for it.
+//! The Ingress' backend is a resource and not a Service, so a proxy that does not know the console sends its requests
+//! nowhere.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -29,8 +30,8 @@ pub fn host(ingress: &Ingress) -> Option<&str> {
     (is_consoles && !host.is_empty() && !host.starts_with('*')).then_some(host)
 }
 
-/// The API servers as a backend. It gets no request unless the server has agreed to [`PROTOCOL`], so a server of 0.6.0
-/// never shows its API at the console's host.
+/// The API servers as a backend. It gets no request unless the server has agreed to [`PROTOCOL`], so a server without
+/// the console never shows its API at the console's host.
 pub fn backend(objects: &impl Objects) -> Result<Backend, TlsError> {
     let authority = objects.config_map(AUTHORITY).and_then(|map| map.data?.remove("ca.crt"));
     let trust = Trust::Bundle(authority.unwrap_or_default().into_bytes());

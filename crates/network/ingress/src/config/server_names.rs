@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::ConfigMap;
 
 use crate::config::claims::is_within;
-use crate::config::private_names::is_in_domain;
 
 /// The ConfigMap in `kube-system` in which the servers publish their names, for all proxies and issuers.
 pub const CONFIG_MAP: &str = "isopod-server-names";
@@ -47,11 +46,6 @@ pub fn covered_by(servers: &BTreeSet<String>, host: &str) -> Vec<String> {
     normalized(servers).filter(|name| is_within(name, host)).collect()
 }
 
-/// The names that a certificate for a domain and its wildcard may be valid for.
-pub fn in_domain(servers: &BTreeSet<String>, domain: &str) -> Vec<String> {
-    normalized(servers).filter(|name| is_in_domain(name, domain) || is_within(domain, name)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -69,15 +63,5 @@ mod tests {
 
         assert!(read(None).is_err());
         assert!(read(Some(&config_map(json!({})))).is_err());
-    }
-
-    #[test]
-    fn a_domain_has_the_names_within_it_and_the_wildcards_that_match_it() {
-        let servers = ["node", "192.0.2.1", "API.example.com.", "*.k8s.example.com", "notexample.com"];
-        let servers = servers.map(String::from).into();
-
-        assert_eq!(in_domain(&servers, "example.com"), ["*.k8s.example.com", "api.example.com"]);
-        assert_eq!(in_domain(&servers, "a.k8s.example.com"), ["*.k8s.example.com"]);
-        assert!(in_domain(&servers, "example.org").is_empty());
     }
 }

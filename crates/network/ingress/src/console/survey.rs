@@ -19,7 +19,6 @@ use crate::config::overview::HttpsOverview;
 use crate::config::ports::ports_taken_by;
 use crate::config::{annotations, objects, server_names, table};
 use crate::privileged::acme::owners;
-use crate::privileged::announcement::SERVES_CONSOLE;
 use crate::privileged::private_ca;
 use crate::{CLASS, HTTP_PORT, HTTPS_PORT, PROXY_LABEL};
 
@@ -129,15 +128,6 @@ impl Survey {
             "no server runs the Ingress proxy. It needs a server that is also a node, on which no other program has \
              the ports 80 and 443"
         );
-
-        for proxy in &self.proxies {
-            let node = proxy.endpoints.iter().flatten().find_map(|endpoint| endpoint.node_name.as_deref());
-            ensure!(
-                proxy.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(SERVES_CONSOLE)),
-                "the Ingress proxy of {} is too old to keep the console's host from tenants. Run: isopod upgrade",
-                node.unwrap_or("a server")
-            );
-        }
 
         let addresses: Vec<IpAddr> = self.proxy_addresses().iter().map(SocketAddr::ip).collect();
         let mut services = self.services.iter();

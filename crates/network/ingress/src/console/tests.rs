@@ -4,7 +4,6 @@ use serde::de::DeserializeOwned;
 use super::*;
 use crate::CONTROLLER;
 use crate::config::certificates::{ISSUED, hash};
-use crate::privileged::announcement::SERVES_CONSOLE;
 
 const HOST: &str = "console.lab.lan";
 const NOW: i64 = 1_900_000_000;
@@ -15,7 +14,7 @@ fn read<T: DeserializeOwned>(value: Value) -> T {
 
 /// A cluster with one server and nothing else, whose private CA has not been used yet.
 fn fresh() -> Survey {
-    let proxy = json!({"metadata": {"annotations": {SERVES_CONSOLE: "true"}}, "addressType": "IPv4",
+    let proxy = json!({"metadata": {}, "addressType": "IPv4",
         "endpoints": [{"addresses": ["192.0.2.1"], "nodeName": "nas"}], "ports": [{"name": "https", "port": 443}]});
     let overview = read(json!({"privateNames": {"awaitsFirstUse": true}}));
     Survey {
@@ -67,7 +66,7 @@ fn only_a_plain_host_name_is_accepted() {
 }
 
 #[test]
-fn the_stored_ingress_has_no_backend_that_release_0_6_serves() {
+fn the_stored_ingress_keeps_its_form() {
     let stored = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"namespace": "kube-system", "name": "isopod-console"},
         "spec": {"ingressClassName": "isopod", "tls": [{"hosts": [HOST], "secretName": "isopod-console-tls"}],
@@ -79,11 +78,10 @@ fn the_stored_ingress_has_no_backend_that_release_0_6_serves() {
 }
 
 #[test]
-fn publishing_needs_a_current_proxy_that_holds_its_ports() {
+fn publishing_needs_a_proxy_that_holds_its_ports() {
     assert_verdict("allowed", |_| {});
     assert_verdict("--disable", |survey| survey.classes.clear());
     assert_verdict("no server runs", |survey| survey.proxies.clear());
-    assert_verdict("proxy of nas is too old", |survey| survey.proxies[0].metadata.annotations = None);
 
     let rival = of_shop("Service", json!({"externalIPs": ["192.0.2.1"], "ports": [{"port": 443}]}));
     assert_verdict("go to service shop/web instead", |survey| survey.services.push(rival));

@@ -11,8 +11,8 @@ use serde_json::json;
 use crate::config::node::Config;
 use crate::{NAMESPACE, PROXY_LABEL, PROXY_SERVICE};
 
-/// On a proxy's EndpointSlice. A proxy of 0.6.0 lacks it, and would let a tenant share the console's host.
-pub const SERVES_CONSOLE: &str = "ingress.isopod.local/serves-console";
+/// On a proxy's EndpointSlice. Only 0.7.0 reads it, and refuses to publish the console without it.
+const SERVES_CONSOLE: &str = "ingress.isopod.local/serves-console";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes this node's proxy known, so that its addresses get into the status of Ingresses and Gateways.

@@ -1,7 +1,7 @@
 //! Publishes the servers' names, which proxies and issuers cannot know otherwise.
 //!
 //! Every server publishes the names of all, without an election. So a new name is reserved as soon as its server
-//! starts, and the first upgraded server's proxy does not wait for a leader that still runs 0.5.0.
+//! starts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

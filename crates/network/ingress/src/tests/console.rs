@@ -194,7 +194,7 @@ async fn only_a_verified_server_that_agrees_to_the_protocol_gets_requests() {
     let mut cluster = Cluster::new().await;
     let forged = Holder::new("forged", &[SERVER_NAME], Some(&cluster.tenant_ca));
     let unfit = [
-        ("of 0.6.0", api_server(&cluster.server_certificate, &["h2", "http/1.1"]).await),
+        ("without the console", api_server(&cluster.server_certificate, &["h2", "http/1.1"]).await),
         ("without ALPN", api_server(&cluster.server_certificate, &[]).await),
         ("of another CA", api_server(&forged, &[PROTOCOL]).await),
     ];

@@ -377,8 +377,8 @@ impl Detector {
         answering
     }
 
-    /// Whether a watched peer fails to watch this node in return. Its Isopod may be stopped or of release 0.6.0, or a
-    /// firewall may drop pings. Deaths elsewhere may then cause no hint.
+    /// Whether a watched peer fails to watch this node in return. Its Isopod may be stopped, or a firewall may drop
+    /// pings. Deaths elsewhere may then cause no hint.
     fn lacks_hints(&self) -> bool {
         self.watched.iter().any(|index| {
             let peer = &self.peers[*index];

@@ -1,7 +1,7 @@
 //! The hints that a node has yet to send to the others. Pure.
 //!
 //! The node that finds a change tells all others itself. Nobody passes a hint on, so a forged hint does not multiply,
-//! and a dead node or one of release 0.6.0 cannot lose it on the way.
+//! and a dead node cannot lose it on the way.
 
 use super::probes::{HINTS_PER_PING, Hint};
 

@@ -59,7 +59,7 @@ pub struct Hint {
 pub enum Heard {
     /// From a prober that sends and understands hints.
     Prober { sender: NodeId, hints: Vec<Hint> },
-    /// From any other program, such as the prober of release 0.6.0.
+    /// From any other program, such as `ping`.
     Other { source: IpAddr },
 }
 

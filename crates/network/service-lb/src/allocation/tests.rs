@@ -21,7 +21,7 @@ fn udp() -> Value {
     json!([{"port": 53, "protocol": "UDP"}])
 }
 
-/// Gives the Service a status as 0.6.0 wrote it.
+/// Gives the Service a status without conditions.
 fn put_at(service: &mut Service, addresses: &[IpAddr]) {
     let ports = ports::wanted(service).into_iter();
     let ports: Vec<Value> =
@@ -187,7 +187,7 @@ fn services_swap_addresses_and_keep_them_after_a_malformed_edit() {
 }
 
 #[test]
-fn an_address_from_0_6_0_stays_until_the_request_changes() {
+fn an_address_that_differs_from_the_annotation_stays_until_the_request_changes() {
     for asked in ["192.0.2.10", "192.0.2.1", "192.0.2.11", "2001:db8::10", "nonsense"] {
         let mut services = [service("a", json!({OLD_ADDRESSES: asked}), json!({}))];
         put_at(&mut services[0], &[[192, 0, 2, 8].into()]);

@@ -32,8 +32,7 @@ enum Frame {
 
 #[derive(Default)]
 struct Machine {
-    /// The node's claim to the address. `None` while Isopod does not run there, or is 0.3.0 or earlier, which sends no
-    /// messages.
+    /// The node's claim to the address. `None` while Isopod does not run there, or sends no messages.
     claim: Option<Claim>,
     answers_blindly: bool,
     hangs: bool,

@@ -72,8 +72,7 @@ impl ImageSource for Node {
                 Provided::Unknown
             }
             Ok(None) => self.find_by_digest(name, limit).await.map_or(Provided::Unknown, Provided::PresentAs),
-            // Servers of Isopod 0.3.0 and earlier have no catalog of loaded images.
-            Err(error) if !is_known || error.code() == Some(404) => Provided::Unknown,
+            Err(_) if !is_known => Provided::Unknown,
             Err(_) if must_start && self.followed(name).is_some() => Provided::Present,
             Err(error) => Provided::Refused(format!("cannot check whether it was loaded again: {error}")),
         };

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_of_0_6_0_keeps_starting_with_its_reserved_label_but_takes_no_new_one() {
+    fn a_machine_without_a_record_keeps_starting_with_its_reserved_label_but_takes_no_new_one() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(directory.path().join("kubelet/pods")).unwrap();
 

@@ -37,8 +37,7 @@ pub struct Instance {
     pub interrupted: bool,
     /// The restart of all containers that it was started after. See `plan::last_reset`.
     pub reset: Option<i64>,
-    /// The container's and the pod's resources when the container was created. `None` if Isopod 0.1.0 created it, which
-    /// did not record them.
+    /// The container's and the pod's resources when the container was created. `None` if its annotations lack them.
     pub first_resources: Option<(ResourceRequirements, ResourceRequirements)>,
 }
 

@@ -113,8 +113,7 @@ pub fn last_reset(pod: &Pod, observed: &Observed) -> i64 {
     });
 
     // Only the first exit of a round (the instances started after the same reset) counts. The reset causes the other
-    // exits, and would otherwise trigger itself. Isopod 0.1.0 did not record an instance's reset, so each instance that
-    // it created is a round of its own.
+    // exits, and would otherwise trigger itself. An instance without a recorded reset is a round of its own.
     let round = |run: &Instance| run.reset.unwrap_or(run.finished_at - 1);
     ends.max_by_key(|run| (round(run), Reverse(reset_by(run)))).map_or(0, |run| reset_by(run))
 }
@@ -126,8 +125,7 @@ fn reset_by(run: &Instance) -> i64 {
 }
 
 /// Whether a container instance was created before the restart of all containers that `reset` identifies (see
-/// [`last_reset`]). Isopod 0.1.0 did not record an instance's reset, so its instances are judged by their creation
-/// time.
+/// [`last_reset`]). An instance without a recorded reset is judged by its creation time.
 pub fn is_past(run: &Instance, reset: i64) -> bool {
     run.reset.unwrap_or(run.created_at) < reset
 }

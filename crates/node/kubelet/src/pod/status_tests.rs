@@ -337,7 +337,7 @@ fn an_init_container_that_ran_out_of_memory_does_not_initialize_its_pod() {
         let state = status.init_container_statuses.unwrap().remove(0).state.unwrap();
         assert_eq!(state.terminated.is_some(), terminating, "the API would take an exit code of 0 as final");
     }
-    // Isopod 0.1.0 may have gone on to the main container after the init container was killed.
+    // A pod that is taken over may run its main container although the init container was killed.
     let instances = vec![killed, instance("a", Running, 0)];
     let status = Case { pod: pod("Never"), instances, ..Case::default() }.status();
     assert_eq!(status.phase.as_deref(), Some("Running"));

@@ -87,7 +87,7 @@ impl Managers {
             self.release(&other.uid);
         }
         let outcome = self.allocate_containers(pod, observed).await;
-        // Isopod 0.1.0 starts a pod with an empty `spec.resources` on shared CPUs, and an upgrade must not end it.
+        // A pod with an empty `spec.resources` may already run on shared CPUs, and the kubelet's start must not end it.
         if let Err(refusal) = &outcome
             && spec::spec(pod).resources.is_some()
             && !has_pod_level(pod)

@@ -147,8 +147,8 @@ pub(crate) async fn stop_for_restart(cri: &Cri, container: api::Container) -> cr
 }
 
 impl Running {
-    /// The pod's priority, from its containers' annotations. `None` for containers of Isopod 0.2.0 and earlier, which
-    /// only say whether their pod is critical.
+    /// The pod's priority, from its containers' annotations. `None` for containers that only say whether their pod is
+    /// critical.
     fn priority(&self) -> Option<i32> {
         self.containers.iter().find_map(|container| annotation(container, cri::PRIORITY_ANNOTATION))
     }

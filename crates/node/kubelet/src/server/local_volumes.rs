@@ -119,8 +119,8 @@ pub async fn create(deps: &Dependencies, name: String, size: Option<u64>, node_p
     Ok(with_path(&path.await?))
 }
 
-/// Moves the directory of the PersistentVolume `volume` to the trash. Provisioners of Isopod 0.2.0 and earlier do not
-/// name the volume; the directory's name begins with the volume's.
+/// Moves the directory of the PersistentVolume `volume` to the trash. Without `volume`, it is the one with whose name
+/// the directory's begins.
 pub async fn delete(deps: &Dependencies, name: String, volume: Option<&str>) -> Answer {
     let _guard = LOCKS.lock(&name).await;
     let sought = name.clone();

@@ -55,9 +55,8 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
     async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
         let is_local_path = local_path::is_provisioned(self.volume);
         if !mount_options(self.volume).is_empty() {
-            // The provisioner copies them from the class, whatever the type of the volume.
-            // Isopod 0.1.0 did not refuse mount options here. A pod that it started keeps its volume, also when a
-            // reboot has stopped its sandbox.
+            // The provisioner copies them from the class, whatever the type of the volume. A pod that has started with
+            // such options keeps its volume, also when a reboot has stopped its sandbox.
             if !is_local_path && setup.handle.observed().sandboxes.is_empty() {
                 return Err(Error::MountOptions.into());
             }
@@ -68,8 +67,7 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
 
         check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.source.path.clone()).await?;
         if is_local_path {
-            // The directory must exist whatever the type says: Isopod 0.2.0 and earlier provisioned
-            // `DirectoryOrCreate`.
+            // The directory must exist whatever the type says: a stored volume may have `DirectoryOrCreate`.
             let path = local_path::locate_own(&setup.deps.volume_roots, &self.source.path).await?;
             return Ok(Mounted { must_exist: true, ..set_up(path, "Directory").await? });
         }

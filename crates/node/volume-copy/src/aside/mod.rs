@@ -255,7 +255,7 @@ pub(crate) fn finish(
 }
 
 fn keep(records: &Records, mut replaced: Replaced, proceed: Proceed<'_>) -> io::Result<Replaced> {
-    // An interrupted call of 0.5.0 may have put it among the deleted volumes.
+    // A stored record may be of an interrupted call that has put its directory among the deleted volumes.
     let exists = replaced.directory().try_exists()?;
     replaced.expires = replaced.site.is_volume() && !exists;
     if exists {

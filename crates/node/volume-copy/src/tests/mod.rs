@@ -447,7 +447,7 @@ fn answered<T>(frames: &[Vec<u8>], client: impl FnOnce(UnixStream) -> T) -> T {
 }
 
 #[test]
-fn the_requests_and_archives_of_the_first_release_are_served() {
+fn the_released_requests_and_archives_are_served() {
     if !prerequisites::root() {
         return;
     }
@@ -473,14 +473,14 @@ fn the_requests_and_archives_of_the_first_release_are_served() {
     );
 
     assert!(ask(&[message(r#"{"find":{"path":"old"}}"#)]).contains(r#"{"found":{"exists":true}}"#));
-    let answer = ask(&[message(r#"{"read":{"paths":["old"]}}"#)]);
+    let answer = ask(&[message(r#"{"readPlaces":{"places":[{"volume":"old"}],"known":[]}}"#)]);
     for part in [r#"{"begin":{"bytes":"#, "SCHILY.xattr.user.a%3Db=1\n\0", RELEASED_END] {
         assert!(answer.contains(part), "{part}");
     }
 }
 
 #[test]
-fn the_answers_of_the_first_release_are_understood() {
+fn the_released_answers_are_understood() {
     let frames = [
         message(r#""working""#),
         message(r#"{"begin":{"bytes":7}}"#),
@@ -494,8 +494,6 @@ fn the_answers_of_the_first_release_are_understood() {
         assert_eq!(io::read_to_string(archive.content).unwrap(), "tar");
     });
 
-    let refusal = message(r#"{"failed":"unknown variant `listImages`, expected one of `find`"}"#);
-    assert_eq!(answered(&[refusal], crate::client::images).unwrap_err().kind(), io::ErrorKind::Unsupported);
     let refusal = message(r#"{"unknownRequest":{"version":2}}"#);
     assert_eq!(answered(&[refusal], crate::client::images).unwrap_err().kind(), io::ErrorKind::Unsupported);
 }

@@ -59,8 +59,8 @@ impl TestNode {
         node
     }
 
-    /// Gives a place the files of the directory `backup`. `is_huge` keeps only the changed files, as 0.5.0 did
-    /// above 1 GiB.
+    /// Gives a place the files of the directory `backup`. `is_huge` keeps only the changed files, which stored records
+    /// may describe.
     fn roll_back(
         &self,
         place: &DataLocation,

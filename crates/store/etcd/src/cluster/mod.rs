@@ -13,8 +13,7 @@
 //!
 //! **A single member** runs no Raft: its log format and write cost are those of the unreplicated store. The moment a
 //! second member is added, Raft begins at the log's end, with all before it committed in term 1. From then on `VERSION`
-//! holds `3` and names member and cluster, so that the first build of Isopod 0.1.0, which has no replication, refuses
-//! the directory.
+//! holds `3` and names member and cluster, so that nothing opens the directory as an unreplicated store.
 //!
 //! **A new cluster** begins with the same first entry on each member, the records of all members. A member that is added
 //! later begins with nothing.

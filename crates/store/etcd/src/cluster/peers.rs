@@ -3,8 +3,9 @@
 //! A connection begins with a line of JSON that names sender, receiver and purpose, which is answered with a line. Then
 //! come Raft's messages, one way only (each member keeps two connections to each other one, see [`is_bulk`]); or
 //! requests and their responses; or a snapshot. Each has a little-endian length prefix.
-//! If both lines say `sums`, which Isopod 0.1.0 never
-//! sends, each batch of Raft's messages ends with its CRC-32.
+//! Each batch of Raft's messages ends with its CRC-32.
+//!
+//! Both lines say `sums`. Only 0.7.0 reads that, and without it neither sends nor expects the CRC-32.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -297,13 +298,12 @@ impl Peers {
             tracing::warn!(member = format!("{from:x}"), why, "rejected a connection from an etcd peer");
             return Ok(write_line(&mut stream, &json!({ "error": why })).await?);
         }
-        let sums = hello["sums"].as_bool().unwrap_or_default();
-        write_line(&mut stream, &json!({ "sums": sums })).await?;
+        write_line(&mut stream, &json!({ "sums": true })).await?;
         match wanted.as_str() {
-            // Raft messages. Members of every release since Isopod 0.1.0 know them by this name.
+            // Raft messages.
             "letters" => {
                 while let Some(mut bytes) = read_frame(&mut stream).await? {
-                    if sums && !strip_sum(&mut bytes) {
+                    if !strip_sum(&mut bytes) {
                         tracing::warn!(
                             member = format!("{from:x}"),
                             "Raft messages from an etcd peer have a wrong checksum; closing the connection"
@@ -364,8 +364,8 @@ impl Peers {
         Ok(write_line(stream, &answer).await?)
     }
 
-    /// A connection to another member, and whether that member expects checksums.
-    async fn reach(&self, member: u64, what: &str) -> anyhow::Result<(Connection, bool)> {
+    /// A connection to another member.
+    async fn reach(&self, member: u64, what: &str) -> anyhow::Result<Connection> {
         let recorded = self.engine().and_then(|engine| engine.members().into_iter().find(|r| r.id == member));
         let urls = match recorded {
             Some(record) => record.peer_urls,
@@ -381,7 +381,7 @@ impl Peers {
         Err(last)
     }
 
-    async fn greet(&self, url: &str, member: u64, what: &str) -> anyhow::Result<(Connection, bool)> {
+    async fn greet(&self, url: &str, member: u64, what: &str) -> anyhow::Result<Connection> {
         let round_trip = self.engine().and_then(|engine| engine.round_trip(member)).unwrap_or_default();
         let mut stream = connect(url, &self.security, CONNECT_TIMEOUT + 2 * round_trip).await?;
         let Owner { member: from, cluster } = *self.owner.lock();
@@ -397,7 +397,7 @@ impl Peers {
                 anyhow::bail!(REMOVED)
             }
             Some(why) => anyhow::bail!("{why}"),
-            None => Ok((stream, answer["sums"].as_bool().unwrap_or_default())),
+            None => Ok(stream),
         }
     }
 
@@ -412,14 +412,14 @@ impl Peers {
                 connected = connecting => connected,
             };
             match connected {
-                Ok(((urgent, sums), (bulk, _))) => {
+                Ok((urgent, bulk)) => {
                     tracing::info!(member = format!("{member:x}"), "connected to a member");
                     delays.reset();
                     reached = true;
                     let goes_on = tokio::select! {
                         () = self.shutdown.cancelled() => false,
-                        goes_on = Peers::carry(urgent, sums, &mut queues.urgent) => goes_on,
-                        goes_on = Peers::carry(bulk, sums, &mut queues.bulk) => goes_on,
+                        goes_on = Peers::carry(urgent, &mut queues.urgent) => goes_on,
+                        goes_on = Peers::carry(bulk, &mut queues.bulk) => goes_on,
                     };
                     if !goes_on {
                         return;
@@ -453,7 +453,7 @@ impl Peers {
     }
 
     /// Writes messages until the connection breaks; false when there will be no more.
-    async fn carry(mut stream: Connection, sums: bool, messages: &mut mpsc::Receiver<RaftMessage>) -> bool {
+    async fn carry(mut stream: Connection, messages: &mut mpsc::Receiver<RaftMessage>) -> bool {
         let mut buffer = Vec::new();
         loop {
             let message = tokio::select! {
@@ -469,9 +469,7 @@ impl Peers {
             {
                 codec::put_message(&mut buffer, &message);
             }
-            if sums {
-                append_sum(&mut buffer);
-            }
+            append_sum(&mut buffer);
             if write_frame(&mut stream, &buffer).await.is_err() {
                 return true;
             }
@@ -482,7 +480,7 @@ impl Peers {
     }
 
     async fn send_state(&self, message: &RaftMessage, snapshot: Snapshot) -> anyhow::Result<()> {
-        let (mut stream, _) = self.reach(message.to, "state").await?;
+        let mut stream = self.reach(message.to, "state").await?;
         let mut bytes = Vec::new();
         codec::put_message(&mut bytes, message);
         write_frame(&mut stream, &bytes).await?;
@@ -515,7 +513,7 @@ impl Peers {
             self.keep(member, stream);
             return Ok(answer);
         }
-        let (mut stream, _) = self.reach(member, "calls").await?;
+        let mut stream = self.reach(member, "calls").await?;
         let answer = self.exchange(&mut stream, &request).await?;
         self.keep(member, stream);
         Ok(answer)

@@ -7,7 +7,7 @@ use storage::Error;
 
 use crate::{AlarmKind, Engine};
 
-/// A member's answer when it is asked for its state. Members of Isopod 0.1.0 tell only their ID.
+/// A member's answer when it is asked for its state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
     pub member: u64,

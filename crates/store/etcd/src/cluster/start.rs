@@ -100,7 +100,7 @@ impl Start {
             return Ok(Start { identity, cluster: Some((owner, records)) });
         }
         if records.iter().any(|record| record.id == 0) {
-            // Isopod 0.1.0 left a record of member 0 in a restored store.
+            // A store that was once restored may have a record of member 0.
             let _ = engine.meta_write(None, members::removal(0)).await?;
             records = engine.members();
         }

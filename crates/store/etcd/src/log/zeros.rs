@@ -5,7 +5,7 @@
 //! is committed within five seconds anyway, so a rare write gains nothing, and large frames would be written twice.
 //! Zeros are thus for a steady flow of small frames, such as the renewals of Leases.
 //!
-//! Only the last file may end in zeros. Releases up to 0.4.0 take them for an interrupted write, and cut them off.
+//! Only the last file may end in zeros.
 
 use std::time::Duration;
 

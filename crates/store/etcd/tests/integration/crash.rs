@@ -125,7 +125,6 @@ async fn any_sectors_of_a_write_into_zeros_may_be_lost_but_none_before_it() {
     assert!(matches!(open(&copy, &zero_filling()), Err(Error::Corrupt(_))));
 }
 
-/// Release 0.4.0 takes zeros in any other file for damage.
 #[tokio::test]
 async fn only_the_last_file_ends_in_zeros_wherever_the_power_goes() {
     let options = Options { segment_bytes: 400, ..zero_filling() };

@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use etcd::flags::{Flags, Retention};
-use etcd::rpc::Limits;
-use etcd::server::{self, Config, Tls};
+use etcd::flags::Flags;
+use etcd::server::{self, Config};
 use etcd::tools::{self, Restore, SnapshotTool, Target, Tool};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
@@ -89,51 +88,6 @@ async fn http(address: std::net::SocketAddr, request: &str, body: &str) -> (u16,
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, body.to_owned())
-}
-
-/// `Config` has the fields that it had in Isopod 0.1.0, and no others: programs that name them all keep compiling.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_is_configured_field_by_field() {
-    let directory = tempfile::tempdir().unwrap();
-    let config = Config {
-        name: "a".into(),
-        data_dir: directory.path().join("a"),
-        sync: false,
-        token: "token".into(),
-        peer_urls: vec!["http://localhost:2380".into()],
-        advertise_client_urls: Vec::new(),
-        listen_client_urls: vec!["http://127.0.0.1:0".into()],
-        listen_metrics_urls: Vec::new(),
-        tls: None::<Tls>,
-        gateway: true,
-        auth_token: "simple".into(),
-        auth_token_ttl: Duration::from_secs(300),
-        bcrypt_cost: 4,
-        limits: Limits {
-            request_bytes_max: 1 << 20,
-            txn_ops_max: 128,
-            quota_bytes: 0,
-            progress_interval: Duration::from_secs(600),
-            certificate_users: false,
-            learners_max: 1,
-        },
-        retention: Retention::Everything,
-        streams_max: 100,
-        keepalive_interval: None,
-        keepalive_timeout: Duration::from_secs(20),
-    };
-    let with_tls = Config {
-        tls: Some(Tls { certificate: "none".into(), key: "none".into(), client_ca: None }),
-        data_dir: directory.path().join("b"),
-        ..config.clone()
-    };
-    let error = server::prepare(with_tls).await.err().expect("there is no certificate");
-    assert!(format!("{error:#}").contains("none"), "{error:#}");
-    let prepared = server::prepare(config).await.unwrap();
-    let (address, shutdown) = (prepared.addresses()[0], CancellationToken::new());
-    let task = tokio::spawn(prepared.run(shutdown.clone()));
-    assert_eq!(http(address, "GET /health", "").await.0, 200);
-    Running { address, shutdown, task }.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

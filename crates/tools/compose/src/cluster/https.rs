@@ -32,7 +32,7 @@ enum State {
 }
 
 impl State {
-    /// `secret` is the site's own. There is no overview while a server of Isopod 0.4.0 or earlier leads the cluster.
+    /// `secret` is the site's own. There is no overview until a server has published it.
     fn of(host: &str, secret: Option<&Secret>, overview: Option<&HttpsOverview>, now: i64) -> State {
         if overview.is_some_and(|overview| overview.covers(host, now)) {
             return State::Ready { is_private: false };

@@ -87,8 +87,8 @@ impl Names {
 
         let names = Value::Object(names);
         self.hold(definition, &names);
-        // A conflict that is already reported stays. Servers of Isopod 0.2.0 and earlier pick the first of several
-        // conflicts, and would overwrite any other without end.
+        // A conflict that is already reported stays, so that servers which pick different ones of several do not
+        // overwrite each other without end.
         Accepted { names, conflict: reported.or(conflict) }
     }
 }

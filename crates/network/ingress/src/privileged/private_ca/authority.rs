@@ -1,8 +1,8 @@
 //! The private CA's key and certificate, their stored form, and the certificates that it signs. No I/O.
 //!
 //! One key has up to two certificates with the same name, and a client that trusts either accepts a site within that
-//! certificate's domains. The narrow one has exactly the administrator's list. Nodes trust it for registries, and release
-//! 0.4.0, which knows no other, finds nothing to replace. The wide one adds the reserved domains, and is for devices.
+//! certificate's domains. The narrow one has exactly the administrator's list. Nodes trust it for registries. The wide
+//! one adds the reserved domains, and is for devices.
 
 use std::collections::BTreeSet;
 
@@ -46,8 +46,8 @@ pub struct Authority {
     key: KeyPair,
     /// While no domains are listed, it stays as it is.
     pub narrow: Root,
-    /// The certificate that also covers the reserved domains. Isopod 0.4.0 and earlier made only the narrow one, so for
-    /// their CAs this is `None` until the administrator widens the CA.
+    /// The certificate that also covers the reserved domains. For a CA that was stored with only the narrow one, this
+    /// is `None` until the administrator widens the CA.
     wide: Option<Root>,
 }
 

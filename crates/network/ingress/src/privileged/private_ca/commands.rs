@@ -35,17 +35,12 @@ pub struct Widened {
     pub needs_import: bool,
 }
 
-/// Reads the overview of HTTPS that the servers publish for all users. `None` until a server has published it, which
-/// those of Isopod 0.4.0 and earlier do not.
+/// Reads the overview of HTTPS that the servers publish for all users. `None` until a server has published it.
 pub async fn overview(client: &kube::Client) -> Result<Option<HttpsOverview>> {
     let config_maps = Api::<ConfigMap>::namespaced(client.clone(), HttpsOverview::NAMESPACE);
-    match config_maps.get_opt(HttpsOverview::CONFIG_MAP).await {
-        // Isopod 0.4.0 and earlier also lack the role that allows the read.
-        Err(kube::Error::Api(status)) if status.code == FORBIDDEN => Ok(None),
-        answer => {
-            Ok(answer.context("read the cluster's HTTPS settings")?.as_ref().and_then(HttpsOverview::read))
-        }
-    }
+    let stored =
+        config_maps.get_opt(HttpsOverview::CONFIG_MAP).await.context("read the cluster's HTTPS settings")?;
+    Ok(stored.as_ref().and_then(HttpsOverview::read))
 }
 
 /// Whether a site's Secret was filled by the private CA.

@@ -39,8 +39,9 @@ fn authority(annotations: &str) -> Authority {
     Authority::read(&stored(&Authority::new(&names(annotations).listed, NOW).unwrap())).unwrap()
 }
 
-/// The Secret of a CA that release 0.4.0 made for `home.arpa`. Its key was made for these tests, and nothing trusts it.
-fn secret_of_0_4() -> Secret {
+/// The Secret of a CA for `home.arpa` with only the narrow certificate. Its key was made for these tests, and nothing
+/// trusts it.
+fn narrow_secret() -> Secret {
     serde_json::from_str(include_str!("stored.json")).unwrap()
 }
 
@@ -81,7 +82,7 @@ fn devices_trust_a_new_ca_for_the_reserved_and_the_listed_domains_only() {
 }
 
 #[test]
-fn nodes_and_release_0_4_get_a_certificate_for_exactly_the_list() {
+fn nodes_get_a_certificate_for_exactly_the_list() {
     let mut ca = authority("");
     let imported = ca.for_devices().pem.clone();
     let listed = names("private-domains=git.lan; reserved-domains=true");
@@ -97,8 +98,8 @@ fn nodes_and_release_0_4_get_a_certificate_for_exactly_the_list() {
 }
 
 #[test]
-fn a_ca_of_release_0_4_stays_as_it_is_until_it_is_widened() {
-    let mut ca = Authority::read(&secret_of_0_4()).unwrap();
+fn a_narrow_ca_stays_as_it_is_until_it_is_widened() {
+    let mut ca = Authority::read(&narrow_secret()).unwrap();
     let imported = ca.for_devices().pem.clone();
     assert_eq!(ca.name(), "Isopod private CA 1097fa298e32396e");
     assert!(!ca.update(&names("private-domains=home.arpa"), NOW).unwrap());
@@ -137,7 +138,7 @@ fn both_certificates_are_renewed_before_a_sites_would_outlast_them() {
 
 #[test]
 fn the_ca_issues_for_reserved_names_only_if_no_administrator_has_restricted_it() {
-    let (earlier, first_use) = (secret_of_0_4(), secret_of_first_use());
+    let (earlier, first_use) = (narrow_secret(), secret_of_first_use());
     for (annotations, ca, want) in [
         ("", None, ""),
         ("", Some(&first_use), "a.apps.home.arpa router.home.arpa a.lan"),
@@ -217,7 +218,7 @@ fn a_list_with_anything_but_domains_is_reported_and_makes_no_ca() {
 
 #[test]
 fn widening_adds_to_what_the_ca_issues_for_and_checks_its_input_first() {
-    let (earlier, first_use) = (secret_of_0_4(), secret_of_first_use());
+    let (earlier, first_use) = (narrow_secret(), secret_of_first_use());
     for (annotations, ca, domains, want) in [
         ("private-domains=blog.home.arpa", Some(&earlier), "", Some("true")),
         ("private-domains=blog.home.arpa", Some(&earlier), "Fritz.Box", Some("blog.home.arpa,fritz.box")),
@@ -241,7 +242,7 @@ fn widening_adds_to_what_the_ca_issues_for_and_checks_its_input_first() {
 
 #[test]
 fn the_advice_for_a_host_without_a_certificate_has_the_one_command() {
-    let earlier = secret_of_0_4();
+    let earlier = narrow_secret();
     for (annotations, ca, has_acme, host, want) in [
         ("", None, false, "blog.home.arpa", Some("isopod private-ca")),
         ("private-domains=blog.home.arpa", Some(&earlier), false, "blog.home.arpa", None),

@@ -93,8 +93,8 @@ impl Network for Wire {
     }
 }
 
-/// The nodes to probe, by name, each with `families` pod ranges. That is 0 for a node with another network plugin, or
-/// of Isopod 0.4.0 or earlier, which does not announce that it answers probes.
+/// The nodes to probe, by name, each with `families` pod ranges. That is 0 for a node with another network plugin,
+/// which does not announce that it answers probes.
 fn targets(nodes: usize, families: usize) -> BTreeMap<String, Target> {
     let ranges = ["10.244.1.1/24", "fd00:1::1/64"].map(|gateway| {
         let gateway: ipnet::IpNet = gateway.parse().unwrap();

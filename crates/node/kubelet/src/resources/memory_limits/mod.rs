@@ -73,8 +73,8 @@ impl MemoryLimits {
             }
         }
 
-        // The next kubelet may have other settings, or be of Isopod 0.4.0 or earlier, which does not know these limits.
-        // It would never raise them.
+        // The next kubelet may have other settings, or be upstream's, which does not know these limits. It would never
+        // raise them.
         self.on_thread(MemoryLimits::lift).await;
     }
 

@@ -4,9 +4,8 @@
 //! container. One that lies inside another mount is a [`Cover`], and [`uncover`] takes it out of a container's OCI spec
 //! before the start.
 //!
-//! Isopod 0.3.0 and earlier removed no covers, so the containers that they started have their data in covers. Once such
-//! a container has stopped, [`save`] copies the data to the pod's volume. It too removes the cover from the spec, which
-//! records that this is done.
+//! A container that was started with its covers has its data in them. Once such a container has stopped, [`save`]
+//! copies the data to the pod's volume. It too removes the cover from the spec, which records that this is done.
 
 mod cover;
 #[cfg(test)]

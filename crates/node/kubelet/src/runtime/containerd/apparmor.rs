@@ -99,7 +99,7 @@ impl Loader {
         file.exists() && self.parse("--stdout", file).is_ok_and(|compiled| Some(&compiled[..]) == loaded)
     }
 
-    /// Whether containerd has generated the loaded profile, as it did under 0.6.0.
+    /// Whether containerd has generated the loaded profile.
     fn is_containerds(&self, loaded: Option<&[u8]>) -> bool {
         let scratch = self.root.join(DIRECTORY).join("generated");
         let generated = self.generate_containerds(&scratch);

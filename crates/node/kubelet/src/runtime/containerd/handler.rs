@@ -11,8 +11,7 @@ use super::runtimes::RUNC_SHIM;
 /// The file name of Isopod's shim.
 pub const OWN_SHIM: &str = "containerd-shim-isopod-v2";
 
-/// The containerd setting that names Isopod's shim. Both variants work for the pods that remain after a downgrade to
-/// Isopod 0.2.0 or earlier, which has no shim of its own.
+/// The containerd setting that names Isopod's shim.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) enum ShimSetting {
     /// The type stays that of containerd's shim, for which alone containerd passes on runc's options and asks for features.

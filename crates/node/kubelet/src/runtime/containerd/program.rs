@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{Containerd, find_program};
 
-/// The file that identifies the program with which containerd was started. 0.6.0 does not write it.
+/// The file that identifies the program with which containerd was started. A containerd may be running without it.
 const PROGRAM_ID: &str = "program-id";
 /// How long a new program must stay unchanged, so that it and the shim of its package are completely written.
 const SETTLING: Duration = Duration::from_secs(10);
@@ -143,7 +143,7 @@ mod tests {
         let is_replaced = || containerd.runs_other_than(Pid::this(), &id_of(&link).unwrap());
 
         symlink(&old, &link).unwrap();
-        assert!(!is_replaced(), "0.6.0 records nothing");
+        assert!(!is_replaced(), "nothing is recorded");
         containerd.record_program(&link).unwrap();
         assert!(!is_replaced());
 

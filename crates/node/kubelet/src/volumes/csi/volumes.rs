@@ -33,8 +33,6 @@ pub(crate) const TARGET: &str = "mount";
 const BLOCK_TARGET: &str = "device";
 /// Marks block volumes, whose target may be gone when they are unpublished.
 const BLOCK: &str = "block";
-/// The key in a volume's record that marks it as published again from time to time. Only Isopod 0.1.0 reads it.
-const REPUBLISHED: &str = "requiresRepublish";
 /// Marks volumes that the driver has not reported as published, or whose fsGroup walk has not completed. They may be
 /// mounted, but are not ready.
 const PENDING: &str = "fsGroupPending";
@@ -319,9 +317,6 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     ]
     .map(|(key, value)| (key.to_owned(), value.to_owned()))
     .into();
-    if known.requires_republish == Some(true) {
-        record.insert(REPUBLISHED.into(), "true".into());
-    }
     if wanted.block {
         record.insert(BLOCK.into(), "true".into());
     }
@@ -628,7 +623,7 @@ mod tests {
     #[test]
     fn setup_is_repeated_until_fs_group_is_applied() {
         let dir = tempfile::tempdir().unwrap();
-        for (key, completed) in [(PENDING, false), (REPUBLISHED, true)] {
+        for (key, completed) in [(PENDING, false), (BLOCK, true)] {
             write_record(dir.path(), &[(key.to_owned(), "true".to_owned())].into()).unwrap();
             assert_eq!(completed_record(dir.path()).is_some(), completed, "{key}");
         }

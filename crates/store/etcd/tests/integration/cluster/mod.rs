@@ -167,8 +167,7 @@ async fn a_new_member_gets_the_state_while_writes_go_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_of_a_member_alone_grows_to_three() {
-    // Written by `isopod etcd` of an early build of 0.1.0, which had no clusters: puts, a delete, a lease, a compaction
-    // and a user.
+    // A store of format 2, without records of members: puts, a delete, a lease, a compaction and a user.
     const ID: u64 = 0x8e9e_05c5_2164_694d;
     const FILES: [(&str, &[u8]); 2] = [
         ("VERSION", include_bytes!("format-2/VERSION")),

@@ -7,7 +7,7 @@ mod dns01;
 mod journal;
 mod plan;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::NAMESPACE;
 use crate::config::certificates::Certificate;
 use crate::config::cluster_certificates::LABEL;
 use crate::config::settings::Settings;
-use crate::config::{server_names, table};
+use crate::config::table;
 use crate::privileged::acme::issuance::{Issuance, LOOK_EVERY_SECONDS, now, time};
 use crate::privileged::acme::order::Config;
 use crate::privileged::issuing::wanted::{DIRECTORY, RETRY};
@@ -45,11 +45,9 @@ const DOMAINS_ANNOTATION: &str = "ingress.isopod.local/wildcard-domains";
 const LEDGER: &str = "isopod-acme-dns-orders";
 /// All wildcards share the ledger's allowance for one namespace, under this name.
 const PAYER: &str = "domains";
-/// Marks the Secret of a wildcard that 0.5.0 has issued for a deeper host.
+/// Marks the Secret of an inherited wildcard: one for a subdomain that is not listed. It is renewed, but no new one is
+/// issued.
 const INHERITED_LABEL: &str = "ingress.isopod.local/requested-by";
-/// The annotation of a wildcard's Secret from which the proxies of 0.5.0 learn the servers' names in its domain. It is
-/// written with each certificate, and later releases do not read it.
-const SERVER_NAMES_FOR_0_5_0: &str = "ingress.isopod.local/server-names";
 /// For what has failed at the DNS provider.
 const RETRIES: Backoff = Backoff::exact(Duration::from_secs(15), Duration::from_secs(15 * 60));
 /// How often the DNS provider's credentials are tested, so that a revoked token is noticed before the next renewal.
@@ -290,9 +288,9 @@ impl Issuer {
         }
         (self.report)(problems);
 
-        let (Ok(solver), Ok(servers)) = (&solver, &servers) else { return next };
+        let Ok(solver) = &solver else { return next };
         for due in all_due {
-            match self.attempt(solver, &due, servers).await {
+            match self.attempt(solver, &due).await {
                 Ok(Some(allowed)) => next = next.min(allowed),
                 Ok(None) => return 0,
                 Err(error) => {
@@ -423,12 +421,7 @@ impl Issuer {
     }
 
     /// Returns when the order will be allowed, or `None` once it has been placed.
-    async fn attempt(
-        &mut self,
-        solver: &Solver,
-        due: &Due<'_>,
-        servers: &BTreeSet<String>,
-    ) -> Result<Option<i64>> {
+    async fn attempt(&mut self, solver: &Solver, due: &Due<'_>) -> Result<Option<i64>> {
         let Due { wildcard, event_targets } = due;
         let wanted = wildcard.wanted();
         let hosts = wanted.hosts.join(", ");
@@ -462,8 +455,6 @@ impl Issuer {
         let mut begun =
             self.issuance.begin(&wanted, earlier, ledger, PAYER, Some(&self.state.version)).await?;
         begun.labels.insert(LABEL.to_owned(), "true".to_owned());
-        let servers_in_domain = server_names::in_domain(servers, &wildcard.domain).join(",");
-        begun.annotations.insert(SERVER_NAMES_FOR_0_5_0.to_owned(), servers_in_domain);
 
         let message = format!("Ordering a certificate for {hosts}");
         self.events.record_on(event_targets, EventType::Normal, "CertificateOrdered", &message);

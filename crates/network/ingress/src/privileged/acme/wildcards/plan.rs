@@ -59,7 +59,7 @@ impl Wildcard {
         }
     }
 
-    /// False for the wildcard of a subdomain that 0.5.0 has issued.
+    /// False for the inherited wildcard of a subdomain.
     pub fn is_listed(&self) -> bool {
         self.domain == self.listed_domain
     }
@@ -143,8 +143,8 @@ fn gateway_reference(kind: &str, metadata: &Meta) -> ObjectReference {
     }
 }
 
-/// `inherited` are the subdomains whose wildcards 0.5.0 has issued for deeper hosts. They are renewed for as long as
-/// they are below a listed domain.
+/// `inherited` are the subdomains that are not listed, but have a stored wildcard for deeper hosts. They are renewed
+/// for as long as they are below a listed domain.
 pub fn plan(settings: &Settings, sites: &[Site], inherited: &[&str]) -> Plan {
     let listed = &settings.wildcard_domains;
     let mut all = BTreeMap::new();
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wildcards_that_0_5_0_has_issued_are_renewed_while_they_are_below_a_listed_domain() {
+    fn inherited_wildcards_are_renewed_while_they_are_below_a_listed_domain() {
         let inherited = ["b.example.com", "unused.example.com", "lab.example.com", "b.example.org"];
         let plan = planned(&[ingress("ns", "a.b.example.com", json!([{}]))], &Input::default(), &inherited);
 
