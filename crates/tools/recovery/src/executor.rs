@@ -115,6 +115,50 @@ impl<'a> Work<'a> {
     }
 }
 
+/// A job whose pods are stopped. Its owner saves the present files, calls [`Stopped::begin_writing`], writes the new
+/// files, and calls [`Stopped::end`]. Dropping it leaves the job as a killed command would.
+#[must_use]
+pub struct Stopped<'a> {
+    pub job: Job,
+    pub found: Found,
+    executor: Executor<'a>,
+    running: RunningJob,
+    journal: Journal,
+    stop: Stop,
+    takes_back: Option<String>,
+}
+
+impl Stopped<'_> {
+    /// Records that the job's changes begin. If it has stopped pods, it can no longer be cancelled.
+    pub fn begin_writing(&mut self) -> Result<()> {
+        if self.job.keeps_on_nodes {
+            note_earlier_files(self.executor.api, &mut self.job)?;
+        }
+
+        self.job.has_changed |= self.stop != Stop::NoPods;
+        self.executor.record(&self.running, &mut self.journal, &self.job)
+    }
+
+    /// Ends the job with the `outcome` of its owner's work. After a success, the pods start again.
+    pub fn end(mut self, outcome: Result<()>) -> Result<()> {
+        let Stopped { job, executor, running, journal, takes_back, .. } = &mut self;
+        if let Err(error) =
+            outcome.and_then(|()| executor.release(running, journal, job, takes_back.as_deref()))
+        {
+            return Err(self.fail(error));
+        }
+
+        self.executor.offer_undo(&self.running, &self.journal, &self.job);
+        Ok(())
+    }
+
+    /// Cancels the job if it has changed nothing, and otherwise leaves it unfinished. Returns `error` with a note on
+    /// what has become of the pods.
+    pub fn fail(mut self, error: anyhow::Error) -> anyhow::Error {
+        self.executor.handle_failure(&self.running, &mut self.journal, &self.job, self.stop, error)
+    }
+}
+
 impl<'a> Executor<'a> {
     /// Makes an executor for a command that runs on a server. Its first job fails if another command has changed the
     /// job's applications, volumes or host paths since `lock` was made.
@@ -129,18 +173,23 @@ impl<'a> Executor<'a> {
         Ok(Executor { api, check, runs_on: RunsOn::Client(Journal::load_if_allowed(api)?) })
     }
 
-    /// Runs a job: locks its volumes and host paths, stops their pods as `work.stop` says, calls `save` and then
-    /// `write`, and lets the pods start again.
-    ///
-    /// `save` preserves the present files, and must change none of them. `write` writes the new files. Both record in
-    /// the job where the replaced files are. If a step fails once files may have changed, the job stays unfinished, and
-    /// pods keep waiting.
+    /// Runs all phases of a job, with `save` before [`Stopped::begin_writing`] and `write` after it. Both record in the
+    /// job where the replaced files are.
     pub fn run(
-        &self,
+        self,
         work: Work<'_>,
         save: impl FnOnce(&mut Job, Found) -> Result<()>,
         write: impl FnOnce(&mut Job) -> Result<()>,
     ) -> Result<()> {
+        let mut stopped = self.stop(work)?;
+        let outcome = save(&mut stopped.job, stopped.found)
+            .and_then(|()| stopped.begin_writing())
+            .and_then(|()| write(&mut stopped.job));
+        stopped.end(outcome)
+    }
+
+    /// Begins a job: locks its places, writes it to the journal, and stops the pods as `work.stop` says.
+    pub fn stop(self, work: Work<'_>) -> Result<Stopped<'a>> {
         let Work { mut job, roots, stop, takes_back, spared_pods } = work;
         let api = self.api;
 
@@ -171,31 +220,21 @@ impl<'a> Executor<'a> {
 
         let lock = if let RunsOn::Server(lock) = self.runs_on { Some(lock) } else { None };
         let interruptible = Interruptible::new(api, &job, share.is_some(), lock)?;
-        let running = &RunningJob { share, interruptible };
-        self.record(running, &mut journal, &job)?;
+        let running = RunningJob { share, interruptible };
+        self.record(&running, &mut journal, &job)?;
 
-        let steps = || {
-            if stop != Stop::NoPods {
-                job.places.iter().try_for_each(|place| holds::hold(api, place))?;
-                self.stop_pods(running, &job, &roots, stop, &spared_pods)?;
-            }
-
-            save(&mut job, found)?;
-            if job.keeps_on_nodes {
-                note_earlier_files(api, &mut job)?;
-            }
-
-            job.has_changed |= stop != Stop::NoPods;
-            self.record(running, &mut journal, &job)?;
-            write(&mut job)?;
-            self.release(running, &mut journal, &mut job, takes_back)
-        };
-
-        match steps() {
-            Ok(()) => self.offer_undo(running, &journal, &job),
-            Err(error) => return Err(self.handle_failure(running, &mut journal, &job, stop, error)),
+        let mut outcome = Ok(());
+        if stop != Stop::NoPods {
+            outcome = job.places.iter().try_for_each(|place| holds::hold(api, place));
+            outcome = outcome.and_then(|()| self.stop_pods(&running, &job, &roots, stop, &spared_pods));
         }
-        Ok(())
+
+        let takes_back = takes_back.map(str::to_owned);
+        let stopped = Stopped { job, found, executor: self, running, journal, stop, takes_back };
+        match outcome {
+            Ok(()) => Ok(stopped),
+            Err(error) => Err(stopped.fail(error)),
+        }
     }
 
     /// Locks the job's places (volumes and host paths), after waiting for the commands that use them. Fails if one of
