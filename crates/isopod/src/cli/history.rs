@@ -14,7 +14,7 @@ pub struct Flags {
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let read_changes: ReadChanges =
-        |kube, application| undo::changes::of(kube, application).map_err(|error| error.to_string()).boxed();
+        |kube, application| changes::of(kube, application).map_err(|error| error.to_string()).boxed();
     let printed = flags.arguments.run(installation.client().await?, read_changes).await?;
     terminal::write(format_args!("{}", printed.text));
     for note in printed.notes {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use apimachinery::status::Status;
 use bytes::Bytes;
+use changes::records::SECRETS_PATH;
 use futures::FutureExt as _;
 use http::Method;
 use kube_apiserver::Handle;
@@ -14,7 +15,7 @@ use kube_apiserver::server::Asked;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use undo::secrets::{Config, EarlierSecrets, PATH};
+use undo::secrets::{Config, EarlierSecrets};
 
 /// A store without a quorum does not keep the server from stopping for longer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +35,7 @@ impl Keeper {
     pub fn start(retention: Duration, api: &Handle) -> Keeper {
         let secrets = Arc::new(EarlierSecrets::new(Config { prefix: EARLIER_SECRETS, retention }));
         let reading = secrets.clone();
-        api.add_reader(PATH, Box::new(move |asked| answer(reading.clone(), asked).boxed()));
+        api.add_reader(SECRETS_PATH, Box::new(move |asked| answer(reading.clone(), asked).boxed()));
 
         let migrated = Arc::new(Notify::new());
         let stop = CancellationToken::new();

@@ -133,6 +133,7 @@ fn convert(write: Committed) -> history::Write {
         user: write.user,
         impersonator: write.impersonator,
         client: write.manager,
+        stamp: None,
         namespace: write.namespace,
         before: write.before,
         after: write.after,

@@ -10,7 +10,8 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
-use recovery::typed::{Claim, PersistentVolume};
+use recovery::latest_backup::LatestBackup;
+pub use recovery::latest_backup::{CONFIG_MAP, VolumeBackup};
 use recovery::{records, volumes};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -21,8 +22,6 @@ use crate::index::Index;
 use crate::inventory::{Entry, State};
 pub use crate::summary::{describe, newer_files};
 
-/// The name of the ConfigMap in `kube-system` that has the [`Status`] of the backups.
-pub const CONFIG_MAP: &str = "isopod-backup";
 /// The longest time for which a failed backup or a restore postpones the next due backup.
 const RETRY_AFTER: SignedDuration = SignedDuration::from_hours(1);
 /// How long after its scheduled time a backup counts as overdue. Until then, it may still be running.
@@ -120,14 +119,10 @@ fn shortened(text: String) -> String {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
-    /// When backups were turned on.
-    since: Option<Timestamp>,
+    #[serde(flatten)]
+    latest: LatestBackup,
     pub(crate) last_attempt: Option<Timestamp>,
-    /// Why the latest attempt made no backup. `None` if it made one.
-    failure: Option<String>,
     pub(crate) faults: Faults,
-    /// When the latest backup began, even if that backup is partial.
-    last_backup: Option<Timestamp>,
     /// When the latest complete backup began.
     pub last_success: Option<Timestamp>,
     /// When the backups become overdue, unless a complete backup is made before then.
@@ -142,13 +137,6 @@ pub struct Status {
     pub(crate) second: SecondRepository,
     /// The location of every repository in which this cluster has made a backup.
     repositories: BTreeSet<String>,
-    /// The names of the PersistentVolumes in the latest backup.
-    volumes: BTreeSet<String>,
-    /// The claims whose copy in the latest backup is not consistent.
-    inconsistent: Vec<String>,
-    /// The volumes and host paths that the latest backup knew, each with the state of its copy. To fit into a
-    /// ConfigMap, this leaves out the PersistentVolumes that were saved without a problem; `volumes` has their names.
-    pub(crate) inventory: Vec<Entry>,
     /// The inventory keys of the host paths that the latest backup found to be absent, or to be sockets or devices.
     pub(crate) without_files: BTreeSet<String>,
     /// When a backup last read a sample of the saved files back from the repository, and found them intact.
@@ -174,14 +162,12 @@ pub struct Status {
     damaged_repository: Option<String>,
 }
 
-/// Whether and when the latest backup has saved one volume or host path.
-#[derive(Clone, Debug, Serialize)]
-pub struct VolumeBackup {
-    /// When the latest backup began. `None` if that backup lacks the volume or host path, or reports a problem with its
-    /// copy.
-    pub time: Option<Timestamp>,
-    /// Why the volume is not in the latest backup, or what is wrong with its copy. `None` if the copy is sound.
-    pub remark: Option<String>,
+impl std::ops::Deref for Status {
+    type Target = LatestBackup;
+
+    fn deref(&self) -> &LatestBackup {
+        &self.latest
+    }
 }
 
 impl Status {
@@ -198,10 +184,7 @@ impl Status {
     }
 
     fn damaged(error: impl std::fmt::Display) -> Status {
-        Status {
-            failure: Some(format!("the ConfigMap kube-system/{CONFIG_MAP} is damaged: {error}")),
-            ..Status::default()
-        }
+        Status { latest: LatestBackup::damaged(error), ..Status::default() }
     }
 
     /// Records whether `repository` has passed `isopod backup verify`. Does nothing unless it is the repository that
@@ -255,16 +238,16 @@ impl Status {
     }
 
     pub(crate) fn record_backup(&mut self, backup: &Backup, index: &Index, repository: String) {
-        self.last_backup = Some(backup.began);
+        self.latest.last_backup = Some(backup.began);
         if index.flaw().is_none() {
             self.last_success = self.last_backup;
         }
         self.repositories.insert(repository);
-        self.volumes = index.volumes.iter().map(|saved| saved.volume.name().to_owned()).collect();
-        self.inconsistent = index.inconsistent().map(|(label, _)| label).collect();
+        self.latest.volumes = index.volumes.iter().map(|saved| saved.volume.name().to_owned()).collect();
+        self.latest.inconsistent = index.inconsistent().map(|(label, _)| label).collect();
 
-        self.inventory = index.inventory.clone();
-        self.inventory.retain(|entry| entry.host.is_some() || entry.state != State::Saved);
+        self.latest.inventory = index.inventory.clone();
+        self.latest.inventory.retain(|entry| entry.host.is_some() || entry.state != State::Saved);
         self.without_files = index.without_files.clone();
         if index.read_back.as_ref().is_some_and(|read_back| read_back.damaged.is_empty()) {
             self.last_read_back = self.last_backup;
@@ -289,13 +272,13 @@ impl Status {
     /// Clears the times and contents of the latest backup and the latest complete backup from this status, after one of
     /// the two has been deleted.
     pub(crate) fn forget_backups(&mut self) {
-        self.since = self.last_backup;
-        self.last_backup = None;
+        self.latest.since = self.last_backup;
+        self.latest.last_backup = None;
         self.last_success = None;
         self.last_read_back = None;
-        self.volumes.clear();
-        self.inconsistent.clear();
-        self.inventory.clear();
+        self.latest.volumes.clear();
+        self.latest.inconsistent.clear();
+        self.latest.inventory.clear();
     }
 
     /// Resets the status when backups are turned off, so that no backup is due or failed. The repositories stay known,
@@ -306,10 +289,6 @@ impl Status {
             rewrites: std::mem::take(&mut self.rewrites),
             ..Status::default()
         };
-    }
-
-    pub fn is_on(&self) -> bool {
-        self.since.is_some() || self.last_backup.is_some() || self.failure.is_some()
     }
 
     pub(crate) fn has_used(&self, repository: &str) -> bool {
@@ -326,7 +305,7 @@ impl Status {
         }
         self.last_attempt = Some(now);
         self.failure_elsewhere = None;
-        self.failure = failure.map(shortened);
+        self.latest.failure = failure.map(shortened);
     }
 
     pub(crate) fn record_faults(&mut self, faults: Faults) {
@@ -379,7 +358,7 @@ impl Status {
     /// Computes from the schedule when the next backup will be overdue, and stores these times for readers that do not
     /// know the schedule.
     pub(crate) fn update_deadlines(&mut self, schedule: Option<&Schedule>, now: Timestamp) {
-        let since = *self.since.get_or_insert(now);
+        let since = *self.latest.since.get_or_insert(now);
         let deadline = |last: Option<Timestamp>| {
             schedule?.next(last.unwrap_or(since), &TimeZone::system())?.checked_add(OVERDUE_AFTER).ok()
         };
@@ -462,71 +441,6 @@ impl Status {
     /// Returns the location of the usual repository, if its latest verification has failed.
     pub(crate) fn damaged_repository(&self) -> Option<&str> {
         self.damaged_repository.as_deref().filter(|repository| self.is_usual(repository))
-    }
-
-    /// Returns the state of a volume's or host path's copy in the latest backup. `key` is its key in the inventory, or
-    /// the name of its PersistentVolume. `None` if the backup did not know it.
-    pub(crate) fn state_of(&self, key: &str) -> Option<State> {
-        let entry = self.inventory.iter().find(|entry| entry.has_volume(key));
-        entry.map(|entry| entry.state.clone()).or(self.volumes.contains(key).then_some(State::Saved))
-    }
-
-    pub(crate) fn of_place(&self, key: &str) -> VolumeBackup {
-        let state = self.state_of(key);
-        let remark = match &state {
-            Some(State::Saved) => None,
-            Some(State::Excluded(why) | State::Problem(why)) => Some(why.as_str()),
-            None if !self.is_on() => Some("backups are off"),
-            None if self.last_backup.is_none() => Some("no backup has been made yet"),
-            None => Some("it is not in the latest backup"),
-        };
-        VolumeBackup {
-            time: self.last_backup.filter(|_| remark.is_none()),
-            remark: remark.map(str::to_owned),
-        }
-    }
-
-    /// Returns whether and when the latest backup has saved a PersistentVolume. The volume and its claim are given as
-    /// JSON.
-    pub fn of_volume(&self, volume: &Value, claim: &Value) -> VolumeBackup {
-        let (volume, claim) = match (PersistentVolume::new(volume.clone()), Claim::new(claim.clone())) {
-            (Ok(volume), Ok(claim)) => (volumes::Volume::stored(&volume), claim),
-            (Err(error), _) | (_, Err(error)) => {
-                return VolumeBackup { time: None, remark: Some(error.to_string()) };
-            }
-        };
-
-        let mut backup = self.of_place(volume.name());
-        if volumes::has_opted_out(&claim.metadata) {
-            backup.remark = Some("its claim opts out".into());
-        } else if self.inconsistent.contains(&volume.to_string()) {
-            backup.remark.get_or_insert("the copy is not consistent".into());
-        }
-        backup
-    }
-
-    /// Returns whether and when the latest backup has saved a host path that a workload of this namespace mounts, on
-    /// whichever node. The copy of a directory above the path counts.
-    pub fn of_host_path(&self, namespace: &str, path: &str) -> VolumeBackup {
-        let places = self.inventory.iter().filter(|entry| entry.namespaces.contains(namespace));
-        let containing = places
-            .filter_map(|entry| Some((entry, entry.host.as_ref()?)))
-            .filter(|(_, host)| std::path::Path::new(path).starts_with(&host.path));
-
-        // Of the copies on several nodes, the worst counts.
-        let nearest = containing.max_by_key(|(entry, host)| (host.path.len(), entry.state != State::Saved));
-        self.of_place(nearest.map_or(path, |(entry, _)| entry.key.as_str()))
-    }
-
-    /// Lists the host paths that the latest backup knew and that are behind no PersistentVolume, for one namespace or
-    /// for all. Each comes with its label, such as `node-1:/srv/shop`, and with whether the latest backup has saved it.
-    pub fn of_host_paths(&self, namespace: Option<&str>) -> Vec<(&str, VolumeBackup)> {
-        let unclaimed =
-            self.inventory.iter().filter(|entry| entry.host.is_some() && entry.volumes.is_empty());
-        unclaimed
-            .filter(|entry| namespace.is_none_or(|namespace| entry.namespaces.contains(namespace)))
-            .map(|entry| (entry.label.as_str(), self.of_place(&entry.key)))
-            .collect()
     }
 
     /// Returns informational lines for `isopod status`, which are no problems: when files were last read back, and

@@ -135,7 +135,7 @@ async fn changes(cluster: &kube::Client, namespace: &str, name: &str) -> Result<
         Err(error) => return Err(Failure::new(StatusCode::BAD_GATEWAY, error)),
     };
 
-    let changes = undo::changes::of(cluster.clone(), filter.application.clone()).await;
+    let changes = changes::of(cluster.clone(), filter.application.clone()).await;
     let changes = changes.map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error))?;
     Ok(reply::value(&json!({"hint": filter.hint(&changes), "changes": changes})))
 }

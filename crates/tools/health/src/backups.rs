@@ -69,7 +69,7 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
         let object = config_map(jobs::CONFIG_MAP);
         let step = Step::broken(why::UNFINISHED_RESTORE, object.clone(), format!("In the journal, {work}."));
 
-        let step = Step { way_back: work.way_back(), abandon, ..step.fix(work.advice()) };
+        let step = Step { undo_command: work.way_back(), abandon, ..step.fix(work.advice()) };
         findings.problems.push(Problem { step, affected: vec![object] });
         findings
             .notices

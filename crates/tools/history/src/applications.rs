@@ -131,7 +131,7 @@ impl Filter {
         own > self.neighbours.iter().filter_map(fit).max()
     }
 
-    /// How to take back the last of the application's `changes`.
+    /// How to undo the last of the application's `changes`.
     pub fn hint(&self, changes: &[Change]) -> Option<String> {
         let Application { name, namespace, deployer, .. } = &self.application;
         let last = changes.last()?;
@@ -143,7 +143,7 @@ impl Filter {
             Some(controller) if controller.overwrites_changes() => {
                 Some(format!("{controller} would overwrite an undo. {}", controller.advice()))
             }
-            _ => last.way_back.as_ref().map(|command| format!("to undo the last change: {command}")),
+            _ => last.undo_command.as_ref().map(|command| format!("to undo the last change: {command}")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! An application's list of changes, as users see it. The crate `undo` builds the list, and reads only that.
+//! An application's list of changes, as users see it. The crate `changes` builds the list.
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -20,12 +20,12 @@ pub struct Change {
     /// A few words, such as `changed deployment/web (image)`. They include no values.
     pub summary: String,
     pub state: ChangeState,
-    /// For an undo, the ID of the change that it takes back.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub takes_back: Option<String>,
-    /// The command that takes the change back. `None` if that would refuse, or do nothing.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub way_back: Option<String>,
+    /// For an undo, the ID of the change that it undoes.
+    #[serde(rename = "takesBack", skip_serializing_if = "Option::is_none")]
+    pub undoes: Option<String>,
+    /// The command that undoes the change. `None` if that would refuse, or do nothing.
+    #[serde(rename = "wayBack", skip_serializing_if = "Option::is_none")]
+    pub undo_command: Option<String>,
     /// The store's revisions of its writes to the application's objects.
     pub revisions: Vec<u64>,
 }
@@ -53,7 +53,8 @@ pub enum ChangeState {
     Cancelled,
     /// Its command failed or was given up, and may have done a part of its work.
     Failed,
-    TakenBack,
+    #[serde(rename = "takenBack")]
+    Undone,
 }
 
 impl ChangeKind {
@@ -75,7 +76,7 @@ impl ChangeState {
             ChangeState::Unfinished => "unfinished",
             ChangeState::Cancelled => "cancelled",
             ChangeState::Failed => "failed",
-            ChangeState::TakenBack => "undone",
+            ChangeState::Undone => "undone",
         }
     }
 }
@@ -100,12 +101,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_json_of_a_change_has_its_documented_names() {
+        let (undoes, undo_command) = (Some("7".into()), Some("isopod undo".into()));
+        let change = Change { state: ChangeState::Undone, undoes, undo_command, ..Change::default() };
+
+        let json = serde_json::json!(change);
+        assert_eq!([&json["state"], &json["takesBack"], &json["wayBack"]], ["takenBack", "7", "isopod undo"]);
+    }
+
+    #[test]
     fn the_table_names_each_change_and_shows_users_text_as_text() {
         let edit = Change {
             id: "4711".into(),
             summary: "changed service/web (port)".into(),
             author: Some("bob (\x1b[2J)".into()),
-            state: ChangeState::TakenBack,
+            state: ChangeState::Undone,
             ..Change::default()
         };
         let undo = Change { id: "change-1f".into(), summary: "undo of 4711".into(), ..Change::default() };

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::diff::FieldChange;
+use crate::stamp::Stamp;
 
 /// Begins the client of the console's writes, before the name of the login.
 const CONSOLE_CLIENT: &str = "isopod-console:";
@@ -81,6 +82,9 @@ pub struct Entry {
     pub impersonator: String,
     /// The field manager, such as `kubectl-edit`. Clients choose it freely.
     pub client: String,
+    /// The restore, update, move or undo that the client has said the write is part of.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<Stamp>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subresource: String,
     /// What an event, a restart or a condition says.

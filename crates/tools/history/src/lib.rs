@@ -44,6 +44,7 @@ mod routine;
 mod search;
 mod select;
 mod service;
+mod stamp;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -63,3 +64,4 @@ pub use past::{existed, for_applying};
 pub use query::{Category, PATH, Query};
 pub use select::Write;
 pub use service::History;
+pub use stamp::Stamp;

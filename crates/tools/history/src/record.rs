@@ -9,6 +9,7 @@ use bytes::{Buf as _, Bytes};
 use serde::{Deserialize, Serialize};
 
 use crate::entry::{Action, name_hash};
+use crate::stamp::Stamp;
 
 /// The length of a name's hash in a list in JSON.
 const HASH_DIGITS: usize = 11;
@@ -40,6 +41,8 @@ pub struct Head {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub impersonator: String,
     pub client: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<Stamp>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subresource: String,
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -464,6 +464,7 @@ fn entry(record: Record, view: &View) -> Entry {
         user: head.user,
         impersonator: head.impersonator,
         client: head.client,
+        stamp: head.stamp,
         subresource: head.subresource,
         message: head.message,
         warning: head.warning,

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::diff::{HIDDEN, HIDDEN_AND_CHANGED, LAST_APPLIED};
 use crate::entry::Action;
 use crate::record::{Head, Record};
+use crate::stamp::Stamp;
 
 /// Stands for the API server's own writes, which have no user.
 const API_SERVER: &str = "system:apiserver";
@@ -36,6 +37,7 @@ pub struct Write {
     pub user: String,
     pub impersonator: String,
     pub client: String,
+    pub stamp: Option<Stamp>,
     /// The namespace that the object is in.
     pub namespace: Option<Arc<Attributes>>,
     /// `None` for a creation.
@@ -171,6 +173,7 @@ impl Write {
             user: if self.user.is_empty() { API_SERVER.to_owned() } else { self.user },
             impersonator: self.impersonator,
             client: self.client,
+            stamp: self.stamp,
             subresource: self.subresource,
             resource: self.resource,
             scope,

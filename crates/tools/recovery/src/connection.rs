@@ -48,7 +48,7 @@ impl Connection {
         // By this user agent, `isopod history` tells a move or a restore from the changes that a user may want to undo.
         let mut named = config.clone();
         named.headers.push((header::USER_AGENT, header::HeaderValue::from_static("isopod-backup")));
-        Ok(Connection { api: JsonApi::new(client::connect(named)?), config })
+        Ok(Connection { api: JsonApi::new(crate::stamp::client(client::connect(named)?)), config })
     }
 
     pub fn node(&self, name: &str) -> Result<Option<Node>> {

@@ -37,6 +37,7 @@ pub mod holds;
 pub mod identity;
 mod interrupt;
 pub mod journal;
+pub mod latest_backup;
 pub mod local_volumes;
 pub mod lock;
 pub mod mounts;
@@ -53,6 +54,7 @@ pub mod restore_from_trash;
 pub mod rollout;
 pub mod roots;
 pub mod server;
+pub mod stamp;
 pub mod system_paths;
 #[doc(hidden)]
 pub mod testing;

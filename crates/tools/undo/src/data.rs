@@ -18,10 +18,10 @@ use terminal::{Consent, Terminal};
 use tokio::task::block_in_place;
 
 use crate::Config;
-use crate::changes::Reversal;
-use crate::images::{self, UPDATE_BACKUP};
 use crate::plan::volumes::Refill;
 use crate::plan::{Plan, Revert};
+use changes::Reversal;
+use changes::images::{self, UPDATE_BACKUP};
 
 /// Undoes the restores or undos that the journal has recorded as `jobs`, one after another: restores the files, and the
 /// values of Secrets and ConfigMaps, that they have replaced. Only the last one waits for the applications.
@@ -144,16 +144,14 @@ pub fn end_new_pods(api: &JsonApi, plan: &Plan) -> Result<()> {
     let mut outgoing = Vec::new();
     for revert in &plan.reverts {
         let workload = ObjectRef::new(kind(&revert.live).1, namespace(&revert.live), name(&revert.live));
-        let taken_back = &images::images(&revert.live) - &images::images(&revert.earlier);
-        outgoing.extend((!taken_back.is_empty()).then_some((workload, taken_back)));
+        let replaced = &images::images(&revert.live) - &images::images(&revert.earlier);
+        outgoing.extend((!replaced.is_empty()).then_some((workload, replaced)));
     }
 
     let is_outgoing = |workload: &ObjectRef, spec: &PodSpec| {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         let mut used = containers.filter_map(|container| container.image.as_ref());
-        used.any(|image| {
-            outgoing.iter().any(|(own, taken_back)| own == workload && taken_back.contains(image))
-        })
+        used.any(|image| outgoing.iter().any(|(own, replaced)| own == workload && replaced.contains(image)))
     };
     let workloads: Vec<ObjectRef> = outgoing.iter().map(|(workload, _)| workload.clone()).collect();
     rollout::end_pods(api, &workloads, is_outgoing).wait()

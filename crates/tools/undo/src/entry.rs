@@ -13,11 +13,11 @@ use tokio::task::block_in_place;
 use crate::Config;
 use crate::target::Target;
 
-/// Builds the journal entry for the undo of an application or a namespace, without opening it. `takes_back` is the ID
+/// Builds the journal entry for the undo of an application or a namespace, without opening it. `undoes` is the ID
 /// of the change to undo, and `is_partial` stands for `--partial`. If `jobs` has the open entry of an interrupted
 /// attempt at the same undo, the result continues that entry. Returns `None` for the undo of a single object, which has
 /// no entry.
-pub fn plan(target: &Target, takes_back: Option<&str>, is_partial: bool, jobs: &[Job]) -> Option<Job> {
+pub fn plan(target: &Target, undoes: Option<&str>, is_partial: bool, jobs: &[Job]) -> Option<Job> {
     let (scope, mut command) = match &target.application {
         Some(own) => {
             (Scope::of(own), vec!["undo".into(), "-n".into(), own.namespace.clone(), own.name.clone()])
@@ -27,15 +27,16 @@ pub fn plan(target: &Target, takes_back: Option<&str>, is_partial: bool, jobs: &
         }
         None => return None,
     };
-    match (takes_back, target.to) {
+    match (undoes, target.to) {
         (Some(id), _) => command.extend(["--change".into(), id.into()]),
         (None, Some(time)) => command.extend(["--to".into(), time.to_string()]),
         (None, None) => {}
     }
     command.extend(is_partial.then(|| "--partial".into()));
 
-    let (scopes, takes_back) = ([scope].into(), takes_back.map(str::to_owned));
-    let entry = Job { kind: Kind::WayBack, command, scopes, takes_back, ..Job::default() };
+    let scopes = [scope].into();
+    let entry =
+        Job { kind: Kind::WayBack, command, scopes, takes_back: undoes.map(str::to_owned), ..Job::default() };
     let interrupted = jobs.iter().rfind(|job| {
         job.is_open
             && job.command.first() == entry.command.first()
@@ -83,10 +84,10 @@ pub async fn close_interrupted(config: &Config, api: &JsonApi, job: Option<Job>)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::target::project_in;
+    use changes::project_in;
 
     #[test]
-    fn an_undo_continues_only_the_open_entry_that_takes_back_the_same_change() {
+    fn an_undo_continues_only_the_open_entry_that_undoes_the_same_change() {
         let target = Target::application(project_in("blog"));
         let first = plan(&target, Some("7"), false, &[]).unwrap();
         assert_eq!(first.command.join(" "), "undo -n blog blog --change 7");

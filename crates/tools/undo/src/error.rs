@@ -15,6 +15,8 @@ pub enum Error {
     #[error(transparent)]
     History(#[from] history::Error),
     #[error(transparent)]
+    Past(#[from] changes::Error),
+    #[error(transparent)]
     Recovery(#[from] recovery::error::Error),
     #[error(transparent)]
     Api(#[from] ApiError),

@@ -2,22 +2,21 @@
 
 use application::advice;
 use application::dependencies::{Settings, settings_among, uses};
-use application::{Application, Deployer, DeployerKind, FindError, Listing, ObjectRef, Objects, Unread};
+use application::{Application, Deployer, FindError, Listing, ObjectRef, Objects, Unread};
 use client::{ApiError, JsonApi};
 use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
-use recovery::object::kind;
 use recovery::recreate;
 use recovery::typed::Namespace;
-use serde_json::Value;
 use terminal::command;
 
-use crate::changes::Reversal;
 use crate::error::{Error, cannot};
-use crate::records::Records;
-use crate::story::project;
-use crate::timeline::{self, COMMAND_DURATION};
+use changes::records::Records;
+use changes::story::project;
+use changes::story::read::includes;
+use changes::timeline::{self, COMMAND_DURATION};
+use changes::{Reversal, project_in};
 
 /// How far before the deletion of an application's last workload the history is searched for other objects that the
 /// same command deleted.
@@ -52,25 +51,6 @@ pub struct Deletion {
     pub others: Vec<Application>,
     /// The kinds of workloads that the user may not list, such as `statefulsets`. The history hides their deletions too.
     pub unlisted: Vec<String>,
-}
-
-/// Returns an [`Application`] that stands for the Compose project of a namespace. It lists no workloads, because a
-/// project's objects are found by their labels.
-pub fn project_in(namespace: &str) -> Application {
-    let name = Some(namespace.to_owned());
-    let deployer =
-        Deployer { kind: DeployerKind::Compose, name: name.clone(), namespace: name, status: None };
-    Application {
-        name: namespace.into(),
-        namespace: namespace.into(),
-        deployer: Some(deployer),
-        ..Application::default()
-    }
-}
-
-/// Whether an object of any kind belongs to the application.
-pub fn includes(application: &Application, object: &Value) -> bool {
-    client::view(&object["metadata"]).is_ok_and(|metadata| application.includes(kind(object).1, &metadata))
 }
 
 impl Target {
@@ -148,7 +128,7 @@ impl Target {
         let since = Some(last.time - DELETION_MAX);
         let around = Query { only: vec![Category::Deletions], since, ..Query::object("", scope, "") };
         let entries = match records.read(around).await {
-            Err(Error::History(history::Error::Refused { code: 403, .. })) => return Ok(workload),
+            Err(changes::Error::History(history::Error::Refused { code: 403, .. })) => return Ok(workload),
             entries => entries?,
         };
 
@@ -231,8 +211,8 @@ async fn deletions(
         .read(Query { only: vec![Category::Deletions], ..Query::object(kind, namespace, name) })
         .await
     {
-        Err(Error::History(history::Error::Refused { code: 403, .. })) => Ok(Vec::new()),
-        entries => entries,
+        Err(changes::Error::History(history::Error::Refused { code: 403, .. })) => Ok(Vec::new()),
+        entries => Ok(entries?),
     }
 }
 

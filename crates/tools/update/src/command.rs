@@ -71,7 +71,8 @@ struct Context<'a, U> {
 impl Arguments {
     /// Lists the newer images, or updates applications. It needs a runtime with several threads.
     pub async fn run(&self, config: &Config, user: &impl UserLogins) -> Result<()> {
-        let context = Context { config, user, api: JsonApi::new(client::connect(config.kube.clone())?) };
+        let api = JsonApi::new(recovery::stamp::client(client::connect(config.kube.clone())?));
+        let context = Context { config, user, api };
         if self.all {
             return self.update_all(&context).await;
         }

@@ -417,7 +417,7 @@ fn superseded(record: &Record, workload: &str) -> Ended {
 }
 
 fn restore_command(record: &Record) -> Option<String> {
-    Some(undo::images::restore_command(record.backup.as_ref()?, &record.namespace, &record.application))
+    Some(changes::images::restore_command(record.backup.as_ref()?, &record.namespace, &record.application))
 }
 
 #[cfg(test)]

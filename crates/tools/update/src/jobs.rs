@@ -12,12 +12,12 @@ use anyhow::{Context, Result, bail, ensure};
 use application::compose::FAILED_IMAGES;
 use application::verdict::WorkingPorts;
 use application::{Application, ObjectRef, Workload};
+use changes::images::UPDATE_BACKUP;
 use client::{JsonApi, Resource};
 use erased::Sort;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
-use undo::images::UPDATE_BACKUP;
 
 use crate::record::{Baseline, Change, MANAGER, Record};
 use crate::services::{prerequisites, runs_once};

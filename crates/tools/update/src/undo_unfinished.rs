@@ -20,7 +20,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Undoes the application's unfinished update, if the user agrees. Returns false, and changes nothing, if the
 /// application has no such update or the user may not read the journal.
 pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<bool> {
-    let api = &JsonApi::new(client::connect(config.kube.clone())?);
+    let api = &JsonApi::new(recovery::stamp::client(client::connect(config.kube.clone())?));
     let jobs = match jobs::read(api).await {
         Err(error) if error.code() == Some(403) => return Ok(false),
         jobs => jobs.context("look for an interrupted update")?,

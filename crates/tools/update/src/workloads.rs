@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use application::compose::{FAILED_IMAGES, TAGGED_IMAGE};
 use application::image_names::without_digest;
 use application::{Application, ObjectRef, Workload};
+use changes::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::object::Id;
 use recovery::typed::annotation;
 use serde_json::{Value, json};
-use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 
 use crate::UserLogins;
 use crate::record::{Change, MANAGER, Record};

@@ -118,15 +118,15 @@ pub struct Step {
     /// The log that `fix` advises to read. The console shows it, instead of the command that prints it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log: Option<Box<Log>>,
-    /// The command that takes back unfinished work, or a change after which its application has not answered.
+    /// The command that undoes unfinished work, or a change after which its application has not answered.
     #[serde(rename = "wayBack", skip_serializing_if = "Option::is_none")]
-    pub way_back: Option<String>,
+    pub undo_command: Option<String>,
     /// The command that gives up an unfinished restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub abandon: Option<String>,
     /// That change in a few words, such as `changed service/web (port), 2 minutes ago`.
     #[serde(rename = "takesBack", skip_serializing_if = "Option::is_none")]
-    pub takes_back: Option<Box<str>>,
+    pub undoes: Option<Box<str>>,
     /// Who deploys the object to repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployer: Option<Box<DeployedBy>>,

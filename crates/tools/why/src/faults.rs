@@ -30,7 +30,8 @@ pub fn explain(api: JsonApi, mut faults: Vec<Fault>) -> BoxFuture<'static, Vec<S
         let searches = faults.iter().map(|fault| tokio::time::timeout(TIMEOUT, causes(api.kube(), fault)));
         let steps = join_all(searches).await.into_iter().flatten().flatten();
 
-        let mut texts: Vec<String> = steps.map(|step| Step { way_back: None, ..step }.to_string()).collect();
+        let mut texts: Vec<String> =
+            steps.map(|step| Step { undo_command: None, ..step }.to_string()).collect();
         texts.dedup();
         texts.iter().flat_map(|text| text.lines()).map(str::to_owned).collect()
     };

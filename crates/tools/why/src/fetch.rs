@@ -166,7 +166,7 @@ async fn changes(api: &JsonApi, namespace: &str, name: &str) -> Result<Reply, Ap
     let listing = application::list(api, Some(namespace)).await?;
     let Ok(application) = listing.find(name) else { return Ok(Reply::Missing) };
 
-    let changes = undo::changes::of(api.kube().clone(), application.clone()).await;
+    let changes = ::changes::of(api.kube().clone(), application.clone()).await;
     Ok(changes.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Changes))
 }
 

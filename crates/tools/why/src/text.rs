@@ -42,8 +42,8 @@ impl Display for Step {
         if let Some(DeployedBy { name, advice: Some(advice), .. }) = self.deployer.as_deref() {
             writeln!(f, "      It comes from {name}. {advice}")?;
         }
-        if let Some(command) = &self.way_back {
-            match &self.takes_back {
+        if let Some(command) = &self.undo_command {
+            match &self.undoes {
                 Some(change) => writeln!(f, "      If this broke it ({change}): {command}")?,
                 None => writeln!(f, "      To undo it instead: {command}")?,
             }

@@ -76,9 +76,9 @@ fn advice(step: &why::Step) -> Vec<String> {
         return Vec::new();
     }
 
-    let way_back = step.way_back.iter().map(|command| format!("To undo it instead: {command}"));
+    let undo = step.undo_command.iter().map(|command| format!("To undo it instead: {command}"));
     let abandon = step.abandon.iter().map(|command| format!("To give it up instead: {command}"));
-    step.fix.iter().cloned().chain(way_back).chain(abandon).collect()
+    step.fix.iter().cloned().chain(undo).chain(abandon).collect()
 }
 
 /// `is_local` is true if only the checks on this machine see the problems, so that `isopod why` would not.

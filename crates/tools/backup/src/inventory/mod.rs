@@ -22,16 +22,16 @@ use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::connection::Connection;
 use recovery::holds::writes_to;
-use recovery::roots::{HostPath, Root};
+use recovery::roots::Root;
 use recovery::typed::{Claim, Namespace, Node, PersistentVolume, Pod};
 use recovery::volumes::{Volume, host_mounts, serves_machine};
 use recovery::wait::Wait;
 use recovery::workloads::Workload;
-use serde::{Deserialize, Serialize};
 use volume_copy::exclusions::Exclusions;
 
 pub use exclusions::is_excluded;
 pub use path_lists::{EXCLUDE, INCLUDE};
+pub use recovery::latest_backup::{Entry, State};
 
 /// The objects from which an inventory is made.
 #[derive(Default)]
@@ -255,40 +255,4 @@ pub fn groups(places: Vec<&InventoryItem>, pods: &[Pod]) -> Vec<Vec<Root>> {
     let needs_mount = |place: &&InventoryItem| place.root.as_ref().and_then(Root::mounted).is_some();
     groups.order_by_key(|group| (group.iter().any(needs_mount), group[0].label.clone()));
     groups.iter().map(|group| group.iter().filter_map(|place| place.root.clone()).collect()).collect()
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum State {
-    Saved,
-    Excluded(String),
-    /// It is not covered, its copy failed, or its copy is torn.
-    Problem(String),
-}
-
-/// What a backup holds of one place.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Entry {
-    pub key: String,
-    pub label: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub host: Option<HostPath>,
-    pub namespaces: BTreeSet<String>,
-    /// The names of the static PersistentVolumes that lead to `host`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub volumes: Vec<String>,
-    pub state: State,
-}
-
-impl Entry {
-    pub fn has_volume(&self, name: &str) -> bool {
-        self.key == name || self.volumes.iter().any(|volume| volume == name)
-    }
-
-    pub fn problem(&self) -> Option<String> {
-        match &self.state {
-            State::Problem(why) => Some(format!("{}: {why}", self.label)),
-            _ => None,
-        }
-    }
 }

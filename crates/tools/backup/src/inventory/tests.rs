@@ -2,6 +2,7 @@ use recovery::testing::typed;
 use serde_json::{Value, json};
 
 use super::*;
+use recovery::roots::HostPath;
 
 fn volume(claim: &str) -> PersistentVolume {
     let annotations = json!({"local.path.provisioner/selected-node": "n", "pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});

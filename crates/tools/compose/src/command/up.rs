@@ -212,13 +212,13 @@ impl<R> Prepared<R> {
     /// The advice for a failure, if this `up` has changed something. A project's first `up` has nothing to return to.
     fn way_back(&self, up: &Up<'_>) -> BoxFuture<'static, Option<String>> {
         let first_write = (!self.earlier_images.is_empty()).then(|| up.first_write.clone());
-        let (kube, project) = (self.namespace.api.kube().clone(), undo::project_in(&self.namespace.name));
+        let (kube, project) = (self.namespace.api.kube().clone(), changes::project_in(&self.namespace.name));
 
         Box::pin(async move {
             let revision = *first_write?.get()?;
-            let changes = undo::changes::of(kube, project).await.ok()?;
+            let changes = changes::of(kube, project).await.ok()?;
             let own = changes.into_iter().find(|change| change.revisions.contains(&revision))?;
-            Some(format!("To undo this up, which {}, run: {}", printable(&own.summary), own.way_back?))
+            Some(format!("To undo this up, which {}, run: {}", printable(&own.summary), own.undo_command?))
         })
     }
 

@@ -59,7 +59,12 @@ impl Interruptible {
             lock: lock.cloned(),
             successors: None,
         };
-        wait::unless_frozen(|| running().push(added));
+        wait::unless_frozen(|| {
+            let mut running = running();
+            running.push(added);
+            // An entry comes before its steps.
+            crate::stamp::set_id(running[0].job.entry_id());
+        });
         Ok(Interruptible(number))
     }
 

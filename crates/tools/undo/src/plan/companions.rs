@@ -9,7 +9,7 @@ use recovery::object::{
 };
 use serde_json::Value;
 
-use crate::timeline;
+use changes::timeline;
 
 /// How long after a custom resource is gone its operator may still be deleting the objects that belonged to it.
 const CLEANUP_DURATION: SignedDuration = SignedDuration::from_mins(10);
@@ -152,7 +152,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::timeline::tests::{at, entry};
+    use changes::testing::{at, entry};
     use recovery::testing::{object, owned_by};
 
     #[test]

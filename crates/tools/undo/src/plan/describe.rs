@@ -6,7 +6,7 @@ use recovery::recreate::Reason;
 use recovery::recreate::select::is_finished_job;
 
 use super::{Plan, Refill};
-use crate::story::project;
+use changes::story::project;
 
 impl Plan {
     /// Returns the plan as text, with each image shown by its version: the version in its label, or else its tag.

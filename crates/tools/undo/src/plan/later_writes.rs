@@ -8,7 +8,7 @@ use recovery::recreate;
 use serde_json::Value;
 
 use super::Facts;
-use crate::timeline;
+use changes::timeline;
 
 impl Facts {
     /// For the undo of a namespace or a deleted application: warns about the objects that were created or changed by a

@@ -4,7 +4,6 @@ pub mod companions;
 mod describe;
 mod later_writes;
 pub mod releases;
-mod revert;
 #[cfg(test)]
 mod tests;
 pub mod volumes;
@@ -21,14 +20,15 @@ use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use crate::error::Error;
-use crate::timeline::local;
+pub use changes::story::revert::Revert;
+use changes::story::revert::is_retained;
+use changes::timeline::local;
 use recovery::object::{CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name};
 use recovery::recreate::{self, Reason, is_unfinished};
 use recovery::typed::{Claim, PersistentVolume};
 use recovery::values::is_withheld;
 use recovery::values::{Live, Returning, Values};
 use recovery::writes::UNDO_MANAGER;
-pub use revert::Revert;
 use volumes::{Directory, Recovery, Refill, VolumeFacts};
 
 const NO_VALUES: &str =
@@ -57,6 +57,8 @@ impl Present {
 pub struct Facts {
     /// A sentence that says what is undone.
     pub title: String,
+    /// The time from which writes are undone. `None` if the undo returns to no earlier state.
+    pub since: Option<Timestamp>,
     /// The deleted objects to recreate, each with the object that has its name now, if any.
     pub deleted: Vec<(Value, Present)>,
     /// The deleted objects that are not recreated, each with the reason.
@@ -96,6 +98,8 @@ pub struct Facts {
 #[derive(Debug, Default)]
 pub struct Plan {
     pub title: String,
+    /// See [`Facts::since`].
+    pub since: Option<Timestamp>,
     /// The version labels of images, which the printed plan shows in place of digests.
     pub labels: Labels,
     pub values: Values,
@@ -146,6 +150,7 @@ impl Plan {
     pub fn new(facts: Facts) -> Result<Plan, Error> {
         let Facts {
             title,
+            since,
             deleted,
             skipped,
             ready_resources,
@@ -164,6 +169,7 @@ impl Plan {
         } = facts;
         let mut plan = Plan {
             title,
+            since,
             skipped,
             ready_resources,
             removals,
@@ -369,7 +375,7 @@ impl Plan {
                 stored.text("apiVersion")
             )),
             _ if is_withheld(&stored) => self.losses.push(format!("{id}: {NO_VALUES}")),
-            _ if kind(&stored) == VOLUME && !volumes::is_retained(&stored) => {
+            _ if kind(&stored) == VOLUME && !is_retained(&stored) => {
                 let claim = Id::new(CLAIM, "", stored.text("spec.claimRef.name"));
                 self.losses.push(format!("the volume {} by itself: undo the deletion of {claim} instead", name(&stored)));
             }

@@ -109,7 +109,7 @@ fn the_advice_for_a_recreated_claim_selects_the_old_one_by_its_time() {
     let deleted = vec![(claim("v"), Present::Exists(claim("new")))];
     let text = described(Facts { deleted, volumes: [("v".to_owned(), volume)].into(), ..Facts::default() });
 
-    let time = crate::timeline::local("2026-05-01T21:59:59.999Z".parse().unwrap());
+    let time = changes::timeline::local("2026-05-01T21:59:59.999Z".parse().unwrap());
     assert!(text.ends_with(&format!("isopod undo -n shop persistentvolumeclaim/data --to {time}")), "{text}");
 }
 

@@ -10,7 +10,7 @@ use terminal::command;
 use volume_copy::occupant::{Occupant, Verdict, judge};
 
 use crate::error::Error;
-use crate::timeline;
+use changes::timeline;
 
 /// What is known about the volume of a deleted claim, and about the volume's files.
 #[derive(Clone, Debug, Default)]
@@ -96,10 +96,6 @@ pub enum Recovery {
 /// The name of the volume, if `object` is a claim that has one.
 pub fn volume_of(object: &Value) -> Option<&str> {
     object["spec"]["volumeName"].as_str().filter(|name| kind(object) == CLAIM && !name.is_empty())
-}
-
-pub fn is_retained(volume: &Value) -> bool {
-    volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
 }
 
 /// Decides how the deleted `claim` gets its files again. `live_claim` is the claim that has its name now. Fails with

@@ -21,9 +21,6 @@ use tokio_util::sync::CancellationToken;
 
 use keys::{FORMAT, GAP, Key};
 
-/// The URL path at which a server answers a history query with the earlier values of Secrets.
-pub const PATH: &str = "/isopod/v1/earlier-secrets";
-
 /// The store key, below the prefix, that holds the time since which the earlier values are complete: from then on they
 /// have been kept, and none has expired.
 const SINCE: &str = "since";
@@ -324,6 +321,7 @@ fn encode(write: Write) -> Option<(Key, Vec<u8>)> {
         user: write.user,
         impersonator: write.impersonator,
         client: write.client,
+        stamp: write.stamp,
         before: Some(object),
         ..Entry::default()
     };

@@ -95,6 +95,17 @@ async fn the_first_format_stays_readable_and_an_unreadable_value_is_reported() {
     assert_eq!(values(&secrets, &store, "shop").await, ["dGlnZXI=", "warning"]);
 }
 
+#[test]
+fn an_earlier_value_keeps_the_stamp_of_its_write() {
+    let stored = include_str!("../../tests/released/earlier-secret-with-stamp.json");
+    let stored: Entry = serde_json::from_str(stored).unwrap();
+    let stamp = history::Stamp::parse("change-1f3a9c20be");
+    let deletion = write("shop", 0, "old", None);
+    let deletion = Write { time: stored.time, revision: 42, kind: "Secret".into(), stamp, ..deletion };
+
+    assert_eq!(serde_json::from_slice::<Entry>(&encode(deletion).unwrap().1).unwrap(), stored);
+}
+
 #[tokio::test]
 async fn values_reach_back_only_to_the_first_start_that_kept_them() {
     let (store, _directory) = store();

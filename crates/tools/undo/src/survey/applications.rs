@@ -1,63 +1,26 @@
 //! Gathers the facts about an application as a whole, and about who deploys it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use api::value::Read;
 use application::advice;
 use application::{Application, Deployer, DeployerKind, ObjectRef};
-use client::ApiError;
-use erased::Sort;
 use history::{Action, Category, Entry};
 use jiff::SignedDuration;
-use recovery::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
+use recovery::object::{CLAIM, Id, NAMESPACE, controller, is_terminating, kind, namespace, uid};
 use recovery::recreate::outcome::is_workload;
 use recovery::writes::UNDO_MANAGER;
-use serde_json::{Value, json};
+use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use super::{Survey, Target, query};
-use crate::changes::Reversal;
-use crate::error::{Error, cannot};
+use crate::error::Error;
 use crate::plan::still_terminating;
-use crate::story::{Story, additions, project};
-use crate::target::{Deletion, includes};
-use crate::timeline::{self, COMMAND_DURATION, local};
-
-/// The `apiVersion` and kind of each type of object that the undo of a whole application covers.
-const KINDS: [(&str, &str); 12] = [
-    ("apps/v1", "Deployment"),
-    ("apps/v1", "StatefulSet"),
-    ("apps/v1", "DaemonSet"),
-    ("batch/v1", "CronJob"),
-    ("batch/v1", "Job"),
-    ("v1", "Service"),
-    ("networking.k8s.io/v1", "Ingress"),
-    ("networking.k8s.io/v1", "NetworkPolicy"),
-    ("gateway.networking.k8s.io/v1", "HTTPRoute"),
-    ("v1", "ConfigMap"),
-    ("v1", "Secret"),
-    ("v1", "PersistentVolumeClaim"),
-];
-
-fn is_project(application: &Application) -> bool {
-    application.deployer.as_ref().is_some_and(|deployer| deployer.kind == DeployerKind::Compose)
-}
-
-/// Whether the object belongs to the application and is written by its user, as opposed to a controller or a
-/// certificate issuer.
-fn is_member(application: &Application, object: &Value) -> bool {
-    if is_project(application) {
-        return project::is_member(object);
-    }
-
-    let is_named = application
-        .workloads
-        .iter()
-        .any(|workload| workload.object == ObjectRef::new(kind(object).1, namespace(object), name(object)));
-    let is_generated =
-        controller(object).is_some() && kind(object) != CLAIM || object["type"] == "kubernetes.io/tls";
-    is_named || !is_generated && !recovery::helm::is_record(object) && includes(application, object)
-}
+use crate::target::Deletion;
+use changes::Reversal;
+use changes::story::read::{self, KINDS, Reading, includes};
+use changes::story::{Story, additions, project};
+use changes::timeline::{self, COMMAND_DURATION, local};
 
 /// Whether one of the application's workloads owns the object, as a Deployment does its revisions.
 fn is_made_by(application: &Application, object: &Value) -> bool {
@@ -150,10 +113,16 @@ impl Survey<'_> {
         let deletions = self.deletions_of_released_claims(application).await?;
         refuse_release(application, &deletions, &self.records_of_release(application).await)?;
 
-        let (story, others) = self.read_story(application).await?;
+        let Reading { mut story, others, unlisted } =
+            read::read(self.api, &mut self.records, application).await?;
+        changes::upgrade_from_0_7::stamp_writes(&mut story.entries, &[]);
         require_complete(&story)?;
 
         let Application { name, namespace, .. } = application;
+        for kind in unlisted {
+            self.facts.losses.push(format!("any earlier {kind}: you may not list that kind in {namespace}"));
+        }
+
         let what = match &application.deployer {
             Some(deployer) if story.is_project => deployer.to_string(),
             _ => format!("{name} in the namespace {namespace}"),
@@ -314,58 +283,6 @@ impl Survey<'_> {
         self.facts.title =
             format!("Restore {names} in the namespace {namespace}, as it was at {}:", local(self.moment));
         Ok(deleted)
-    }
-
-    /// Reads the recorded writes and the present state of the application's objects. Also returns the writes to the
-    /// namespace's other objects of the same kinds.
-    pub(super) async fn read_story(
-        &mut self,
-        application: &Application,
-    ) -> Result<(Story, Vec<Entry>), Error> {
-        let scope = &application.namespace;
-        let is_project = is_project(application);
-        let objects = application.workloads.iter().map(|workload| &workload.object).chain(&application.parts);
-        let named: BTreeSet<&str> = objects.map(|object| object.kind.as_str()).collect();
-
-        let mut live = Vec::new();
-        let mut entries = Vec::new();
-        for (api_version, kind) in KINDS {
-            let is_needed = named.contains(kind) || application.deployer.is_some() && kind != "HTTPRoute";
-            if !is_needed {
-                continue;
-            }
-
-            let sample = json!({"apiVersion": api_version, "kind": kind, "metadata": {"namespace": scope}});
-            match self.api.list(&self.api.collection_of(&sample).await?).await {
-                Ok(objects) => live.extend(objects),
-                Err(ApiError::Refused { code: 403, .. }) => {
-                    self.facts
-                        .losses
-                        .push(format!("any earlier {kind}: you may not list that kind in {scope}"));
-                    continue;
-                }
-                Err(error) => return Err(cannot(format!("list the kind {kind} in {scope}"))(error)),
-            }
-            entries.extend(self.records.read_permitted(query(Category::Changes, kind, scope, "")).await?);
-        }
-        if is_project {
-            live.extend(self.get(&core("Namespace", "", scope)).await?);
-            entries.extend(self.records.read(query(Category::Changes, "Namespace", "", scope)).await?);
-        }
-
-        let states = live.iter().chain(entries.iter().filter_map(|entry| entry.before.as_ref()));
-        let members: BTreeSet<Id> =
-            states.filter(|object| is_member(application, object)).map(Id::of).collect();
-        let live: BTreeMap<Id, Value> = live
-            .into_iter()
-            .map(|object| (Id::of(&object), object))
-            .filter(|(id, _)| members.contains(id))
-            .collect();
-
-        entries.order_by_key(|entry| (entry.time, entry.revision));
-        let (entries, others): (Vec<Entry>, Vec<Entry>) =
-            entries.into_iter().partition(|entry| members.contains(&timeline::id(entry)));
-        Ok((Story { entries, live, is_project }, others))
     }
 
     /// Warns about the objects of other applications that the undone command may have changed too. `first` is the

@@ -8,7 +8,6 @@ mod values;
 use std::collections::BTreeSet;
 
 use api::value::Read;
-use application::Application;
 use application::advice;
 use application::check::ReadyResource;
 use client::{ApiError, JsonApi};
@@ -27,13 +26,14 @@ use serde_json::Value;
 use terminal::command;
 
 use crate::error::{Error, cannot};
-use crate::images::with_replaced_images;
 use crate::plan::volumes::{self, Directory, VolumeFacts};
 use crate::plan::{Facts, Present, Revert, releases, still_terminating};
-use crate::records::{Records, names_secrets};
-use crate::story::{Story, project};
-use crate::target::{Target, project_in};
-use crate::timeline::{self, Goal, local};
+use crate::target::Target;
+use changes::images::with_replaced_images;
+use changes::project_in;
+use changes::records::{Records, names_secrets};
+use changes::story::project;
+use changes::timeline::{self, Goal, local};
 
 /// How far the clocks of servers may differ. Within this margin, revisions tell the order of writes.
 const CLOCK_MARGIN: SignedDuration = SignedDuration::from_secs(60);
@@ -47,24 +47,6 @@ struct Survey<'a> {
     moment: Timestamp,
     /// For the undo of a namespace or a deleted application: the first deletion by a user that is undone.
     first_deletion: Option<Entry>,
-}
-
-/// Reads the recorded writes and the present state of an application's objects. Also returns the time from which the
-/// history has all of these writes.
-pub async fn story_of(
-    api: &JsonApi,
-    records: Records,
-    application: &Application,
-) -> Result<(Story, Timestamp), Error> {
-    let records = Records { accepts_outlines: true, ..records };
-    let mut survey =
-        Survey { api, records, facts: Facts::default(), moment: Timestamp::MAX, first_deletion: None };
-    let (story, _) = survey.read_story(application).await?;
-
-    let members = omissions::members(application, &story);
-    let dropped = omissions::last_dropped(&survey.records.omissions, &members);
-    let begins = dropped.map_or(Timestamp::MIN, |(_, time)| time).max(survey.records.begins);
-    Ok((story, begins))
 }
 
 /// Reads from the history and the cluster all facts that the plan for undoing `target` needs.
@@ -100,6 +82,7 @@ pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<
     let selection = recreate::select(deleted);
     survey.read_deployer(&selection.objects).await;
 
+    survey.facts.since = Some(survey.moment).filter(|moment| *moment != Timestamp::MAX);
     survey.facts.skipped = selection.skipped;
     for stored in selection.objects {
         survey.read_present(stored).await?;

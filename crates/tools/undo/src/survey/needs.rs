@@ -18,9 +18,9 @@ use terminal::command;
 use super::{CLOCK_MARGIN, Survey, core, query};
 use crate::error::{Error, cannot};
 use crate::plan::{companions, still_terminating, volumes};
-use crate::records::PAGE_SIZE;
-use crate::story::project;
-use crate::timeline::{self, COMMAND_DURATION};
+use changes::records::PAGE_SIZE;
+use changes::story::project;
+use changes::timeline::{self, COMMAND_DURATION};
 
 impl Survey<'_> {
     /// Adds to `deleted` the objects that controllers deleted together with the custom resources in it. A controller
@@ -189,7 +189,7 @@ impl Survey<'_> {
             let changes = Query { since: Some(since), ..query(Category::Changes, kind, namespace, name) };
             let entries = match self.records.read(changes).await {
                 // Only administrators can read the earlier values of Secrets.
-                Err(Error::Refused(_)) => continue,
+                Err(changes::Error::Refused(_)) => continue,
                 entries => entries?,
             };
             let Some(change) = lasting_change(&entries, &live) else { continue };
@@ -263,7 +263,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::timeline::tests::{at, entry};
+    use changes::testing::{at, entry};
 
     #[test]
     fn changed_values_count_until_they_are_reverted() {

@@ -11,12 +11,9 @@ use terminal::command;
 
 use super::{Survey, Target};
 use crate::error::Error;
-use crate::story::Story;
-use crate::timeline::{self, COMMAND_DURATION, Goal, local};
-
-fn concerns(omission: &Omission, id: &Id) -> bool {
-    omission.may_concern(&id.kind, &id.namespace, &id.name)
-}
+use changes::story::Story;
+use changes::story::read::{concerns, last_dropped, members};
+use changes::timeline::{self, COMMAND_DURATION, Goal, local};
 
 /// Whether the first write of an object after `time`, which has its state at that time, may be one of `omission`.
 /// `next` is the first write after `time` that was kept.
@@ -35,25 +32,6 @@ fn is_unknown(omissions: &[Omission], id: &Id, entries: &[Entry], time: Timestam
             entries.iter().find(|entry| entry.time > time && timeline::id(entry) == *id),
         )
     })
-}
-
-/// The objects of an application, with those that it names but of which nothing is left.
-pub(super) fn members(application: &Application, story: &Story) -> BTreeSet<Id> {
-    let mut ids = story.ids();
-    for part in &application.parts {
-        if !ids.iter().any(|id| id.kind == part.kind && id.name == part.name) {
-            ids.insert(Id::new(("", &part.kind), &part.namespace, &part.name));
-        }
-    }
-    ids
-}
-
-/// The last dropped write of any of these objects, with its time.
-pub(super) fn last_dropped<'a>(omissions: &[Omission], ids: &'a BTreeSet<Id>) -> Option<(&'a Id, Timestamp)> {
-    let dropped = omissions
-        .iter()
-        .filter_map(|omission| Some((ids.iter().find(|id| concerns(omission, id))?, omission.until)));
-    dropped.max_by_key(|(_, time)| *time)
 }
 
 fn refusal(what: impl std::fmt::Display, history: &str) -> Error {
@@ -157,7 +135,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::timeline::tests::{at, entry};
+    use changes::testing::{at, entry};
 
     #[test]
     fn a_state_is_unknown_if_the_next_write_may_have_been_dropped() {

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use super::{Survey, Target, query};
 use crate::error::Error;
-use crate::records::names_secrets;
-use crate::timeline;
+use changes::records::names_secrets;
+use changes::timeline;
 
 impl Survey<'_> {
     /// Gathers the facts for `--values-from`: reads the Secret or ConfigMap named `copy`, and `target`, which is to get
@@ -118,7 +118,7 @@ impl Survey<'_> {
             let deletions = query(Category::Deletions, &id.kind, &id.namespace, &id.name);
             let entries = match self.records.read(deletions).await {
                 // Only administrators can read the earlier values of Secrets.
-                Err(Error::Refused(_)) => continue,
+                Err(changes::Error::Refused(_)) => continue,
                 entries => entries?,
             };
 

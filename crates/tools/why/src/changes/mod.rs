@@ -265,7 +265,7 @@ fn failing_pod<'a>(pods: &[&'a Value]) -> Option<&'a Value> {
     pods.iter().copied().max_by_key(rank)
 }
 
-/// Sets `step.way_back` to the command that undoes the change or restore that is suspected of causing the step's
+/// Sets `step.undo_command` to the command that undoes the change or restore that is suspected of causing the step's
 /// failure. Does nothing if the application is known to have worked since that change, if no command can undo it, or if
 /// the result is for other readers than the caller.
 fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
@@ -306,9 +306,9 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     }
 
     let writes = writes_of(facts, application, change)?;
-    step.way_back = undo_advice::command(application, change, writes.last()).as_deref().map(line);
-    if step.way_back.is_some() {
-        step.takes_back = Some(line(&format!("{}, {} ago", change.summary, span(age))).into());
+    step.undo_command = undo_advice::command(application, change, writes.last()).as_deref().map(line);
+    if step.undo_command.is_some() {
+        step.undoes = Some(line(&format!("{}, {} ago", change.summary, span(age))).into());
     }
     Ok(())
 }
@@ -324,7 +324,7 @@ fn recent_restore(facts: &Facts, namespace: &str) -> Flow<Option<Change>> {
         let is_own = job.backup.as_ref().is_some_and(|backup| backup.namespace == namespace);
         is_own && job.kind != Kind::Step && facts.now.duration_since(job.time) < RECENT
     };
-    Ok(jobs.iter().rfind(is_recent).and_then(|job| undo::changes::of_job(&jobs, job)))
+    Ok(jobs.iter().rfind(is_recent).and_then(|job| ::changes::of_job(&jobs, job)))
 }
 
 /// The history entries by which `change` wrote to the application's present objects, oldest first. Creations and
@@ -737,7 +737,7 @@ mod tests {
             let change = Change {
                 time,
                 summary: "changed deployment/db".into(),
-                way_back: Some("isopod undo --change 7".into()),
+                undo_command: Some("isopod undo --change 7".into()),
                 ..Change::default()
             };
             let service = |name| {

@@ -20,8 +20,8 @@ pub fn culprit<'a>(
     let is_suspect = |change: &&Change| change.revisions.iter().any(|revision| suspects.contains(revision));
 
     let found =
-        open.clone().filter(|change| change.way_back.is_some()).find(is_suspect).or_else(|| open.next());
-    found.filter(|change| change.way_back.is_some())
+        open.clone().filter(|change| change.undo_command.is_some()).find(is_suspect).or_else(|| open.next());
+    found.filter(|change| change.undo_command.is_some())
 }
 
 /// `last_write` is the newest write of the change. `None` if a controller would overwrite the outcome.
@@ -29,7 +29,7 @@ pub fn command(application: &Application, change: &Change, last_write: Option<&E
     let Application { namespace, name, .. } = application;
     let deployer = application.deployer.as_ref().filter(|_| change.kind != ChangeKind::Restore);
     let Some(deployer) = deployer.filter(|deployer| deployer.kind != DeployerKind::Compose) else {
-        return change.way_back.clone();
+        return change.undo_command.clone();
     };
 
     let last = last_write.filter(|_| deployer.kind == DeployerKind::Helm)?;
@@ -59,7 +59,7 @@ mod tests {
             time: Timestamp::from_second(second).unwrap(),
             state,
             revisions: vec![second.unsigned_abs()],
-            way_back: Some(UNDO.into()),
+            undo_command: Some(UNDO.into()),
             ..Change::default()
         }
     }
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_fits_the_deployer_and_the_author_of_the_change() {
+    fn the_undo_command_fits_the_deployer_and_the_author_of_the_change() {
         for (deployer, kind, client, expected) in [
             (None, ChangeKind::Objects, "kubectl", Some(UNDO)),
             (Some(DeployerKind::Compose), ChangeKind::Undo, "isopod-compose", Some(UNDO)),

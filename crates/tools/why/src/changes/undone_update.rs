@@ -3,11 +3,11 @@
 //! A restore discards what was written since the backup. So it is advised only if another image provably ran, and the
 //! program itself complains of the version of its data.
 
+use ::changes::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 use history::{Entry, FieldChange};
 use jiff::Timestamp;
 use serde_json::Value;
 use terminal::command;
-use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 
 use crate::answer::Step;
 use crate::checks::pod;
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_was_taken_back_only_if_another_one_runs_now() {
+    fn an_image_was_undone_only_if_another_one_runs_now() {
         let path = "spec.template.spec.containers[web].image";
         for (story, running, suspect, expected) in [
             ("app:1 app:2 app:1", "", 2, true),

@@ -51,7 +51,7 @@ pub fn findings(
             if matches!(work, Unfinished::Update { .. }) { UNFINISHED_UPDATE } else { UNFINISHED_RESTORE };
         let step = broken(cause, (&application.object()).into(), capitalized(&format!("{work}.")));
         let verdict = if judgement.faults.len() > 1 { Verdict::Broken } else { Verdict::Unknown };
-        steps.push(Step { verdict, way_back: work.way_back(), ..step.fix(work.advice()) });
+        steps.push(Step { verdict, undo_command: work.way_back(), ..step.fix(work.advice()) });
     }
 
     if known == Verdict::Waiting && chain.facts.requests_pages() {

@@ -36,7 +36,7 @@ pub fn restore_command(backup: &str, namespace: &str, application: &str) -> Stri
 /// Returns the state to which an undo returns `live`: `earlier`, with its tags pinned to the digests that an update has
 /// replaced since. An undone digest of a tag that returns is added to [`FAILED_IMAGES`], so that the next update skips
 /// it. Without an update between the two states, the result has the images of `earlier`.
-pub(crate) fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
+pub fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
     let mut state = pinned(earlier, live);
     let (returning, present) = (images(&state), images(live));
 
@@ -61,7 +61,7 @@ pub(crate) fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
     state
 }
 
-pub(crate) fn images(workload: &Value) -> BTreeSet<String> {
+pub fn images(workload: &Value) -> BTreeSet<String> {
     let containers = CONTAINER_LISTS.iter().filter_map(|list| workload.pointer(list)?.as_array()).flatten();
     containers.filter_map(|container| container["image"].as_str().map(str::to_owned)).collect()
 }
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_is_taken_back_is_noted_and_a_repeated_undo_keeps_the_note() {
+    fn a_version_that_is_undone_is_noted_and_a_repeated_undo_keeps_the_note() {
         for (earlier, present, noted, expected) in [
             ("app:1@old", "app:1@new", None, Some("app:1@new")),
             ("app:1@old", "app:1@new", Some("app:1@bad"), Some("app:1@bad app:1@new")),

@@ -248,33 +248,12 @@ pub fn dependents(root: &Value, mut candidates: Vec<Value>) -> Vec<Value> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::{at, entry};
     use recovery::testing::{object, owned_by};
-
-    pub fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
-
-    pub fn entry(second: i64, action: Action, before: &Value) -> Entry {
-        let Id { group, kind, namespace, name } = Id::of(before);
-        let uid = uid(before).to_owned();
-        let before = (action != Action::Created).then(|| before.clone());
-        Entry {
-            time: at(second),
-            revision: second.unsigned_abs(),
-            action,
-            group,
-            kind,
-            namespace,
-            name,
-            uid,
-            before,
-            ..Entry::default()
-        }
-    }
 
     #[test]
     fn moving_a_claims_volume_is_no_change_to_undo() {
@@ -391,7 +370,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_deletion_that_a_snapshot_took_back_does_not_stand_in_for_a_later_one() {
+    fn a_deletion_that_a_snapshot_undid_does_not_stand_in_for_a_later_one() {
         let intact = object("v1 Namespace shop", json!({}));
         let marked = object("v1 Namespace shop", json!({"metadata": {"deletionTimestamp": at(1)}}));
         let entries = without_revoked_deletions(vec![

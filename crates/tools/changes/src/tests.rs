@@ -1,13 +1,13 @@
 use application::jobs::{Kind, Place, ReplacedBackup, Scope};
-use history::{ChangeKind, ChangeState};
-use jiff::Timestamp;
+use history::{ChangeKind, ChangeState, Stamp};
+use jiff::SignedDuration;
 use recovery::writes::UNDO_MANAGER;
 
 use super::*;
 use crate::images::UPDATE_BACKUP;
+use crate::project_in;
 use crate::story::tests::{Stage, service, variables, web};
-use crate::target::project_in;
-use crate::timeline::tests::at;
+use crate::testing::at;
 
 /// A Compose project whose first `up` has run, and the journal.
 struct Project {
@@ -28,11 +28,13 @@ impl Project {
         self.changes().shown().pop().unwrap().id
     }
 
-    /// Adds an entry that is open while `work` runs.
+    /// Adds an entry that is open while `work` runs, and stamps the writes of `work`.
     fn entry(&mut self, id: &str, job: Job, work: impl FnOnce(&mut Stage)) {
         self.stage.second += 60;
         let began = Some(at(self.stage.second));
+        id.clone_into(&mut self.stage.stamp.get_or_insert_default().id);
         work(&mut self.stage);
+        self.stage.stamp = None;
 
         let scopes = [Scope::of(&project_in("shop"))].into();
         self.jobs.push(Job { id: id.into(), began, time: at(self.stage.second), scopes, ..job });
@@ -43,6 +45,8 @@ impl Project {
     }
 
     fn undo(&mut self, id: &str, target: &str, work: impl FnOnce(&mut Stage)) {
+        let changes = self.stamped_changes();
+        self.begin_undo(changes.items[changes.find(target).unwrap()].change.time);
         self.entry(id, Job { kind: Kind::WayBack, takes_back: Some(target.into()), ..Job::default() }, work);
     }
 
@@ -58,10 +62,27 @@ impl Project {
     }
 
     /// An undo to a time, which brings back these objects.
-    fn undo_to(&mut self, id: &str, objects: &[serde_json::Value]) {
+    fn undo_to(&mut self, id: &str, second: i64, objects: &[serde_json::Value]) {
+        self.begin_undo(at(second) + SignedDuration::from_millis(1));
         self.entry(id, Job { kind: Kind::WayBack, ..Job::default() }, |stage| {
             objects.iter().for_each(|object| stage.write(UNDO_MANAGER, object));
         });
+    }
+
+    fn begin_undo(&mut self, since: Timestamp) {
+        self.stage.stamp = Some(Stamp { undoes_since: Some(since), ..Stamp::default() });
+    }
+
+    /// An undo of a user who may not write the journal. It takes no time.
+    fn undo_without_entry(&mut self, second: i64, object: &serde_json::Value) {
+        let id = format!("undo-{}", self.stage.second);
+        self.stage.stamp = Some(Stamp { id, undoes_since: Some(at(second)) });
+        self.stage.write(UNDO_MANAGER, object);
+        self.stage.stamp = None;
+    }
+
+    fn states(&self) -> Vec<ChangeState> {
+        self.stamped_changes().shown().iter().map(|change| change.state).collect()
     }
 
     fn edit(&mut self, object: &serde_json::Value) {
@@ -78,8 +99,23 @@ impl Project {
         reversal.backup
     }
 
+    fn changes_of(&self, story: Story) -> Changes {
+        Changes::new(story, at(0), &self.jobs, Some(&project_in("shop")), &Labels::default())
+    }
+
+    fn stamped_changes(&self) -> Changes {
+        self.changes_of(self.stage.story.clone())
+    }
+
+    /// Also asserts that the list is the same if all stamps, or every second one, are missing, as they are during the
+    /// upgrade from 0.7.0.
     fn changes(&self) -> Changes {
-        Changes::new(&self.stage.story, at(0), &self.jobs, Some(&project_in("shop")), &Labels::default())
+        for step in [1, 2] {
+            let mut story = self.stage.story.clone();
+            story.entries.iter_mut().step_by(step).for_each(|write| write.stamp = None);
+            assert_eq!(self.changes_of(story).shown(), self.stamped_changes().shown(), "without stamps");
+        }
+        self.stamped_changes()
     }
 
     fn last(&self) -> String {
@@ -115,7 +151,7 @@ fn word(choice: Choice) -> String {
 }
 
 #[test]
-fn the_list_has_each_command_once_and_an_entry_owns_the_writes_of_its_time() {
+fn the_list_has_each_command_once_and_an_entry_owns_its_writes() {
     let mut project = Project::new();
     let update = Job { update: Some(true.into()), source: Some("b1".into()), ..Job::default() };
     project.entry("update", update, |stage| stage.update("app@2", UPDATE_BACKUP));
@@ -132,19 +168,19 @@ fn the_list_has_each_command_once_and_an_entry_owns_the_writes_of_its_time() {
     let expected = [
         (ChangeKind::Objects, ChangeState::Done, "created secret/web, created statefulset/web"),
         (ChangeKind::Update, ChangeState::Done, "update that changed statefulset/web"),
-        (ChangeKind::Restore, ChangeState::TakenBack, "restore of shop/data"),
+        (ChangeKind::Restore, ChangeState::Undone, "restore of shop/data"),
         (ChangeKind::Undo, ChangeState::Done, "undo of restore"),
     ];
     assert_eq!(rows, expected);
-    assert_eq!(shown[0].way_back, None);
-    assert_eq!(shown[1].way_back.as_deref(), Some("isopod undo -n shop shop --change update"));
+    assert_eq!(shown[0].undo_command, None);
+    assert_eq!(shown[1].undo_command.as_deref(), Some("isopod undo -n shop shop --change update"));
 
     let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("update") else { panic!() };
     assert_eq!(reversal.backup.as_deref(), Some("b1"));
 }
 
 #[test]
-fn an_undo_after_a_cancelled_restore_takes_back_nothing_earlier() {
+fn an_undo_after_a_cancelled_restore_undoes_nothing_earlier() {
     let mut project = Project::new();
     project.restore("first");
     assert_eq!(project.last(), "files first");
@@ -170,7 +206,7 @@ fn a_cancelled_undo_is_repeated_only_if_it_was_of_the_last_change() {
 }
 
 #[test]
-fn a_way_back_after_later_changes_reverts_only_its_own_objects_or_refuses() {
+fn an_undo_after_later_changes_reverts_only_its_own_objects_or_refuses() {
     let mut project = Project::new();
     let image = project.up(&[variables("a"), web("app@2")]);
     let tool = service("apps/v1 Deployment tool", "tool@1");
@@ -186,7 +222,7 @@ fn a_way_back_after_later_changes_reverts_only_its_own_objects_or_refuses() {
 }
 
 #[test]
-fn a_way_back_that_is_pasted_again_leaves_a_later_change_to_the_same_state_alone() {
+fn an_undo_that_is_pasted_again_leaves_a_later_change_to_the_same_state_alone() {
     for has_entry in [true, false] {
         let mut project = Project::new();
         let first = project.up(&[variables("a"), web("app@2")]);
@@ -200,7 +236,7 @@ fn a_way_back_that_is_pasted_again_leaves_a_later_change_to_the_same_state_alone
 }
 
 #[test]
-fn an_undo_can_be_taken_back_by_its_name() {
+fn an_undo_can_be_undone_by_its_name() {
     let mut project = Project::new();
     let change = project.up(&[variables("a"), web("app@2")]);
     project.undo("back", &change, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
@@ -214,7 +250,7 @@ fn an_undo_can_be_taken_back_by_its_name() {
 }
 
 #[test]
-fn a_way_back_leaves_the_undo_of_another_change_in_effect() {
+fn an_undo_leaves_the_undo_of_another_change_in_effect() {
     for has_entry in [true, false] {
         let mut project = Project::new();
         let password = project.up(&[variables("b"), web("app@1")]);
@@ -238,7 +274,7 @@ fn a_failed_undo_leaves_its_change_in_effect_and_can_be_repeated() {
 
         let shown = project.changes().shown();
         assert_eq!([shown[1].state, shown[2].state], [ChangeState::Done, ChangeState::Failed]);
-        assert!(shown[1].way_back.is_some());
+        assert!(shown[1].undo_command.is_some());
         assert_eq!(project.last(), format!("revert {change}"));
     }
 }
@@ -280,7 +316,7 @@ fn an_entry_of_another_application_gets_none_of_the_writes() {
 }
 
 #[test]
-fn the_way_back_of_an_update_that_held_fails_if_its_writes_are_not_found() {
+fn the_undo_of_an_update_that_held_fails_if_its_writes_are_not_found() {
     let mut project = Project::new();
     project.entry("update", held_update("shop"), |_| {});
     assert_eq!(project.named("update"), "refuse");
@@ -329,25 +365,14 @@ fn unfinished_work_goes_back_first_and_a_move_never_does() {
     assert_eq!(project.last(), "update");
 }
 
-fn job_of_0_6_0(id: &str, kind: Kind, command: &str, key: &str) -> Job {
-    Job { id: id.into(), command: command.split(' ').map(str::to_owned).collect(), ..files(kind, key) }
-}
-
 #[test]
-fn the_jobs_of_one_restore_of_0_6_0_go_back_together_but_not_an_earlier_run_of_its_command() {
-    let jobs =
-        [("1", "b"), ("2", "b"), ("3", "a")].map(|(id, key)| job_of_0_6_0(id, Kind::Restore, "restore", key));
-    assert_eq!(Changes::of_journal(&jobs).choose_named("3").map(word).unwrap(), "files 3 2");
-}
-
-#[test]
-fn an_interrupted_way_back_of_0_6_0_is_continued_and_a_finished_one_is_not_redone() {
+fn an_interrupted_undo_of_files_is_continued_and_a_finished_one_is_not_redone() {
     let mut jobs = [
-        job_of_0_6_0("replaced-1", Kind::Restore, "restore", "a"),
-        job_of_0_6_0("replaced-2", Kind::WayBack, "trash restore replaced-1", "a"),
+        Job { id: "replaced-1".into(), ..files(Kind::Restore, "a") },
+        Job { id: "replaced-2".into(), takes_back: Some("replaced-1".into()), ..files(Kind::WayBack, "a") },
     ];
     let last = |jobs: &[Job]| {
-        word(Changes::new(&Story::default(), at(0), jobs, None, &Labels::default()).choose_last())
+        word(Changes::new(Story::default(), at(0), jobs, None, &Labels::default()).choose_last())
     };
     assert_eq!([last(&jobs), last(&jobs[1..])], ["nothing", "nothing"]);
 
@@ -372,7 +397,7 @@ fn a_restore_and_its_undo_are_changes_of_the_named_application_even_with_only_th
 }
 
 #[test]
-fn taking_back_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
+fn undoing_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
     let mut project = Project::new();
     project.entry("update", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
     project.undo("back", "update", |stage| stage.write(UNDO_MANAGER, &web("app@1")));
@@ -388,7 +413,7 @@ fn taking_back_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
 }
 
 #[test]
-fn an_undo_to_a_time_takes_back_all_changes_since_and_has_the_data_from_before_the_first_update() {
+fn an_undo_to_a_time_undoes_all_changes_since_and_has_the_data_from_before_the_first_update() {
     let mut project = Project::new();
     let before = at(project.stage.second);
     for (id, image) in [("first", "app@2"), ("second", "app@3")] {
@@ -397,14 +422,10 @@ fn an_undo_to_a_time_takes_back_all_changes_since_and_has_the_data_from_before_t
     }
     assert_eq!(project.backup_at(before).as_deref(), Some("before-first"));
 
-    let undo = Job { kind: Kind::WayBack, ..Job::default() };
-    project.entry("back", undo, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
+    project.undo_to("back", before.as_second(), &[web("app@1")]);
 
     let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
-    assert_eq!(
-        states,
-        [ChangeState::Done, ChangeState::TakenBack, ChangeState::TakenBack, ChangeState::Done]
-    );
+    assert_eq!(states, [ChangeState::Done, ChangeState::Undone, ChangeState::Undone, ChangeState::Done]);
 }
 
 #[test]
@@ -459,8 +480,9 @@ fn an_undo_to_a_time_passes_over_an_undone_update_unless_its_image_has_returned(
 #[test]
 fn an_interrupted_undo_to_a_time_continues_with_the_backup_that_it_has_begun_to_restore() {
     let mut project = Project::new();
+    let before = project.stage.second;
     project.update("update", "app@1", "app@2");
-    project.undo_to("back", &[web("app@1")]);
+    project.undo_to("back", before, &[web("app@1")]);
     project.jobs[1].is_open = true;
 
     let mut step = Job { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
@@ -472,32 +494,33 @@ fn an_interrupted_undo_to_a_time_continues_with_the_backup_that_it_has_begun_to_
 }
 
 #[test]
-fn an_undo_to_a_time_takes_back_the_updates_before_an_edit_of_another_object() {
+fn an_undo_to_a_time_undoes_the_updates_before_an_edit_of_another_object() {
     let mut project = Project::new();
+    let before = project.stage.second;
     project.update("first", "app@1", "app@2");
     project.update("second", "app@2", "app@3");
     project.edit(&variables("b"));
-    project.undo_to("back", &[variables("a"), web("app@1")]);
+    project.undo_to("back", before, &[variables("a"), web("app@1")]);
 
     let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
-    assert_eq!(states[1..4], [ChangeState::TakenBack; 3]);
+    assert_eq!(states[1..4], [ChangeState::Undone; 3]);
     assert!(project.named("second").starts_with("complete"));
 }
 
 #[test]
-fn an_undo_to_a_time_does_not_take_back_earlier_changes_that_began_in_the_same_state() {
+fn an_undo_to_a_time_does_not_undo_earlier_changes_that_began_in_the_same_state() {
     let mut project = Project::new();
     for password in ["b", "a", "b"] {
         project.edit(&variables(password));
     }
-    project.undo_to("back", &[variables("a")]);
+    project.undo_to("back", project.stage.second - 1, &[variables("a")]);
 
     let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
-    assert_eq!(states[1..4], [ChangeState::Done, ChangeState::Done, ChangeState::TakenBack]);
+    assert_eq!(states[1..4], [ChangeState::Done, ChangeState::Done, ChangeState::Undone]);
 }
 
 #[test]
-fn taking_back_an_undo_that_has_installed_an_update_again_offers_the_backup_of_that_update() {
+fn undoing_an_undo_that_has_installed_an_update_again_offers_the_backup_of_that_update() {
     let mut project = Project::new();
     project.update("update", "app@1", "app@2");
 
@@ -514,7 +537,7 @@ fn taking_back_an_undo_that_has_installed_an_update_again_offers_the_backup_of_t
 }
 
 #[test]
-fn an_undo_that_brings_back_a_deleted_namespace_does_not_take_back_the_creation_of_its_objects() {
+fn an_undo_that_brings_back_a_deleted_namespace_does_not_undo_the_creation_of_its_objects() {
     let mut project = Project { stage: Stage::new(false), jobs: Vec::new() };
     project.stage.write("kubectl", &web("app@1"));
     project.stage.delete("namespace-controller", &web("app@1"));
@@ -526,5 +549,97 @@ fn an_undo_that_brings_back_a_deleted_namespace_does_not_take_back_the_creation_
 
     let shown = project.changes().shown();
     assert_eq!(shown[0].state, ChangeState::Done);
-    assert_ne!(shown.last().unwrap().takes_back.as_ref(), Some(&shown[0].id));
+    assert_ne!(shown.last().unwrap().undoes.as_ref(), Some(&shown[0].id));
+}
+
+#[test]
+fn an_update_from_a_machine_with_a_wrong_clock_is_listed_once_and_in_its_place() {
+    for error in [-24, 24].map(SignedDuration::from_hours) {
+        let mut project = Project::new();
+        project.edit(&variables("b"));
+        project.update("update", "app@1", "app@2");
+        project.edit(&variables("c"));
+        let entry = &mut project.jobs[0];
+        (entry.began, entry.time) = (entry.began.map(|began| began + error), entry.time + error);
+
+        let shown = project.stamped_changes().shown();
+        assert_eq!((shown.len(), &*shown[2].id, shown[2].revisions.len()), (4, "update", 1));
+    }
+}
+
+#[test]
+fn an_unfinished_entry_does_not_get_the_writes_of_another_undo() {
+    let mut project = Project::new();
+    project.entry("restore", Job { kind: Kind::Restore, is_open: true, ..Job::default() }, |_| {});
+    project.edit(&variables("b"));
+    project.undo_without_entry(project.stage.second, &variables("a"));
+
+    let expected = [ChangeState::Done, ChangeState::Unfinished, ChangeState::Undone, ChangeState::Done];
+    assert_eq!(project.states(), expected);
+}
+
+#[test]
+fn undos_without_an_entry_stay_apart_and_can_undo_each_other() {
+    let mut project = Project::new();
+    project.edit(&variables("b"));
+    project.undo_without_entry(project.stage.second, &variables("a"));
+    project.undo_without_entry(project.stage.second, &variables("b"));
+
+    assert_eq!(project.states()[1..], [ChangeState::Done, ChangeState::Undone, ChangeState::Done]);
+}
+
+#[test]
+fn an_undo_to_a_time_names_the_first_change_that_was_still_in_effect() {
+    let mut project = Project::new();
+    let before = project.stage.second;
+    project.update("first", "app@1", "app@2");
+    project.undo("back", "first", |stage| stage.write(UNDO_MANAGER, &web("app@1")));
+    project.update("second", "app@1", "app@3");
+    project.undo_to("to", before, &[web("app@1")]);
+
+    assert_eq!(project.changes().shown().pop().unwrap().undoes.as_deref(), Some("second"));
+}
+
+#[test]
+fn a_stamp_cannot_name_a_target_that_its_writes_have_not_undone() {
+    let mut project = Project::new();
+    let before = project.stage.second;
+    project
+        .entry("restore", files(Kind::Restore, "data"), |stage| stage.write(UNDO_MANAGER, &variables("b")));
+    project.update("update", "app@1", "app@2");
+    project.stage.second += 60;
+    project.undo_without_entry(before, &web("app@3"));
+    project.undo_without_entry(before, &variables("a"));
+
+    assert_eq!(project.states(), [ChangeState::Done; 5]);
+    assert_eq!(word(project.stamped_changes().choose_last()), "objects");
+}
+
+#[test]
+fn the_id_of_an_entry_counts_only_in_the_writes_of_those_who_write_the_journal() {
+    for (user, expected) in [("admin", "files restore"), ("tenant", "revert")] {
+        let mut project = Project::new();
+        project.restore("restore");
+        project.stage.stamp = Stamp::parse("restore");
+        project.edit(&variables("b"));
+
+        let writes = &mut project.stage.story.entries;
+        writes.last_mut().unwrap().user = user.into();
+        let is_trusted = |user: String| std::future::ready(Ok(user == "admin"));
+        drop_forged_stamps(writes, &project.jobs, is_trusted).now_or_never().unwrap().unwrap();
+
+        assert!(word(project.stamped_changes().choose_last()).starts_with(expected), "{user}");
+    }
+}
+
+#[test]
+fn a_copied_stamp_does_not_join_the_undo_of_another_user() {
+    let mut project = Project::new();
+    project.stage.stamp = Stamp::parse("undo-1");
+    project.stage.write(UNDO_MANAGER, &variables("b"));
+    project.stage.write(UNDO_MANAGER, &web("app@2"));
+    assert_eq!(project.states().len(), 2);
+
+    project.stage.story.entries.last_mut().unwrap().user = "tenant".into();
+    assert_eq!(project.states().len(), 3);
 }

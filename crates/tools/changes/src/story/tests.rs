@@ -1,16 +1,21 @@
-use application::compose::{FIELD_MANAGER, LAST_COMMAND, REVISION_IMAGE, SETTINGS, STOPPED, TAGGED_IMAGE};
-use history::FieldChange;
+use application::compose::{
+    FAILED_IMAGES, FIELD_MANAGER, LAST_COMMAND, REVISION_IMAGE, SETTINGS, STOPPED, TAGGED_IMAGE,
+};
+use history::{FieldChange, Stamp};
 use recovery::object::annotation;
 use recovery::testing::object;
 use serde_json::json;
 
 use super::*;
-use crate::timeline::tests::{at, entry};
+use crate::images::UPDATE_BACKUP;
+use crate::testing::{at, entry};
 
 /// Plays commands, a minute apart, and records them as the history would.
 pub struct Stage {
     pub story: Story,
     pub second: i64,
+    /// The stamp of the next writes.
+    pub stamp: Option<Stamp>,
 }
 
 pub fn service(head: &str, image: &str) -> Value {
@@ -29,12 +34,17 @@ pub fn variables(password: &str) -> Value {
 
 impl Stage {
     pub fn new(is_project: bool) -> Stage {
-        Stage { story: Story { entries: Vec::new(), live: BTreeMap::new(), is_project }, second: 0 }
+        Stage {
+            story: Story { entries: Vec::new(), live: BTreeMap::new(), is_project },
+            second: 0,
+            stamp: None,
+        }
     }
 
     fn record(&mut self, client: &str, action: Action, object: &Value) {
         self.second += 1;
-        self.story.entries.push(Entry { client: client.into(), ..entry(self.second, action, object) });
+        let stamp = self.stamp.clone();
+        self.story.entries.push(Entry { client: client.into(), stamp, ..entry(self.second, action, object) });
     }
 
     pub fn write(&mut self, client: &str, object: &Value) {
@@ -109,8 +119,11 @@ impl Stage {
     }
 
     fn steps(&self) -> Steps {
-        let position = self.story.last_change().unwrap();
-        self.story.steps(position, self.story.entries[position].time, None)
+        let mut story = self.story.clone();
+        crate::upgrade_from_0_7::stamp_writes(&mut story.entries, &[]);
+
+        let position = story.last_change().unwrap();
+        story.steps(position, story.entries[position].time, None)
     }
 
     fn plan(&self) -> Vec<String> {
@@ -179,7 +192,7 @@ fn an_interrupted_undo_continues_and_a_repeated_one_does_nothing() {
 }
 
 #[test]
-fn a_plain_undo_does_not_take_back_one_that_went_further() {
+fn a_plain_undo_does_not_undo_one_that_went_further() {
     let mut stage = Stage::new(true);
     ["app@1", "app@2", "app@3"].into_iter().for_each(|image| stage.up(&[web(image)]));
     stage.write(UNDO_MANAGER, &web("app@1"));
@@ -325,7 +338,7 @@ fn a_late_patch_belongs_to_its_up_unless_it_refreshes_a_file() {
 }
 
 #[test]
-fn an_update_ends_with_its_way_back_and_not_after_a_pause() {
+fn an_update_without_a_stamp_ends_with_its_undo_and_not_after_a_pause() {
     for (pause, image, annotation, expected, is_undone) in [
         (60, "app@3", UPDATE_BACKUP, "app@2", false),
         (60, "app@1", FAILED_IMAGES, "app@1", true),
@@ -339,6 +352,21 @@ fn an_update_ends_with_its_way_back_and_not_after_a_pause() {
 
         assert_eq!(stage.image_after_undo(), expected, "{pause} {annotation}");
         assert_eq!(stage.plan().is_empty(), is_undone, "{pause} {annotation}");
+    }
+}
+
+#[test]
+fn the_writes_of_one_stamp_are_one_change_whatever_their_pauses() {
+    for (second_id, pause, expected) in [("first", 86_400, "app@1"), ("second", 0, "app@2")] {
+        let mut stage = Stage::new(true);
+        stage.up(&[web("app@1")]);
+        stage.stamp = Stamp::parse("first");
+        stage.write(UPDATE_CLIENT, &web("app@2"));
+        stage.second += pause;
+        stage.stamp = Stamp::parse(second_id);
+        stage.write(UPDATE_CLIENT, &web("app@3"));
+
+        assert_eq!(stage.image_after_undo(), expected);
     }
 }
 

@@ -9,7 +9,10 @@ use recovery::object::{SECRET, kind};
 use recovery::values::WITHHELD;
 
 use crate::error::Error;
-use crate::{secrets, timeline};
+use crate::timeline;
+
+/// The URL path at which a server answers a history query with the earlier values of Secrets.
+pub const SECRETS_PATH: &str = "/isopod/v1/earlier-secrets";
 
 /// How many history entries one request asks for.
 pub const PAGE_SIZE: usize = 5000;
@@ -126,7 +129,7 @@ impl Records {
             return Ok(None);
         }
 
-        match self.history.page_from(secrets::PATH, query).await {
+        match self.history.page_from(SECRETS_PATH, query).await {
             Err(history::Error::Refused { code: 403, .. }) if is_required => {
                 Err(Error::Refused("only cluster administrators can undo the changes of Secrets".into()))
             }

@@ -4,8 +4,6 @@ use history::FieldChange;
 use recovery::object::{CLAIM, JOB, POD, SERVICE, STATEFUL_SET, VOLUME, copy, kind, uid};
 use serde_json::Value;
 
-use super::volumes::is_retained;
-
 const WHEN_SCALED: &str = "/spec/persistentVolumeClaimRetentionPolicy/whenScaled";
 /// The annotations that keep their present values in an undo, because controllers record the current state in them.
 const PRESENT_ANNOTATIONS: [&str; 8] = [
@@ -18,6 +16,11 @@ const PRESENT_ANNOTATIONS: [&str; 8] = [
     "volume.kubernetes.io/selected-node",
     "volume.kubernetes.io/storage-provisioner",
 ];
+
+/// Whether a PersistentVolume keeps its files when its claim is deleted.
+pub fn is_retained(volume: &Value) -> bool {
+    volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
+}
 
 /// The undo of changes to one existing object: `live` is edited in place to match its `earlier` state.
 #[derive(Clone, Debug)]

@@ -5,14 +5,15 @@
 
 pub mod additions;
 pub mod project;
+pub mod read;
+pub mod revert;
 #[cfg(test)]
 pub mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use application::compose::FAILED_IMAGES;
 use history::{Action, Entry};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use recovery::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
 use recovery::recreate::clean::release_allocations;
 use recovery::recreate::outcome::is_workload;
@@ -22,17 +23,15 @@ use recovery::writes::UNDO_MANAGER;
 use serde_json::Value;
 
 use self::additions::Additions;
-use crate::images::{UPDATE_BACKUP, UPDATE_RECORDS, with_replaced_images};
-use crate::plan::Revert;
+use self::revert::Revert;
+use crate::images::{UPDATE_RECORDS, with_replaced_images};
 use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION};
 
 /// The field manager of `isopod update`, which the history records as the client of its writes.
 pub const UPDATE_CLIENT: &str = "isopod-update";
-/// The longest pause between two writes that still count as one update. An update waits for pods between its writes.
-const UPDATE_PAUSE_MAX: SignedDuration = SignedDuration::from_mins(15);
 
 /// The recorded writes to an application's objects, together with the objects' present state.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Story {
     /// The writes to the application's objects, oldest first, each with the object as it was before the write.
     pub entries: Vec<Entry>,
@@ -74,6 +73,8 @@ pub struct Steps {
     pub outcome: Vec<Value>,
 }
 
+/// Whether the write has put an earlier state into its object, as undos and restores do. They write under field
+/// managers of their own, which also mark an object as unfinished.
 pub fn is_by_undo(entry: &Entry) -> bool {
     [UNDO_MANAGER, recreate::MANAGER].contains(&entry.client.as_str())
 }
@@ -85,28 +86,28 @@ pub fn is_by_user(entry: &Entry) -> bool {
     }
 }
 
-/// Whether the write `next` belongs to the same run of a user's command, such as one `kubectl apply`, as `writes`. This
-/// is guessed from the user, the client, the pause, and whether an object is written a second time.
+/// The ID in the write's stamp.
+pub(crate) fn stamp_id(write: &Entry) -> Option<&str> {
+    write.stamp.as_ref().map(|stamp| stamp.id.as_str())
+}
+
+/// Whether the write `next` belongs to the same run of a user's command as `writes`. Other tools, such as `kubectl
+/// apply`, stamp no writes. For them it is guessed from the user, the pause, and whether an object is written again.
 fn continues(writes: &[&Entry], next: &Entry) -> bool {
     let (Some(first), Some(last)) = (writes.first(), writes.last()) else { return false };
     if project::begins_command(next) || next.user != last.user {
         return false;
     }
+    if last.stamp.is_some() || next.stamp.is_some() {
+        return stamp_id(last) == stamp_id(next);
+    }
     if project::begins_command(first) {
         return project::continues_command(next);
     }
 
+    // One `kubectl apply` writes each object once.
     let is_repeated =
         !next.action.is_deletion() && writes.iter().any(|write| timeline::id(write) == timeline::id(next));
-    if [last, next].iter().any(|entry| entry.client == UPDATE_CLIENT) {
-        // An update names its backup once in each workload, and may come back much later to take its images back.
-        let is_next_update =
-            is_repeated && sets(next, UPDATE_BACKUP) || next.time > last.time + UPDATE_PAUSE_MAX;
-        let takes_back = is_repeated && sets(next, FAILED_IMAGES) && !sets(next, UPDATE_BACKUP);
-        return last.client == next.client && (takes_back || !is_next_update);
-    }
-
-    // One `kubectl apply` writes each object once.
     !is_repeated && next.time <= last.time + COMMAND_DURATION
 }
 
@@ -116,7 +117,7 @@ fn continues(writes: &[&Entry], next: &Entry) -> bool {
 /// Usually all stay. But if `next` only reveals the new command by writing an object a second time, that command may
 /// have begun earlier. It is taken to begin after the longest pause since the object's previous write.
 fn end_of_command(writes: &[&Entry], next: &Entry) -> usize {
-    let is_plain = |entry: &Entry| !project::is_by_compose(entry) && entry.client != UPDATE_CLIENT;
+    let is_plain = |entry: &Entry| !project::is_by_compose(entry) && entry.stamp.is_none();
     let is_one_series =
         writes.iter().all(|write| is_plain(write) && write.user == next.user) && is_plain(next);
     let repeated = writes.iter().rposition(|write| timeline::id(write) == timeline::id(next));
@@ -125,11 +126,6 @@ fn end_of_command(writes: &[&Entry], next: &Entry) -> usize {
     let pause_before =
         |end: &usize| writes.get(*end).unwrap_or(&next).time.duration_since(writes[end - 1].time);
     (repeated + 1..=writes.len()).max_by_key(pause_before).unwrap_or(writes.len())
-}
-
-/// Whether a write gives the annotation a new value.
-fn sets(entry: &Entry, annotation: &str) -> bool {
-    entry.changes.iter().any(|change| change.path.contains(annotation) && change.after.is_some())
 }
 
 /// Whether two states of an object differ by more than a restart, a stop, or the fields that the cluster assigns. Two

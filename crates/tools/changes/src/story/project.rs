@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{Steps, Story};
 use crate::images::UPDATE_RECORDS;
-use crate::plan::Revert;
+use crate::story::revert::Revert;
 
 /// The client name that the history records for the writes of `isopod compose` that are not server-side applies, such
 /// as the writes of `down`.

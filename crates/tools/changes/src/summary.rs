@@ -6,7 +6,7 @@ use application::image_version::{Labels, short_name};
 use history::{Action, ChangeKind, Entry};
 use recovery::object::Id;
 
-use super::list::Item;
+use crate::item::Item;
 use crate::story::project;
 use crate::timeline;
 
@@ -33,7 +33,7 @@ pub(super) fn summarize(item: &Item, writes: &[&Entry], labels: &Labels) -> Stri
     }
 
     let word = change.kind.word();
-    let subject = match (change.kind, &change.takes_back) {
+    let subject = match (change.kind, &change.undoes) {
         (ChangeKind::Objects, _) => return objects,
         (ChangeKind::Undo, Some(target)) => return format!("undo of {target}"),
         (ChangeKind::Update | ChangeKind::Undo, _) if !objects.is_empty() => {

@@ -11,7 +11,8 @@ use jiff::{SignedDuration, Timestamp};
 use recovery::object::Id;
 use terminal::{CommandLine, command, printable};
 
-use super::list::{Changes, Item};
+use crate::item::Item;
+use crate::list::Changes;
 use crate::timeline::local;
 
 /// The action with which `isopod undo` answers the request to undo a change.
@@ -76,7 +77,7 @@ impl Changes {
                 Choice::Nothing(_) | Choice::Refuse(_) => false,
             };
             Change {
-                way_back: (item.is_in_effect() && has_undo_command).then(|| self.undo_command(item)),
+                undo_command: (item.is_in_effect() && has_undo_command).then(|| self.undo_command(item)),
                 ..item.change.clone()
             }
         };
@@ -89,10 +90,10 @@ impl Changes {
             return Some(self.choice_at(index));
         }
 
-        // Isopod 0.6.0 removed a job from the journal when it undid the job, so only the undo is left.
+        // The change may have left the journal before its undo.
         let mut undos = self.items.iter().map(|item| &item.change);
         let undo =
-            undos.find(|undo| undo.takes_back.as_deref() == Some(name) && undo.state == ChangeState::Done)?;
+            undos.find(|undo| undo.undoes.as_deref() == Some(name) && undo.state == ChangeState::Done)?;
         Some(Choice::Nothing(format!("The change {name} has already been undone, by {}.", undo.id)))
     }
 
@@ -210,7 +211,7 @@ impl Changes {
             (ChangeKind::Move, _) => self.refuse_move(item),
             (ChangeKind::Restore, ChangeState::Unfinished) if item.is_of_objects() => refuse_unfinished(item),
             _ if item.is_of_objects() && item.returns_to.is_some() => self.choose_objects(index),
-            (_, ChangeState::TakenBack) => self.undone_already(item),
+            (_, ChangeState::Undone) => self.undone_already(item),
             _ if item.reversible_jobs().next().is_some() => self.choose_files(index),
             (_, ChangeState::Unfinished) => refuse_unfinished(item),
             (ChangeKind::Restore, _) => Choice::Refuse(format!(
@@ -272,7 +273,7 @@ impl Changes {
 
         if let Some(obstacle) = later.iter().rfind(|later| overlaps(later)) {
             return match item.change.state {
-                ChangeState::TakenBack => self.undone_already(item),
+                ChangeState::Undone => self.undone_already(item),
                 _ => self.refuse_overwriting(item, obstacle),
             };
         }
@@ -317,7 +318,7 @@ impl Changes {
 
     /// Returns the index in `items` of the change that `undo` undoes. `None` if `undo` names no change in the list.
     fn target_of(&self, undo: &Item) -> Option<usize> {
-        self.find(undo.change.takes_back.as_ref()?)
+        self.find(undo.change.undoes.as_ref()?)
     }
 
     fn later_in_effect(&self, index: usize) -> impl Iterator<Item = &Item> {

@@ -1,0 +1,180 @@
+//! Runs an undo of objects, from its plan to its last line.
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use application::check::{Check, Checked, Promise};
+use application::jobs::Job;
+use changes::records::Records;
+use changes::{Changes, images};
+use client::JsonApi;
+use recovery::recreate::outcome::await_binding;
+use recovery::wait::Wait;
+use terminal::{StandardStreams, note, printable};
+use tokio::task::block_in_place;
+
+use super::Arguments;
+use super::outcome::{
+    POLL_INTERVAL, conclude, offer_undo_command, prepare_check, print, print_report, watch_reverts,
+};
+use super::proposal::{Proposal, choose_backup};
+use crate::error::{Error, cannot};
+use crate::execute::{check_pod_security, execute};
+use crate::plan::Plan;
+use crate::survey::survey;
+use crate::target::Target;
+use crate::{Config, data, entry};
+
+/// How long the planning of an undo waits for an object's deletion that is under way, before it fails. By default, pods
+/// have 30 seconds to stop.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
+
+impl Arguments {
+    /// Plans an undo of objects, asks the user, carries the plan out, and checks the applications. `changes` is the
+    /// target's list of changes, if the target is an application that exists. `jobs` are the journal's records.
+    pub(super) async fn revert(
+        &self,
+        kube: &kube::Client,
+        config: &Config,
+        target: &Target,
+        jobs: &[Job],
+        changes: Option<&Changes>,
+    ) -> anyhow::Result<()> {
+        let api = JsonApi::new(kube.clone());
+        let mut plan = plan_when_settled(kube, &api, target).await?;
+        check_pod_security(&api, &plan).await?;
+        if let Some(workload) = plan.reverts.iter().find(|revert| !images::images(&revert.live).is_empty()) {
+            let namespace = recovery::object::namespace(&workload.live);
+            plan.labels = application::versions::read_labels(&api, namespace).await;
+        }
+
+        let backup = choose_backup(&mut plan, target, changes);
+        let update = target.application.as_ref().zip(backup);
+        let restore =
+            update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
+        plan.warnings.extend(restore.iter().map(|command| {
+            format!(
+                "the data is not restored automatically. If an update has migrated it, the images that return may not \
+                 start. To get the data that they had, run: {command}"
+            )
+        }));
+
+        let proposal = Proposal::new(config, target, &plan, self.partial);
+        let is_approved = self.consent.approve(&config.cluster, &proposal)?;
+        if self.consent.dry_run {
+            return Ok(());
+        }
+
+        let resumed = changes.and_then(|changes| changes.interrupted_rollback(target.reversal.as_ref()));
+        let rollback = match update
+            .filter(|_| is_approved && config.backups.is_some() && plan.refills.is_empty())
+        {
+            _ if resumed.is_some() => target.application.as_ref().zip(resumed),
+            Some((application, backup)) if data::asks_for_data(&StandardStreams, self.consent, &backup)? => {
+                Some((application, backup))
+            }
+            _ => None,
+        };
+
+        // One object may be only the first of several that have to return.
+        let is_whole = (target.application.is_some() || target.is_namespace()) && plan.losses.is_empty();
+        let promise = if is_whole { Promise::Recovers } else { Promise::NoWorse };
+        let undoes = target.reversal.as_ref().map(|reversal| reversal.id.as_str());
+        let planned = entry::plan(target, undoes, self.partial, jobs)
+            .filter(|job| is_approved || rollback.is_some() || job.is_open);
+
+        recovery::stamp::begin_undo(plan.since);
+
+        // Even an empty plan is checked: an earlier run may have been interrupted while it waited.
+        let work = async |check: &Check| {
+            prepare_check(check, target, &plan, restore.filter(|_| rollback.is_none())).await?;
+            let mut entry = match planned {
+                Some(job) => entry::open(config, &api, job).await?,
+                None => None,
+            };
+            // The executor records a change of files itself, once the pods have stopped.
+            let begins_with_objects = is_approved && rollback.is_none() && !plan.begins_with_files();
+            if let Some(entry) = entry.as_mut().filter(|_| begins_with_objects) {
+                block_in_place(|| entry.record(|job| job.has_changed = true))?;
+            }
+
+            let job = entry.as_ref().map(|entry| entry.job());
+            offer_undo_command(check, target, &plan, job);
+
+            let outcome = match &rollback {
+                Some((application, backup)) => {
+                    let plan = RefCell::new(&mut plan);
+                    let revert = || {
+                        let plan = &mut **plan.borrow_mut();
+                        if is_approved {
+                            carry_out(config, &api, check, plan, job).wait()?;
+                        }
+                        data::end_new_pods(&api, plan)
+                    };
+                    data::roll_back_update(config, check, application, backup, job, &revert)
+                }
+                None if is_approved => carry_out(config, &api, check, &mut plan, job).await,
+                None => Ok(()),
+            };
+
+            // A restore that finds the files unchanged has no journal step that would record the change of the objects.
+            if let Some(entry) = entry.as_mut().filter(|entry| outcome.is_ok() && !entry.job().has_changed) {
+                block_in_place(|| entry.record(|job| job.has_changed = true))?;
+            }
+            let closed = entry.map_or(Ok(()), |entry| entry::close(config, entry, outcome.is_err()));
+            outcome.and(closed)
+        };
+        let Checked { all_answer, .. } = Check::around(&api, promise, self.wait_timeout, work).await?;
+
+        if is_approved {
+            conclude(&api, &plan, self.to.is_some(), all_answer).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Makes the plan. While a deletion that the plan depends on is under way, it retries for up to [`DELETION_TIMEOUT`].
+async fn plan_when_settled(kube: &kube::Client, api: &JsonApi, target: &Target) -> Result<Plan, Error> {
+    let began = Instant::now();
+    let mut last_reason = String::new();
+    loop {
+        match survey(api, Records::new(kube.clone()), target).await.and_then(Plan::new) {
+            Err(Error::Busy(reason)) if began.elapsed() < DELETION_TIMEOUT => {
+                if reason != last_reason {
+                    note!("Waiting: {}", printable(&reason));
+                }
+                last_reason = reason;
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+async fn carry_out(
+    config: &Config,
+    api: &JsonApi,
+    check: &Check,
+    plan: &mut Plan,
+    entry: Option<&Job>,
+) -> anyhow::Result<()> {
+    plan.values.write(api).await?;
+    plan.values.ways_back().iter().for_each(|line| print(line));
+
+    if !plan.refills.is_empty() {
+        data::refill(config, check, plan, entry)?;
+    }
+    print_report(&execute(api, plan, check).await?)?;
+
+    let unbound = await_binding(api, &plan.claims).await.map_err(cannot("check the claims".into()))?;
+    for id in &unbound {
+        print(&format!("The files of {id} are not restored: it is not bound to its volume"));
+    }
+    ensure!(unbound.is_empty(), Error::Incomplete);
+
+    if plan.deployer.is_some() {
+        watch_reverts(api, plan).await?;
+    }
+    Ok(())
+}
