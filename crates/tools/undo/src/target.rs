@@ -309,7 +309,7 @@ impl Deletion {
 #[cfg(test)]
 mod tests {
     use history::Action;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use recovery::testing::object;
