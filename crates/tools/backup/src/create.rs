@@ -26,7 +26,7 @@ use recovery::lock::{Extent, Loan, Lock, Overtaken};
 use recovery::say;
 use volume_copy::Images;
 
-pub use self::before_update::{Switch, save_before_update};
+pub use self::before_update::{UpdateBackup, Upload};
 use self::down_nodes::DownNodes;
 use self::guard::{Guard, has_only_updates};
 pub(crate) use self::replaced::ReplacedFiles;

@@ -49,10 +49,6 @@ impl<'a> Members<'a> {
         Ok(Members::find(listing, named, &settings))
     }
 
-    pub(crate) fn alone(application: &'a Application) -> Members<'a> {
-        Members { all: vec![application], named: 1, shared: Vec::new() }
-    }
-
     pub(crate) fn find(
         listing: &'a Listing,
         mut all: Vec<&'a Application>,

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use application::check::Check;
 use application::jobs::Job;
 use application::{Application, ObjectRef};
-use backup::restore::{Handover, UndoRestore};
+use backup::restore::{Caller, Repository, UndoRestore, UpdateRestore};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::connection::Connection;
@@ -122,19 +122,16 @@ pub fn roll_back_update(
 ) -> Result<()> {
     let backups = config.backups.as_ref().context("only root on a server can restore the data")?;
     let entry = entry.context("only a user who may write the journal can restore the data")?;
-    let (command, part_of) = (entry.command.clone(), Some(entry.id.clone()));
-    let handover = Handover { check, command, part_of, while_stopped: revert, has_begun: false };
+    let caller = Caller { command: entry.command.clone(), entry: entry.id.clone() };
 
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
-        backup::restore::restore_application_in_place(
-            backups,
-            api,
-            &config.cluster,
-            backup,
-            application,
-            &handover,
-        )
+        let repository = &Repository::open(backups)?;
+        let restore =
+            UpdateRestore::of_application(backups, api, check, repository, backup, application, caller)?;
+
+        let Some(stopped) = restore.stop_pods(&config.cluster, false)? else { return Ok(()) };
+        stopped.restore_files(revert())
     })
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use application::advice;
 use application::check::{Check, Promise, STEADY_FOR};
 use application::updates::UpdateOutcome;
-use backup::restore::Handover;
+use backup::restore::{Caller, Repository, UpdateRestore};
 use client::JsonApi;
 use recovery::connection::Connection;
 use recovery::wait::Wait;
@@ -182,7 +182,10 @@ impl Update<'_> {
             self.entry.release_pods()?;
         } else {
             print_line!("restoring the old images and the data");
-            self.restore(check, record)?;
+            let config =
+                self.config.backups.as_ref().context("only root on a server can restore the data")?;
+            block_in_place(|| self.restore(config, check, record))
+                .context("cannot restore the data (unless that has begun, --keep-data does without)")?;
         }
         self.check_old_images(record, is_data_unused).await
     }
@@ -291,38 +294,21 @@ impl Update<'_> {
         workloads::start_waiting(self.api, record).await
     }
 
-    /// Undoes an update together with its data: restores the data from the update's backup, and sets the old images
-    /// while the restore keeps the pods stopped.
-    fn restore(&self, check: &Check, record: &mut Record) -> Result<()> {
-        let config = self.config.backups.as_ref().context("only root on a server can restore the data")?;
-        let name = record.backup.as_deref().context("the record names no backup")?;
-        let restoring = Record { phase: Phase::Restoring, ..record.clone() };
-        let while_stopped = || {
-            self.entry.store(&restoring)?;
-            self.set_old_images(&restoring, Ending::NewAndUnpinned).wait()
-        };
+    /// Undoes an update together with its data: stops the pods, sets the old images, and restores the update's backup.
+    /// It blocks.
+    fn restore(&self, config: &backup::Config, check: &Check, record: &mut Record) -> Result<()> {
+        let backup = record.backup.as_deref().context("the record names no backup")?;
+        let caller = Caller { command: record.command(), entry: self.entry.id() };
+        let api = &self.connection()?;
+        let repository = &Repository::open(config)?;
+        let restore = UpdateRestore::of_data(config, api, check, repository, backup, &record.data, caller)?;
 
-        let handover = Handover {
-            check,
-            command: record.command(),
-            part_of: Some(self.entry.id()),
-            while_stopped: &while_stopped,
-            has_begun: record.phase == Phase::Restoring,
-        };
-        let cluster = &self.config.cluster;
-        block_in_place(|| {
-            backup::restore::restore_in_place(
-                config,
-                &self.connection()?,
-                cluster,
-                name,
-                &record.data,
-                &handover,
-            )
-        })
-        .context("cannot restore the data (unless that has begun, --keep-data does without)")?;
-        *record = restoring;
-        Ok(())
+        let has_begun = record.phase == Phase::Restoring;
+        let Some(stopped) = restore.stop_pods(&self.config.cluster, has_begun)? else { return Ok(()) };
+        let exchanged = self
+            .enter(record, Phase::Restoring)
+            .and_then(|()| self.set_old_images(record, Ending::NewAndUnpinned).wait());
+        stopped.restore_files(exchanged)
     }
 
     async fn check_old_images(&self, record: &Record, is_data_unused: bool) -> Result<Ended> {

@@ -4,13 +4,15 @@
 //! workload has its new image and no old pod is left, so the backup has every write that the old version has
 //! acknowledged. Without a backup, nothing is stopped, and each workload rolls by its own strategy.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use application::Application;
 use application::check::Check;
-use backup::Switch;
+use application::jobs::Kind;
+use backup::UpdateBackup;
+use recovery::executor::{Executor, Stop, Work};
+use recovery::lock::Lock;
 use recovery::wait::Wait;
 use terminal::print_line;
 use tokio::task::block_in_place;
@@ -73,54 +75,67 @@ impl Update<'_> {
         } else if record.data.is_empty() {
             self.entry.store(&Record { phase: Phase::Updating, ..record.clone() })?;
         } else {
-            self.save_and_exchange_images(check, record).await?;
+            let config = self.config.backups.as_ref().context(
+                "only root on a server can back up the data. To do without a backup, add --no-backup",
+            )?;
+            let survey = self.survey_unchanged(record).await?;
+            let members = self.members(&survey, record)?;
+
+            let switched = block_in_place(|| self.save_and_exchange_images(config, check, &members, record));
+            match record.backup {
+                Some(_) => switched?,
+                None => switched.context("back up its data (--no-backup does without)")?,
+            }
         }
 
         record.phase = Phase::Updating;
         Ok(())
     }
 
-    async fn save_and_exchange_images(&self, check: &Check, record: &mut Record) -> Result<()> {
-        let config =
-            self.config.backups.as_ref().context(
-                "only root on a server can back up the data. To do without a backup, add --no-backup",
-            )?;
+    /// Backs up the `members`, and exchanges the images before any pod has used the saved data again. It blocks.
+    fn save_and_exchange_images(
+        &self,
+        config: &backup::Config,
+        check: &Check,
+        members: &[&Application],
+        record: &mut Record,
+    ) -> Result<()> {
+        let api = &self.connection()?;
+        let backup = UpdateBackup::new(config, api, members, record.data.clone())?;
+        let mut upload = backup.upload()?;
+
+        let spared_pods = self.prepare_stop(record).wait()?;
+        let mut work =
+            Work { spared_pods, ..Work::new(Kind::Step, record.command(), upload.roots(), Stop::AllPods) };
+        work.job.part_of = Some(self.entry.id());
+        let lock = Lock::reserve(api, config.server())?;
+        let mut stopped = Executor::on_server(api, check, &lock).stop(work)?;
+
+        let exchanged = upload.complete().and_then(|name| {
+            record.backup = Some(name);
+            self.entry.store(record)?;
+
+            // Up to here, a failure or a kill starts the old pods again.
+            stopped.begin_writing()?;
+            self.exchange_images(record).wait()
+        });
+        stopped.end(exchanged)?;
+
+        upload.clean_up();
+        Ok(())
+    }
+
+    /// Fails unless the cluster would accept the new images, and makes sure that a stopped pod returns with its old
+    /// image. Returns the UIDs of the pods that keep running.
+    async fn prepare_stop(&self, record: &mut Record) -> Result<BTreeSet<String>> {
         let survey = self.survey_unchanged(record).await?;
-        let members = self.members(&survey, record)?;
-        let (command, data) = (record.command(), record.data.clone());
-        let record = RefCell::new(record);
+        record.waiting = jobs::waiting_workloads(&survey, record);
+        workloads::try_switch(self.api, &survey, record).await?;
 
-        let before_stop = || {
-            let survey = self.survey_unchanged(&record.borrow()).wait()?;
-            let mut record = record.borrow_mut();
-            record.waiting = jobs::waiting_workloads(&survey, &record);
-            workloads::try_switch(self.api, &survey, &record).wait()?;
-            print_line!("stopping the application, to save its last changes");
-            self.entry.check()?;
-            workloads::pin_old_images(self.api, self.members(&survey, &record)?[0], &record).wait()?;
-            Ok(self.pods_of_others(&survey))
-        };
-        let once_saved = |backup: &str| {
-            record.borrow_mut().backup = Some(backup.to_owned());
-            self.entry.store(&record.borrow())
-        };
-
-        let switch = Switch {
-            check,
-            command,
-            part_of: self.entry.id(),
-            data: &data,
-            before_stop: &before_stop,
-            once_saved: &once_saved,
-            while_stopped: &|| self.exchange_images(&record.borrow()).wait(),
-        };
-
-        let saved =
-            block_in_place(|| backup::save_before_update(config, &self.connection()?, &members, &switch));
-        match record.borrow().backup {
-            Some(_) => saved,
-            None => saved.context("back up its data (--no-backup does without)"),
-        }
+        print_line!("stopping the application, to save its last changes");
+        self.entry.check()?;
+        workloads::pin_old_images(self.api, self.members(&survey, record)?[0], record).await?;
+        Ok(self.pods_of_others(&survey))
     }
 
     /// Gives the workloads their new images while no pod may use the data, and ends all pods of the old images. That

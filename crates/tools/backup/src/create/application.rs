@@ -38,7 +38,7 @@ pub(super) fn create(config: &Config, api: &Connection, options: &CreateOptions,
 }
 
 /// A restore of the same files ends a running backup. The next attempt waits for that one.
-pub(super) fn repeat_if_overtaken(attempt: impl Fn() -> Result<()>) -> Result<()> {
+pub(super) fn repeat_if_overtaken<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     for _ in 0..ATTEMPTS {
         match attempt() {
             Err(error) if error.is::<Overtaken>() => say!("note: {Overtaken}"),

@@ -12,12 +12,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use application::Application;
-use application::check::Check;
-use application::jobs::Kind;
 use jiff::{SignedDuration, Timestamp};
 use recovery::connection::Connection;
-use recovery::executor::{Executor, Stop, Work};
-use recovery::lock::Lock;
+use recovery::lock::{Lock, TransferLock};
 use recovery::mounts::{Holder, Mount};
 use recovery::roots::Root;
 use recovery::volumes::Volume;
@@ -37,96 +34,61 @@ use crate::status::Status;
 
 const POST_HOOK: &str = "post.hook.backup.velero.io/command";
 
-/// The update's part in [`save_before_update`]. The functions are called in the order of their fields.
-pub struct Switch<'a> {
-    /// The update's command ends through this check.
-    pub check: &'a Check,
-    /// What follows `isopod` in the command that continues the update.
-    pub command: Vec<String>,
-    /// The ID of the update's entry in the journal.
-    pub part_of: String,
-    /// The data that a rollback brings back. Only its pods are stopped.
-    pub data: &'a ApplicationData,
-    /// Runs after the upload. Returns the UIDs of other applications' pods, which keep running.
-    pub before_stop: &'a dyn Fn() -> Result<BTreeSet<String>>,
-    /// Gets the name of the complete backup. If the command fails or is killed up to here, the old pods start again.
-    pub once_saved: &'a dyn Fn(&str) -> Result<()>,
-    /// Exchanges the images. No pod starts on the data before this has succeeded.
-    pub while_stopped: &'a dyn Fn() -> Result<()>,
-}
-
-/// Backs up the `members`, and lets the update exchange the images before any pod has used the saved data again.
+/// The backup before an update. The update calls its phases in order: [`UpdateBackup::upload`] while the pods run,
+/// [`Upload::complete`] once they have stopped, and [`Upload::clean_up`] when they may start again. All of them block.
 ///
 /// The backup expires like a scheduled one. The update has warned of the places that backups do not cover.
-pub fn save_before_update(
-    config: &Config,
-    api: &Connection,
-    members: &[&Application],
-    switch: &Switch<'_>,
-) -> Result<()> {
-    let mut saved = ApplicationData::all(members);
-    saved.keep_covered(api)?;
-    repeat_if_overtaken(|| try_saving(config, api, &saved, switch))
+pub struct UpdateBackup<'a> {
+    config: &'a Config,
+    api: &'a Connection,
+    restic: Restic,
+    saved: ApplicationData,
+    /// The part of `saved` that the undo of the update restores. Only its pods are stopped.
+    returning: ApplicationData,
 }
 
-fn try_saving(config: &Config, api: &Connection, saved: &ApplicationData, switch: &Switch<'_>) -> Result<()> {
-    let restic = Restic::new(config)?;
-    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &saved.extent())?;
-    let status = Status::load(api)?;
-    let mut upload = Upload::run(config, api, &restic, lock, saved, switch.data, &status)?;
-
-    let mut holders = Vec::new();
-    let places = upload.returning_places(&mut holders)?;
-    let roots: Vec<&Root> = places.iter().map(|(root, _)| root).collect();
-    let spared_pods = (switch.before_stop)()?;
-    let has_post_hook = holds::users_of(api, &roots)?.iter().any(|pod| pod.annotation(POST_HOOK).is_some());
-
-    let mut work =
-        Work { spared_pods, ..Work::new(Kind::Step, switch.command.clone(), roots, Stop::AllPods) };
-    work.job.part_of = Some(switch.part_of.clone());
-    let mut keeps_draft = false;
-    let lock = Lock::reserve(api, config.server())?;
-    Executor::on_server(api, switch.check, &lock).run(
-        work,
-        |_, _| {
-            upload.save_remainder(&places, &status)?;
-            keeps_draft = has_post_hook && upload.keep_draft_with_deleted_files()?;
-            (switch.once_saved)(&upload.run.backup.name)
-        },
-        |_| (switch.while_stopped)(),
-    )?;
-    // A volume that only one pod may use must be free for the new pod.
-    drop(holders);
-
-    upload.run.show_in_console(&status);
-    if !keeps_draft {
-        let ids: Vec<&str> = upload.draft.snapshots.iter().map(|snapshot| snapshot.id.as_str()).collect();
-        restic.forget_unless_busy(&ids);
+impl<'a> UpdateBackup<'a> {
+    pub fn new(
+        config: &'a Config,
+        api: &'a Connection,
+        members: &[&Application],
+        returning: ApplicationData,
+    ) -> Result<UpdateBackup<'a>> {
+        let mut saved = ApplicationData::all(members);
+        saved.keep_covered(api)?;
+        Ok(UpdateBackup { config, api, restic: Restic::new(config)?, saved, returning })
     }
-    Ok(())
+
+    /// Does all that needs no stopped pods.
+    pub fn upload(&self) -> Result<Upload<'_>> {
+        repeat_if_overtaken(|| Upload::run(self))
+    }
 }
 
-/// A backup that lacks only the final state of the data that can return.
-struct Upload<'a> {
+/// A backup that lacks only the final state of the data that can return. No other backup runs while it exists.
+pub struct Upload<'a> {
     run: Run<'a>,
+    status: Status,
     /// The first copy of that data, and the index that describes the copy.
     draft: Backup,
     draft_index: Index,
+    /// True if a post hook may have deleted a file that only the draft has.
+    has_post_hook: bool,
+    keeps_draft: bool,
     /// All backups after the upload, including the draft.
     catalog: Catalog,
+    /// The roots in the draft, each with its first copy.
+    places: Vec<(Root, Content)>,
+    /// They keep the CSI and NFS volumes among `places` mounted without their pods.
+    holders: Vec<Holder<'a>>,
+    _transfers: TransferLock,
 }
 
 impl<'a> Upload<'a> {
-    /// Does all that needs no stopped pods.
-    fn run(
-        config: &'a Config,
-        api: &'a Connection,
-        restic: &'a Restic,
-        lock: Lock,
-        saved: &'a ApplicationData,
-        returning: &'a ApplicationData,
-        status: &Status,
-    ) -> Result<Upload<'a>> {
+    fn run(backup: &'a UpdateBackup<'a>) -> Result<Upload<'a>> {
+        let UpdateBackup { config, api, ref restic, ref saved, ref returning } = *backup;
+        let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &saved.extent())?;
+        let status = Status::load(api)?;
         let lineage = Lineage::load(api)?;
         let began = Timestamp::now();
         // The draft is the older of the two, so that it is never `latest`.
@@ -135,11 +97,11 @@ impl<'a> Upload<'a> {
 
         let pass = Pass::Upload { draft: Box::new(draft.clone()), returning };
         let mut run = Run { application: Some(saved), pass, ..Run::new(config, api, restic, backup) };
-        let earlier = run.prepare(&lock, status, &CreateOptions::default())?;
+        let earlier = run.prepare(&lock, &status, &CreateOptions::default())?;
         drop(lock);
 
         run.save_namespace(&saved.namespace)?;
-        run.save_places(&Guard::of_places(&run.journal), &earlier, status)?;
+        run.save_places(&Guard::of_places(&run.journal), &earlier, &status)?;
         run.pass = Pass::Remainder;
         let draft_index = split_off(&mut run.index, returning);
         run.refuse_flaw()?;
@@ -150,28 +112,50 @@ impl<'a> Upload<'a> {
         if let Some(stored) = catalog.0.iter().find(|stored| stored.name == draft.name) {
             draft = stored.clone();
         }
-        Ok(Upload { run, draft, draft_index, catalog })
+
+        let mut holders = Vec::new();
+        let places = hold_places(api, &draft_index, &mut holders)?;
+        let users = holds::users_of(api, &Vec::from_iter(places.iter().map(|(root, _)| root)))?;
+        Ok(Upload {
+            run,
+            status,
+            draft,
+            draft_index,
+            has_post_hook: users.iter().any(|pod| pod.annotation(POST_HOOK).is_some()),
+            keeps_draft: false,
+            catalog,
+            places,
+            holders,
+            _transfers,
+        })
     }
 
-    /// The roots in the draft, each with its first copy. `holders` keep CSI and NFS volumes mounted without their pods.
-    fn returning_places(&self, holders: &mut Vec<Holder<'a>>) -> Result<Vec<(Root, Content)>> {
-        let mut places = Vec::new();
-        for saved in &self.draft_index.volumes {
-            let mut volume = saved.volume.clone();
-            if volume.needs_mount() {
-                let mount = Mount::hold(self.run.api, &volume, None, holders);
-                volume = mount.with_context(|| format!("cannot keep {volume} mounted"))?.volume;
-            }
-            places.push((Root::Volume(volume), saved.content.clone()));
+    /// The places whose pods must stop before [`Upload::complete`].
+    pub fn roots(&self) -> Vec<&Root> {
+        self.places.iter().map(|(root, _)| root).collect()
+    }
+
+    /// Saves what has changed since the upload, and returns the name of the complete backup.
+    pub fn complete(&mut self) -> Result<String> {
+        self.save_remainder()?;
+        self.keeps_draft = self.has_post_hook && self.keep_draft_with_deleted_files()?;
+        Ok(self.run.backup.name.clone())
+    }
+
+    /// Records the complete backup as the application's newest, and deletes the draft.
+    pub fn clean_up(mut self) {
+        // A volume that only one pod may use must be free for the new pod.
+        self.holders.clear();
+
+        self.run.show_in_console(&self.status);
+        if !self.keeps_draft {
+            let ids: Vec<&str> = self.draft.snapshots.iter().map(|snapshot| snapshot.id.as_str()).collect();
+            self.run.restic.forget_unless_busy(&ids);
         }
-
-        let paths = self.draft_index.paths.iter();
-        places.extend(paths.map(|saved| (Root::Host(saved.host.clone()), saved.content.clone())));
-        Ok(places)
     }
 
-    /// Saves what has changed since the upload, and completes the backup. The pods must be stopped.
-    fn save_remainder(&mut self, places: &[(Root, Content)], status: &Status) -> Result<()> {
+    fn save_remainder(&mut self) -> Result<()> {
+        let (places, status) = (&self.places, &self.status);
         let mut by_node: BTreeMap<&str, (Vec<Root>, Vec<Shape>)> = BTreeMap::new();
         for (root, content) in places {
             let (roots, shapes) = by_node.entry(root.node()).or_default();
@@ -235,6 +219,26 @@ impl<'a> Upload<'a> {
         }
         Ok(None)
     }
+}
+
+/// The roots in `index`, each with its copy. Adds to `holders` a pod for each CSI or NFS volume.
+fn hold_places<'a>(
+    api: &'a Connection,
+    index: &Index,
+    holders: &mut Vec<Holder<'a>>,
+) -> Result<Vec<(Root, Content)>> {
+    let mut places = Vec::new();
+    for saved in &index.volumes {
+        let mut volume = saved.volume.clone();
+        if volume.needs_mount() {
+            let mount = Mount::hold(api, &volume, None, holders);
+            volume = mount.with_context(|| format!("cannot keep {volume} mounted"))?.volume;
+        }
+        places.push((Root::Volume(volume), saved.content.clone()));
+    }
+
+    places.extend(index.paths.iter().map(|saved| (Root::Host(saved.host.clone()), saved.content.clone())));
+    Ok(places)
 }
 
 impl Run<'_> {

@@ -1,5 +1,5 @@
-//! Restores the data of an application in place: the claims and host paths that the user has named, or all of them for
-//! the undo of an update. `whole_application` builds on this module.
+//! Selects an application's claims and host paths for a restore in place, and restores those that the user has named.
+//! `whole_application` and `for_update` restore all of them.
 
 use std::path::Path;
 
@@ -9,26 +9,23 @@ use application::{Application, Listing, Storage};
 use recovery::connection::Connection;
 use recovery::rebind::find_claim;
 use recovery::roots::HostPath;
-use recovery::wait::Wait;
 use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use super::flags::claim_name;
 use super::request::{ChosenFiles, Request};
-use super::rollback::{self, Handover, Purpose};
-use super::running_cluster::{with_health_check, with_lock};
-use super::source::{Restore, Source, with_catalog};
+use super::rollback::{self, Purpose};
+use super::running_cluster::with_health_check;
+use super::source::{Repository, Source};
 use super::{latest, other_claims, saved_application};
-use crate::application_data::{ApplicationData, find_application, is_among, read_applications};
+use crate::application_data::{ApplicationData, is_among, read_applications};
 use crate::catalog::Backup;
 use crate::config::Config;
 use crate::index::Index;
 use crate::members::{Members, neighbours};
 
-/// Restores the data of the application `name`: the claims and host paths that the user has `written` on the command
-/// line, or else all that only this application, and those restored with it, write to.
-///
-/// With a `handover`, the restore is a part of an update or undo, which has asked the user and checks the outcome.
+/// Restores those claims and host paths of the application `name` that the user has `written` on the command line, in
+/// place or into `--to-dir`.
 pub(super) fn run(
     config: &Config,
     api: &Connection,
@@ -36,35 +33,24 @@ pub(super) fn run(
     request: &Request,
     name: &str,
     written: &ChosenFiles,
-    handover: Option<&Handover<'_>>,
 ) -> Result<()> {
-    let listing = read_applications(api)?;
-    let deleted;
-    let application = match find_application(&listing, request.namespace.as_deref(), name) {
-        // A deleted application's files can still go to a directory, or into another application's claim.
-        Err(absence) if handover.is_none() => {
-            deleted = saved_application::find(config, api, request, name, absence)?;
-            &deleted
-        }
-        found => found?,
+    let application = saved_application::find(config, api, &read_applications(api)?, request, name)?;
+    let files = &ChosenFiles {
+        application: Some(application.name.clone()),
+        ..with_stored_names(written, &application)
     };
+    let request = &Request { namespace: Some(application.namespace.clone()), ..request.clone() };
 
-    let found = match written.has_places() {
-        true => Members::alone(application),
-        false => Members::read(api, &listing, application, &[]).wait()?,
-    };
+    let Repository { restic, catalog, .. } = &Repository::open(config)?;
+    let has_all = |source: &Source<'_>| rollback::has_selected_files(source, request, files);
+    let source = latest::open(restic, catalog, &latest::Known::load(api)?, request, has_all)?;
+    if let Some(directory) = &files.to_dir {
+        return rollback::extract(&source, cluster, directory, request, files);
+    }
 
-    let select = |source: &Source<'_>| {
-        let (members, data) = own_data(source, &listing, &found);
-        warn_of_kept_data(source, &members, &data);
-        refuse_deleted_claims(api, source, &data)?;
-        let files = require_places(select_saved(source, &data), source, &data)?;
-        Ok(ChosenFiles { own_secrets: secrets_of(&members), ..files })
-    };
-
-    let (data, _) = ApplicationData::own(&listing, &found.all);
-    let rollback = InPlaceRestore { config, api, cluster, data: &data, handover };
-    rollback.run(request, &with_stored_names(written, application), select)
+    with_health_check(config, api, source, &request.with_files(files), Some(&application.name), |restore| {
+        rollback::run(restore, cluster, files, Purpose::Restore)
+    })
 }
 
 /// Returns the applications whose data is restored together, and the claims and host paths that only these applications
@@ -103,25 +89,6 @@ pub(super) fn warn_of_kept_data(source: &Source<'_>, members: &[&Application], r
 pub(super) fn secrets_of(members: &[&Application]) -> Vec<String> {
     let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
     secrets.map(|secret| secret.name.clone()).collect()
-}
-
-/// Restores an application's own claims and host paths, as far as `backup` has them, without asking the user. The undo
-/// of an update calls this.
-pub fn restore_application_in_place(
-    config: &Config,
-    api: &Connection,
-    cluster: &str,
-    backup: &str,
-    application: &Application,
-    handover: &Handover<'_>,
-) -> Result<()> {
-    let request = Request {
-        backup: backup.to_owned(),
-        namespace: Some(application.namespace.clone()),
-        consent: terminal::Consent::YES,
-        ..Request::default()
-    };
-    run(config, api, cluster, &request, &application.name, &ChosenFiles::default(), Some(handover))
 }
 
 /// Returns the applications whose data is restored together: the members that were `found`, and, if the backup was made
@@ -196,86 +163,6 @@ fn namespace_restore_command(backup: &str, saved: &ApplicationData) -> String {
     advice::isopod(command!("backup restore", backup, "-n", saved.namespace).words(host_paths))
 }
 
-/// Restores the claims and host paths in `data` from the `backup` that [`crate::save_before_update`] has made, when an
-/// update is undone, without asking the user. The files that are replaced go to the trash.
-pub fn restore_in_place(
-    config: &Config,
-    api: &Connection,
-    cluster: &str,
-    backup: &str,
-    data: &ApplicationData,
-    handover: &Handover<'_>,
-) -> Result<()> {
-    let request =
-        Request { backup: backup.to_owned(), consent: terminal::Consent::YES, ..Request::default() };
-    let rollback = InPlaceRestore { config, api, cluster, data, handover: Some(handover) };
-    rollback.run(&request, &ChosenFiles::default(), |source| {
-        require_places(select_saved(source, data), source, data)
-    })
-}
-
-/// An in-place restore of one application's data, before its backup has been chosen.
-struct InPlaceRestore<'a> {
-    config: &'a Config,
-    api: &'a Connection,
-    cluster: &'a str,
-    /// The claims and host paths that no other application writes to.
-    data: &'a ApplicationData,
-    /// Set if the restore is a part of an update or undo. `None` if the user has asked for the restore directly.
-    handover: Option<&'a Handover<'a>>,
-}
-
-impl InPlaceRestore<'_> {
-    /// Opens the backup, and restores the claims and host paths in `named`, in place or into `--to-dir`. If `named` has
-    /// none, `select` chooses them from the open backup.
-    fn run(
-        &self,
-        request: &Request,
-        named: &ChosenFiles,
-        select: impl FnOnce(&Source<'_>) -> Result<ChosenFiles>,
-    ) -> Result<()> {
-        let InPlaceRestore { config, api, cluster, data, handover } = *self;
-        let request =
-            &Request { namespace: Some(data.namespace.clone()), ..request.clone() }.with_data_dirs(config)?;
-        let has_all = |source: &Source<'_>| match named.has_places() {
-            true => rollback::has_selected_files(source, request, named),
-            false => Ok(has_data(source, data)),
-        };
-
-        with_catalog(config, |restic, catalog| {
-            let source = latest::open(restic, catalog, &latest::Known::load(api)?, request, has_all)?;
-            if let Some(directory) = &named.to_dir {
-                return rollback::extract(&source, cluster, directory, request, named);
-            }
-
-            let places = if named.has_places() { named.clone() } else { select(&source)? };
-            let files = &ChosenFiles { application: Some(data.application.clone()), ..places };
-
-            let mut request = request.with_files(files);
-            let act = |restore: &Restore<'_>| {
-                rollback::run(restore, cluster, files, handover.map_or(Purpose::Restore, Purpose::Handover))
-            };
-
-            if let Some(handover) = handover {
-                allow_static_claims(&source, files, &mut request);
-                return with_lock(config, api, handover.check, source, &request, act);
-            }
-            with_health_check(config, api, source, &request, Some(&data.application), act)
-        })
-    }
-}
-
-/// Lets the `request` write to the host paths behind the chosen claims of static volumes, except for paths that can
-/// give control of the machine.
-///
-/// An update or undo has no `--host-paths` flag, but its user has agreed to the restore of the application's data.
-fn allow_static_claims(source: &Source<'_>, files: &ChosenFiles, request: &mut Request) {
-    let volumes = source.index.static_volumes.iter();
-    let own = volumes.filter(|volume| files.claims.iter().any(|claim| claim == volume.claim().1));
-    let paths = own.map(|volume| volume.path()).filter(|path| !request.controls_machine(path));
-    request.host_paths = paths.map(Into::into).collect();
-}
-
 /// Whether the backup can serve as the source for an application's `data`.
 ///
 /// A backup that was made for another application must have all of the claims and host paths. A backup of the cluster
@@ -310,7 +197,11 @@ pub(super) fn saved_within<'a>(source: &'a Source<'_>, namespace: &str, path: &s
 
 /// Fails if a claim that the application had at the time of the backup no longer exists. An in-place restore cannot
 /// fill such a claim.
-fn refuse_deleted_claims(api: &Connection, source: &Source<'_>, data: &ApplicationData) -> Result<()> {
+pub(super) fn refuse_deleted_claims(
+    api: &Connection,
+    source: &Source<'_>,
+    data: &ApplicationData,
+) -> Result<()> {
     let scope = &data.namespace;
     let saved = saved_data(&source.objects_of(scope)?, &data.application);
 

@@ -1,13 +1,12 @@
 //! Writes saved files into volumes and host paths, as a job of [`recovery::executor`].
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use application::jobs::{Job, Kind, Place};
+use application::jobs::{Kind, Place};
 use recovery::connection::Connection;
-use recovery::executor::{Executor, Stop, Work};
+use recovery::executor::{Executor, Stop, Stopped, Work};
 use recovery::journal::Journal;
 use recovery::mounts::{self, Mount};
 use recovery::projects::Project;
@@ -220,46 +219,78 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
     if was_empty && !moves_aside || restore.request.is_whole_cluster() {
         work.job.kind = Kind::Step;
     }
-    run(restore, work, targets, selection, &|| Ok(()))
+    Writing::begin(restore, work, targets, selection)?.finish()
 }
 
-/// Has the executor run `work`: stop the pods, save the files that will be replaced, and write the `targets`.
-/// `while_stopped` is called just before the first write, as the job's first change.
-pub fn run(
-    restore: &Restore<'_>,
-    work: Work<'_>,
-    targets: &[Target<'_>],
-    selection: &Selection,
-    while_stopped: &dyn Fn() -> Result<()>,
-) -> Result<()> {
-    targets.iter().try_for_each(|target| target.check_links(restore))?;
+/// A job whose pods are stopped, and whose present files are saved. Only the new files are still to be written.
+#[must_use]
+pub struct Writing<'a> {
+    restore: Restore<'a>,
+    targets: Vec<Target<'a>>,
+    selection: Selection,
+    keeping: Keeping,
+    stopped: Stopped<'a>,
+}
 
-    // Where no file is in the way, the node keeps any files that turn up meanwhile. A new file system has no files to
-    // keep.
-    let displaces = work.stop == Stop::AllPods && work.job.places.iter().any(|place| !place.was_empty);
-    let displaced = displaces.then(|| Displaced::prepare(restore, targets, selection)).transpose()?;
-    let fills_mounts = !displaces
-        && targets.iter().all(|target| target.root.mounted().is_some())
-        && work.stop != Stop::NoPods;
-    let keeping =
-        Cell::new(if restore.request.overwrite || fills_mounts { Keeping::Nowhere } else { Keeping::OnNode });
+impl<'a> Writing<'a> {
+    /// Has the executor begin `work` and stop the pods, and saves the files that the `targets` will lose.
+    pub fn begin(
+        restore: &Restore<'a>,
+        work: Work<'_>,
+        targets: &[Target<'a>],
+        selection: &Selection,
+    ) -> Result<Writing<'a>> {
+        targets.iter().try_for_each(|target| target.check_links(restore))?;
 
-    let save = |job: &mut Job, found| {
+        // Where no file is in the way, the node keeps any files that turn up meanwhile. A new file system has no files
+        // to keep.
+        let displaces = work.stop == Stop::AllPods && work.job.places.iter().any(|place| !place.was_empty);
+        let displaced = displaces.then(|| Displaced::prepare(restore, targets, selection)).transpose()?;
+        let fills_mounts = !displaces
+            && targets.iter().all(|target| target.root.mounted().is_some())
+            && work.stop != Stop::NoPods;
+
+        let mut writing = Writing {
+            restore: *restore,
+            targets: targets.to_vec(),
+            selection: selection.clone(),
+            keeping: if restore.request.overwrite || fills_mounts {
+                Keeping::Nowhere
+            } else {
+                Keeping::OnNode
+            },
+            stopped: Executor::on_server(restore.api, restore.check, restore.lock).stop(work)?,
+        };
+        let saved = writing.save(displaced);
+        writing.continue_after(saved)
+    }
+
+    fn save(&mut self, displaced: Option<Displaced<'_>>) -> Result<()> {
+        let Stopped { job, found, .. } = &mut self.stopped;
         if let Some(displaced) = displaced {
-            keeping.set(displaced.save(job, found)?);
-            job.keeps_on_nodes = keeping.get() == Keeping::OnNode;
+            self.keeping = displaced.save(job, *found)?;
+            job.keeps_on_nodes = self.keeping == Keeping::OnNode;
         }
-        job.keeps_on_nodes |= targets.iter().any(|target| target.occupant.is_some());
-        Ok(())
-    };
+        job.keeps_on_nodes |= self.targets.iter().any(|target| target.occupant.is_some());
+        self.stopped.begin_writing()
+    }
 
-    let write = |job: &mut Job| {
-        while_stopped()?;
-        let mut places = targets.iter().zip(&mut job.places);
-        places.try_for_each(|(target, place)| target.write(restore, selection, keeping.get(), place))
-    };
+    /// Fails the job if `outcome`, the result of a change while its pods are stopped, is an error.
+    pub fn continue_after(self, outcome: Result<()>) -> Result<Writing<'a>> {
+        match outcome {
+            Ok(()) => Ok(self),
+            Err(error) => Err(self.stopped.fail(error)),
+        }
+    }
 
-    Executor::on_server(restore.api, restore.check, restore.lock).run(work, save, write)
+    /// Writes the files, and lets the pods start again.
+    pub fn finish(self) -> Result<()> {
+        let Writing { restore, targets, selection, keeping, mut stopped } = self;
+        let mut places = targets.iter().zip(&mut stopped.job.places);
+        let written =
+            places.try_for_each(|(target, place)| target.write(&restore, &selection, keeping, place));
+        stopped.end(written)
+    }
 }
 
 /// Tells the user what has been restored. `origin` names where the `files` were saved from, and `label` where they were
@@ -311,6 +342,8 @@ fn abandon(journal: &mut Journal, host: &HostPath) -> BTreeSet<String> {
 
 #[cfg(test)]
 mod tests {
+    use application::jobs::Job;
+
     use super::*;
 
     #[test]

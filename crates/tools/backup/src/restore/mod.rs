@@ -15,6 +15,7 @@ mod cluster;
 mod entry;
 mod execute;
 mod flags;
+mod for_update;
 mod hooks;
 mod images;
 mod in_place;
@@ -52,22 +53,23 @@ use ::application::advice;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use flags::Flags;
+pub use for_update::{StoppedPods, UpdateRestore};
 use latest::Known;
 pub use original::find_original;
 use request::{ChosenFiles, Request, Subject};
-pub use rollback::Handover;
+pub use rollback::Caller;
 use rollback::Purpose;
 pub(crate) use source::RESTORED_FROM;
+pub use source::Repository;
 pub use undo::UndoRestore;
 
-pub use self::application::{restore_application_in_place, restore_in_place};
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
 use crate::lineage::Lineage;
 use crate::restic::Restic;
 use recovery::connection::Connection;
 use running_cluster::with_chosen_backup;
-use source::{Source, with_catalog};
+use source::Source;
 
 /// Runs `isopod backup restore`. The `flags` can name an application, claims, host paths, values or a namespace to
 /// restore. If they name none, this restores the lost volumes of a running cluster, or, without a running server,
@@ -82,16 +84,15 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
             whole_application::run(config, &machine.connect()?, cluster, request, name)
         }
         Subject::Files(files @ ChosenFiles { application: Some(name), .. }) => {
-            application::run(config, &machine.connect()?, cluster, request, name, files, None)
+            application::run(config, &machine.connect()?, cluster, request, name, files)
         }
         Subject::Files(files @ ChosenFiles { to_dir: Some(directory), .. }) => {
-            with_catalog(config, |restic, catalog| {
-                let known = machine.connect().and_then(|api| Known::load(&api));
-                let known = known.unwrap_or_else(|_| Known::of_stored(&machine.stored_records()));
-                let has_all = |source: &Source<'_>| rollback::has_selected_files(source, request, files);
-                let source = latest::open(restic, catalog, &known, request, has_all)?;
-                rollback::extract(&source, cluster, directory, request, files)
-            })
+            let Repository { restic, catalog, .. } = &Repository::open(config)?;
+            let known = machine.connect().and_then(|api| Known::load(&api));
+            let known = known.unwrap_or_else(|_| Known::of_stored(&machine.stored_records()));
+            let has_all = |source: &Source<'_>| rollback::has_selected_files(source, request, files);
+            let source = latest::open(restic, catalog, &known, request, has_all)?;
+            rollback::extract(&source, cluster, directory, request, files)
         }
         Subject::Files(files) => with_chosen_backup(
             config,
@@ -111,20 +112,13 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
             request,
             |restore| lost_volumes::restore_all(restore, cluster),
         ),
-        Subject::WholeCluster { .. } => {
-            with_catalog(config, |restic, catalog| whole_cluster(config, machine, restic, catalog, request))
-        }
+        Subject::WholeCluster { .. } => whole_cluster(config, machine, request),
     }
 }
 
 /// Restores the whole cluster on this machine, or continues such a restore if one is unfinished.
-fn whole_cluster(
-    config: &Config,
-    machine: &dyn Machine,
-    restic: &Restic,
-    catalog: &Catalog,
-    request: &Request,
-) -> Result<()> {
+fn whole_cluster(config: &Config, machine: &dyn Machine, request: &Request) -> Result<()> {
+    let Repository { restic, catalog, .. } = &Repository::open(config)?;
     let force = request.replaces_cluster();
     let starts_anew = force && !machine.is_running();
     let unfinished = cluster::read_marker(config)?.map(|marker| marker.backup).filter(|_| !starts_anew);

@@ -17,7 +17,7 @@ use recovery::wait::Wait;
 use recovery::workloads::Workload;
 use serde_json::{Value, json};
 
-use super::in_place::{self, Target};
+use super::in_place::{self, Target, Writing};
 use super::pins::Pins;
 use super::plan::{self, Contents, Plan, Stored, Transfer};
 use super::request::Subject;
@@ -162,7 +162,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
         // This job writes no files. It records the replaced values, so that an undo can restore them.
         let mut work = in_place::work(restore, &[], &Selection::default(), Stop::NoPods);
         work.job.values = plan.values.in_journal();
-        in_place::run(restore, work, &[], &Selection::default(), &|| Ok(()))?;
+        Writing::begin(restore, work, &[], &Selection::default())?.finish()?;
 
         execute::begin(restore, plan)?;
         plan.values.offer_undo_commands(restore.check);

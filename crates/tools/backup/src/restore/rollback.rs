@@ -6,7 +6,6 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
-use application::check::Check;
 use application::jobs::{Job, Kind};
 use recovery::connection::Connection;
 use recovery::executor::{Stop, Work};
@@ -25,7 +24,7 @@ use serde::Serialize;
 use serde_json::Value;
 use terminal::{WithoutTerminal, command, shell_word};
 
-use super::in_place::{self, Target};
+use super::in_place::{self, Target, Writing};
 use super::request::{ChosenFiles, Request};
 use super::source::{Restore, Source};
 use super::{other_claims, other_images, own_storage, provisioning, survey, undo};
@@ -310,21 +309,13 @@ pub fn extract(
     in_place::report(&origin, &label, &files, &files.restore(&destination, &selection)?, request)
 }
 
-/// Makes a restore of files a part of the caller's own command, an update or undo. The caller can then exchange the
-/// application's images while the pods are stopped for the restore.
-pub struct Handover<'a> {
-    /// The health check of the caller's command. The caller completes it once the images have been exchanged too.
-    pub check: &'a Check,
-    /// The arguments of the caller's `isopod` command. Repeating that command continues an interrupted restore.
+/// The update or undo that a restore is a part of.
+#[derive(Clone)]
+pub struct Caller {
+    /// The arguments of the `isopod` command that continues the work.
     pub command: Vec<String>,
-    /// The ID of the caller's open entry in the journal, if it has one. The restore's jobs are steps of that entry.
-    pub part_of: Option<String>,
-    /// The caller's own change, such as exchanging images. It is called once the pods that use the files have ended,
-    /// before the first write. No new pods start until the files are restored.
-    pub while_stopped: &'a dyn Fn() -> Result<()>,
-    /// True if `while_stopped` has run in an earlier attempt. If that attempt has also finished writing the files and
-    /// let pods use them, the files are not restored again.
-    pub has_begun: bool,
+    /// The ID of its open entry in the journal. The restore's job is a step of that entry.
+    pub entry: String,
 }
 
 /// The reason for which files are restored in place.
@@ -333,7 +324,7 @@ pub enum Purpose<'a> {
     /// The user has asked for the restore with `isopod backup restore`.
     Restore,
     /// The restore is a part of an update or undo.
-    Handover(&'a Handover<'a>),
+    PartOf(&'a Caller),
     /// The restore undoes an earlier restore, whose journal record this is, from the backup of the files that it has
     /// replaced.
     Undo(&'a Job),
@@ -342,9 +333,7 @@ pub enum Purpose<'a> {
 /// Plans the in-place restore of the `chosen` files, asks the user, and carries the plan out. `cluster` is the
 /// cluster's name in plans.
 pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: Purpose<'_>) -> Result<()> {
-    let Some(rollback) = Prepared::new(restore, chosen, purpose, Returning::default())? else {
-        return Ok(());
-    };
+    let rollback = Prepared::new(restore, chosen, purpose, Returning::default())?;
     if restore.request.consent.approve(cluster, &rollback.plan)? {
         return rollback.carry_out(restore);
     }
@@ -363,6 +352,8 @@ pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: 
 pub struct Prepared<'a> {
     pub plan: Plan,
     pub targets: Vec<Target<'a>>,
+    /// True if an interrupted job has left one of the targets unfinished.
+    pub is_unfinished: bool,
     chosen: &'a ChosenFiles,
     purpose: Purpose<'a>,
     selection: Selection,
@@ -373,8 +364,7 @@ pub struct Prepared<'a> {
 }
 
 impl<'a> Prepared<'a> {
-    /// Compares the `chosen` claims and host paths with the backup, and plans their restore. Returns `None` if this is
-    /// a part of an update or undo ([`Handover`]), and an earlier attempt has done all the work.
+    /// Compares the `chosen` claims and host paths with the backup, and plans their restore.
     ///
     /// `besides` lists the claims and host paths that get saved files from another part of the same restore. Their
     /// Secrets are planned here too.
@@ -383,7 +373,7 @@ impl<'a> Prepared<'a> {
         chosen: &'a ChosenFiles,
         purpose: Purpose<'a>,
         besides: Returning,
-    ) -> Result<Option<Prepared<'a>>> {
+    ) -> Result<Prepared<'a>> {
         let Restore { api, source, request, .. } = *restore;
         let mut targets = targets(restore, chosen, purpose)?;
         let mut holders = Vec::new();
@@ -396,13 +386,9 @@ impl<'a> Prepared<'a> {
         let selection = selection(chosen, purpose, &targets)?;
 
         let mut plan = Plan::of_files(restore, &targets, &selection, purpose)?;
-        if let Purpose::Handover(handover) = purpose {
-            if handover.has_begun && !plan.resumes {
-                return Ok(None);
-            }
-            // Files that are still unchanged can change until their pods have stopped.
-            plan.resumes = true;
-        }
+        let is_unfinished = plan.resumes;
+        // Files that are still unchanged can change until their pods have stopped.
+        plan.resumes |= matches!(purpose, Purpose::PartOf(_));
 
         let values = match purpose {
             Purpose::Undo(job) => undo::values_before(api, job)?,
@@ -410,7 +396,7 @@ impl<'a> Prepared<'a> {
             _ => Values::default(),
         };
         plan.add_effects(restore, &targets, &values)?;
-        // A handover exchanges the images itself, and the undo of a job has its own warning.
+        // An update exchanges the images itself, and the undo of a job has its own warning.
         if matches!(purpose, Purpose::Restore) && !plan.stopped_pods.is_empty() {
             plan.warnings.extend(other_images::check(
                 restore,
@@ -431,7 +417,7 @@ impl<'a> Prepared<'a> {
             let remedy = |pair: String| request.restore_of_values(&source.backup.name, &[pair]);
             plan.warnings.extend(other_claims::warn_of_passwords(chosen, &saved, &live, remedy));
         }
-        Ok(Some(Prepared { plan, targets, chosen, purpose, selection, values, holders }))
+        Ok(Prepared { plan, targets, is_unfinished, chosen, purpose, selection, values, holders })
     }
 
     /// Ends a restore that is not carried out, because it has nothing to do or is a dry run. It only gives the advice
@@ -441,41 +427,33 @@ impl<'a> Prepared<'a> {
     }
 
     /// Carries out the plan, which the user has approved.
-    pub fn carry_out(self, restore: &Restore<'_>) -> Result<()> {
-        let Restore { api, request, .. } = *restore;
-        let Prepared { plan, targets, chosen, purpose, selection, values, holders } = self;
-        let selection = &selection;
-
-        let stop = if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods };
-        if stop == Stop::AllPods {
-            targets.iter().try_for_each(|target| target.verify(selection, request))?;
-        }
-
-        let is_handover = matches!(purpose, Purpose::Handover(_));
-        in_own_entry(restore, &targets, purpose, true, || {
-            restore.lock.verify()?;
-            let mut work = work(restore, chosen, &targets, selection, stop, purpose);
-            work.job.values = values.in_journal();
-
-            let while_stopped = || {
-                // The executor does not count a job that stops no pods as a change.
-                restore.begin_changes()?;
-                restore.write_values(&values)?;
-                if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
-            };
-            in_place::run(restore, work, &targets, selection, &while_stopped)?;
-            drop(holders);
-
-            if !is_handover {
-                values.restart(api, restore.check).wait()?;
-            }
-            Ok(())
+    pub fn carry_out(mut self, restore: &Restore<'a>) -> Result<()> {
+        self.verify(restore)?;
+        in_own_entry(restore, &self.targets.clone(), self.purpose, true, || {
+            self.stop_pods(restore)?.finish()?;
+            self.holders.clear();
+            Ok(self.values.restart(restore.api, restore.check).wait()?)
         })?;
+        Ok(self.values.check(restore.api).wait()?)
+    }
 
-        if !is_handover {
-            values.check(api).wait()?;
-        }
-        Ok(())
+    /// Fails if the restore would stop pods for saved files that are damaged.
+    pub fn verify(&self, restore: &Restore<'_>) -> Result<()> {
+        let mut targets = self.targets.iter().filter(|_| self.plan.stops_pods());
+        targets.try_for_each(|target| target.verify(&self.selection, restore.request))
+    }
+
+    /// Stops the pods, saves the present files, and replaces the values of Secrets.
+    pub fn stop_pods(&self, restore: &Restore<'a>) -> Result<Writing<'a>> {
+        let Prepared { plan, targets, chosen, purpose, selection, values, .. } = self;
+        restore.lock.verify()?;
+        let stop = if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods };
+        let mut work = work(restore, chosen, targets, selection, stop, *purpose);
+        work.job.values = values.in_journal();
+
+        let writing = Writing::begin(restore, work, targets, selection)?;
+        // The executor does not count a job that stops no pods as a change.
+        writing.continue_after(restore.begin_changes().and_then(|()| restore.write_values(values)))
     }
 }
 
@@ -512,10 +490,10 @@ fn work<'a>(
 
     match purpose {
         Purpose::Restore => {}
-        Purpose::Handover(handover) => {
+        Purpose::PartOf(caller) => {
             work.job.kind = Kind::Step;
-            work.job.command.clone_from(&handover.command);
-            work.job.part_of.clone_from(&handover.part_of);
+            work.job.command.clone_from(&caller.command);
+            work.job.part_of = Some(caller.entry.clone());
             work.job.caveat = Some(UPDATED_FILES.to_owned());
         }
         Purpose::Undo(job) => {

@@ -1,5 +1,5 @@
 //! The steps that surround every restore into a running cluster: the choice of the backup, the health check of the
-//! applications, and the lock. [`with_chosen_backup`] calls [`with_health_check`], which calls [`with_lock`].
+//! applications, and the lock. [`with_chosen_backup`] calls [`with_health_check`], which begins a [`Session`].
 
 use std::cell::RefCell;
 
@@ -8,6 +8,7 @@ use application::advice;
 use application::check::Check;
 use application::jobs::Scope;
 use recovery::connection::Connection;
+use recovery::entry::Entry;
 use recovery::executor;
 use recovery::journal::Outdated;
 use recovery::lock::{self, Extent, Lock};
@@ -16,7 +17,7 @@ use recovery::volumes::Volume;
 use recovery::wait::Wait;
 
 use super::request::{Request, Subject};
-use super::source::{Restore, Source, with_catalog};
+use super::source::{Repository, Restore, Source};
 use super::{latest, versions};
 use crate::config::Config;
 use crate::status::Status;
@@ -32,27 +33,25 @@ pub fn with_chosen_backup(
     request: &Request,
     act: impl Fn(&Restore<'_>) -> Result<()>,
 ) -> Result<()> {
-    with_catalog(config, |restic, catalog| {
-        let api = connect()?;
-        let known = latest::Known::load(&api)?;
-        let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
-        let source = latest::open(restic, catalog, &known, request, has_all)?;
+    let Repository { restic, catalog, .. } = &Repository::open(config)?;
+    let api = connect()?;
+    let known = latest::Known::load(&api)?;
+    let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
+    let source = latest::open(restic, catalog, &known, request, has_all)?;
 
-        let backup = source.backup;
-        ensure!(
-            request.namespace.is_some()
-                || known.lineage.is_some_and(|own| own.root() == backup.lineage.root()),
-            "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
+    let backup = source.backup;
+    ensure!(
+        request.namespace.is_some() || known.lineage.is_some_and(|own| own.root() == backup.lineage.root()),
+        "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
              this cluster: {}, then repeat the command with --force",
-            backup.name,
-            advice::isopod("down")
-        );
+        backup.name,
+        advice::isopod("down")
+    );
 
-        with_health_check(config, &api, source, request, None, act)
-    })
+    with_health_check(config, &api, source, request, None, act)
 }
 
-/// Runs `act`, the restore itself, through [`with_lock`], and afterwards checks that the affected applications are
+/// Runs `act`, the restore itself, in a [`Session`], and afterwards checks that the affected applications are
 /// healthy. The application named `required`, in the request's namespace, must be healthy even if the restore has
 /// stopped none of its pods.
 pub fn with_health_check(
@@ -73,7 +72,8 @@ pub fn with_health_check(
         if let Some((namespace, name)) = request.scope().zip(required) {
             check.require(namespace, name);
         }
-        with_lock(config, api, check, source, request, |restore| retry_outdated_plans(restore, extent, &act))
+        let session = Session::begin(config, api, check, source, request.clone())?;
+        session.end(retry_outdated_plans(&session.restore(), extent, &act))
     });
 
     versions.report(api, request);
@@ -117,41 +117,58 @@ fn retry_outdated_plans(
     act(restore)
 }
 
-/// Runs `act`, the restore itself, after cleaning up what interrupted commands have left. Nothing is locked yet: `act`
-/// gets a reserved [`Lock`], and locks what it changes once the plan is approved. Ends by telling the user what is left
-/// to do.
-pub fn with_lock(
-    config: &Config,
-    api: &Connection,
-    check: &Check,
-    mut source: Source<'_>,
-    request: &Request,
-    act: impl FnOnce(&Restore<'_>) -> Result<()>,
-) -> Result<()> {
-    let lock = Lock::reserve(api, config.server())?;
-    if !request.consent.dry_run {
-        if let Some(namespace) = request.scope() {
-            check.cover(namespace).wait()?;
+/// Owns the parts of a [`Restore`] into a running cluster.
+pub struct Session<'a> {
+    config: &'a Config,
+    api: &'a Connection,
+    check: &'a Check,
+    source: Source<'a>,
+    request: Request,
+    entry: RefCell<Option<Entry>>,
+    lock: Lock,
+}
+
+impl<'a> Session<'a> {
+    /// Cleans up what interrupted commands have left. Nothing is locked yet: the restore locks what it changes once its
+    /// plan is approved.
+    pub fn begin(
+        config: &'a Config,
+        api: &'a Connection,
+        check: &'a Check,
+        mut source: Source<'a>,
+        request: Request,
+    ) -> Result<Session<'a>> {
+        let lock = Lock::reserve(api, config.server())?;
+        if !request.consent.dry_run {
+            if let Some(namespace) = request.scope() {
+                check.cover(namespace).wait()?;
+            }
+            executor::clean_up(api, &lock)?;
         }
-        executor::clean_up(api, &lock)?;
+
+        if request.is_copy() {
+            source.add_paths_as_volumes();
+        }
+        source.add_origins(
+            source.catalog,
+            api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect(),
+        )?;
+        Ok(Session { config, api, check, source, request, entry: RefCell::default(), lock })
     }
 
-    if request.is_copy() {
-        source.add_paths_as_volumes();
+    pub fn restore(&self) -> Restore<'_> {
+        let Session { config, api, check, source, request, entry, lock } = self;
+        Restore { config, api, lock, entry, check, source, request }
     }
-    source.add_origins(
-        source.catalog,
-        api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect(),
-    )?;
 
-    let entry = &RefCell::default();
-    let outcome = act(&Restore { config, api, lock: &lock, entry, check, source: &source, request });
-
-    if lock.is_taken()
-        && !request.consent.dry_run
-        && let Err(error) = Status::record_restore(api)
-    {
-        terminal::note!("warning: failed to postpone a backup that may be due: {error:#}");
+    /// Postpones a backup that is due, tells the user what is left to do, and returns the restore's `outcome`.
+    pub fn end(&self, outcome: Result<()>) -> Result<()> {
+        if self.lock.is_taken()
+            && !self.request.consent.dry_run
+            && let Err(error) = Status::record_restore(self.api)
+        {
+            terminal::note!("warning: failed to postpone a backup that may be due: {error:#}");
+        }
+        self.source.conclude(outcome)
     }
-    source.conclude(outcome)
 }

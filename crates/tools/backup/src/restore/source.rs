@@ -347,11 +347,19 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Opens the backup repository, and calls `work` with its catalog of backups. No backup is deleted while `work` runs.
-pub fn with_catalog<T>(config: &Config, work: impl FnOnce(&Restic, &Catalog) -> Result<T>) -> Result<T> {
-    let restic = Restic::new(config)?;
-    let _reading = RepositoryUse::read(config)?;
-    work(&restic, &Catalog::read(&restic)?)
+/// The backup repository, opened for a restore. No backup is deleted while this value exists.
+pub struct Repository {
+    pub(super) restic: Restic,
+    pub(super) catalog: Catalog,
+    _reading: RepositoryUse,
+}
+
+impl Repository {
+    pub fn open(config: &Config) -> Result<Repository> {
+        let restic = Restic::new(config)?;
+        let _reading = RepositoryUse::read(config)?;
+        Ok(Repository { catalog: Catalog::read(&restic)?, restic, _reading })
+    }
 }
 
 /// Reads the Kubernetes objects in `backup` for which `wanted` is true.
@@ -419,6 +427,7 @@ fn newest_images<'a>(
 }
 
 /// The context of a restore into a running cluster, which every step of the restore gets.
+#[derive(Clone, Copy)]
 pub struct Restore<'a> {
     pub config: &'a Config,
     pub api: &'a Connection,

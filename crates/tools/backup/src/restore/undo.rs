@@ -16,8 +16,8 @@ use terminal::{Consent, Steps, WithoutTerminal};
 
 use super::request::{ChosenFiles, Request};
 use super::rollback::{self, Purpose};
-use super::running_cluster::with_lock;
-use super::source::{Source, with_catalog};
+use super::running_cluster::Session;
+use super::source::{Repository, Source};
 use crate::config::Config;
 
 /// The connection and options with which a job of the journal, such as a restore, is undone.
@@ -83,24 +83,22 @@ impl UndoRestore<'_> {
         };
         let request = request.with_data_dirs(config)?;
 
-        with_catalog(config, |restic, catalog| {
-            let backup = catalog
-                .select(name, None)
-                .context("cannot find the replaced files. Is the same disk connected?")?;
-            ensure!(
-                backup.has_replaced_files,
-                "backup {name} does not have the files that a restore has replaced"
-            );
+        let Repository { restic, catalog, .. } = &Repository::open(config)?;
+        let backup = catalog
+            .select(name, None)
+            .context("cannot find the replaced files. Is the same disk connected?")?;
+        ensure!(
+            backup.has_replaced_files,
+            "backup {name} does not have the files that a restore has replaced"
+        );
 
-            let source = Source::open(restic, catalog, backup, &request)?;
-            let claims = source.copies.iter().map(|copy| copy.saved.volume.claim().1.to_owned()).collect();
-            let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
-            let application = label.map(|(_, name)| name.to_owned());
-            let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
-            with_lock(config, self.api, check, source, &request.with_files(files), |restore| {
-                rollback::run(restore, self.cluster, files, Purpose::Undo(job))
-            })
-        })
+        let source = Source::open(restic, catalog, backup, &request)?;
+        let claims = source.copies.iter().map(|copy| copy.saved.volume.claim().1.to_owned()).collect();
+        let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
+        let application = label.map(|(_, name)| name.to_owned());
+        let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
+        let session = Session::begin(config, self.api, check, source, request.with_files(files))?;
+        session.end(rollback::run(&session.restore(), self.cluster, files, Purpose::Undo(job)))
     }
 
     /// Asks the user, and undoes the journal's job `recorded` with the replaced files that the nodes have kept in their

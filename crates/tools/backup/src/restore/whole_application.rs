@@ -32,7 +32,7 @@ use super::project_folders::MissingFolders;
 use super::request::{ChosenFiles, Request};
 use super::rollback::{self, Prepared, Purpose};
 use super::running_cluster::with_health_check;
-use super::source::{Restore, Source, with_catalog};
+use super::source::{Repository, Restore, Source};
 use super::{latest, other_claims, saved_application, survey};
 use crate::application_data::{ApplicationData, find_application, read_applications};
 use crate::catalog::Backup;
@@ -43,26 +43,22 @@ use crate::members::Members;
 /// objects.
 pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, name: &str) -> Result<()> {
     let live = read_applications(api)?;
-    let wanted = match find_application(&live, request.namespace.as_deref(), name) {
-        Ok(found) => found.clone(),
-        Err(absence) => saved_application::find(config, api, request, name, absence)?,
-    };
+    let wanted = saved_application::find(config, api, &live, request, name)?;
     let files = ChosenFiles { application: Some(wanted.name.clone()), ..ChosenFiles::default() };
     let request = Request { namespace: Some(wanted.namespace.clone()), ..request.with_files(&files) };
     let request = request.with_data_dirs(config)?;
     let needs = BackupRequirements::read(api, &live, &wanted)?;
 
-    with_catalog(config, |restic, catalog| {
-        let known = latest::Known::load(api)?;
-        let source = latest::open(restic, catalog, &known, &request, |source| needs.are_met_by(source))?;
+    let Repository { restic, catalog, .. } = &Repository::open(config)?;
+    let known = latest::Known::load(api)?;
+    let source = latest::open(restic, catalog, &known, &request, |source| needs.are_met_by(source))?;
 
-        with_health_check(config, api, source, &request, Some(&wanted.name), |restore| {
-            // The commands that this restore has waited for may have changed the application.
-            let live = read_applications(api)?;
-            let mut request = request.clone();
-            let work = Work::read(config, api, restore.source, &live, &wanted, &mut request)?;
-            work.run(&Restore { request: &request.with_files(&work.files), ..*restore }, cluster)
-        })
+    with_health_check(config, api, source, &request, Some(&wanted.name), |restore| {
+        // The commands that this restore has waited for may have changed the application.
+        let live = read_applications(api)?;
+        let mut request = request.clone();
+        let work = Work::read(config, api, restore.source, &live, &wanted, &mut request)?;
+        work.run(&Restore { request: &request.with_files(&work.files), ..*restore }, cluster)
     })
 }
 
@@ -204,7 +200,7 @@ impl Work {
         let creation = self.plan_creation(restore)?;
         let besides = creation.as_ref().map_or_else(Returning::default, |creation| creation.plan.returning());
         let rollback = match self.files.has_places() {
-            true => Prepared::new(restore, &self.files, Purpose::Restore, besides)?,
+            true => Some(Prepared::new(restore, &self.files, Purpose::Restore, besides)?),
             false => None,
         };
 

@@ -1,0 +1,153 @@
+//! The restore with which an update is undone. Its caller exchanges the images between [`UpdateRestore::stop_pods`] and
+//! [`StoppedPods::restore_files`], so that neither version sees the other's data.
+
+use anyhow::Result;
+use application::Application;
+use application::check::Check;
+use recovery::connection::Connection;
+use recovery::values::Returning;
+use recovery::wait::Wait;
+
+use super::application::{
+    has_data, own_data, refuse_deleted_claims, require_places, secrets_of, select_saved, warn_of_kept_data,
+};
+use super::in_place::Writing;
+use super::latest::{self, Known};
+use super::request::{ChosenFiles, Request};
+use super::rollback::{Caller, Prepared, Purpose};
+use super::running_cluster::Session;
+use super::source::{Repository, Source};
+use crate::application_data::{ApplicationData, find_application, read_applications};
+use crate::config::Config;
+use crate::members::Members;
+
+/// A restore in place of one application's data, as a part of an update or undo. That command has asked the user, and
+/// checks the outcome. All methods block.
+pub struct UpdateRestore<'a> {
+    session: Session<'a>,
+    files: ChosenFiles,
+    caller: Caller,
+}
+
+impl<'a> UpdateRestore<'a> {
+    /// Selects the places of `data` in the `backup` that a [`crate::UpdateBackup`] has made.
+    pub fn of_data(
+        config: &'a Config,
+        api: &'a Connection,
+        check: &'a Check,
+        repository: &'a Repository,
+        backup: &str,
+        data: &ApplicationData,
+        caller: Caller,
+    ) -> Result<UpdateRestore<'a>> {
+        let (source, request) = open(config, api, repository, backup, data)?;
+        let files = select(&source, data)?;
+        let request = for_files(request, &source, &files);
+        Ok(UpdateRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
+    }
+
+    /// Selects the places that `application` has now, as far as `backup` has them, and its Secrets.
+    pub fn of_application(
+        config: &'a Config,
+        api: &'a Connection,
+        check: &'a Check,
+        repository: &'a Repository,
+        backup: &str,
+        application: &Application,
+        caller: Caller,
+    ) -> Result<UpdateRestore<'a>> {
+        let listing = read_applications(api)?;
+        let application = find_application(&listing, Some(&application.namespace), &application.name)?;
+        let found = Members::read(api, &listing, application, &[]).wait()?;
+        let (source, request) =
+            open(config, api, repository, backup, &ApplicationData::own(&listing, &found.all).0)?;
+
+        let (members, data) = own_data(&source, &listing, &found);
+        warn_of_kept_data(&source, &members, &data);
+        refuse_deleted_claims(api, &source, &data)?;
+
+        let files = ChosenFiles { own_secrets: secrets_of(&members), ..select(&source, &data)? };
+        let request = for_files(request, &source, &files);
+        Ok(UpdateRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
+    }
+
+    /// Shows the plan, stops the pods that use the data, and saves the present files. `cluster` is the cluster's name
+    /// in the plan.
+    ///
+    /// `has_begun` says that an earlier attempt has stopped the pods. If that attempt has also restored the files and
+    /// let pods use them, this does nothing and returns `None`.
+    pub fn stop_pods(&self, cluster: &str, has_begun: bool) -> Result<Option<StoppedPods<'_>>> {
+        match self.plan_and_stop(cluster, has_begun) {
+            Ok(Some(stopped)) => Ok(Some(stopped)),
+            ended => self.session.end(ended.map(drop)).map(|()| None),
+        }
+    }
+
+    fn plan_and_stop(&self, cluster: &str, has_begun: bool) -> Result<Option<StoppedPods<'_>>> {
+        let restore = &self.session.restore();
+        let prepared =
+            Prepared::new(restore, &self.files, Purpose::PartOf(&self.caller), Returning::default())?;
+        if has_begun && !prepared.is_unfinished
+            || !restore.request.consent.approve(cluster, &prepared.plan)?
+        {
+            return Ok(None);
+        }
+
+        prepared.verify(restore)?;
+        Ok(Some(StoppedPods { session: &self.session, writing: prepared.stop_pods(restore)?, prepared }))
+    }
+}
+
+/// An [`UpdateRestore`] whose pods have ended. No pod starts on the data until it is restored.
+#[must_use]
+pub struct StoppedPods<'a> {
+    session: &'a Session<'a>,
+    writing: Writing<'a>,
+    prepared: Prepared<'a>,
+}
+
+impl StoppedPods<'_> {
+    /// Writes the saved files, and lets the pods start. If `exchanged`, the outcome of the caller's own change, is an
+    /// error, the restore stays unfinished instead.
+    pub fn restore_files(self, exchanged: Result<()>) -> Result<()> {
+        let outcome = self.writing.continue_after(exchanged).and_then(Writing::finish);
+        drop(self.prepared);
+        self.session.end(outcome)
+    }
+}
+
+fn open<'a>(
+    config: &Config,
+    api: &Connection,
+    Repository { restic, catalog, .. }: &'a Repository,
+    backup: &str,
+    data: &ApplicationData,
+) -> Result<(Source<'a>, Request)> {
+    let request = Request {
+        backup: backup.to_owned(),
+        namespace: Some(data.namespace.clone()),
+        consent: terminal::Consent::YES,
+        ..Request::default()
+    };
+    let request = request.with_data_dirs(config)?;
+
+    let source =
+        latest::open(restic, catalog, &Known::load(api)?, &request, |source| Ok(has_data(source, data)))?;
+    Ok((source, request))
+}
+
+fn select(source: &Source<'_>, data: &ApplicationData) -> Result<ChosenFiles> {
+    let files = require_places(select_saved(source, data), source, data)?;
+    Ok(ChosenFiles { application: Some(data.application.clone()), ..files })
+}
+
+/// Gives `request` the `files` as its subject, and lets it write to the host paths behind their static volumes, except
+/// for paths that can give control of the machine.
+///
+/// An update or undo has no `--host-paths` flag, but its user has agreed to the restore of the application's data.
+fn for_files(request: Request, source: &Source<'_>, files: &ChosenFiles) -> Request {
+    let volumes = source.index.static_volumes.iter();
+    let own = volumes.filter(|volume| files.claims.iter().any(|claim| claim == volume.claim().1));
+    let paths = own.map(|volume| volume.path()).filter(|path| !request.controls_machine(path));
+    Request { host_paths: paths.map(Into::into).collect(), ..request.with_files(files) }
+}
