@@ -23,7 +23,10 @@ mod isolation;
 mod keeping;
 mod lacking;
 mod latest;
+mod lost_nodes;
 mod lost_volumes;
+mod machine;
+mod marker;
 mod mending;
 mod mounted;
 mod namespace;
@@ -43,27 +46,27 @@ mod rollback;
 mod running_cluster;
 mod saved_application;
 mod sequence;
+mod server;
 mod source;
 mod survey;
 mod undo;
 mod versions;
 mod whole_application;
 
-use ::application::advice;
-use anyhow::{Result, ensure};
-pub use cluster::Machine;
+use anyhow::Result;
 pub use flags::Flags;
 pub use for_update::{StoppedPods, UpdateRestore};
 use latest::Known;
+pub use machine::Machine;
 pub use original::find_original;
-use request::{ChosenFiles, Request, Subject};
+use request::{ChosenFiles, Subject};
 pub use rollback::Caller;
 use rollback::Purpose;
 pub(crate) use source::RESTORED_FROM;
 pub use source::Repository;
 pub use undo::UndoRestore;
 
-use crate::catalog::{Catalog, LATEST};
+use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::lineage::Lineage;
 use crate::restic::Restic;
@@ -75,7 +78,7 @@ use source::Source;
 /// restore. If they name none, this restores the lost volumes of a running cluster, or, without a running server,
 /// restores the whole cluster and starts it.
 pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
-    let is_stopped = || Ok(!machine.is_running() || cluster::read_marker(config)?.is_some());
+    let is_stopped = || Ok(!machine.is_running() || marker::read_marker(config)?.is_some());
     let request = &flags.into_request(is_stopped)?.with_data_dirs(config)?;
     let cluster = &machine.name();
 
@@ -112,52 +115,8 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
             request,
             |restore| lost_volumes::restore_all(restore, cluster),
         ),
-        Subject::WholeCluster { .. } => whole_cluster(config, machine, request),
+        Subject::WholeCluster { .. } => cluster::run(config, machine, request),
     }
-}
-
-/// Restores the whole cluster on this machine, or continues such a restore if one is unfinished.
-fn whole_cluster(config: &Config, machine: &dyn Machine, request: &Request) -> Result<()> {
-    let Repository { restic, catalog, .. } = &Repository::open(config)?;
-    let force = request.replaces_cluster();
-    let starts_anew = force && !machine.is_running();
-    let unfinished = cluster::read_marker(config)?.map(|marker| marker.backup).filter(|_| !starts_anew);
-    let name = unfinished.as_deref().unwrap_or(&request.backup);
-    ensure!(
-        request.backup == LATEST || catalog.select(name, None)?.is_called(&request.backup),
-        "the restore of backup {name} is unfinished. Repeat it, or run {} and add --force",
-        advice::isopod("down")
-    );
-
-    let backup = catalog.select(name, None)?;
-    if unfinished.is_none() {
-        Known::of_stored(&machine.stored_records()).check_is_latest(
-            backup,
-            &restic.location(),
-            catalog,
-            request,
-        )?;
-    }
-
-    let source = Source::open(restic, catalog, backup, request)?;
-    cluster::check_kept_nodes(&source.index, request)?;
-    let occupied = match unfinished {
-        Some(_) => occupied::Paths::default(),
-        None => {
-            machine.check_restorable(force)?;
-            original::check_is_stopped(&source)?;
-            occupied::on_this_machine(&source, config, request)?
-        }
-    };
-
-    if !cluster::approve(config, machine, &source, request, &occupied.movable, unfinished.is_some())? {
-        return Ok(());
-    }
-
-    if unfinished.is_none() {
-        cluster::restore_server(config, machine, &source, request, occupied.all)?;
-    }
-    cluster::start_and_finish(config, machine, &source, request)
 }
 
 /// The name of the newest backup that has the files of all these `claims`, among those that `latest` can mean for this
