@@ -13,11 +13,11 @@ use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use super::flags::claim_name;
+use super::plan::in_place::Purpose;
 use super::request::{ChosenFiles, Request};
-use super::rollback::{self, Purpose};
 use super::running_cluster::with_health_check;
 use super::source::{Repository, Source};
-use super::{latest, other_claims, saved_application};
+use super::{chosen_files, extraction, latest, other_claims, saved_application, saved_files};
 use crate::application_data::{ApplicationData, is_among, read_applications};
 use crate::catalog::Backup;
 use crate::config::Config;
@@ -42,14 +42,14 @@ pub(super) fn run(
     let request = &Request { namespace: Some(application.namespace.clone()), ..request.clone() };
 
     let Repository { restic, catalog, .. } = &Repository::open(config)?;
-    let has_all = |source: &Source<'_>| rollback::has_selected_files(source, request, files);
+    let has_all = |source: &Source<'_>| saved_files::has_selected_files(source, request, files);
     let source = latest::open(restic, catalog, &latest::Known::load(api)?, request, has_all)?;
     if let Some(directory) = &files.to_dir {
-        return rollback::extract(&source, cluster, directory, request, files);
+        return extraction::run(&source, cluster, directory, request, files);
     }
 
     with_health_check(config, api, source, &request.with_files(files), Some(&application.name), |restore| {
-        rollback::run(restore, cluster, files, Purpose::Restore)
+        chosen_files::run(restore, cluster, files, Purpose::Restore)
     })
 }
 

@@ -9,22 +9,19 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::Check;
 use recovery::lock::Lock;
-use recovery::object::Id;
 use recovery::volumes::Volume;
-use recovery::wait::Wait;
 use recovery::{executor, say};
 use terminal::{CommandLine, Steps, WithoutTerminal, command};
 
 use super::latest::{self, Known};
 use super::machine::Machine;
-use super::marker::{read_marker, release_occupied_paths};
-use super::pins::Pins;
+use super::marker::read_marker;
 use super::plan::{self, Plan};
 use super::request::Request;
 use super::server::restore_server;
 use super::source::{Repository, Restore, Source};
 use super::versions::Versions;
-use super::{execute, lost_nodes, occupied, older_images, original, sequence, survey};
+use super::{execute, lost_nodes, occupied, older_images, original, proposal, sequence, survey};
 use crate::catalog::LATEST;
 use crate::config::Config;
 use crate::status::Status;
@@ -159,7 +156,8 @@ fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
 
     let finish = || {
         let plan = plan_volumes(restore, &machine.name())?;
-        carry_out(restore, &machine.name(), &plan)?;
+        lost_nodes::refuse_returned(restore, &plan)?;
+        sequence::run(restore, &machine.name(), &plan, Vec::new())?;
         record_completion(restore).map(|()| plan)
     };
     let plan = restore.in_entry(restore.extent(true), finish).context(UNFINISHED)?;
@@ -232,38 +230,9 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
         plan.notes.iter().for_each(|note| say!("note: {note}"));
         plan.warnings.iter().for_each(|warning| say!("warning: {warning}"));
     } else {
-        execute::approve(request.consent, cluster, &plan)?;
+        proposal::approve(request.consent, cluster, &plan)?;
     }
-    Ok(plan)
-}
-
-/// Carries out a whole cluster's `plan`. Fails before any change if a node that was taken for lost answers by now.
-fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
-    let Restore { config, api, source, .. } = *restore;
-    lost_nodes::refuse_returned(restore, plan)?;
-
-    older_images::stop_live(restore, plan)?;
-    let pins = pin_images(restore, plan)?;
-    let pods = source.pods()?;
-    sequence::run(restore, cluster, plan, &pods, |earlier_pods| {
-        release_occupied_paths(config, api, plan)?;
-        let mut arrivals = lost_nodes::give_up(restore, plan, &pods, earlier_pods)?;
-        pins.apply(&mut arrivals.objects, &[]);
-        Ok(arrivals)
-    })
-    .map(drop)
-}
-
-/// Adds the backup's digest (a pin) to each image tag that has moved, in the live workloads that get the backup's
-/// files. Their pods are still waiting for the files. Returns the pins, for pods that are created later.
-fn pin_images(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
-    let mut workloads = restore.source.workloads()?.to_vec();
-    workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
-
-    let pins = Pins::find(restore, &restore.source.pods()?, &workloads, &plan.removed_nodes)?;
-    let target = restore.request.to.as_ref().unwrap_or(&restore.config.node_name);
-    pins.apply_to_live(restore.api, &workloads, target).wait()?;
-    Ok(pins)
+    Ok(Plan { pods: source.pods()?, ..plan })
 }
 
 /// Records that the restore is complete: stores the cluster's new lineage (its identity in backups) and its backup

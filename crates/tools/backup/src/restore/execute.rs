@@ -1,4 +1,4 @@
-//! Shows a plan, takes its first and last steps for `sequence`, and checks the outcome. The user may have taken long to
+//! Takes the first and last steps of a plan for `sequence`, and checks the outcome. The user may have taken long to
 //! confirm the plan, so each step checks the facts that it relies on.
 
 use std::collections::BTreeSet;
@@ -16,7 +16,8 @@ use recovery::say;
 use recovery::typed::Pod;
 use recovery::volumes::Volume;
 use recovery::wait::{Wait, wait_until};
-use terminal::{Consent, WithoutTerminal, command};
+use serde_json::Value;
+use terminal::command;
 
 use super::in_place::{self, Target};
 use super::plan::{Plan, Transfer};
@@ -29,58 +30,21 @@ use crate::files::Selection;
 /// on the agent mounts that path.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The parts of a [`Plan`] that are shown to the user, as text or JSON. The plan itself cannot be shown, because it
-/// holds Secrets.
-#[derive(serde::Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Proposal<'a> {
-    steps: Vec<String>,
-    notes: &'a [String],
-    warnings: &'a [String],
-    /// A sentence for each volume or host path whose files the plan cannot restore.
-    not_restored: Vec<String>,
-    /// True if the plan replaces present files, pods, values or volumes. Without a terminal, it then needs `--yes`.
-    #[serde(skip)]
-    displaces: bool,
-}
-
-impl terminal::Plan for Proposal<'_> {
-    fn lines(&self) -> Vec<String> {
-        let steps = self.steps.iter().map(|step| format!("  - {step}"));
-        let notes = self.notes.iter().map(|note| format!("note: {note}"));
-        let warnings =
-            self.warnings.iter().chain(&self.not_restored).map(|warning| format!("warning: {warning}"));
-        steps.chain(notes).chain(warnings).collect()
-    }
-
-    fn without_terminal(&self) -> WithoutTerminal {
-        if self.displaces { WithoutTerminal::Refuse } else { WithoutTerminal::Proceed }
-    }
-}
-
-impl<'a> Proposal<'a> {
-    /// Describes the `plan`. Unless `is_detailed` is set, the description may count the objects to create instead of
-    /// naming them.
-    pub fn new(plan: &'a Plan, is_detailed: bool) -> Proposal<'a> {
-        Proposal {
-            steps: plan.describe(is_detailed),
-            notes: &plan.notes,
-            warnings: &plan.warnings,
-            not_restored: plan.gaps(),
-            displaces: !plan.displaced.is_empty()
-                || !plan.refills.is_empty()
-                || !plan.replaced_pods.is_empty()
-                || plan.values.replaced() > 0
-                || plan.mounted.iter().any(|claim| claim.is_replaced),
-        }
-    }
-}
-
-/// Shows the `plan`, and asks for the user's consent. Returns false after a dry run. A plan without steps needs no
-/// answer, because it only completes an interrupted restore.
-pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
-    let proposal = Proposal::new(plan, consent.dry_run || consent.is_json());
-    Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
+/// The result of the preparation that is specific to one kind of restore: the objects that are still to be created, and
+/// the objects and volumes that are restored already. Host paths, the values of Secrets and ConfigMaps, and the volumes
+/// of existing claims are not part of it, because the sequence restores those for every kind.
+#[derive(Default)]
+pub struct Arrivals<'a> {
+    /// The objects to create, unless they exist, once all local volumes have their files.
+    pub objects: Vec<Value>,
+    /// How many Kubernetes objects the preparation has created already.
+    pub created: usize,
+    /// The volumes that have got the backup's files already.
+    pub volumes: Vec<Volume>,
+    /// The part of `volumes` whose claims had been created again since the backup, and had other files.
+    pub refilled: Vec<Volume>,
+    /// The saved pods that the restore recreates. Their post-restore hooks run even if the pods have no claims.
+    pub pods: Vec<&'a Pod>,
 }
 
 /// The backup's copy of the files for the volume that `transfer` sets up on a node. `None` if the volume's files do not

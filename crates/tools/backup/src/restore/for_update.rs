@@ -5,18 +5,21 @@ use anyhow::Result;
 use application::Application;
 use application::check::Check;
 use recovery::connection::Connection;
+use recovery::mounts::Holder;
 use recovery::values::Returning;
 use recovery::wait::Wait;
 
 use super::application::{
     has_data, own_data, refuse_deleted_claims, require_places, secrets_of, select_saved, warn_of_kept_data,
 };
-use super::in_place::Writing;
+use super::in_place::{self, Writing};
 use super::latest::{self, Known};
+use super::plan::Plan;
+use super::plan::in_place::{Caller, InPlace, Purpose};
 use super::request::{ChosenFiles, Request};
-use super::rollback::{Caller, Prepared, Purpose};
 use super::running_cluster::Session;
 use super::source::{Repository, Source};
+use super::{chosen_files, proposal};
 use crate::application_data::{ApplicationData, find_application, read_applications};
 use crate::config::Config;
 use crate::members::Members;
@@ -85,16 +88,26 @@ impl<'a> UpdateRestore<'a> {
 
     fn plan_and_stop(&self, cluster: &str, has_begun: bool) -> Result<Option<StoppedPods<'_>>> {
         let restore = &self.session.restore();
-        let prepared =
-            Prepared::new(restore, &self.files, Purpose::PartOf(&self.caller), Returning::default())?;
-        if has_begun && !prepared.is_unfinished
-            || !restore.request.consent.approve(cluster, &prepared.plan)?
-        {
+        let mut holders = Vec::new();
+        let purpose = Purpose::PartOf(self.caller.clone());
+        let compared = chosen_files::compare(restore, &self.files, purpose, &mut holders)?;
+        if has_begun && !compared.resumes {
             return Ok(None);
         }
 
-        prepared.verify(restore)?;
-        Ok(Some(StoppedPods { session: &self.session, writing: prepared.stop_pods(restore)?, prepared }))
+        // Files that are still unchanged can change until their pods have stopped.
+        let compared = InPlace { resumes: true, ..compared };
+        let plan =
+            Plan::from(chosen_files::with_effects(compared, restore, &self.files, Returning::default())?);
+        let is_approved = proposal::approve(restore.request.consent, cluster, &plan)?;
+        let Some(part) = plan.in_place.as_ref().filter(|_| is_approved) else { return Ok(None) };
+
+        in_place::verify(restore, part)?;
+        Ok(Some(StoppedPods {
+            session: &self.session,
+            writing: in_place::stop_pods(restore, part)?,
+            holders,
+        }))
     }
 }
 
@@ -103,7 +116,7 @@ impl<'a> UpdateRestore<'a> {
 pub struct StoppedPods<'a> {
     session: &'a Session<'a>,
     writing: Writing<'a>,
-    prepared: Prepared<'a>,
+    holders: Vec<Holder<'a>>,
 }
 
 impl StoppedPods<'_> {
@@ -111,7 +124,7 @@ impl StoppedPods<'_> {
     /// error, the restore stays unfinished instead.
     pub fn restore_files(self, exchanged: Result<()>) -> Result<()> {
         let outcome = self.writing.continue_after(exchanged).and_then(Writing::finish);
-        drop(self.prepared);
+        drop(self.holders);
         self.session.end(outcome)
     }
 }

@@ -20,10 +20,15 @@ use volume_copy::{aside, client};
 
 use super::keeping::Displaced;
 use super::occupied;
+use super::plan::in_place::{InPlace, Purpose, Rewrite};
 use super::plan::occupant::{path_receipt, volume_receipt};
 use super::request::Request;
 use super::source::Restore;
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
+
+/// The warning for a user who later restores the files that the undo of an update has replaced.
+const UPDATED_FILES: &str = "those files are as the update's images left them. If the update has migrated them, they \
+    work only after isopod update has installed it again, with --retry";
 
 /// A volume or host path that a restore writes to, together with the saved files that it gets.
 #[derive(Clone)]
@@ -220,6 +225,63 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
         work.job.kind = Kind::Step;
     }
     Writing::begin(restore, work, targets, selection)?.finish()
+}
+
+/// The places that the `plan` restores in place, with their saved files.
+fn targets<'a>(restore: &Restore<'a>, plan: &InPlace) -> Result<Vec<Target<'a>>> {
+    let mut targets = Vec::new();
+    for Rewrite { root, backup, file, .. } in &plan.rewrites {
+        targets.push(Target {
+            files: restore.source.find_files(backup, file)?,
+            root: root.clone(),
+            occupant: None,
+        });
+    }
+    Ok(targets)
+}
+
+/// Fails if the `plan` would stop pods for saved files that are damaged.
+pub fn verify(restore: &Restore<'_>, plan: &InPlace) -> Result<()> {
+    if !plan.stops_pods() {
+        return Ok(());
+    }
+    targets(restore, plan)?.iter().try_for_each(|target| target.verify(&plan.selection(), restore.request))
+}
+
+/// Begins the job for the `plan`: stops the pods, saves the present files, and replaces the values of Secrets.
+pub fn stop_pods<'a>(restore: &Restore<'a>, plan: &InPlace) -> Result<Writing<'a>> {
+    restore.lock.verify()?;
+    let (targets, selection) = (&targets(restore, plan)?, &plan.selection());
+
+    let mut work =
+        work(restore, targets, selection, if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods });
+    work.job.values = plan.values.in_journal();
+    for (place, rewrite) in work.job.places.iter_mut().zip(&plan.rewrites) {
+        place.static_claim = rewrite.claim.clone().filter(|_| place.claim.is_none());
+    }
+
+    match &plan.purpose {
+        Purpose::Restore => {}
+        Purpose::PartOf(caller) => {
+            work.job.kind = Kind::Step;
+            work.job.command.clone_from(&caller.command);
+            work.job.part_of = Some(caller.entry.clone());
+            work.job.caveat = Some(UPDATED_FILES.to_owned());
+        }
+        Purpose::Undo(job) => {
+            work.job.kind = Kind::WayBack;
+            work.job.command = ["trash", "restore", &job.id].map(str::to_owned).into();
+            work.takes_back = Some(&job.id);
+            for place in &mut work.job.places {
+                let restored = job.places.iter().find(|restored| restored.key == place.key);
+                place.static_claim = restored.and_then(|restored| restored.static_claim.clone());
+            }
+        }
+    }
+
+    let writing = Writing::begin(restore, work, targets, selection)?;
+    // The executor does not count a job that stops no pods as a change.
+    writing.continue_after(restore.begin_changes().and_then(|()| restore.write_values(&plan.values)))
 }
 
 /// A job whose pods are stopped, and whose present files are saved. Only the new files are still to be written.

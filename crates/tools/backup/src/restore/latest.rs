@@ -14,7 +14,7 @@ use terminal::{CommandLine, command};
 
 use super::plan::Plan;
 use super::request::{Request, Subject, saved_and_target};
-use super::rollback;
+use super::saved_files;
 use super::source::Source;
 use crate::application_status;
 use crate::catalog::{Backup, Catalog, LATEST};
@@ -193,7 +193,7 @@ fn check_skipped_backups(newer: &[&Backup], chosen: &Backup, request: &Request) 
 pub fn has_requested(source: &Source<'_>, api: &Connection, request: &Request) -> Result<bool> {
     let scope = request.namespace.as_deref().unwrap_or_default();
     match &request.subject {
-        Subject::Files(files) => rollback::has_selected_files(source, request, files),
+        Subject::Files(files) => saved_files::has_selected_files(source, request, files),
         Subject::Values(wanted) => {
             let saved: Vec<String> =
                 source.objects_of(scope)?.iter().map(|object| Id::of(object).to_string()).collect();

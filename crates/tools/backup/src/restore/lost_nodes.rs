@@ -10,10 +10,10 @@ use recovery::typed::{Node, Pod};
 use recovery::wait::Wait;
 use recovery::{rebind, say};
 
+use super::execute::Arrivals;
 use super::marker::require_marker;
 use super::plan::Plan;
 use super::request::Request;
-use super::sequence::Arrivals;
 use super::source::Restore;
 use super::{entry, hooks, images};
 use crate::config::Config;

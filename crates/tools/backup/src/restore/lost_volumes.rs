@@ -5,9 +5,8 @@ use recovery::say;
 use recovery::typed::Namespace;
 use recovery::wait::Wait;
 
-use super::sequence::{self, Arrivals};
 use super::source::Restore;
-use super::{execute, latest, mounted, plan, survey};
+use super::{execute, latest, mounted, plan, proposal, sequence, survey};
 use crate::lineage::Lineage;
 
 /// Plans the restore of all lost volumes and host paths in the running cluster, asks the user, and carries the plan
@@ -21,7 +20,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     mounted::check(restore, &plan.mounted)?;
 
     plan.warnings.extend(restore.backup_warning());
-    if !execute::approve(request.consent, cluster, &plan)? {
+    if !proposal::approve(request.consent, cluster, &plan)? {
         return Ok(());
     }
 
@@ -39,7 +38,8 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         restore.check.cover(namespace.name()).wait()?;
     }
 
-    sequence::run(restore, cluster, &plan, &source.pods()?, |_| Ok(Arrivals::default()))?;
+    plan.pods = source.pods()?;
+    sequence::run(restore, cluster, &plan, Vec::new())?;
 
     if execute::check_files(restore, &plan)? && plan.steps().is_empty() && !source.has_written_mounts.get() {
         say!(

@@ -1,9 +1,10 @@
 //! Implements `isopod backup restore`.
 //!
-//! The `flags` become a `request`, whose subject chooses the planner. `survey` gathers facts, `plan` decides, and
-//! `sequence` carries the plan out, with the steps in `execute`, `mending` and `mounted`. A `rollback` restores in
-//! place: it changes only the files of volumes and host paths that exist. A sequence or a rollback runs within one
-//! `entry` of the journal, and the restore of a `whole_application` needs both.
+//! The `flags` become a `request`, whose subject chooses the planner: `chosen_files`, `whole_application`, `namespace`,
+//! `lost_volumes` or `cluster`. Each makes one `plan`, from the facts of `survey`. `proposal` shows it, and `sequence`
+//! carries it out within one `entry` of the journal, with the steps in `in_place`, `execute`, `creation`, `lost_nodes`,
+//! `mending` and `mounted`. A restore in place is a plan without objects. An update takes the steps of such a plan
+//! itself, through `for_update`.
 //!
 //! A node creates a volume only if it has no volume of that name, and only when all of the volume's files have arrived.
 //! `volume_copy::occupant` decides whether the present files in a volume or host path stay. `in_place` replaces them,
@@ -11,9 +12,12 @@
 //! done, so that it can be repeated.
 
 mod application;
+mod chosen_files;
 mod cluster;
+mod creation;
 mod entry;
 mod execute;
+mod extraction;
 mod flags;
 mod for_update;
 mod hooks;
@@ -39,16 +43,18 @@ mod own_storage;
 mod pins;
 mod plan;
 mod project_folders;
+mod proposal;
 mod provisioning;
 mod request;
 mod role_bindings;
-mod rollback;
 mod running_cluster;
 mod saved_application;
+mod saved_files;
 mod sequence;
 mod server;
 mod source;
 mod survey;
+mod targets;
 mod undo;
 mod versions;
 mod whole_application;
@@ -59,9 +65,9 @@ pub use for_update::{StoppedPods, UpdateRestore};
 use latest::Known;
 pub use machine::Machine;
 pub use original::find_original;
+pub use plan::in_place::Caller;
+use plan::in_place::Purpose;
 use request::{ChosenFiles, Subject};
-pub use rollback::Caller;
-use rollback::Purpose;
 pub(crate) use source::RESTORED_FROM;
 pub use source::Repository;
 pub use undo::UndoRestore;
@@ -93,15 +99,15 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
             let Repository { restic, catalog, .. } = &Repository::open(config)?;
             let known = machine.connect().and_then(|api| Known::load(&api));
             let known = known.unwrap_or_else(|_| Known::of_stored(&machine.stored_records()));
-            let has_all = |source: &Source<'_>| rollback::has_selected_files(source, request, files);
+            let has_all = |source: &Source<'_>| saved_files::has_selected_files(source, request, files);
             let source = latest::open(restic, catalog, &known, request, has_all)?;
-            rollback::extract(&source, cluster, directory, request, files)
+            extraction::run(&source, cluster, directory, request, files)
         }
         Subject::Files(files) => with_chosen_backup(
             config,
             || machine.connect(),
             request,
-            |restore| rollback::run(restore, cluster, files, Purpose::Restore),
+            |restore| chosen_files::run(restore, cluster, files, Purpose::Restore),
         ),
         Subject::Values(_) | Subject::Namespace => with_chosen_backup(
             config,

@@ -5,25 +5,16 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use recovery::connection::Connection;
 use recovery::executor::Stop;
 use recovery::journal::Journal;
-use recovery::object::{Id, kind};
-use recovery::rebind;
-use recovery::rebind::patch_claim;
-use recovery::roots::Root;
 use recovery::say;
-use recovery::typed::{Node, Pod};
 use recovery::values::Live;
-use recovery::volumes::{Volume, claims_of};
 use recovery::wait::Wait;
-use recovery::workloads::Workload;
-use serde_json::{Value, json};
 
 use super::in_place::{self, Target, Writing};
-use super::pins::Pins;
-use super::plan::{self, Contents, Plan, Stored, Transfer};
+use super::plan::{self, Contents, Plan, Stored};
 use super::request::Subject;
-use super::sequence::{self, Arrivals, Counts};
+use super::sequence::{self, Counts};
 use super::source::{Restore, Source};
-use super::{execute, hooks, images, isolation, mounted, older_images, role_bindings, survey};
+use super::{creation, execute, isolation, mounted, older_images, proposal, role_bindings, survey};
 use crate::files::Selection;
 
 /// Restores the namespace that the request names: the objects and files that it lacks, a copy of it (`--into`), or only
@@ -54,76 +45,53 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, wanted)?, wanted);
     }
 
-    let mut creation = Creation::plan(restore, &contents, stored, &live)?;
-    creation.plan.notes.extend(omitted);
-    if !execute::approve(request.consent, cluster, &creation.plan)? {
+    let scope = &stored.name.clone();
+    let mut plan = plan_creation(restore, &contents, stored, &live)?;
+    plan.notes.extend(omitted);
+    if !proposal::approve(request.consent, cluster, &plan)? {
         return Ok(());
     }
 
-    let (Counts { created, replaced }, is_whole) = creation.carry_out(restore, cluster)?;
-    let Creation { plan, stored, .. } = &creation;
+    let Counts { created, replaced } = sequence::run(restore, cluster, &plan, Vec::new())?;
+    let is_whole = execute::check_files(restore, &plan)?;
     let has_storage = plan.restores_storage() || source.has_written_mounts.get();
     if created == 0 && replaced == 0 && !has_storage {
         let earlier = source.catalog.before_claims_were_recreated(source.backup, from);
-        say!("{}", nothing_restored_message(&stored.name, earlier.map(|backup| backup.name.as_str())));
+        say!("{}", nothing_restored_message(scope, earlier.map(|backup| backup.name.as_str())));
     } else {
-        say!("{}", final_message(&stored.name, has_storage, created, replaced, is_whole));
+        say!("{}", final_message(scope, has_storage, created, replaced, is_whole));
     }
     Ok(())
 }
 
-/// A planned restore that creates the missing objects among some saved objects of a namespace, with their volumes and
-/// host paths. Its plan is ready to be shown to the user.
-pub struct Creation<'a> {
-    pub plan: Plan,
-    /// The saved objects, prepared for the namespace that gets them.
-    stored: Stored,
-    /// The volumes of claims that were created again since the backup, whose files are replaced with the saved files.
-    refills: Vec<Target<'a>>,
-}
+/// Plans the creation of the missing ones among the `stored` objects, with their places, and checks that the plan can
+/// be carried out. `live` has the namespace's present Secrets and ConfigMaps.
+pub fn plan_creation(
+    restore: &Restore<'_>,
+    contents: &Contents,
+    mut stored: Stored,
+    live: &Live,
+) -> Result<Plan> {
+    let Restore { source, request, .. } = *restore;
+    let releases = recovery::helm::omit_installed_releases(&mut stored.objects, &live.objects);
 
-impl<'a> Creation<'a> {
-    /// Plans the creation of the `stored` objects and their storage, and checks that the plan can be carried out.
-    /// `live` has the namespace's present Secrets and ConfigMaps.
-    pub fn plan(
-        restore: &Restore<'a>,
-        contents: &Contents,
-        mut stored: Stored,
-        live: &Live,
-    ) -> Result<Creation<'a>> {
-        let Restore { source, request, .. } = *restore;
-        let releases = recovery::helm::omit_installed_releases(&mut stored.objects, &live.objects);
+    let facts = survey::facts(restore, contents, Some(&stored), Vec::new())?;
+    let mut plan = plan::decide(contents, &facts, Some(&stored), request)?;
+    ensure!(
+        source.backup.is_of_whole_cluster() || plan.unresolved.is_empty(),
+        "nothing was changed, because backup {} has only one application's files, and the namespace needs more:\n  {}",
+        source.backup.name,
+        plan.unresolved.join("\n  ")
+    );
 
-        let facts = survey::facts(restore, contents, Some(&stored), Vec::new())?;
-        let mut plan = plan::decide(contents, &facts, Some(&stored), request)?;
-        ensure!(
-            source.backup.is_of_whole_cluster() || plan.unresolved.is_empty(),
-            "nothing was changed, because backup {} has only one application's files, and the namespace needs more:\n  {}",
-            source.backup.name,
-            plan.unresolved.join("\n  ")
-        );
+    older_images::settle_namespace(restore, contents, &facts, &mut plan)?;
+    plan.notes.extend(releases);
+    plan.add_values(&stored.pods, live, &contents.backup, request);
 
-        older_images::settle_namespace(restore, contents, &facts, &mut plan)?;
-        plan.notes.extend(releases);
-        plan.add_values(&stored.pods, live, &contents.backup, request);
-
-        let refills = refills(restore, &plan)?;
-        mounted::check(restore, &plan.mounted)?;
-        plan.warnings.extend(restore.backup_warning());
-        Ok(Creation { plan, stored, refills })
-    }
-
-    /// Carries out the plan, which the user has approved. Returns the numbers of created and changed objects, and
-    /// whether the restore is complete (true) or only partial (false).
-    pub fn carry_out(&self, restore: &Restore<'_>, cluster: &str) -> Result<(Counts, bool)> {
-        let Creation { plan, stored, refills } = self;
-        refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
-        let counts = sequence::run(restore, cluster, plan, &stored.pods, |earlier_pods| {
-            prepare(restore, plan, refills, stored, earlier_pods)
-        })?;
-
-        Ok((counts, execute::check_files(restore, plan)?))
-    }
+    check_refills(restore, &plan)?;
+    mounted::check(restore, &plan.mounted)?;
+    plan.warnings.extend(restore.backup_warning());
+    Ok(Plan { pods: stored.pods, ..plan })
 }
 
 /// The addresses and the port on which the API servers listen.
@@ -150,7 +118,7 @@ fn explain_absence(source: &Source<'_>, scope: &str) -> anyhow::Error {
 /// Asks for consent to a `plan` that only gives Secrets and ConfigMaps their saved values, and carries it out. `names`
 /// are the values of `--values-of`.
 fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[String]) -> Result<()> {
-    if !execute::approve(restore.request.consent, cluster, plan)? {
+    if !proposal::approve(restore.request.consent, cluster, plan)? {
         return Ok(());
     }
 
@@ -179,30 +147,20 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
     Ok(())
 }
 
-/// Returns the volumes of the claims that were created again since the backup, each with the saved files that replace
-/// its own. Fails unless those files fit.
-fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
+/// Fails unless the saved files fit into the volumes of the claims that were created again since the backup.
+fn check_refills(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     let journal = Journal::load(restore.api)?;
-    let mut targets = Vec::new();
-    for (saved, volume) in &plan.refills {
+    for target @ Target { files, root, .. } in &creation::refills(restore, plan)? {
         ensure!(
-            journal.unfinished(volume.name()).is_none_or(|begun| begun.paths.is_empty()),
-            "a restore of some files of {volume} is unfinished. Repeat that first, with --claim and --path"
+            journal.unfinished(&root.key()).is_none_or(|begun| begun.paths.is_empty()),
+            "a restore of some files of {root} is unfinished. Repeat that first, with --claim and --path"
         );
 
-        let copy = restore.source.copy_of(saved.place.name()).context("the backup lacks a volume")?;
-        let target = Target {
-            files: copy.files(restore.source.restic),
-            root: Root::Volume(volume.clone()),
-            occupant: None,
-        };
-
         let compared =
-            target.files.compare(&target.destination(restore, restore.keeping()?), &in_place::everything());
-        compared.with_context(|| format!("cannot restore {volume}"))?;
-        targets.push(target);
+            files.compare(&target.destination(restore, restore.keeping()?), &in_place::everything());
+        compared.with_context(|| format!("cannot restore {root}"))?;
     }
-    Ok(targets)
+    Ok(())
 }
 
 /// The message for a restore that found nothing missing in the namespace `scope`. `earlier` names the newest backup
@@ -232,131 +190,6 @@ fn final_message(scope: &str, has_storage: bool, created: usize, replaced: usize
     format!(
         "restored the namespace {scope}{extent}: {files}created {created} objects, and changed {changed} that existed"
     )
-}
-
-/// Writes the files of the claims that are new or were created again, imports images, and runs init hooks. Returns the
-/// objects that are to be created next. `earlier_pods` are the live pods from before the restore.
-fn prepare<'a>(
-    restore: &Restore<'_>,
-    plan: &Plan,
-    refills: &[Target<'_>],
-    stored: &'a Stored,
-    earlier_pods: &[Pod],
-) -> Result<Arrivals<'a>> {
-    let api = restore.api;
-    let pods = &stored.pods;
-
-    let refilled: Vec<Volume> = plan.refills.iter().map(|(_, volume)| volume.clone()).collect();
-    let restarting = hooks::due(pods, &refilled, |_| false);
-    if restarting.iter().any(|pod| hooks::init_pod(pod).is_some()) {
-        prepare_workloads(restore, &plan.objects, &restarting, &[])?;
-    }
-    in_place::write(restore, refills, &in_place::everything(), Stop::AllPods)?;
-
-    let mut volumes =
-        create_volumes(restore, plan, pods).inspect_err(|_| hooks::warn_of_skipped(&restarting))?;
-    let mut objects = plan.objects.clone();
-    objects.extend(volumes.iter().map(|placed| placed.json().clone()));
-
-    let mut absent = Vec::new();
-    for pod in pods.iter().filter(|pod| claims_of(pod).next().is_none()) {
-        if !earlier_pods.iter().any(|live| hooks::is_successor(live, pod)) && !has_controller(api, pod)? {
-            absent.push(pod);
-        }
-    }
-    let mut returning = hooks::due(pods, &volumes, |pod| absent.contains(&pod));
-    returning.retain(|pod| !restarting.contains(pod));
-    prepare_workloads(restore, &objects, &returning, &plan.new_volumes)?;
-
-    let created = pin_images(restore, plan, &mut objects, pods)?;
-    volumes.extend_from_slice(&refilled);
-    Ok(Arrivals { objects, created, volumes, refilled, pods: absent })
-}
-
-/// Sends the files of the new volumes to their nodes. Returns the PersistentVolumes to create for them.
-fn create_volumes(restore: &Restore<'_>, plan: &Plan, pods: &[Pod]) -> Result<Vec<Volume>> {
-    // Otherwise the provisioner could give such a claim an empty volume meanwhile.
-    for claim in &plan.waiting_claims {
-        let patch = json!({"spec": {"volumeName": claim.volume_name()}});
-        patch_claim(restore.api, claim.key(), patch).with_context(|| {
-            format!("cannot choose the volume of the claim {}. Repeat the command", claim.name())
-        })?;
-    }
-
-    let mut placed = Vec::new();
-    for transfer @ Transfer { volume, node, .. } in &plan.new_volumes {
-        let Some(copy) = execute::copy_for(restore, transfer) else { continue };
-        placed.extend(restore.send(copy, volume, node, &volume.new_directory(""))?);
-        rebind::warn_of_obstacles(volume, pods, node);
-    }
-    Ok(placed)
-}
-
-/// Whether a saved pod has a controller of the API group `apps` or `batch` that exists in the cluster. If so, the
-/// restore does not recreate that pod.
-fn has_controller(api: &Connection, pod: &Pod) -> Result<bool> {
-    let Some(owner) = pod.controller() else { return Ok(false) };
-    let Some((group @ ("apps" | "batch"), "v1")) = owner.api_version.split_once('/') else {
-        return Ok(false);
-    };
-
-    let resource = client::Resource::new(group, "v1", format!("{}s", owner.kind.to_lowercase()));
-    Ok(api.find(&resource.object_path(Some(pod.namespace()), &owner.name)?).wait()?.is_some())
-}
-
-/// Imports the images of the workloads among `objects`, and runs the init hooks of the `returning` pods, which are
-/// saved pods that are about to start again. The images go to the nodes of `new_volumes`, or to all ready nodes if
-/// there are none or a returning pod has no claim.
-fn prepare_workloads(
-    restore: &Restore<'_>,
-    objects: &[Value],
-    returning: &[&Pod],
-    new_volumes: &[Transfer],
-) -> Result<()> {
-    let workloads = Workload::among(objects)?;
-    let mut nodes: Vec<String> = new_volumes.iter().map(|transfer| transfer.node.name().to_owned()).collect();
-    // A pod without volumes may start on any node.
-    if nodes.is_empty() || returning.iter().any(|pod| claims_of(pod).next().is_none()) {
-        let all = restore.api.list_all::<Node>().wait()?;
-        nodes.extend(all.iter().filter(|node| node.is_ready()).map(|node| node.name().to_owned()));
-    }
-    for node in nodes.iter().collect::<std::collections::BTreeSet<_>>() {
-        images::restore(restore, node, workloads.iter().map(|workload| &workload.pod));
-    }
-
-    if returning.iter().any(|pod| hooks::init_pod(pod).is_some()) {
-        create_credentials(restore, objects)?;
-        hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning);
-    }
-    Ok(())
-}
-
-/// Edits the workloads among `objects` that start on the backup's files, so that they run the backup's image digests
-/// where a tag has moved. Returns how many objects it had to create in advance, to pull the images.
-fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &[Pod]) -> Result<usize> {
-    let mut workloads = Workload::among(objects)?;
-    workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
-    if !Pins::are_possible(pods, &workloads) {
-        return Ok(0);
-    }
-
-    let created = create_credentials(restore, objects)?;
-    let pins = Pins::find(restore, pods, &workloads, &[])?;
-    for object in objects.iter_mut().filter(|object| plan.on_saved_files.contains(&Id::of(object))) {
-        pins.apply(std::slice::from_mut(object), &workloads);
-    }
-    Ok(created)
-}
-
-/// Creates the Namespace, ServiceAccounts, Roles, RoleBindings, Secrets and NetworkPolicies among `objects`, except for
-/// those with an owner. A pod that runs before the workloads, for a hook or an image pull, needs them. Returns how many
-/// objects were created.
-fn create_credentials(restore: &Restore<'_>, objects: &[Value]) -> Result<usize> {
-    let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
-    let needed = objects
-        .iter()
-        .filter(|object| kinds.contains(&kind(object).1) && recovery::object::owners(object).is_empty());
-    rebind::recreate(restore.api, needed.cloned())
 }
 
 #[cfg(test)]

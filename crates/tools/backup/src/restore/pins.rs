@@ -19,6 +19,7 @@ use recovery::workloads::{POD_SPECS, Workload};
 use recovery::{rollout, say, writes};
 use serde_json::Value;
 
+use super::plan::Plan;
 use super::source::Restore;
 use super::versions::{Key, Versions, digests_of, key};
 
@@ -77,6 +78,18 @@ fn is_user_defined(object: &Value, all: &[Workload]) -> bool {
     let is_its_deployment =
         |other: &Workload| owner["uid"] == other.uid() && controller(&other.object).is_none();
     kind(object).1 == "ReplicaSet" && kind(owner).1 == "Deployment" && all.iter().any(is_its_deployment)
+}
+
+/// Adds the backup's digest (a pin) to each image tag that has moved, in the live workloads that get the backup's
+/// files. Their pods are still waiting for the files. Returns the pins, for pods that are created later.
+pub fn pin_live(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
+    let mut workloads = restore.source.workloads()?.to_vec();
+    workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
+
+    let pins = Pins::find(restore, &restore.source.pods()?, &workloads, &plan.removed_nodes)?;
+    let target = restore.request.to.as_ref().unwrap_or(&restore.config.node_name);
+    pins.apply_to_live(restore.api, &workloads, target).wait()?;
+    Ok(pins)
 }
 
 impl Pins {

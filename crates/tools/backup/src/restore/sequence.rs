@@ -1,98 +1,133 @@
-//! The one sequence of steps that carries out a [`Plan`]: for a namespace or its copy, for lost volumes, and for a
-//! whole cluster.
+//! The one sequence of steps that carries out a [`Plan`].
 //!
 //! Every step can be repeated, so the same command continues a restore that was interrupted anywhere.
 
 use anyhow::Result;
+use recovery::mounts::Holder;
 use recovery::rebind;
 use recovery::typed::Pod;
 use recovery::values::Live;
 use recovery::volumes::Volume;
 use recovery::wait::Wait;
-use serde_json::Value;
 
-use super::plan::Plan;
+use super::execute::{self, Arrivals};
+use super::in_place::{self, Target};
+use super::pins::{self, Pins};
+use super::plan::in_place::{InPlace, Purpose};
+use super::plan::{Creates, Plan};
+use super::request::Subject;
 use super::source::Restore;
-use super::{execute, hooks, images, mending, mounted};
-
-/// The result of the preparation that is specific to one kind of restore: the objects that are still to be created, and
-/// the objects and volumes that are restored already. Host paths, the values of Secrets and ConfigMaps, and the volumes
-/// of existing claims are not part of it, because [`run`] restores those for every kind.
-#[derive(Default)]
-pub struct Arrivals<'a> {
-    /// The objects to create, unless they exist, once all local volumes have their files.
-    pub objects: Vec<Value>,
-    /// How many Kubernetes objects the preparation has created already.
-    pub created: usize,
-    /// The volumes that have got the backup's files already.
-    pub volumes: Vec<Volume>,
-    /// The part of `volumes` whose claims had been created again since the backup, and had other files.
-    pub refilled: Vec<Volume>,
-    /// The saved pods that the restore recreates. Their post-restore hooks run even if the pods have no claims.
-    pub pods: Vec<&'a Pod>,
-}
+use super::{creation, hooks, images, lost_nodes, marker, mending, mounted, older_images, proposal};
 
 /// How many objects a restore has changed.
+#[derive(Default)]
 pub struct Counts {
     pub created: usize,
     /// The number of Secrets and ConfigMaps that have got other values.
     pub replaced: usize,
 }
 
-/// Carries out a plan that the user has approved, as one entry of the journal.
+/// Carries out a plan that the user has approved, or that has nothing to do. `cluster` is the cluster's name in
+/// questions to the user. The `holders` keep the places of [`Plan::in_place`] mounted.
 ///
-/// `cluster` is the cluster's name in questions to the user. `pods` are the pods in the backup. `prepare` is called
-/// with the live pods from before the restore, and makes the changes that are specific to the caller's kind of restore.
-pub fn run<'a>(
-    restore: &Restore<'_>,
-    cluster: &str,
-    plan: &Plan,
-    pods: &'a [Pod],
-    prepare: impl FnOnce(&[Pod]) -> Result<Arrivals<'a>>,
-) -> Result<Counts> {
-    let Restore { api, request, .. } = *restore;
+/// The caller opens the journal's entry if it has more work for it, and must do so if the plan both restores in place
+/// and creates.
+pub fn run(restore: &Restore<'_>, cluster: &str, plan: &Plan, holders: Vec<Holder<'_>>) -> Result<Counts> {
+    if let Some(part) = &plan.in_place {
+        restore_in_place(restore, part, holders)?;
+    }
+    if plan.creates == Creates::Nothing {
+        return Ok(Counts::default());
+    }
+
+    let refills = creation::refills(restore, plan)?;
+    refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
+
     // Only its mount shows whether a CSI or NFS volume needs files.
     let has_work = !plan.steps().is_empty() || !plan.mounted.is_empty();
+    restore.in_entry(restore.extent(has_work), || create(restore, cluster, plan, &refills))
+}
 
-    restore.in_entry(restore.extent(has_work), || {
-        let mut before = hooks::Before::read(api)?;
-        let postponed = execute::begin(restore, plan)?;
+/// Gives the existing places their saved files, and the Secrets that go with them their saved values.
+fn restore_in_place(restore: &Restore<'_>, plan: &InPlace, holders: Vec<Holder<'_>>) -> Result<()> {
+    in_place::verify(restore, plan)?;
 
-        let Arrivals { objects, created, volumes: mut restored, refilled, pods: returning } =
-            prepare(&before.pods)?;
-        let returns = |pod: &Pod| returning.contains(&pod);
-        before.recreated = refilled;
-        restored.extend(mending::run(restore, plan, pods)?);
+    let write = || {
+        if plan.is_empty() {
+            return Ok(());
+        }
+        in_place::stop_pods(restore, plan)?.finish()?;
+        drop(holders);
+        Ok(plan.values.restart(restore.api, restore.check).wait()?)
+    };
 
-        // A whole cluster has its objects already. Its `objects` are only the pods of lost nodes, and `--partial` can
-        // do without those.
-        let recreated = match rebind::recreate(api, objects) {
-            outcome if request.is_whole_cluster() => request.tolerate(outcome).map(Option::unwrap_or_default),
-            outcome => outcome,
+    // The job of an undo is its own entry.
+    match plan.purpose {
+        Purpose::Restore => {
+            restore.in_entry(restore.extent_of_roots(plan.roots().into_iter(), !plan.is_empty())?, write)?
+        }
+        _ => write()?,
+    }
+    Ok(plan.values.check(restore.api).wait()?)
+}
+
+/// Replaces values, gives the missing places their files, creates the objects, and runs the hooks.
+fn create(restore: &Restore<'_>, cluster: &str, plan: &Plan, refills: &[Target<'_>]) -> Result<Counts> {
+    let Restore { config, api, request, .. } = *restore;
+    let pods = &plan.pods;
+
+    // A whole cluster has its workloads already, and their pods wait for the files.
+    let mut pins = Pins::default();
+    if request.is_whole_cluster() {
+        older_images::stop_live(restore, plan)?;
+        pins = pins::pin_live(restore, plan)?;
+    }
+
+    let mut before = hooks::Before::read(api)?;
+    let postponed = execute::begin(restore, plan)?;
+
+    let Arrivals { objects, created, volumes: mut restored, refilled, pods: returning } =
+        match request.subject {
+            Subject::LostVolumes => Arrivals::default(),
+            Subject::WholeCluster { .. } => {
+                marker::release_occupied_paths(config, api, plan)?;
+                let mut arrivals = lost_nodes::give_up(restore, plan, pods, &before.pods)?;
+                pins.apply(&mut arrivals.objects, &[]);
+                arrivals
+            }
+            _ => creation::prepare(restore, plan, refills, &before.pods)?,
         };
-        let recreated =
-            recreated.inspect_err(|_| hooks::warn_of_skipped(&hooks::due(pods, &restored, returns)))?;
+    let returns = |pod: &Pod| returning.contains(&pod);
+    before.recreated = refilled;
+    restored.extend(mending::run(restore, plan, pods)?);
 
-        restore.source.stopped.borrow_mut().clone_from(&plan.stopped);
-        execute::finish(restore, plan, postponed)?;
-        images::restore_for_pending(restore)?;
-        mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
-        let replaced_later = restore_values_of_mounts(restore, cluster, plan, pods, &before.recreated)?;
+    // A whole cluster has its objects already. Its `objects` are only the pods of lost nodes, and `--partial` can
+    // do without those.
+    let recreated = match rebind::recreate(api, objects) {
+        outcome if request.is_whole_cluster() => request.tolerate(outcome).map(Option::unwrap_or_default),
+        outcome => outcome,
+    };
+    let recreated =
+        recreated.inspect_err(|_| hooks::warn_of_skipped(&hooks::due(pods, &restored, returns)))?;
 
-        hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
-        plan.values.restart(api, restore.check).wait()?;
-        Ok(Counts { created: created + recreated, replaced: plan.values.replaced() + replaced_later })
-    })
+    restore.source.stopped.borrow_mut().clone_from(&plan.stopped);
+    execute::finish(restore, plan, postponed)?;
+    images::restore_for_pending(restore)?;
+    mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
+    let replaced_later = restore_values_of_mounts(restore, cluster, plan, &before.recreated)?;
+
+    hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
+    plan.values.restart(api, restore.check).wait()?;
+    Ok(Counts { created: created + recreated, replaced: plan.values.replaced() + replaced_later })
 }
 
 /// Plans and restores the values of the Secrets that go with the CSI and NFS volumes among `written`, the volumes whose
-/// other files the restore has just replaced. `pods` are the pods in the backup. They need a separate plan, because
+/// other files the restore has just replaced. They need a separate plan, because
 /// only a mount shows whether such a volume gets the saved files. Returns how many objects have got other values.
 fn restore_values_of_mounts(
     restore: &Restore<'_>,
     cluster: &str,
     plan: &Plan,
-    pods: &[Pod],
     written: &[Volume],
 ) -> Result<usize> {
     let claims =
@@ -100,8 +135,8 @@ fn restore_values_of_mounts(
     let api = restore.api;
     let live = Live::read(api, claims.iter().map(|(scope, _)| *scope).collect()).wait()?;
 
-    let addition = plan.for_values_of_claims(&claims, pods, &live);
-    if addition.values.replaced() == 0 || !execute::approve(restore.request.consent, cluster, &addition)? {
+    let addition = plan.for_values_of_claims(&claims, &live);
+    if addition.values.replaced() == 0 || !proposal::approve(restore.request.consent, cluster, &addition)? {
         return Ok(0);
     }
 

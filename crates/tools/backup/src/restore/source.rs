@@ -274,6 +274,14 @@ impl<'a> Source<'a> {
             .with_context(|| format!("the backup lacks {host}"))
     }
 
+    /// The copy of a place that `backup` has under the name `file`.
+    pub fn find_files(&self, backup: &str, file: &str) -> Result<Files<'_>> {
+        let volumes = self.copies.iter().map(|copy| copy.files(self.restic));
+        let mut all = volumes.chain(self.paths.iter().map(|copy| copy.files(self.restic)));
+        all.find(|files| files.backup.name == backup && files.content.file == file)
+            .with_context(|| format!("backup {backup} lacks {file}"))
+    }
+
     /// Reads the backup's Kubernetes objects for which `wanted` is true.
     pub fn objects(&self, wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
         read_objects(self.restic, self.backup, wanted)

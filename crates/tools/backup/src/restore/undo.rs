@@ -14,8 +14,9 @@ use recovery::values::{Live, Values};
 use recovery::wait::Wait;
 use terminal::{Consent, Steps, WithoutTerminal};
 
+use super::chosen_files;
+use super::plan::in_place::Purpose;
 use super::request::{ChosenFiles, Request};
-use super::rollback::{self, Purpose};
 use super::running_cluster::Session;
 use super::source::{Repository, Source};
 use crate::config::Config;
@@ -98,7 +99,12 @@ impl UndoRestore<'_> {
         let application = label.map(|(_, name)| name.to_owned());
         let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
         let session = Session::begin(config, self.api, check, source, request.with_files(files))?;
-        session.end(rollback::run(&session.restore(), self.cluster, files, Purpose::Undo(job)))
+        session.end(chosen_files::run(
+            &session.restore(),
+            self.cluster,
+            files,
+            Purpose::Undo(job.clone().into()),
+        ))
     }
 
     /// Asks the user, and undoes the journal's job `recorded` with the replaced files that the nodes have kept in their

@@ -16,24 +16,22 @@ use recovery::object::{CLAIM, Id, NAMESPACE, POD, kind, name};
 use recovery::rebind::find_claim;
 use recovery::say;
 use recovery::typed::Claim;
-use recovery::values::{Live, Returning, has_values};
+use recovery::values::{Live, has_values};
 use recovery::volumes::host_mounts;
 use recovery::wait::Wait;
 use recovery::workloads::Workload;
 use serde_json::Value;
-use terminal::{Plan as _, WithoutTerminal, command};
+use terminal::command;
 
 use super::application::{has_data, own_data, require_places, secrets_of, select_saved, warn_of_kept_data};
-use super::execute::{self, Proposal};
 use super::lacking::{SavedObjects, SavedPaths, Storage, counterpart};
-use super::namespace::Creation;
-use super::plan::{Share, Stored};
+use super::plan::in_place::{InPlace, Purpose};
+use super::plan::{Creates, Plan, Share, Stored};
 use super::project_folders::MissingFolders;
 use super::request::{ChosenFiles, Request};
-use super::rollback::{self, Prepared, Purpose};
 use super::running_cluster::with_health_check;
 use super::source::{Repository, Restore, Source};
-use super::{latest, other_claims, saved_application, survey};
+use super::{chosen_files, execute, latest, other_claims, saved_application, sequence, survey};
 use crate::application_data::{ApplicationData, find_application, read_applications};
 use crate::catalog::Backup;
 use crate::config::Config;
@@ -194,28 +192,18 @@ impl Work {
         Ok(Work { members: members.into_iter().cloned().collect(), objects, files, paths, share })
     }
 
-    /// Plans both parts of the restore, asks the user once, and carries them out in one journal entry: first the
-    /// in-place restore, then the creation.
+    /// Plans the restore, asks the user once, and carries the plan out in one journal entry.
     fn run(&self, restore: &Restore<'_>, cluster: &str) -> Result<()> {
-        let creation = self.plan_creation(restore)?;
-        let besides = creation.as_ref().map_or_else(Returning::default, |creation| creation.plan.returning());
-        let rollback = match self.files.has_places() {
-            true => Some(Prepared::new(restore, &self.files, Purpose::Restore, besides)?),
-            false => None,
-        };
-
-        let plan = Plan {
-            files: rollback.as_ref().map(|rollback| &rollback.plan),
-            creation: creation.as_ref().map(|creation| Proposal::new(&creation.plan, true)),
-            creates: creation.as_ref().is_some_and(|creation| self.has_work(creation)),
-            omissions: self.omissions(restore.source.backup),
-        };
-        let (rolls_back, creates) = (plan.files.is_some_and(|files| !files.is_empty()), plan.creates);
-
-        let is_approved = restore.request.consent.approve(cluster, &plan)?;
-        if let Some(rollback) = rollback.as_ref().filter(|_| !is_approved || !rolls_back) {
-            rollback.skip(restore);
+        let mut plan = self.plan_creation(restore)?;
+        let mut holders = Vec::new();
+        if self.files.has_places() {
+            let compared = chosen_files::compare(restore, &self.files, Purpose::Restore, &mut holders)?;
+            plan.in_place =
+                Some(chosen_files::with_effects(compared, restore, &self.files, plan.returning())?);
         }
+        plan.omissions = self.omissions(restore.source.backup);
+
+        let is_approved = chosen_files::approve(restore, cluster, &plan)?;
         if restore.request.consent.dry_run {
             return Ok(());
         }
@@ -225,30 +213,28 @@ impl Work {
 
         // A repeated command finds the journal entry by its subjects. So the subjects leave out the missing files,
         // which only a first attempt has to write.
-        let roots = rollback.iter().flat_map(|rollback| &rollback.targets).map(|target| &target.root);
+        let roots = plan.in_place.iter().flat_map(InPlace::roots);
         let mut extent = restore
             .extent_of_roots(roots.filter(|root| !self.paths.missing.contains(root.path())), is_approved)?;
-        let name = &self.members[0].name;
         extent.subjects.insert(application::jobs::subject_for(&self.members[0]));
         extent.scopes.extend(self.members.iter().map(Scope::of));
 
-        let creation = creation.filter(|_| creates);
-        let rollback = rollback.filter(|_| rolls_back);
-        if let Some(creation) = creation.as_ref().filter(|_| rolls_back) {
-            execute::verify(restore, &creation.plan)?;
+        if plan.in_place.iter().any(|part| !part.is_empty()) {
+            execute::verify(restore, &plan)?;
         }
 
-        let folders = self.missing_folders(restore, creation.as_ref());
+        let folders = self.missing_folders(restore, &plan);
         let outcome = restore.in_entry(extent, || {
-            rollback.map_or(Ok(()), |rollback| rollback.carry_out(restore))?;
-            let Some(creation) = creation else { return Ok(()) };
+            let counts = sequence::run(restore, cluster, &plan, holders)?;
+            if plan.creates == Creates::Nothing {
+                return Ok(());
+            }
 
-            let (counts, is_whole) = creation.carry_out(restore, cluster)?;
-            recovery::pods::stop_all(restore.api, restore.check, &creation.plan.replaced_pods)?;
-
-            let extent = if is_whole { "" } else { " in part" };
+            let extent = if execute::check_files(restore, &plan)? { "" } else { " in part" };
+            recovery::pods::stop_all(restore.api, restore.check, &plan.replaced_pods)?;
             say!(
-                "restored the application {name}{extent}: created {}",
+                "restored the application {}{extent}: created {}",
+                self.members[0].name,
                 terminal::count(counts.created, "object")
             );
             Ok(())
@@ -257,13 +243,12 @@ impl Work {
         outcome
     }
 
-    /// Plans the creation of the application's missing objects and storage. Returns `None` if the application lacks no
-    /// objects, volumes or host paths.
-    fn plan_creation<'a>(&self, restore: &Restore<'a>) -> Result<Option<Creation<'a>>> {
+    /// Plans the creation of the application's missing objects and places.
+    fn plan_creation(&self, restore: &Restore<'_>) -> Result<Plan> {
         let Restore { api, source, request, .. } = *restore;
         let Work { objects, share, .. } = self;
         if objects.returning.is_empty() && share.claims.is_empty() && share.paths.is_empty() {
-            return Ok(None);
+            return Ok(Plan { creates: Creates::Nothing, ..Plan::default() });
         }
 
         let namespace = &self.members[0].namespace;
@@ -285,8 +270,7 @@ impl Work {
         let stored = Stored::new(chosen, namespace, &contents, request)?;
         let live = Live::read(api, [namespace.as_str()].into()).wait()?;
 
-        let mut creation = Creation::plan(restore, &contents, stored, &live)?;
-        let plan = &mut creation.plan;
+        let mut plan = super::namespace::plan_creation(restore, &contents, stored, &live)?;
         plan.notes.extend(omitted);
 
         // A site without files of its own may migrate the restored database, so it needs the backup's image too.
@@ -296,7 +280,12 @@ impl Work {
             plan.on_saved_files.extend((!has_files).then(|| Id::of(&workload.object)));
         }
         plan.replaced_pods = plan.stale_pods.extract_if(.., |pod| pod.controller().is_some()).collect();
-        Ok(Some(creation))
+
+        let is_idle = objects.returning.is_empty()
+            && plan.steps().is_empty()
+            && plan.mounted.is_empty()
+            && plan.gaps().is_empty();
+        Ok(Plan { creates: if is_idle { Creates::Nothing } else { Creates::OfApplication }, ..plan })
     }
 
     /// Selects the `saved` objects that the planner gets: the objects to create, and the other objects that it needs to
@@ -324,15 +313,6 @@ impl Work {
             _ => has_values(object) && !files.has_places() && objects.existing.contains(&Id::of(object)),
         };
         saved.iter().filter(is_needed).cloned().collect()
-    }
-
-    /// Whether the plan for the application's missing objects and storage has anything to do, or any missing files to
-    /// report.
-    fn has_work(&self, Creation { plan, .. }: &Creation<'_>) -> bool {
-        !(self.objects.returning.is_empty()
-            && plan.steps().is_empty()
-            && plan.mounted.is_empty()
-            && plan.gaps().is_empty())
     }
 
     /// Returns notes for the user about the saved objects and applications that stay deleted.
@@ -408,12 +388,12 @@ impl Work {
     }
 
     /// The folders of a Compose project that the restore is about to create on this machine.
-    fn missing_folders(&self, restore: &Restore<'_>, creation: Option<&Creation<'_>>) -> MissingFolders {
+    fn missing_folders(&self, restore: &Restore<'_>, plan: &Plan) -> MissingFolders {
         let projects = self.members.iter().filter_map(|member| member.project.as_ref());
         let compose_files: Vec<&Path> =
             projects.filter_map(|project| project.compose_file()).map(Path::new).collect();
 
-        let created = creation.iter().flat_map(|creation| &creation.plan.paths).map(|(_, host)| host);
+        let created = plan.paths.iter().map(|(_, host)| host);
         let local =
             self.paths.rolled_back.iter().chain(created).filter(|host| host.node == restore.config.node_name);
         MissingFolders::find(&compose_files, &local.map(|host| Path::new(&host.path)).collect::<Vec<_>>())
@@ -442,47 +422,4 @@ fn list_applications_after_restore(
         .into_iter()
         .for_each(|namespace| objects.add(namespace));
     Ok(application::derive(&objects))
-}
-
-/// The plan for both parts of an application's restore, as the user sees it.
-#[derive(serde::Serialize)]
-struct Plan<'a> {
-    /// The plan for the data that is restored in place. `None` if the application has no such data.
-    #[serde(flatten)]
-    files: Option<&'a rollback::Plan>,
-    /// The plan for the missing objects and storage. `None` if nothing is missing.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    creation: Option<Proposal<'a>>,
-    /// Whether `creation` has anything to do.
-    #[serde(skip)]
-    creates: bool,
-    /// Notes about the saved objects and applications that stay deleted.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    omissions: Vec<String>,
-}
-
-impl terminal::Plan for Plan<'_> {
-    fn lines(&self) -> Vec<String> {
-        let mut lines = self.files.map(|files| files.lines()).unwrap_or_default();
-        lines.extend(self.creates.then(|| "Restore what the application lacks:".to_owned()));
-        lines.extend(self.creation.iter().flat_map(|creation| creation.lines()));
-        lines.extend(self.omissions.iter().map(|omission| format!("note: {omission}")));
-        lines
-    }
-
-    fn is_empty(&self) -> bool {
-        !self.creates && self.files.is_none_or(|files| files.is_empty())
-    }
-
-    fn without_terminal(&self) -> WithoutTerminal {
-        let rules = [
-            self.files.map(|files| files.without_terminal()),
-            self.creation.as_ref().map(Proposal::without_terminal),
-        ];
-        if rules.contains(&Some(WithoutTerminal::Refuse)) {
-            WithoutTerminal::Refuse
-        } else {
-            WithoutTerminal::Proceed
-        }
-    }
 }

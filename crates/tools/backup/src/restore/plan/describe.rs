@@ -34,7 +34,7 @@ impl<T> Saved<T> {
 }
 
 impl Plan {
-    /// Describes the plan to the user, with a sentence for each change.
+    /// Describes the plan to the user, with a sentence for each change except those of `in_place`.
     pub fn steps(&self) -> Vec<String> {
         self.describe(true)
     }

@@ -3,6 +3,7 @@
 pub mod application;
 mod describe;
 pub mod host_paths;
+pub mod in_place;
 mod lost_volumes;
 pub mod mounted;
 mod namespace;
@@ -27,6 +28,7 @@ use volume_copy::awaited::Hold;
 use super::request::Request;
 use crate::inventory::{Entry, Objects};
 pub use describe::{immovable, of_server};
+use in_place::InPlace;
 pub use lost_volumes::directory_for;
 pub use namespace::Stored;
 use occupant::{Occupant, Verdict};
@@ -241,10 +243,28 @@ pub struct Stopped {
     pub advice: String,
 }
 
-/// Everything that a restore will do. The steps in `displaced` and `refills` take files away from an application, as a
-/// write to a volume in `mounted` may. Those files are kept, except that `overwrites` erases those of volumes.
+/// Which of the missing objects and places a plan creates.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub enum Creates {
+    /// All that the request covers. Such a plan is carried out even without steps, to end an interrupted restore.
+    #[default]
+    All,
+    OfApplication,
+    Nothing,
+}
+
+/// Everything that a restore will do to places, objects, values and images. A restore in place has only `in_place`.
+///
+/// The steps in `in_place`, `displaced` and `refills` take files away from an application, as a write to a volume in
+/// `mounted` may. Those files are kept, except that `overwrites` erases those of volumes.
 #[derive(Default)]
 pub struct Plan {
+    /// The existing places that get saved files before anything else happens, so that no workload which the plan
+    /// creates starts on newer files.
+    pub in_place: Option<InPlace>,
+    pub creates: Creates,
+    /// The saved pods, whose annotations define the hooks.
+    pub pods: Vec<Pod>,
     /// The host paths on which no pod may start, each with the condition that ends the wait.
     pub holds: Vec<(HostPath, Hold)>,
     pub removed_nodes: Vec<String>,
@@ -313,10 +333,18 @@ pub struct Plan {
     pub moved_projects: Vec<(String, String)>,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
+    /// Notes about the saved objects and applications that stay deleted.
+    pub omissions: Vec<String>,
     /// Sentences for the user about files that the restore cannot restore.
     pub unresolved: Vec<String>,
     /// The host paths that pods need and the backup has, but that the user has not allowed the restore to write.
     pub withheld: Vec<String>,
+}
+
+impl From<InPlace> for Plan {
+    fn from(in_place: InPlace) -> Plan {
+        Plan { in_place: Some(in_place), creates: Creates::Nothing, ..Plan::default() }
+    }
 }
 
 struct Planner<'a> {

@@ -147,11 +147,11 @@ impl Plan {
     /// Makes a further plan that restores the Secrets and ConfigMaps for `claims` (namespace and name), whose CSI or
     /// NFS volumes have turned out to need the saved files once they were mounted. The further plan repeats no warning
     /// of this plan.
-    pub fn for_values_of_claims(&self, claims: &[(&str, &str)], pods: &[Pod], live: &Live) -> Plan {
+    pub fn for_values_of_claims(&self, claims: &[(&str, &str)], live: &Live) -> Plan {
         let saved = self
             .objects
             .iter()
-            .chain(pods.iter().map(Pod::json))
+            .chain(self.pods.iter().map(Pod::json))
             .filter(|object| !self.values.replaces(&Id::of(object)));
         let files =
             Returning { claims: claims.iter().copied().map(claim_id).collect(), ..Returning::default() };
@@ -237,14 +237,11 @@ mod tests {
             "spec": {"containers": [{"envFrom": [{"secretRef": {"name": "db"}}]}],
                 "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]}})]
             .map(typed);
-        let plan = Plan { objects: vec![secret("old")], ..Plan::default() };
+        let plan = Plan { objects: vec![secret("old")], pods: pods.into(), ..Plan::default() };
         let live = Live { objects: vec![secret("new")], ..Live::default() };
 
         for (written, replaced) in [("data", 1), ("other", 0)] {
-            assert_eq!(
-                plan.for_values_of_claims(&[("shop", written)], &pods, &live).values.replaced(),
-                replaced
-            );
+            assert_eq!(plan.for_values_of_claims(&[("shop", written)], &live).values.replaced(), replaced);
         }
     }
 
