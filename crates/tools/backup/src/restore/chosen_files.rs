@@ -19,7 +19,7 @@ use super::plan::Plan;
 use super::plan::in_place::{InPlace, PlaceChanges, Purpose, Rewrite};
 use super::request::ChosenFiles;
 use super::source::Restore;
-use super::{other_claims, other_images, proposal, saved_files, sequence, targets, undo};
+use super::{images, other_claims, proposal, saved_files, sequence, targets, undo};
 use crate::files::{Keeping, Selection};
 
 /// Plans the restore in place of the `chosen` files, asks the user, and carries the plan out. `cluster` is the
@@ -128,7 +128,7 @@ pub fn with_effects(
 
     // An update exchanges the images itself, and the undo of a job has its own warning.
     if matches!(plan.purpose, Purpose::Restore) && !plan.stopped_pods.is_empty() {
-        plan.warnings.extend(other_images::check(restore, &plan.stopped_pods, has_all_files)?);
+        plan.warnings.extend(images::judge_running(restore, &plan.stopped_pods, has_all_files)?);
     }
 
     if !chosen.saved_names.is_empty() && has_all_files {

@@ -20,8 +20,7 @@ use super::plan::{self, Plan};
 use super::request::Request;
 use super::server::restore_server;
 use super::source::{Repository, Restore, Source};
-use super::versions::Versions;
-use super::{execute, lost_nodes, occupied, older_images, original, proposal, sequence, survey};
+use super::{execute, images, lost_nodes, occupied, original, proposal, sequence, survey};
 use crate::catalog::LATEST;
 use crate::config::Config;
 use crate::status::Status;
@@ -101,7 +100,7 @@ fn approve(
         );
     }
     if !resumes {
-        steps.extend(older_images::look_ahead(source, &config.node_name)?.steps);
+        steps.extend(images::look_ahead(source, &config.node_name)?.steps);
     }
 
     if request.replaces_cluster() && !resumes {
@@ -133,7 +132,7 @@ fn start_and_finish(
     );
     Lock::remove_restored(api)?;
 
-    let versions = Versions::from_pods(&source.pods().context(UNFINISHED)?);
+    let digests = images::Digests::from_pods(&source.pods().context(UNFINISHED)?);
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         let lock = &Lock::take(api, config.server())?;
         let request =
@@ -142,7 +141,7 @@ fn start_and_finish(
         source.conclude(restore_files(&restore, machine))
     });
 
-    versions.report(api, request);
+    digests.report(api, request);
     outcome
 }
 
@@ -223,7 +222,7 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
     let contents = survey::contents(source);
     let facts = plan::Facts { kept_nodes, ..survey::facts(restore, &contents, None, lost)? };
     let mut plan = plan::decide(&contents, &facts, None, request)?;
-    older_images::settle_cluster(restore, &contents, &facts, &mut plan)?;
+    images::judge_cluster(restore, &contents, &facts, &mut plan)?;
 
     if plan.removed_nodes.is_empty() && plan.displaced.is_empty() {
         // Each place gets a line when it is restored.

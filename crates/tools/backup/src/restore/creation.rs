@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use recovery::connection::Connection;
 use recovery::executor::Stop;
-use recovery::object::{Id, kind};
+use recovery::object::kind;
 use recovery::rebind::{self, patch_claim};
 use recovery::roots::Root;
 use recovery::typed::{Node, Pod};
@@ -13,8 +13,8 @@ use recovery::workloads::Workload;
 use serde_json::{Value, json};
 
 use super::execute::{self, Arrivals};
+use super::images::Pins;
 use super::in_place::{self, Target};
-use super::pins::Pins;
 use super::plan::{Plan, Transfer};
 use super::source::Restore;
 use super::{hooks, images};
@@ -64,7 +64,7 @@ pub fn prepare<'a>(
     returning.retain(|pod| !restarting.contains(pod));
     prepare_workloads(restore, &objects, &returning, &plan.new_volumes)?;
 
-    let created = pin_images(restore, plan, &mut objects, pods)?;
+    let created = pin_images(restore, plan, &mut objects)?;
     volumes.extend_from_slice(&refilled);
     Ok(Arrivals { objects, created, volumes, refilled, pods: absent })
 }
@@ -117,7 +117,7 @@ fn prepare_workloads(
         nodes.extend(all.iter().filter(|node| node.is_ready()).map(|node| node.name().to_owned()));
     }
     for node in nodes.iter().collect::<std::collections::BTreeSet<_>>() {
-        images::restore(restore, node, workloads.iter().map(|workload| &workload.pod));
+        images::import(restore, node, workloads.iter().map(|workload| &workload.pod));
     }
 
     if returning.iter().any(|pod| hooks::init_pod(pod).is_some()) {
@@ -129,17 +129,17 @@ fn prepare_workloads(
 
 /// Edits the workloads among `objects` that start on the backup's files, so that they run the backup's image digests
 /// where a tag has moved. Returns how many objects it had to create in advance, to pull the images.
-fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &[Pod]) -> Result<usize> {
+fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value]) -> Result<usize> {
     let mut workloads = Workload::among(objects)?;
-    workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
-    if !Pins::are_possible(pods, &workloads) {
+    workloads.retain(|workload| plan.gives_saved_images(&workload.object));
+    if !Pins::are_possible(plan, &workloads) {
         return Ok(0);
     }
 
     let created = create_credentials(restore, objects)?;
-    let pins = Pins::find(restore, pods, &workloads, &[])?;
-    for object in objects.iter_mut().filter(|object| plan.on_saved_files.contains(&Id::of(object))) {
-        pins.apply(std::slice::from_mut(object), &workloads);
+    let pins = Pins::find(restore, plan, &workloads)?;
+    for object in objects.iter_mut().filter(|object| plan.gives_saved_images(object)) {
+        pins.apply(object, &workloads);
     }
     Ok(created)
 }

@@ -251,7 +251,7 @@ pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
     }
 
     plan.values.check(api).wait()?;
-    Ok(gaps.is_empty() && source.failed_hooks.borrow().is_empty() && plan.stopped.is_empty())
+    Ok(gaps.is_empty() && source.failed_hooks.borrow().is_empty() && plan.stopped().next().is_none())
 }
 
 /// The IDs of the pod's running containers.

@@ -163,7 +163,7 @@ pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Pod]) {
     for stored in pods {
         let Some(mut pod) = init_pod(stored) else { continue };
         pod.edit(|pod| pod.spec.get_or_insert_default().node_name = Some(node.into()));
-        super::images::restore(restore, node, [&pod]);
+        super::images::import(restore, node, [&pod]);
 
         let what = format!("the init hook of the pod {}/{}", stored.namespace(), stored.name());
         say!("running {what}");

@@ -140,7 +140,7 @@ pub fn give_up<'a>(
     let is_stranded = |pod: &Pod| pod.node().is_some() && !nodes.iter().any(|node| pod.is_on(node.name()));
     let target = request.to.as_ref().unwrap_or(&config.node_name);
     if nodes.iter().any(|node| node.name() == target) {
-        images::restore(restore, target, source.workloads()?.iter().map(|workload| &workload.pod));
+        images::import(restore, target, source.workloads()?.iter().map(|workload| &workload.pod));
     }
 
     // The hooks of pods that an earlier run has replaced do not run again.

@@ -70,7 +70,7 @@ fn mend(
     let stays = node.name() == volume.node();
 
     let stored = restore.source.workloads()?.iter().map(|workload| &workload.pod);
-    images::restore(restore, node.name(), stored.filter(|pod| pod.namespace() == volume.claim().0));
+    images::import(restore, node.name(), stored.filter(|pod| pod.namespace() == volume.claim().0));
 
     let placed = match origin {
         Origin::Trash => {

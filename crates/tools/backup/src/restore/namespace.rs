@@ -14,7 +14,7 @@ use super::plan::{self, Contents, Plan, Stored};
 use super::request::Subject;
 use super::sequence::{self, Counts};
 use super::source::{Restore, Source};
-use super::{creation, execute, isolation, mounted, older_images, proposal, role_bindings, survey};
+use super::{creation, execute, images, isolation, mounted, proposal, role_bindings, survey};
 use crate::files::Selection;
 
 /// Restores the namespace that the request names: the objects and files that it lacks, a copy of it (`--into`), or only
@@ -84,7 +84,7 @@ pub fn plan_creation(
         plan.unresolved.join("\n  ")
     );
 
-    older_images::settle_namespace(restore, contents, &facts, &mut plan)?;
+    images::judge_created(restore, contents, &facts, &mut plan)?;
     plan.notes.extend(releases);
     plan.add_values(&stored.pods, live, &contents.backup, request);
 

@@ -18,7 +18,7 @@ use recovery::wait::Wait;
 
 use super::request::{Request, Subject};
 use super::source::{Repository, Restore, Source};
-use super::{latest, versions};
+use super::{images, latest};
 use crate::config::Config;
 use crate::status::Status;
 
@@ -67,7 +67,7 @@ pub fn with_health_check(
         lock::await_idle(api, extent)?;
     }
 
-    let versions = versions::Versions::read(&source, request)?;
+    let digests = images::Digests::read(&source, request)?;
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         if let Some((namespace, name)) = request.scope().zip(required) {
             check.require(namespace, name);
@@ -76,7 +76,7 @@ pub fn with_health_check(
         session.end(retry_outdated_plans(&session.restore(), extent, &act))
     });
 
-    versions.report(api, request);
+    digests.report(api, request);
     outcome
 }
 

@@ -11,13 +11,13 @@ use recovery::volumes::Volume;
 use recovery::wait::Wait;
 
 use super::execute::{self, Arrivals};
+use super::images::Pins;
 use super::in_place::{self, Target};
-use super::pins::{self, Pins};
 use super::plan::in_place::{InPlace, Purpose};
 use super::plan::{Creates, Plan};
 use super::request::Subject;
 use super::source::Restore;
-use super::{creation, hooks, images, lost_nodes, marker, mending, mounted, older_images, proposal};
+use super::{creation, hooks, images, lost_nodes, marker, mending, mounted, proposal};
 
 /// How many objects a restore has changed.
 #[derive(Default)]
@@ -77,11 +77,7 @@ fn create(restore: &Restore<'_>, cluster: &str, plan: &Plan, refills: &[Target<'
     let pods = &plan.pods;
 
     // A whole cluster has its workloads already, and their pods wait for the files.
-    let mut pins = Pins::default();
-    if request.is_whole_cluster() {
-        older_images::stop_live(restore, plan)?;
-        pins = pins::pin_live(restore, plan)?;
-    }
+    let pins = if request.is_whole_cluster() { images::settle_live(restore, plan)? } else { Pins::default() };
 
     let mut before = hooks::Before::read(api)?;
     let postponed = execute::begin(restore, plan)?;
@@ -92,7 +88,7 @@ fn create(restore: &Restore<'_>, cluster: &str, plan: &Plan, refills: &[Target<'
             Subject::WholeCluster { .. } => {
                 marker::release_occupied_paths(config, api, plan)?;
                 let mut arrivals = lost_nodes::give_up(restore, plan, pods, &before.pods)?;
-                pins.apply(&mut arrivals.objects, &[]);
+                arrivals.objects.iter_mut().for_each(|pod| pins.apply(pod, &[]));
                 arrivals
             }
             _ => creation::prepare(restore, plan, refills, &before.pods)?,
@@ -110,9 +106,9 @@ fn create(restore: &Restore<'_>, cluster: &str, plan: &Plan, refills: &[Target<'
     let recreated =
         recreated.inspect_err(|_| hooks::warn_of_skipped(&hooks::due(pods, &restored, returns)))?;
 
-    restore.source.stopped.borrow_mut().clone_from(&plan.stopped);
+    restore.source.stopped.replace(plan.stopped().cloned().collect());
     execute::finish(restore, plan, postponed)?;
-    images::restore_for_pending(restore)?;
+    images::import_for_pending(restore)?;
     mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
     let replaced_later = restore_values_of_mounts(restore, cluster, plan, &before.recreated)?;
 

@@ -17,7 +17,7 @@ use super::marker::{RestoreMarker, read_marker, set_local_hold};
 use super::plan::host_paths;
 use super::request::Request;
 use super::source::Source;
-use super::{older_images, survey};
+use super::{images, survey};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::Config;
 use crate::index::{CLUSTER_FILE, IMAGES_FILE};
@@ -36,7 +36,7 @@ pub fn restore_server(
 
     // The paths that an abandoned restore has held must be released by this restore.
     occupied_paths.extend(read_marker(config)?.into_iter().flat_map(|earlier| earlier.occupied_paths));
-    occupied_paths.extend(older_images::look_ahead(source, &config.node_name)?.held_paths);
+    occupied_paths.extend(images::look_ahead(source, &config.node_name)?.held_paths);
     // Whether CSI and NFS volumes still have their files shows only once they are mounted.
     let unexamined =
         source.copies.iter().map(|copy| &copy.saved.volume).filter(|volume| volume.needs_mount());

@@ -26,7 +26,7 @@ use terminal::command;
 use super::application::{has_data, own_data, require_places, secrets_of, select_saved, warn_of_kept_data};
 use super::lacking::{SavedObjects, SavedPaths, Storage, counterpart};
 use super::plan::in_place::{InPlace, Purpose};
-use super::plan::{Creates, Plan, Share, Stored};
+use super::plan::{Creates, ImageVerdict, Plan, Share, Stored};
 use super::project_folders::MissingFolders;
 use super::request::{ChosenFiles, Request};
 use super::running_cluster::with_health_check;
@@ -277,7 +277,9 @@ impl Work {
         for workload in Workload::among(&objects.returning)?.iter().filter(|_| self.files.has_places()) {
             let has_files =
                 !needed_claims(&workload.object).is_empty() || !host_mounts(&workload.pod).is_empty();
-            plan.on_saved_files.extend((!has_files).then(|| Id::of(&workload.object)));
+            if !has_files {
+                plan.images.entry(Id::of(&workload.object)).or_insert(ImageVerdict::SavedImages);
+            }
         }
         plan.replaced_pods = plan.stale_pods.extract_if(.., |pod| pod.controller().is_some()).collect();
 

@@ -104,7 +104,7 @@ impl Plan {
         let created = self.created.iter().map(|id| format!("create {id}")).collect();
         steps.extend(named_or_counted(created, is_detailed, |count| format!("create {count} objects")));
 
-        steps.extend(self.stopped.iter().map(|stopped| format!("start no older image: {}", stopped.reason)));
+        steps.extend(self.stopped().map(|stopped| format!("start no older image: {}", stopped.reason)));
         steps.extend(
             self.project_settings
                 .iter()

@@ -233,6 +233,18 @@ impl Transfer {
     }
 }
 
+/// What a restore does about the images of one workload. A workload without a verdict starts as it is defined.
+#[derive(Debug)]
+pub enum ImageVerdict {
+    /// It starts on the backup's files, so it gets the backup's digest for each tag that has moved.
+    SavedImages,
+    /// It starts as it is defined, although that may not suit its files. These sentences say so in the plan.
+    Warned(Vec<String>),
+    Stopped(Stopped),
+    /// An older image would start on the restored files, and the restore cannot stop it. These sentences say so.
+    Refused(Vec<String>),
+}
+
 /// A saved workload that the restore does not start, because another image has used its files.
 #[derive(Clone, Debug)]
 pub struct Stopped {
@@ -320,9 +332,7 @@ pub struct Plan {
     pub objects: Vec<Value>,
     /// The saved `objects` that do not exist yet, and that the restore will create.
     pub created: Vec<Id>,
-    /// The workloads that start on the files of the backup, and so need the images that they had in the backup.
-    pub on_saved_files: BTreeSet<Id>,
-    pub stopped: Vec<Stopped>,
+    pub images: BTreeMap<Id, ImageVerdict>,
     pub values: recovery::values::Values,
     /// The restored claims that must be `Bound` at the end, for the restore to count as complete.
     pub claims: Vec<Claim>,
@@ -339,6 +349,20 @@ pub struct Plan {
     pub unresolved: Vec<String>,
     /// The host paths that pods need and the backup has, but that the user has not allowed the restore to write.
     pub withheld: Vec<String>,
+}
+
+impl Plan {
+    /// The workloads that the restore does not start.
+    pub fn stopped(&self) -> impl Iterator<Item = &Stopped> {
+        self.images.values().filter_map(|verdict| match verdict {
+            ImageVerdict::Stopped(stopped) => Some(stopped),
+            _ => None,
+        })
+    }
+
+    pub fn gives_saved_images(&self, workload: &Value) -> bool {
+        matches!(self.images.get(&Id::of(workload)), Some(ImageVerdict::SavedImages))
+    }
 }
 
 impl From<InPlace> for Plan {

@@ -5,23 +5,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
+use application::advice;
 use application::image_names::{digest_in, pinned, short};
-use application::{ObjectRef, advice};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Container;
-use recovery::connection::Connection;
-use recovery::object::{Id, controller, is_custom, kind, namespace};
+use recovery::object::{controller, is_custom, kind, namespace};
 use recovery::pull::{self, Image, Puller};
-use recovery::recreate::{MANAGER, managers};
+use recovery::say;
 use recovery::typed::{Node, Pod};
 use recovery::wait::Wait;
 use recovery::workloads::{POD_SPECS, Workload};
-use recovery::{rollout, say, writes};
 use serde_json::Value;
 
-use super::plan::Plan;
-use super::source::Restore;
-use super::versions::{Key, Versions, digests_of, key};
+use super::digests::{Digests, Key, digests_of, key};
+use crate::restore::plan::Plan;
+use crate::restore::source::Restore;
 
 /// The ID that all pods share that pull images for a restore, and by which they are deleted afterwards.
 const PULLER_ID: &str = "restore";
@@ -55,11 +53,11 @@ fn candidates<'a>(saved: &'a [Pod], workloads: &[Workload]) -> BTreeMap<Key, Can
         wanted.extend(tags.map(|(name, image)| key(pod.namespace(), name, image)));
     }
 
-    let versions = Versions::from_pods(saved);
+    let digests = Digests::from_pods(saved);
     let mut found = BTreeMap::new();
     for pod in saved.iter().filter(|pod| !pod.has_ended()) {
         for (key, container, digest) in digests_of(pod) {
-            if wanted.contains(&key) && versions.is_unanimous(&key) {
+            if wanted.contains(&key) && digests.is_unanimous(&key) {
                 let pinned = pinned(&key.2, digest, pod.label(pod_options::GROUP_LABEL).is_some());
                 found.insert(key, Candidate { pod, container, pinned });
             }
@@ -80,39 +78,20 @@ fn is_user_defined(object: &Value, all: &[Workload]) -> bool {
     kind(object).1 == "ReplicaSet" && kind(owner).1 == "Deployment" && all.iter().any(is_its_deployment)
 }
 
-/// Adds the backup's digest (a pin) to each image tag that has moved, in the live workloads that get the backup's
-/// files. Their pods are still waiting for the files. Returns the pins, for pods that are created later.
-pub fn pin_live(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
-    let mut workloads = restore.source.workloads()?.to_vec();
-    workloads.retain(|workload| plan.on_saved_files.contains(&Id::of(&workload.object)));
-
-    let pins = Pins::find(restore, &restore.source.pods()?, &workloads, &plan.removed_nodes)?;
-    let target = restore.request.to.as_ref().unwrap_or(&restore.config.node_name);
-    pins.apply_to_live(restore.api, &workloads, target).wait()?;
-    Ok(pins)
-}
-
 impl Pins {
-    /// Whether any container of the `workloads` could need a pin (the backup's digest added to its tag), judging by the
-    /// `saved` pods. It pulls no image.
-    pub fn are_possible(saved: &[Pod], workloads: &[Workload]) -> bool {
-        !candidates(saved, workloads).is_empty()
+    /// Whether any container of the `workloads` could need a pin. It pulls no image.
+    pub fn are_possible(plan: &Plan, workloads: &[Workload]) -> bool {
+        !candidates(&plan.pods, workloads).is_empty()
     }
 
-    /// Finds the containers of the `workloads` whose tag no longer leads to the image of the `saved` pods, and returns
-    /// their pins (the tag with the saved digest). A tag that cannot be checked is pinned too. Nothing is pulled on the
-    /// `lost_nodes`. The workloads' namespaces and credentials must exist.
+    /// Returns the pins for the containers of the `workloads` whose tag no longer leads to the image of the `plan`'s
+    /// saved pods. A tag that cannot be checked is pinned too. The workloads' namespaces and credentials must exist.
     ///
     /// It has the nodes pull the tags, because only a node knows which image it would run, given its mirrors and the
     /// images that it has.
-    pub fn find(
-        restore: &Restore<'_>,
-        saved: &[Pod],
-        workloads: &[Workload],
-        lost_nodes: &[String],
-    ) -> Result<Pins> {
+    pub fn find(restore: &Restore<'_>, plan: &Plan, workloads: &[Workload]) -> Result<Pins> {
         let Restore { api, config, request, .. } = *restore;
-        let candidates = candidates(saved, workloads);
+        let candidates = candidates(&plan.pods, workloads);
         if candidates.is_empty() {
             return Ok(Pins::default());
         }
@@ -120,7 +99,7 @@ impl Pins {
 
         // Each image is pulled on the node that has or gets the pod's volumes, because the pod will run there.
         let mut nodes = api.list_all::<Node>().wait()?;
-        nodes.retain(|node| node.is_ready() && !lost_nodes.iter().any(|lost| lost == node.name()));
+        nodes.retain(|node| node.is_ready() && !plan.removed_nodes.iter().any(|lost| lost == node.name()));
         let node_for = |pod: &Pod| {
             let own = nodes.iter().find(|node| pod.is_on(node.name())).map(Node::name);
             request.to.as_deref().or(own).unwrap_or(&config.node_name)
@@ -147,18 +126,16 @@ impl Pins {
         Ok(Pins(pins))
     }
 
-    /// Writes the pinned images (tags with the backup's digests) into `objects` that are about to be created, except
-    /// for Jobs, custom resources, and objects with a controller other than a Deployment's ReplicaSets. `workloads` is
-    /// searched for the Deployments of ReplicaSets.
-    pub fn apply(&self, objects: &mut [Value], workloads: &[Workload]) {
-        objects
-            .iter_mut()
-            .filter(|object| is_user_defined(object, workloads))
-            .for_each(|object| self.write(object));
+    /// Pins the images in `object`, unless it is a Job, a custom resource, or has a controller. The ReplicaSet of a
+    /// Deployment among `workloads` is pinned too.
+    pub fn apply(&self, object: &mut Value, workloads: &[Workload]) {
+        if is_user_defined(object, workloads) {
+            self.write(object);
+        }
     }
 
     /// Adds the backup's digest to the image of each container in `object` that these pins list.
-    fn write(&self, object: &mut Value) {
+    pub fn write(&self, object: &mut Value) {
         let scope = namespace(object).to_owned();
         for spec in POD_SPECS {
             for list in ["containers", "initContainers"] {
@@ -174,61 +151,9 @@ impl Pins {
         }
     }
 
-    /// The pinned image (the tag with the backup's digest) for a container. `None` if the container has no pin, or
-    /// `image` has a digest already.
-    fn pinned_image(&self, namespace: &str, container: &str, image: &str) -> Option<&str> {
+    /// The pinned image for a container. `None` if the container has no pin, or `image` has a digest already.
+    pub fn pinned_image(&self, namespace: &str, container: &str, image: &str) -> Option<&str> {
         self.0.get(&key(namespace, container, image)).filter(|_| !image.contains('@')).map(String::as_str)
-    }
-
-    /// Writes the pinned images (tags with the backup's digests) into `workloads` that exist in the cluster. Returns
-    /// once no pod with an unpinned tag can start on `node`, which gets the files. Pods on other nodes are left to the
-    /// rollout, because a lost node would never end them.
-    pub async fn apply_to_live(&self, api: &Connection, workloads: &[Workload], node: &str) -> Result<()> {
-        for Workload { object, .. } in workloads {
-            let mut pinned = object.clone();
-            self.write(&mut pinned);
-            if pinned == *object || controller(object).is_some() || !is_user_defined(object, workloads) {
-                continue;
-            }
-
-            let id = Id::of(object);
-            self.update(api, object).await.with_context(|| format!("give {id} the images of the backup"))?;
-            if id.group == "apps" {
-                let workload = ObjectRef::new(&id.kind, &id.namespace, &id.name);
-                rollout::end_pods(api, &[workload], |_, spec| {
-                    let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-                    spec.node_name.as_deref().is_none_or(|own| own == node)
-                        && containers.any(|own| {
-                            self.pinned_image(
-                                &id.namespace,
-                                &own.name,
-                                own.image.as_deref().unwrap_or_default(),
-                            )
-                            .is_some()
-                        })
-                })
-                .await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes the pinned images (tags with the backup's digests) into the live version of the `saved` workload. The
-    /// image field keeps its field manager, so that Helm's next upgrade has no conflict.
-    async fn update(&self, api: &Connection, saved: &Value) -> Result<()> {
-        let Some(live) = api.live(saved).await? else { return Ok(()) };
-        let pin = |live: &mut Value| {
-            self.write(live);
-            Ok(())
-        };
-        let written = writes::update(api, live, "", MANAGER, pin).await?;
-
-        let release = |live: &mut Value| {
-            managers::hand_back(saved, live, MANAGER);
-            Ok(())
-        };
-        writes::update(api, written, "", MANAGER, release).await?;
-        Ok(())
     }
 }
 
@@ -283,7 +208,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::restore::versions::tests::pod;
+    use crate::restore::images::digests::tests::pod;
 
     fn workload(title: &str, image: &str, owner: Option<(&str, &str)>) -> Value {
         let template = json!({"spec": {"containers": [{"name": "web", "image": image}]}});
@@ -322,7 +247,8 @@ mod tests {
         ];
         let workloads = Workload::among(&objects).unwrap();
 
-        Pins([(key("home", "web", "shop:1"), "pinned".into())].into()).apply(&mut objects, &workloads);
+        let pins = Pins([(key("home", "web", "shop:1"), "pinned".into())].into());
+        objects.iter_mut().for_each(|object| pins.apply(object, &workloads));
 
         let images =
             objects.map(|mut object| object["spec"]["template"]["spec"]["containers"][0]["image"].take());

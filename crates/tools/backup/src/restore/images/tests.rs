@@ -1,9 +1,15 @@
+use recovery::object::Id;
 use recovery::testing::{object, owned_by};
-use serde_json::json;
+use recovery::workloads::Workload;
+use serde_json::{Value, json};
+use terminal::command;
 
-use super::later::Evidence;
-use super::*;
-use crate::restore::versions::{Versions, tests::pod};
+use super::digests::Digests;
+use super::digests::tests::pod;
+use super::later::{Evidence, LaterImages};
+use super::places::{SavedStorage, State};
+use super::verdict::{announce, decide};
+use crate::restore::plan::{ImageVerdict, Plan, Stopped};
 
 /// A workload in `shop` whose container `web` has the `image`, and mounts the `claim` unless that is empty.
 fn workload(title: &str, image: &str, claim: &str) -> Workload {
@@ -42,12 +48,12 @@ fn update_of(namespace: &str, key: &str) -> Evidence {
 
 fn plan_for(workloads: &[Workload], places: &[(SavedStorage, State)], evidence: Vec<Evidence>) -> Plan {
     let later =
-        LaterImages { evidence, saved: Some(Versions::from_pods(&[pod("shop", "site:1", "site@sha256:a")])) };
-    let created = workloads.iter().map(|workload| Id::of(&workload.object)).collect();
+        LaterImages { evidence, saved: Some(Digests::from_pods(&[pod("shop", "site:1", "site@sha256:a")])) };
+    let created: Vec<Id> = workloads.iter().map(|workload| Id::of(&workload.object)).collect();
 
-    let mut plan = Plan { created, ..Plan::default() };
-    decide(workloads, places, &later, &|scope| command!("backup restore monday -n", scope), &mut plan);
-    plan
+    let images =
+        decide(workloads, places, &later, &|scope| command!("backup restore monday -n", scope), &created);
+    Plan { warnings: announce(images.values()).unwrap(), images, ..Plan::default() }
 }
 
 #[test]
@@ -71,10 +77,11 @@ fn a_workload_gets_the_saved_images_only_with_the_saved_files() {
     ] {
         let plan = plan_for(&workloads, &[(claim("data"), data), (claim("rows"), rows)], Vec::new());
 
-        let pinned: Vec<&str> = plan.on_saved_files.iter().map(|id| id.name.as_str()).collect();
+        let pinned = plan.images.iter().filter(|(_, verdict)| matches!(verdict, ImageVerdict::SavedImages));
+        let pinned: Vec<&str> = pinned.map(|(id, _)| id.name.as_str()).collect();
         assert_eq!(pinned, expected, "{data:?} {rows:?}");
     }
-    assert!(plan_for(&workloads, &[], Vec::new()).on_saved_files.is_empty());
+    assert!(plan_for(&workloads, &[], Vec::new()).images.is_empty());
 }
 
 #[test]
@@ -94,7 +101,7 @@ fn a_workload_stays_stopped_if_another_image_has_used_its_changed_files() {
     ] {
         let plan = plan_for(&workloads, &[(claim("data"), State::Changed)], evidence);
 
-        let outcome = match (plan.stopped.len(), plan.warnings.len()) {
+        let outcome = match (plan.stopped().count(), plan.warnings.len()) {
             (1, 0) => "stopped",
             (0, 1) => "warned",
             (0, 0) => "started",
@@ -110,7 +117,7 @@ fn the_saved_files_need_no_stop_whatever_has_run_since() {
 
     let plan = plan_for(&workloads, &[(claim("data"), State::Saved)], vec![deleted_with("site:2")]);
 
-    assert!(plan.stopped.is_empty() && plan.warnings.is_empty());
+    assert!(plan.stopped().next().is_none() && plan.warnings.is_empty());
 }
 
 #[test]
@@ -119,7 +126,7 @@ fn a_stopped_workload_is_named_with_its_last_image_and_both_ways_on() {
 
     let plan = plan_for(&workloads, &[(claim("data"), State::Changed)], vec![deleted_with("site:2")]);
 
-    let Stopped { reason, advice, .. } = &plan.stopped[0];
+    let Stopped { reason, advice, .. } = plan.stopped().next().unwrap();
     assert!(reason.ends_with("the claim data, and it had the image site:2 when it was deleted"), "{reason}");
     assert!(advice.contains("backup restore monday -n shop --claim data"), "{advice}");
     assert!(advice.ends_with("-n shop scale deployment/site --replicas=2"), "{advice}");

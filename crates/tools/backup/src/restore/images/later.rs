@@ -1,6 +1,6 @@
 //! Finds out which images have run since a backup, from the cluster's history and from later backups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::Result;
 use application::image_names::{digest_in, without_digest};
@@ -9,10 +9,11 @@ use recovery::object::{Id, kind};
 use recovery::wait::Wait;
 use recovery::workloads::{Workload, pod_template};
 
+use super::digests::{Digests, key};
 use super::places::SavedStorage;
+use super::workloads::{defines_pods, images};
 use crate::catalog::Backup;
 use crate::restore::source::{Restore, Source, read_objects};
-use crate::restore::versions::{Versions, key};
 
 /// Whether another image than the backup's is known to have run on a saved workload's files since the backup.
 #[derive(Debug, PartialEq)]
@@ -42,7 +43,7 @@ pub struct LaterImages {
     pub evidence: Vec<Evidence>,
     /// The image digests of the pods in the restored backup. `None` if they were not read, for lack of evidence to
     /// compare them with.
-    pub saved: Option<Versions>,
+    pub saved: Option<Digests>,
 }
 
 impl LaterImages {
@@ -76,14 +77,14 @@ impl LaterImages {
         if evidence.is_empty() {
             return Ok(LaterImages::default());
         }
-        Ok(LaterImages { evidence, saved: Some(Versions::from_pods(&source.pods()?)) })
+        Ok(LaterImages { evidence, saved: Some(Digests::from_pods(&source.pods()?)) })
     }
 
     /// Adds evidence from the cluster's history: the last state of each of the `workloads` before it was deleted from
     /// the running cluster.
     pub fn with_history(mut self, restore: &Restore<'_>, workloads: &[Workload]) -> Result<LaterImages> {
         let history = history::Client::new(restore.api.kube().clone());
-        for workload in workloads.iter().filter(|workload| super::defines_pods(workload)) {
+        for workload in workloads.iter().filter(|workload| defines_pods(workload)) {
             let Id { group, namespace, name, .. } = Id::of(&workload.object);
             let resource = format!("{}.{group}", kind(&workload.object).1);
             let query = Query {
@@ -105,7 +106,7 @@ impl LaterImages {
             }
         }
 
-        self.saved = Some(Versions::read(restore.source, restore.request)?);
+        self.saved = Some(Digests::read(restore.source, restore.request)?);
         Ok(self)
     }
 
@@ -159,12 +160,6 @@ impl LaterImages {
     }
 }
 
-/// Maps the name of each container of a workload to the container's image.
-pub fn images(workload: &Workload) -> BTreeMap<&str, &str> {
-    let containers = workload.pod.containers();
-    containers.filter_map(|container| Some((container.name.as_str(), container.image.as_deref()?))).collect()
-}
-
 /// Reads the workloads in a later `backup` as evidence. If the backup is unreadable, this warns and returns nothing:
 /// the damage may be the very reason for restoring an earlier backup, and must not prevent that.
 fn workloads_in(source: &Source<'_>, backup: &Backup) -> Vec<Evidence> {
@@ -175,6 +170,6 @@ fn workloads_in(source: &Source<'_>, backup: &Backup) -> Vec<Evidence> {
     });
 
     let when = format!("in the later backup {}", backup.name);
-    let defining = workloads.into_iter().filter(super::defines_pods);
+    let defining = workloads.into_iter().filter(defines_pods);
     defining.map(|workload| Evidence::Workload { workload: Box::new(workload), when: when.clone() }).collect()
 }

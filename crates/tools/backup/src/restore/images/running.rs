@@ -1,11 +1,11 @@
-//! Finds the workloads that would start on a backup's files with another image than the backup was made with.
+//! Judges the running workloads whose files a restore replaces in place. That restore changes no image.
 //!
 //! Digests do not tell which image is newer, but updates and earlier backups do. If the live image is known to be
 //! older, the restore is refused. For any other difference, the plan names both images, and the user decides.
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use application::image_names::{digest_in, pinned, short};
 use application::updates::{ImageChange, UpdateSummary};
 use application::{Application, ObjectRef, advice};
@@ -16,11 +16,13 @@ use recovery::wait::Wait;
 use serde_json::Value;
 use terminal::command;
 
-use super::saved_application;
-use super::source::{Restore, Source, read_objects};
-use super::versions::digests_of;
+use super::digests::digests_of;
+use super::verdict::announce;
 use crate::application_data::read_applications;
 use crate::index::CLUSTER_FILE;
+use crate::restore::plan::ImageVerdict;
+use crate::restore::saved_application;
+use crate::restore::source::{Restore, Source, read_objects};
 
 /// The most backups, before the restored backup, that are searched for the image that runs now. Each backup takes a
 /// call of restic.
@@ -114,7 +116,11 @@ fn has_update(updates: &[ImageChange], old: &str, new: &str) -> bool {
 ///
 /// Fails if the restore `replaces_all_files` of a volume or host path, and an image that is known to be older would
 /// start on those files.
-pub fn check(restore: &Restore<'_>, stopped: &[String], replaces_all_files: bool) -> Result<Vec<String>> {
+pub fn judge_running(
+    restore: &Restore<'_>,
+    stopped: &[String],
+    replaces_all_files: bool,
+) -> Result<Vec<String>> {
     let Restore { api, source, request, .. } = *restore;
     let Some((from, scope)) = request.namespace.as_deref().zip(request.scope()) else {
         return Ok(Vec::new());
@@ -125,12 +131,13 @@ pub fn check(restore: &Restore<'_>, stopped: &[String], replaces_all_files: bool
     let live = NamespaceState { applications, pods: api.list_in::<Pod>(scope).wait()? };
     let mismatches = compare(&NamespaceState::saved(&source.objects_of(from)?)?, &live, stopped);
 
+    let (mut updates, mut earlier) = (Vec::new(), Vec::new());
     if replaces_all_files && !mismatches.is_empty() {
         let journal = Journal::load(api)?;
-        let updates = journal.jobs.iter().filter_map(UpdateSummary::of).flat_map(|update| update.changes);
-        refuse_older(&mismatches, &updates.collect::<Vec<_>>(), &earlier_states(source, from))?;
+        updates.extend(journal.jobs.iter().filter_map(UpdateSummary::of).flat_map(|update| update.changes));
+        earlier = earlier_states(source, from);
     }
-    Ok(mismatches.iter().map(Mismatch::warning).collect())
+    announce(&decide(&mismatches, &updates, &earlier))
 }
 
 /// Reads the state of the namespace `scope` from the last few backups before the restored backup, the newest first. An
@@ -154,29 +161,22 @@ fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<NamespaceState> {
     states.collect()
 }
 
-/// Fails if the live image of any mismatch is older than the backup's image, judging by the `updates` and the `earlier`
-/// backups.
-fn refuse_older(
-    mismatches: &BTreeSet<Mismatch>,
-    updates: &[ImageChange],
-    earlier: &[NamespaceState],
-) -> Result<()> {
-    let older = mismatches.iter().filter(|mismatch| mismatch.is_live_image_older(updates, earlier));
-    let refusals: Vec<String> = older.map(Mismatch::refusal).collect();
-    if refusals.is_empty() {
-        return Ok(());
-    }
-
-    bail!(
-        "nothing was changed. {}\nOr restore an earlier backup. To keep the present image on these files, scale its \
-         workload to 0 before the restore",
-        refusals.join("\n")
-    )
+/// Judges each workload that has `mismatches`, by the `updates` and the `earlier` backups. Pure.
+fn decide(mismatches: &[Mismatch], updates: &[ImageChange], earlier: &[NamespaceState]) -> Vec<ImageVerdict> {
+    let judge = |own: &[Mismatch]| {
+        let older = own.iter().filter(|mismatch| mismatch.is_live_image_older(updates, earlier));
+        let refusals: Vec<String> = older.map(Mismatch::refusal).collect();
+        match refusals.is_empty() {
+            true => ImageVerdict::Warned(own.iter().map(Mismatch::warning).collect()),
+            false => ImageVerdict::Refused(refusals),
+        }
+    };
+    mismatches.chunk_by(|one, other| one.workload == other.workload).map(judge).collect()
 }
 
 /// Finds the containers whose `live` image differs from the `saved` image. It checks all workloads of each application
 /// that has a `stopped` pod, because a site without files may migrate its database.
-fn compare(saved: &NamespaceState, live: &NamespaceState, stopped: &[String]) -> BTreeSet<Mismatch> {
+fn compare(saved: &NamespaceState, live: &NamespaceState, stopped: &[String]) -> Vec<Mismatch> {
     let is_affected = |application: &&Application| {
         let mut pods = application.workloads.iter().flat_map(|workload| &workload.pods);
         pods.any(|pod| stopped.contains(&format!("{}/{pod}", application.namespace)))
@@ -191,7 +191,7 @@ fn compare(saved: &NamespaceState, live: &NamespaceState, stopped: &[String]) ->
             mismatches.extend(compare_pod(&workload.object, &saved_pods, pod));
         }
     }
-    mismatches
+    Vec::from_iter(mismatches)
 }
 
 /// Returns a mismatch for each container of the `live` pod whose image ran in none of the workload's `saved` pods.
@@ -299,7 +299,8 @@ mod tests {
             ("an earlier backup has the live image", vec![], vec![blog("site:3", "a")], true),
             ("an earlier backup has the saved image", vec![], vec![blog("site:3", "b")], false),
         ] {
-            let refusal = refuse_older(&mismatches, &updates, &earlier).err().map(|error| error.to_string());
+            let refusal =
+                announce(&decide(&mismatches, &updates, &earlier)).err().map(|error| error.to_string());
             assert_eq!(refusal.is_some(), is_refused, "{case}");
             assert!(refusal.is_none_or(|text| text.contains("web=site:3@sha256:b")), "{case}");
         }
@@ -320,7 +321,7 @@ mod tests {
             ("the backup's image ran first", vec![], vec![new(), old()], false),
             ("the live image ran first", vec![], vec![old(), new()], true),
         ] {
-            assert_eq!(refuse_older(&mismatches, &updates, &earlier).is_err(), is_refused, "{case}");
+            assert_eq!(announce(&decide(&mismatches, &updates, &earlier)).is_err(), is_refused, "{case}");
         }
     }
 }

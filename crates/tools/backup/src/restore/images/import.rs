@@ -6,14 +6,14 @@ use recovery::say;
 use recovery::typed::{Node, Pod};
 use recovery::wait::Wait;
 
-use super::source::Restore;
 use crate::catalog::Backup;
-use crate::images::{import, is_used_by, lacking};
+use crate::images::{self, is_used_by, lacking};
 use crate::index::{IMAGES_FILE, SavedImages};
+use crate::restore::source::Restore;
 
 /// Imports into `node` the saved images that the `workloads` use and the node lacks. A failure is only a warning,
 /// because it must not keep data from being restored.
-pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterator<Item = &'a Pod>) {
+pub fn import<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterator<Item = &'a Pod>) {
     let workloads = &Vec::from_iter(workloads);
     // Of several images with one name, the first is imported. So the archive that this node had in this backup comes
     // first.
@@ -21,7 +21,7 @@ pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterat
     archives.order_by_key(|(backup, saved)| saved.node != node || backup.name != restore.source.backup.name);
 
     for (backup, saved) in archives {
-        if let Err(error) = restore_archive(restore, backup, saved, node, workloads) {
+        if let Err(error) = import_archive(restore, backup, saved, node, workloads) {
             say!("warning: cannot import the images of {} on {node}: {error:#}", saved.node);
         }
     }
@@ -29,18 +29,18 @@ pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterat
 
 /// Imports into each ready node the saved images that its pending pods in the restored namespaces need. Pods without
 /// volumes go wherever the scheduler puts them, so their nodes are not known in advance.
-pub fn restore_for_pending(context: &Restore<'_>) -> Result<()> {
-    let mut pods = context.api.list_all::<Pod>().wait()?;
-    pods.retain(|pod| pod.phase() == "Pending" && context.request.covers(pod.namespace()));
+pub fn import_for_pending(restore: &Restore<'_>) -> Result<()> {
+    let mut pods = restore.api.list_all::<Pod>().wait()?;
+    pods.retain(|pod| pod.phase() == "Pending" && restore.request.covers(pod.namespace()));
 
-    for node in context.api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()).map(Node::name) {
-        restore(context, node, pods.iter().filter(|pod| pod.is_on(node)));
+    for node in restore.api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()).map(Node::name) {
+        import(restore, node, pods.iter().filter(|pod| pod.is_on(node)));
     }
     Ok(())
 }
 
 /// Imports into `node` the images from one `saved` archive that the `workloads` use and the node lacks.
-fn restore_archive(
+fn import_archive(
     restore: &Restore<'_>,
     backup: &Backup,
     saved: &SavedImages,
@@ -59,7 +59,7 @@ fn restore_archive(
     if names.is_empty() {
         return Ok(());
     }
-    import(api, node, &names, source.restic.read(backup.snapshot(&saved.file)?)?)
+    images::import(api, node, &names, source.restic.read(backup.snapshot(&saved.file)?)?)
 }
 
 /// Whether `image` may be imported from the archive that was saved from `node`. False if, among the `stored` pods, only

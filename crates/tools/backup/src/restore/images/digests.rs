@@ -11,8 +11,8 @@ use recovery::typed::Pod;
 use recovery::volumes::{host_mounts, serves_machine};
 use recovery::wait::Wait;
 
-use super::request::{Request, Subject};
-use super::source::Source;
+use crate::restore::request::{Request, Subject};
+use crate::restore::source::Source;
 
 /// Identifies a container across replicas: its namespace, its name, and its image without the digest.
 pub(super) type Key = (String, String, String);
@@ -33,7 +33,7 @@ pub(super) fn digests_of(pod: &Pod) -> impl Iterator<Item = (Key, &Container, &s
 
 /// The image digests that containers ran at the time of a backup, in the namespaces that have data. A restore compares
 /// them with the images that run afterwards.
-pub struct Versions {
+pub struct Digests {
     /// Maps each container to the digests that its replicas ran.
     digests: BTreeMap<Key, BTreeSet<String>>,
     /// When this value was made, which is before the restore. A pod that was created later counts as started by the
@@ -41,24 +41,24 @@ pub struct Versions {
     began: Timestamp,
 }
 
-impl Versions {
+impl Digests {
     /// Reads the image digests of the saved pods in the requested namespace. The result is empty if the request names
     /// no namespace, or restores only Secrets and ConfigMaps. Call this before the restore, because
-    /// [`Versions::report`] compares only the pods that are created later.
-    pub fn read(source: &Source<'_>, request: &Request) -> Result<Versions> {
+    /// [`Digests::report`] compares only the pods that are created later.
+    pub fn read(source: &Source<'_>, request: &Request) -> Result<Digests> {
         let from = request.namespace.as_deref().filter(|_| !matches!(request.subject, Subject::Values(_)));
         let mut pods =
             Pod::among(&from.map(|from| source.objects_of(from)).transpose()?.unwrap_or_default())?;
         for pod in &mut pods {
             pod.edit(|pod| pod.metadata.namespace = request.scope().map(str::to_owned));
         }
-        Ok(Versions::from_pods(&pods))
+        Ok(Digests::from_pods(&pods))
     }
 
     /// Collects the image digests of the `saved` pods that have not ended, in the namespaces that have data. A
     /// namespace has data if one of its pods mounts a claim, or a host path that does not merely serve the machine. Its
     /// pods without volumes count too, because a site without files may migrate its database.
-    pub fn from_pods(saved: &[Pod]) -> Versions {
+    pub fn from_pods(saved: &[Pod]) -> Digests {
         let has_data = |pod: &&Pod| {
             pod.volumes().iter().any(|volume| volume.persistent_volume_claim.is_some())
                 || host_mounts(pod).iter().any(|mount| !serves_machine(pod, &mount.path))
@@ -70,7 +70,7 @@ impl Versions {
         for (key, _, digest) in relevant.flat_map(digests_of) {
             digests.entry(key).or_default().insert(digest.to_owned());
         }
-        Versions { digests, began: Timestamp::now() }
+        Digests { digests, began: Timestamp::now() }
     }
 
     /// Whether all saved replicas of the container ran the same image. False if no digest is known for the container.
@@ -142,7 +142,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_tag_that_has_moved_since_the_backup_is_named_with_its_earlier_digest() {
-        let versions = Versions::from_pods(&[pod("home", "shop:1", "shop@sha256:a")]);
+        let digests = Digests::from_pods(&[pod("home", "shop:1", "shop@sha256:a")]);
 
         for (namespace, image, id, expected) in [
             ("home", "shop:1", "shop@sha256:a", ""),
@@ -153,8 +153,7 @@ pub(super) mod tests {
             ("home", "other:1", "other@sha256:b", ""),
             ("work", "shop:1", "shop@sha256:b", ""),
         ] {
-            let named =
-                versions.replaced_in(&[pod(namespace, image, id)]).into_iter().map(|(_, image)| image);
+            let named = digests.replaced_in(&[pod(namespace, image, id)]).into_iter().map(|(_, image)| image);
             assert_eq!(String::from_iter(named), expected, "{namespace} {image} {id}");
         }
     }
