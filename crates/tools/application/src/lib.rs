@@ -10,7 +10,7 @@
 //! namespace could otherwise add workloads to an application in another namespace.
 //!
 //! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through
-//! [`check`]. [`jobs`] reads the journal in which restores, updates, moves and undos record their work. [`items`]
+//! [`check`]. A verdict includes the unfinished work in the [`journal`]. [`items`]
 //! streams the lists of a large cluster. [`versions`] reads the results of `isopod update`'s checks for newer images.
 //!
 //! # Invariants
@@ -33,20 +33,19 @@ pub mod dependencies;
 mod deployer;
 mod derive;
 mod gateway_api;
-pub mod holders;
 pub mod image_names;
 pub mod image_version;
 pub mod items;
-pub mod jobs;
+mod journalled;
 mod listing;
 mod model;
 mod object_ref;
 mod objects;
+pub mod orphans;
 mod read;
 pub mod references;
 pub mod restart;
 mod routes;
-mod scope;
 #[cfg(test)]
 mod tests;
 pub mod vantage;
@@ -61,7 +60,6 @@ pub use data::{Data, Mount, Storage, is_machine_interface};
 pub use deployer::{CONTROLLER_KINDS, Deployer, DeployerKind, DeployerStatus};
 pub use derive::derive;
 pub use gateway_api::{Gateway, HttpRoute};
-pub use jobs::updates;
 pub use listing::{FindError, Listing, name_in};
 pub use model::Application;
 pub use object_ref::ObjectRef;

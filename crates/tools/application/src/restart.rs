@@ -428,10 +428,10 @@ mod tests {
     #[test]
     fn only_the_applications_own_unfinished_work_prevents_its_restart() {
         let values = [workload("Deployment/web", helm(), json!({}))];
-        let update = |application: &str| Unfinished::Update {
-            id: "change-1".into(),
-            namespace: "blog".into(),
-            application: application.into(),
+        let update = |application: &str| {
+            let record = json!({"isOpen": true, "command": ["update", "-n", "blog", application],
+                "update": {"namespace": "blog", "application": application}});
+            Unfinished::of(&journal::testing::entry(json!({"change-1": record})))
         };
 
         assert!(writes(&values, &[update("blog")]).unwrap_err().ends_with("isopod update -n blog blog"));

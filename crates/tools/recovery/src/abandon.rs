@@ -2,87 +2,69 @@
 //! update or an undo can be ended in this way once its application is gone.
 //!
 //! Abandoning never lets a pod start on half-written files. A restore cannot be abandoned while one of its half-written
-//! places (volumes and host paths) is in use. The other half-written places stay held, so pods wait for them.
+//! places is in use. The other half-written places stay held, so pods wait for them.
 
 use anyhow::{Result, bail, ensure};
-use application::Storage;
-use application::advice;
-use application::jobs::{Job, Place, earlier_updates, orphans};
+use application::{Storage, advice, orphans};
+use journal::lock::{Extent, Lock};
+use journal::{Entry, Journal, Place, Step};
 
 use crate::connection::Connection;
-use crate::journal::Journal;
-use crate::lock::{Extent, Lock};
 use crate::rebind::find_claim;
 use crate::roots::{HostPath, Root};
 use crate::wait::Wait;
 use crate::{cancel, holds};
 
-/// The plan to abandon an entry of the journal: to end an unfinished restore, update or undo without doing the rest of
-/// its work.
-pub struct Abandonment {
-    /// The journal's unfinished records of the work to abandon: the entry (the whole restore, update or undo) and its
-    /// steps (its parts).
-    jobs: Vec<Job>,
-}
+/// The plan to abandon an unfinished entry of the journal.
+pub struct Abandonment(Entry);
 
 impl Abandonment {
-    /// Plans to abandon the journal entry `id`. Fails unless the entry is an unfinished restore from a backup, or an
-    /// unfinished update or undo of a deleted application. Also fails if a volume or host path that it has half written
-    /// is in use.
+    /// Plans to abandon the entry `id`. Fails unless the entry is an unfinished restore from a backup, or an unfinished
+    /// update or undo of a deleted application. Also fails if a place that it has half written is in use.
     pub fn plan(api: &Connection, id: &str) -> Result<Abandonment> {
-        let plan = Abandonment::choose(Journal::load(api)?.jobs, id)?;
-        let entry = plan.jobs.iter().find(|job| job.id == id).unwrap_or(&plan.jobs[0]);
+        let journal = Journal::load(api)?;
+        let Some(entry) = journal.entry(id).filter(|entry| !entry.is_finished()) else {
+            bail!(
+                "no unfinished restore is called {id}. To see what is unfinished, run: {}",
+                advice::isopod("why")
+            );
+        };
         ensure!(
-            plan.is_restore() || orphans::is_orphan(api, entry).wait()?,
+            entry.is_restore_from_backup() || orphans::is_orphan(api, entry).wait()?,
             "{id} is not a restore from a backup, nor the update or undo of a deleted application. Continue it: {}",
             advice::isopod(terminal::CommandLine::arguments(&entry.command))
         );
 
-        for (job, place) in plan.half_written() {
+        let plan = Abandonment(entry.clone());
+        for (step, place) in plan.half_written() {
             if is_in_use(api, place)? {
-                let way_back = job.way_back(&[]).map(|command| format!(". Or undo the restore: {command}"));
+                let undo = entry.undo_command(step).map(advice::isopod);
                 bail!(
                     "nothing was changed, because {} is half restored and in use. Repeat the restore with any backup, \
                      or delete what uses these files{}",
                     place.label,
-                    way_back.unwrap_or_default()
+                    undo.map(|command| format!(". Or undo the restore: {command}")).unwrap_or_default()
                 );
             }
         }
-
         Ok(plan)
     }
 
-    fn choose(mut jobs: Vec<Job>, id: &str) -> Result<Abandonment> {
-        jobs.retain(|job| job.entry_id() == id && !job.is_finished());
-        ensure!(
-            !jobs.is_empty(),
-            "no unfinished restore is called {id}. To see what is unfinished, run: {}",
-            advice::isopod("why")
-        );
-        Ok(Abandonment { jobs })
-    }
-
-    fn is_restore(&self) -> bool {
-        self.jobs.iter().any(Job::is_of_backup_restore)
-    }
-
-    /// The things to lock while the entry is abandoned: the entry itself, and its volumes and host paths.
+    /// The things to lock while the entry is abandoned: the entry itself, and the places of its unfinished steps.
     pub fn extent(&self) -> Extent {
-        let places = self.jobs.iter().flat_map(|job| job.places.clone()).collect();
-        let id = self.jobs.first().map(|job| job.entry_id().to_owned()).unwrap_or_default();
-        Job { id, places, ..Job::default() }.extent()
+        let steps = self.0.steps().filter(|step| !step.is_finished());
+        Extent::of_places(&self.0.id, steps.flat_map(|step| &step.places))
     }
 
-    fn half_written(&self) -> impl Iterator<Item = (&Job, &Place)> {
-        let changing = self.jobs.iter().filter(|job| has_written_files(job));
-        changing.flat_map(|job| job.unfinished_places().map(move |place| (job, place)))
+    fn half_written(&self) -> impl Iterator<Item = (&Step, &Place)> {
+        let steps = self.0.steps().filter(|step| step.is_half_written());
+        steps.flat_map(|step| step.unfinished_places().map(move |place| (step, place)))
     }
 
     /// Describes the plan to the user, with a sentence for each consequence.
     pub fn steps(&self) -> Vec<String> {
-        let command = self.jobs.last().map(|job| job.command.join(" ")).unwrap_or_default();
-        let done = if self.is_restore() { "restored" } else { "changed" };
+        let command = self.0.command.join(" ");
+        let done = if self.0.is_restore_from_backup() { "restored" } else { "changed" };
         let end = format!("Give up the unfinished isopod {command}. What it has {done} so far stays.");
         let held = self.half_written().map(|(_, place)| {
             format!(
@@ -93,41 +75,26 @@ impl Abandonment {
         [end].into_iter().chain(held).collect()
     }
 
-    /// Marks the unfinished restore, update or undo as ended in the journal. Pods keep waiting for its half-written
-    /// volumes and host paths, and may use the others again.
+    /// Ends the entry in the journal. Pods keep waiting for its half-written places, and may use the others again.
     pub fn run(self, api: &Connection, lock: &Lock) -> Result<()> {
         lock.verify()?;
-        let mut journal = Journal::load(api)?;
-        journal.abandon(|job, _| self.jobs.iter().any(|own| own.id == job.id));
-        self.jobs.iter().for_each(|job| journal.close_superseded(&job.id));
-        if !self.is_restore() {
-            let entries = journal.jobs.iter_mut().filter(|job| job.id == self.jobs[0].entry_id());
-            entries.for_each(|entry| entry.has_failed = true);
-        }
+        let mut afterwards = Journal::load(api)?;
+        afterwards.give_up(&self.0.id);
 
-        for mut job in self.jobs.iter().cloned() {
-            if has_written_files(&job) {
-                job.places.iter_mut().for_each(|place| place.held.retain(|path| *path != place.path));
+        for mut step in self.0.steps().cloned() {
+            if step.is_half_written() {
+                step.places.iter_mut().for_each(|place| place.held.retain(|path| *path != place.path));
+                cancel::release_paths(api, &step, &afterwards)?;
             } else {
-                job.unfinished_places().try_for_each(|place| holds::release_claim(api, place))?;
+                cancel::release_places(api, &step, &afterwards)?;
             }
-            cancel::release_paths(api, &job, &journal)?;
         }
-        journal.save(api)?;
-
-        Ok(self.jobs.iter().try_for_each(|job| earlier_updates::delete(api, job).wait())?)
+        Journal::edit(api, |journal| journal.give_up(&self.0.id)).map(drop)
     }
 }
 
-/// Whether the journal's job may have written files in its volumes or host paths. The step in which an update stops its
-/// pods has not: it changes only objects, and is recognized by having no source.
-fn has_written_files(job: &Job) -> bool {
-    let is_of_update = job.part_of.is_some() && job.command.first().is_some_and(|word| word == "update");
-    job.has_changed && (!is_of_update || job.source.is_some())
-}
-
 fn is_in_use(api: &Connection, place: &Place) -> Result<bool> {
-    if let Some(Storage::Claim { namespace, name }) = place.storage() {
+    if let Some(Storage::Claim { namespace, name }) = Storage::of_place(place) {
         let claim = find_claim(api, (&namespace, &name))?;
         // A claim that was created again has another volume.
         return Ok(claim.is_some_and(|claim| place.claim.is_none() || claim.volume_name() == place.key));
@@ -156,7 +123,17 @@ mod tests {
         source: Option<&str>,
         volume_of_claim: Option<&'static str>,
     ) -> Result<Vec<String>> {
-        let entry = json!({"kind": "restore", "command": command, "isOpen": true});
+        let mut entry = match *command {
+            ["update", _, namespace, name] => {
+                json!({"update": {"namespace": namespace, "application": name}})
+            }
+            ["undo", _, namespace, name] => {
+                json!({"kind": "wayBack", "scopes": [{"application": {"namespace": namespace, "name": name}}]})
+            }
+            ["volume", _] => json!({"kind": "move"}),
+            _ => json!({"kind": "restore"}),
+        };
+        (entry["command"], entry["isOpen"]) = (json!(command), true.into());
         let step = json!({"command": command, "partOf": "change-1", "hasChanged": true, "source": source,
             "places": [{"key": "pvc-1", "label": "shop/db", "claim": ["shop", "db"]}]});
         let journal = json!({"data": {"change-1": entry.to_string(), "replaced-1": step.to_string()}});

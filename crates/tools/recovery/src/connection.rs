@@ -25,16 +25,13 @@ const EXEC_ERROR_BYTES_MAX: u64 = 500;
 /// reach nodes through the API server.
 #[derive(Clone)]
 pub struct Connection {
-    api: JsonApi,
-    /// The client configuration, for opening further connections. File copies and lock renewals use their own
-    /// connections, so that they do not stall or fail with the main connection.
-    pub config: kube::Config,
+    api: journal::Api,
 }
 
 impl std::ops::Deref for Connection {
-    type Target = JsonApi;
+    type Target = journal::Api;
 
-    fn deref(&self) -> &JsonApi {
+    fn deref(&self) -> &journal::Api {
         &self.api
     }
 }
@@ -45,10 +42,7 @@ fn proxy(node: &str, route: &str) -> Result<String> {
 
 impl Connection {
     pub fn new(config: kube::Config) -> Result<Connection> {
-        // By this user agent, `isopod history` tells a move or a restore from the changes that a user may want to undo.
-        let mut named = config.clone();
-        named.headers.push((header::USER_AGENT, header::HeaderValue::from_static("isopod-backup")));
-        Ok(Connection { api: JsonApi::new(crate::stamp::client(client::connect(named)?)), config })
+        Ok(Connection { api: journal::Api::new(config, crate::stamp::client)? })
     }
 
     pub fn node(&self, name: &str) -> Result<Option<Node>> {

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use application::jobs::Place;
+use journal::Place;
 use volume_copy::awaited::Hold;
 use volume_copy::client;
 

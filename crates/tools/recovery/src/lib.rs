@@ -8,7 +8,7 @@
 //!
 //! Files are in [`roots`]: volumes and host paths. A command reaches them through a [`connection`], and the files of
 //! CSI and NFS volumes through [`mounts`]. That code blocks, and its errors are sentences for the user. [`rebind`]
-//! replaces PersistentVolumes, and [`lock`] keeps commands from harming each other.
+//! replaces PersistentVolumes.
 //!
 //! Objects are read through [`typed`], which keeps all their fields. [`recreate`] creates deleted objects again, and
 //! [`values`] gives Secrets and ConfigMaps earlier values. [`pull`] gets images onto nodes.
@@ -18,7 +18,7 @@
 //! # Invariants
 //!
 //! - An entry is open from before its command's first change until after its last, whether that is to files, holds,
-//!   Secrets or other objects. A command with a single job needs no other entry. Only the snapshot of a whole cluster
+//!   Secrets or other objects. A command with a single step needs no other entry. Only the snapshot of a whole cluster
 //!   comes earlier, because no API server runs yet.
 //! - The journal says that an entry has changed something before it does. Until then, the entry can be cancelled.
 //! - No node erases replaced files by itself, except the files that Isopod 0.5.0 has put among the deleted volumes.
@@ -36,10 +36,8 @@ pub mod helm;
 pub mod holds;
 pub mod identity;
 mod interrupt;
-pub mod journal;
 pub mod latest_backup;
 pub mod local_volumes;
-pub mod lock;
 pub mod mounts;
 mod node_directories;
 pub mod object;
@@ -63,9 +61,10 @@ pub mod typed;
 pub mod values;
 pub mod volume_list;
 pub mod volumes;
-pub mod wait;
 pub mod workloads;
 pub mod writes;
+
+pub use journal::wait;
 
 /// Formats and prints a line for the user. The line is made safe for a terminal first, because it may contain names
 /// that pods or nodes have chosen.

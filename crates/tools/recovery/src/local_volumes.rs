@@ -1,8 +1,8 @@
 //! A kubelet's listing of its `local-path` directories and its trash.
 
-use application::jobs::Place;
 use client::path::segment;
 use client::{ApiError, JsonApi};
+use journal::Place;
 use serde::Deserialize;
 use volume_copy::aside::VOLUME_PREFIX;
 

@@ -15,16 +15,16 @@ pub use claims::NewClaim;
 use pod_rules::placement;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use stored::StoredRebinding;
-pub use stored::{EARLIER_CONFIG_MAP, is_pending};
+use stored::CANNOT_COMPLETE;
+pub use stored::is_pending;
 
 use crate::connection::Connection;
-use crate::lock::{IfBusy, Lock};
 use crate::pods::{await_deletion, delete_pod, stop_all, stop_timeout};
 use crate::say;
 use crate::typed::{Claim, Job, Node, PersistentVolume, Pod};
 use crate::volumes::Volume;
 use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
+use journal::lock::{IfBusy, Lock};
 
 /// A planned replacement of PersistentVolumes, claims or pods, given as the objects that must exist afterwards. It is
 /// saved in the journal, so that it can be completed after an interruption.
@@ -62,15 +62,11 @@ impl Rebinding {
         Ok(Rebinding { pods: bare, jobs, ..Rebinding::default() })
     }
 
-    /// The rebindings that have been saved and not completed. Fails unless a server has signed them with the key in
-    /// `lock`.
-    pub fn load(api: &Connection, lock: &Lock) -> Result<Vec<Rebinding>> {
-        stored::load(api, &lock.journal_key)?.iter().map(Rebinding::parse).collect()
-    }
-
-    fn parse(stored: &StoredRebinding) -> Result<Rebinding> {
-        let parsed = stored.text.as_deref().map(serde_json::from_str).transpose();
-        Ok(parsed.with_context(|| stored.error_context())?.unwrap_or_default())
+    /// The rebinding that has been saved and not completed, or an empty one. Fails unless a server has signed it with
+    /// the key in `lock`.
+    pub fn load(api: &Connection, lock: &Lock) -> Result<Rebinding> {
+        let text = stored::load(api, &lock.journal_key)?;
+        text.map_or(Ok(Rebinding::default()), |text| serde_json::from_str(&text)).context(CANNOT_COMPLETE)
     }
 
     /// Writes the rebinding to the journal, in place of its earlier state. The first call locks the rebinding's record,
@@ -152,17 +148,18 @@ pub fn complete(api: &Connection, lock: &Lock) -> Result<()> {
 }
 
 fn complete_locked(api: &Connection, lock: &Lock) -> Result<()> {
-    for stored in stored::load(api, &lock.journal_key)? {
-        let mut rebinding = Rebinding::parse(&stored)?;
-        rebinding.adapt_to_existing_copies(|volume| {
-            volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
-        });
-
-        lock.verify()?;
-        apply(api, rebinding).with_context(|| stored.error_context())?;
-        stored.remove(api)?;
+    if !is_pending(api)? {
+        return Ok(());
     }
-    Ok(())
+
+    let mut rebinding = Rebinding::load(api, lock)?;
+    rebinding.adapt_to_existing_copies(|volume| {
+        volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
+    });
+
+    lock.verify()?;
+    apply(api, rebinding).context(CANNOT_COMPLETE)?;
+    stored::remove(api)
 }
 
 /// Carries out a rebinding: replaces its claims and PersistentVolumes, and creates its Jobs and pods again. The

@@ -1,7 +1,7 @@
 //! The ConfigMaps in `kube-system` in which backups and restores keep their state.
 
 use anyhow::{Context, Result};
-use client::{ApiError, JsonApi, unless_absent};
+use client::{JsonApi, unless_absent};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Value, json};
 
@@ -18,36 +18,6 @@ pub fn load(api: &JsonApi, name: &str) -> Result<Option<ConfigMap>> {
 /// The value under `key` in a ConfigMap's data.
 pub fn entry<'a>(record: &'a ConfigMap, key: &str) -> Option<&'a str> {
     record.data.as_ref()?.get(key).map(String::as_str)
-}
-
-/// Whether the API server has refused a request because the user lacks the right.
-pub(crate) fn is_forbidden(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ApiError>().and_then(ApiError::code) == Some(403)
-}
-
-/// As [`store`], but only if the ConfigMap is still as it was `read`, where `None` means that it did not exist. Returns
-/// false if another command has written the ConfigMap since.
-pub(crate) fn store_if_unchanged(
-    api: &JsonApi,
-    name: &str,
-    read: Option<&ConfigMap>,
-    data: Value,
-) -> Result<bool> {
-    let collection = client::Resource::of::<ConfigMap>().path(SYSTEM);
-    let mut object =
-        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
-
-    let stored = match read {
-        Some(read) => {
-            object["metadata"]["resourceVersion"] = json!(read.metadata.resource_version);
-            api.merge_patch(&format!("{collection}/{name}"), &object).wait()
-        }
-        None => api.post(&collection, &object).wait(),
-    };
-    match stored {
-        Err(error) if error.code() == Some(409) => Ok(false),
-        stored => stored.map(|_| true).with_context(|| format!("write the ConfigMap kube-system/{name}")),
-    }
 }
 
 /// Patches the ConfigMap `name` in `kube-system`, and returns the result. It sets the keys in `data`, removes the keys

@@ -10,15 +10,14 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::Check;
-use application::jobs::{Job, Kind, Place};
+use journal::{Action, Journal, Place, Source, Step};
 use serde_json::Value;
 use volume_copy::aside::{BringBack, Replaced, Stage};
 use volume_copy::client;
 use volume_copy::occupant::Verdict;
 
 use crate::connection::Connection;
-use crate::executor::{self, Executor, Stop, Work};
-use crate::journal::Journal;
+use crate::executor::{self, Executor, PlannedStep, Stop};
 use crate::local_volumes::LocalVolumes;
 use crate::mounts::{self, Holder, Mount};
 use crate::rebind::find_claim;
@@ -79,11 +78,11 @@ impl Return {
         Return::new(api, directory, Root::Volume(volume)).map(Some)
     }
 
-    /// Plans the undo of the journal's `job`: one restore for each volume or host path whose replaced files a node
-    /// keeps in its trash. Files that the job has saved in a backup are not covered.
-    pub fn of_job(api: &Connection, job: &Job) -> Result<Vec<Return>> {
+    /// Plans the undo of the journal's `step`: one restore for each volume or host path whose replaced files a node
+    /// keeps in its trash. Files that the step has saved in a backup are not covered.
+    pub fn of_step(api: &Connection, step: &Step) -> Result<Vec<Return>> {
         let mut returns = Vec::new();
-        for Place { key, label, node, path, claim, kept, .. } in &job.places {
+        for Place { key, label, node, path, claim, kept, .. } in &step.places {
             let Some(name) = kept else { continue };
             returns.push(match claim {
                 Some(_) if path.is_empty() => Return::to_mounted(api, node, name, key)?,
@@ -93,7 +92,7 @@ impl Return {
             });
         }
 
-        if job.is_from_trash {
+        if step.is_from_trash() {
             returns.reverse();
         }
         returns.iter_mut().try_for_each(|planned| planned.refuse_mix(api))?;
@@ -152,7 +151,7 @@ fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Repla
     // An unfinished restore can be undone only with the files that it has displaced.
     let journal = Journal::load(api)?;
     let is_half_written =
-        journal.unfinished_job(&root.key()).is_some_and(|job| job.has_changed && !job.is_from_trash);
+        journal.unfinished_step(&root.key()).is_some_and(|step| step.has_changed() && !step.is_from_trash());
     let displaced = journal.unfinished(&root.key()).map(|place| find_kept(api, place)).transpose()?.flatten();
     ensure!(
         files.stage != Stage::Kept || !is_half_written || displaced.as_ref() == Some(&files.name),
@@ -161,36 +160,35 @@ fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Repla
     Ok(files)
 }
 
-/// The name in the trash of the files that a job has displaced from `place` (a volume or host path) so far. `None` if
-/// the job has not begun with that place.
+/// The name in the trash of the files that a step has displaced from `place` (a volume or host path) so far. `None` if
+/// the step has not begun with that place.
 fn find_kept(api: &Connection, place: &Place) -> Result<Option<String>> {
     let (None, Some(before)) = (&place.kept, &place.kept_before) else { return Ok(place.kept.clone()) };
     let listing = LocalVolumes::read(api, &place.node).wait()?;
     Ok(listing.replaced_in(place).find(|name| !before.contains(name)))
 }
 
-/// Returns a copy of `job`, the journal's record of an interrupted restore, in which each unfinished volume or host
-/// path has the trash name of the files replaced so far. The nodes are asked for names that the job lacks.
-pub fn with_kept_files(api: &Connection, job: &Job) -> Result<Job> {
-    let mut job = job.clone();
-    for place in job.places.iter_mut().filter(|place| !place.is_finished) {
+/// Returns a copy of `step`, the journal's record of an interrupted restore, in which each unfinished volume or host
+/// path has the trash name of the files replaced so far. The nodes are asked for names that the step lacks.
+pub fn with_kept_files(api: &Connection, step: &Step) -> Result<Step> {
+    let mut step = step.clone();
+    for place in step.places.iter_mut().filter(|place| !place.is_finished) {
         place.kept =
             find_kept(api, place).with_context(|| format!("ask node {} for its trash", place.node))?;
         place.kept_before = None;
     }
-    Ok(job)
+    Ok(step)
 }
 
-/// Replaces the job `earlier` in the journal with `completed`, the result of [`with_kept_files`]. [`run`] can then
-/// recognize that a restore of those files undoes the whole job.
-pub fn record_kept_files(api: &Connection, earlier: &Job, completed: &Job) -> Result<()> {
-    let _lock = crate::lock::take_as_client(api, &[], earlier.extent())?;
-    let mut journal = Journal::load(api)?;
-    let stored = journal.jobs.iter_mut().find(|job| *job == earlier);
-    *stored
-        .context("nothing was changed, because the restore has gone on meanwhile. Repeat the command")? =
-        completed.clone();
-    journal.save(api)
+/// Replaces the step `earlier` in the journal with `completed`, the result of [`with_kept_files`]. [`run`] can then
+/// recognize that a restore of those files undoes the whole step.
+pub fn record_kept_files(api: &Connection, earlier: &Step, completed: &Step) -> Result<()> {
+    let _lock = journal::lock::take_as_client(api, &[], earlier.extent())?;
+    ensure!(
+        Journal::load(api)?.step(&earlier.id) == Some(earlier),
+        "nothing was changed, because the restore has gone on meanwhile. Repeat the command"
+    );
+    Journal::edit(api, |journal| journal.name_kept_files(completed)).map(drop)
 }
 
 fn find_volume(api: &Connection, node: &str, volume: &str) -> Result<Option<Volume>> {
@@ -278,49 +276,53 @@ pub fn run(
     let command = words.chain(names.iter().copied()).map(str::to_owned).collect();
 
     let journal = Journal::load(api)?;
-    let undone = journal.jobs.iter().rfind(|job| job.names_in_trash() == names);
-    let kind = match undone {
-        _ if part_of.is_some() => Kind::Step,
-        Some(_) => Kind::WayBack,
-        None => Kind::Restore,
+    let undone = journal.steps().rfind(|step| step.names_in_trash() == names);
+    let source = Source::Trash(names.iter().map(ToString::to_string).collect());
+    let action = match undone {
+        _ if part_of.is_some() => Action::Fill(source),
+        Some(_) => Action::Undo(source),
+        None => Action::Restore(source),
     };
 
     let roots = returns.iter().map(|planned| &planned.root).collect();
-    let mut work = Work::new(kind, command, roots, Stop::AllPods);
-    let has_all_names = |job: &&Job| job.is_finished() || job.is_undone_by_id() && !job.awaits_names();
-    work.takes_back = undone.filter(has_all_names).map(|job| job.id.as_str());
-    work.job.part_of = part_of.and_then(|command| command.entry).map(str::to_owned);
-    work.job.is_from_trash = true;
-    work.job.has_changed = part_of.is_some_and(|command| command.has_changed)
-        || returns.iter().any(|planned| planned.files.stage != Stage::Kept);
+    let mut planned = PlannedStep::new(action, command, roots, Stop::AllPods);
+    let has_all_names = |step: &&Step| step.is_finished() || step.is_undone_by_id() && !step.awaits_names();
+    planned.step.undoes = undone.filter(has_all_names).map(|step| step.id.clone());
+    planned.step.part_of = part_of.and_then(|command| command.entry).map(str::to_owned);
+    if part_of.is_some_and(|command| command.has_changed)
+        || returns.iter().any(|own| own.files.stage != Stage::Kept)
+    {
+        planned.step.begin_changes();
+    }
 
-    executor.run(work, |_, _| Ok(()), |job| move_files(api, returns, job))?;
+    executor.run(planned, |_, _| Ok(()), |step| move_files(api, returns, step))?;
     Ok(pods.into_iter().map(Value::from).collect())
 }
 
 /// Ends an interrupted restore of the files `name`, which have left the trash, if the nodes have finished the work by
 /// themselves. Returns true if there was such a restore, and it is now finished.
 pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Result<bool> {
-    let find_job = || {
-        let is_wanted = |job: &Job| {
-            job.is_from_trash && !job.is_finished() && job.command.iter().any(|word| word == name)
+    let find_step = || {
+        let is_wanted = |step: &&Step| {
+            !step.is_finished()
+                && matches!(step.source(), Source::Trash(names) if names.iter().any(|own| own == name))
         };
-        anyhow::Ok(Journal::load(api)?.jobs.into_iter().find(is_wanted))
+        anyhow::Ok(Journal::load(api)?.steps().find(is_wanted).cloned())
     };
-    let Some(job) = find_job()? else { return Ok(false) };
+    let Some(step) = find_step()? else { return Ok(false) };
 
-    executor::cover(api, check, &job)?;
+    executor::cover(api, check, &step)?;
     drop(Executor::as_client(api, check)?);
-    Ok(find_job()?.is_none())
+    Ok(find_step()?.is_none())
 }
 
 /// Has the nodes move the files from the trash into their volumes and host paths, and records the displaced files in
-/// `job`. Each node itself lets pods use the paths that it has filled, so that a lost response leaves no pod waiting.
-fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()> {
+/// `step`. Each node itself lets pods use the paths that it has filled, so that a lost response leaves no pod waiting.
+fn move_files(api: &Connection, returns: &[Return], step: &mut Step) -> Result<()> {
     for (position, Return { root, request, files }) in returns.iter().enumerate() {
-        let later = job.places[position + 1..].iter().filter(|later| later.node == root.node());
+        let later = step.places[position + 1..].iter().filter(|later| later.node == root.node());
         let held_for_later: BTreeSet<&String> = later.flat_map(|later| &later.held).collect();
-        let held = job.places[position].held.iter().filter(|path| !held_for_later.contains(path));
+        let held = step.places[position].held.iter().filter(|path| !held_for_later.contains(path));
 
         if let Some(volume) = root.mounted().filter(|_| files.is_whole) {
             mounts::set_receipt(api, volume, None)?;
@@ -329,8 +331,8 @@ fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()>
         let displaced = client::bring_back(api.connect(root.node())?, &request)
             .with_context(|| format!("cannot restore the files of {root}"))?;
 
-        holds::release_claim(api, &job.places[position])?;
-        note_displaced(&mut job.places[position], &displaced);
+        holds::release_claim(api, &step.places[position])?;
+        note_displaced(&mut step.places[position], &displaced);
         say!("restored {root} from {}", files.short_name());
     }
     Ok(())

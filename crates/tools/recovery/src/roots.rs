@@ -4,7 +4,6 @@ use std::fmt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use application::jobs;
 use serde::{Deserialize, Serialize};
 use volume_copy::{DataLocation, host_paths};
 
@@ -98,8 +97,8 @@ impl Root {
 
     /// This volume or host path, in the form in which the journal (the cluster's record of restores and moves) stores
     /// it.
-    pub fn in_journal(&self) -> jobs::Place {
-        jobs::Place {
+    pub fn in_journal(&self) -> journal::Place {
+        journal::Place {
             key: self.key(),
             label: self.to_string(),
             node: self.node().to_owned(),
@@ -108,7 +107,7 @@ impl Root {
                 .volume()
                 .map(|volume| volume.claim())
                 .map(|(namespace, name)| (namespace.into(), name.into())),
-            ..jobs::Place::default()
+            ..journal::Place::default()
         }
     }
 

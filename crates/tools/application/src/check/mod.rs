@@ -38,7 +38,6 @@ pub use self::watch::{Sample, Watch};
 use crate::data::Storage;
 use crate::object_ref::ObjectRef;
 use crate::verdict::{Depth, Observation, Scope};
-use crate::{holders, jobs};
 
 /// How long a command waits for applications to answer, unless the user gives `--wait-timeout`. It is long because a
 /// database has to stop, and may then take long to start.
@@ -76,7 +75,7 @@ pub struct Check {
     remedies: RefCell<Vec<String>>,
     /// Futures that each find a sentence telling the user how to undo the change, or `None`. They run only if the check
     /// fails. See [`Check::offer_undo_command`].
-    ways_back: RefCell<Vec<BoxFuture<'static, Option<String>>>>,
+    undo_commands: RefCell<Vec<BoxFuture<'static, Option<String>>>>,
 }
 
 /// The result of a command's work, after the health check has found that the command has kept its [`Promise`].
@@ -116,8 +115,17 @@ impl Check {
     }
 
     fn new(api: &JsonApi, promise: Promise, timeout: Option<Duration>) -> Check {
-        let (baselines, demands, left_to_others, remedies, ways_back) = Default::default();
-        Check { api: api.clone(), promise, timeout, baselines, demands, left_to_others, remedies, ways_back }
+        let (baselines, demands, left_to_others, remedies, undo_commands) = Default::default();
+        Check {
+            api: api.clone(),
+            promise,
+            timeout,
+            baselines,
+            demands,
+            left_to_others,
+            remedies,
+            undo_commands,
+        }
     }
 
     /// Returns how long a workload may take to answer. A `--wait-timeout` of 0 skips the final check but gives the
@@ -203,14 +211,14 @@ impl Check {
 
     /// Adds a sentence with a command that undoes the change. It is printed if the check fails, unless the failing
     /// applications also failed before the command.
-    pub fn offer_undo_command(&self, way_back: String) {
-        self.offer_undo_command_from(Box::pin(std::future::ready(Some(way_back))));
+    pub fn offer_undo_command(&self, command: String) {
+        self.offer_undo_command_from(Box::pin(std::future::ready(Some(command))));
     }
 
     /// Adds advice on undoing the change, as [`Check::offer_undo_command`] does, when the sentence takes API requests
     /// to find. The future `search` runs only if the check fails.
     pub fn offer_undo_command_from(&self, search: BoxFuture<'static, Option<String>>) {
-        self.ways_back.borrow_mut().push(search);
+        self.undo_commands.borrow_mut().push(search);
     }
 
     /// Ends the check after the command's work: waits for the applications, and prints the outcome. Fails if they are
@@ -246,13 +254,13 @@ impl Check {
         let omits_causes = self.demands.borrow().omits_causes;
         report.has_printed_causes = !omits_causes && causes::print(&self.api, &report.sample.faults).await;
 
-        let mut ways_back = Vec::new();
+        let mut undo_commands = Vec::new();
         if report.sample.faults.is_empty() {
             join_all(report.answering().map(|application| answered::record(&self.api, application))).await;
         } else {
-            ways_back.extend(join_all(self.ways_back.take()).await.into_iter().flatten());
+            undo_commands.extend(join_all(self.undo_commands.take()).await.into_iter().flatten());
         }
-        report.print(self.remedies.take(), ways_back)
+        report.print(self.remedies.take(), undo_commands)
     }
 
     async fn reason_to_skip(&self) -> Option<&'static str> {
@@ -313,11 +321,11 @@ impl Check {
     /// them or made their storage available (see `demands`). An application that another command has stopped must
     /// neither delay nor fail this command.
     async fn leave_out_busy_neighbours(&self, now: &mut Observation, demands: &Demands) {
-        let busy = holders::scopes_of_others(&self.api).await;
+        let busy = journal::lock::scopes_of_others(&self.api).await;
         let mut left_to_others = self.left_to_others.borrow_mut();
 
         now.remove(|application| {
-            let is_busy = busy.contains(&jobs::Scope::of(application)) && !demands.concern(application);
+            let is_busy = busy.contains(&application.scope()) && !demands.concern(application);
             if is_busy && left_to_others.insert(application.object()) {
                 note!("note: {} is not checked, because another command is changing it", application.name);
             }

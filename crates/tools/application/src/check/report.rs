@@ -191,8 +191,8 @@ impl Report {
     /// Prints a line for each application that the command has changed or that is failing. Fails if `sample` has
     /// faults, which are those that break the command's promise. The error then gives the next steps: the advice on
     /// completing the change (`remedies`) and, if a failing application did not fail before, on undoing it
-    /// (`ways_back`). Otherwise returns whether all changed applications work.
-    pub fn print(mut self, remedies: Vec<String>, ways_back: Vec<String>) -> Result<bool> {
+    /// (`undo_commands`). Otherwise returns whether all changed applications work.
+    pub fn print(mut self, remedies: Vec<String>, undo_commands: Vec<String>) -> Result<bool> {
         let mut failed = Vec::new();
         for entry in &mut self.entries {
             let lasting = self.sample.faults.iter().find(|fault| entry.application.contains(&fault.object));
@@ -227,7 +227,9 @@ impl Report {
             let mut lines: Vec<String> = failed.iter().map(|entry| entry.describe()).collect();
             lines.extend(failed_resources.iter().map(|fault| fault.text.clone()));
             lines.extend(remedies);
-            lines.extend(ways_back.into_iter().filter(|_| failed.iter().any(|entry| !entry.failed_before)));
+            lines.extend(
+                undo_commands.into_iter().filter(|_| failed.iter().any(|entry| !entry.failed_before)),
+            );
             lines.extend(failed.iter().map(|entry| entry.next_step(self.has_printed_causes)));
 
             // An operator's application has the name of its resource.
@@ -280,7 +282,7 @@ impl Entry {
 
     fn next_step(&self, has_printed_causes: bool) -> String {
         match &self.verdict.unfinished {
-            Some(work) => match work.way_back() {
+            Some(work) => match work.undo_command() {
                 Some(command) => format!("{}\nTo undo it instead, run: {command}", work.advice()),
                 None => work.advice(),
             },

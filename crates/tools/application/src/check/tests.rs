@@ -64,7 +64,7 @@ fn a_failure_names_the_fault_and_the_next_steps_in_order() {
 }
 
 #[test]
-fn a_repeated_command_fails_again_and_offers_no_way_back_to_the_same_fault() {
+fn a_repeated_command_fails_again_and_offers_no_undo_to_the_same_fault() {
     let error =
         end(Promise::Answers, &baseline(&answering(500)), &answering(500), true).unwrap_err().to_string();
 

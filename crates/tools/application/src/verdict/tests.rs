@@ -273,23 +273,22 @@ fn each_site_of_a_ready_pod_is_examined_once_and_only_at_the_clusters_own_addres
 
 #[test]
 fn unfinished_work_counts_for_its_own_application_and_names_its_command() {
-    let update = |namespace: &str| Unfinished::Update {
-        id: "change-1".into(),
-        namespace: namespace.into(),
-        application: "blog".into(),
+    let work = |record: Value| Unfinished::of(&journal::testing::entry(json!({"change-1": record})));
+    let update = |namespace: &str| {
+        work(json!({"isOpen": true, "command": ["update", "-n", namespace, "blog"],
+            "update": {"namespace": namespace, "application": "blog"}}))
     };
-    let job = |job: Value| Unfinished::Job(serde_json::from_value(job).unwrap());
 
     for (work, state, advice) in [
         (update("home"), "Unfinished", ": isopod update -n home blog"),
         (update("shop"), "Answers", "-n shop blog"),
         (
-            job(json!({"places": [{"label": "home/posts"}], "command": ["backup", "restore", "7", "a;b"]})),
+            work(json!({"places": [{"label": "home/posts"}], "command": ["backup", "restore", "7", "a;b"]})),
             "Unfinished",
             ": isopod backup restore 7 'a;b'",
         ),
         (
-            job(json!({"places": [{"label": "home/posts", "isFinished": true}, {"label": "home/other"}]})),
+            work(json!({"places": [{"label": "home/posts", "isFinished": true}, {"label": "home/other"}]})),
             "Answers",
             "repeat that command",
         ),
@@ -300,12 +299,7 @@ fn unfinished_work_counts_for_its_own_application_and_names_its_command() {
 }
 
 #[test]
-fn an_open_entry_is_reported_once_and_concerns_the_applications_in_its_scopes() {
-    let job = |id: &str, fields: Value| crate::jobs::Job {
-        id: id.into(),
-        ..serde_json::from_value(fields).unwrap()
-    };
-
+fn an_open_entry_stands_for_its_steps_and_concerns_the_applications_in_its_scopes() {
     for (scope, text, state) in [
         (json!({"namespace": "home"}), "a restore of the namespace home", "Unfinished"),
         (json!({"namespace": "shop"}), "a restore of the namespace shop", "Answers"),
@@ -316,16 +310,11 @@ fn an_open_entry_is_reported_once_and_concerns_the_applications_in_its_scopes() 
         ),
         (json!({"application": {"namespace": "home", "name": "wiki"}}), "a restore of home/wiki", "Answers"),
     ] {
-        let jobs = [
-            job("change-1", json!({"isOpen": true, "command": ["whole"], "scopes": [scope]})),
-            job("step", json!({"partOf": "change-1", "command": ["part"], "places": [{"isFinished": true}]})),
-            job(
-                "rebinding",
-                json!({"partOf": "change-1", "isOpen": true, "rebinding": {"text": "", "signature": ""}}),
-            ),
-            job("change-2", json!({"isCancelled": true})),
-        ];
-        let [work] = &Unfinished::among(&jobs)[..] else { panic!("not reported once: {text}") };
+        let work = Unfinished::of(&journal::testing::entry(json!({
+            "change-1": {"isOpen": true, "command": ["whole"], "scopes": [scope]},
+            "step": {"partOf": "change-1", "command": ["part"], "places": [{"isFinished": true}]},
+            "rebinding": {"partOf": "change-1", "isOpen": true, "rebinding": {"text": "", "signature": ""}},
+        })));
 
         assert!(work.to_string().starts_with(text) && work.advice().ends_with(": isopod whole"), "{work}");
         assert_eq!(

@@ -1,24 +1,39 @@
-use application::holders::{self, CHANGES, Holder};
-use application::jobs::{self, Place, Scope};
+use journal::lock::IfBusy;
+use journal::lock::holders::{self, CHANGES, Holder};
+use journal::{Action, Place, Scope, State, Step, Work};
 use k8s_openapi::api::coordination::v1::Lease;
 use serde_json::json;
 
 use super::*;
 use crate::cancel::clean_up_as_client;
-use crate::lock::IfBusy;
 use crate::records::SYSTEM;
 use crate::testing::{with_api, with_store};
 use crate::wait::Wait;
 
 const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/isopod-backup";
 
-fn restore(name: &str) -> Job {
+fn restore(name: &str) -> Entry {
     let scope = Scope::Application { namespace: "home".into(), name: name.into() };
-    Job { command: vec!["restore".into(), name.into()], scopes: [scope].into(), ..Job::default() }
+    let work = Work::Restore {
+        subjects: [name.into()].into(),
+        backup: None,
+        filled: [].into(),
+        kept_nodes: Vec::new(),
+    };
+    Entry::new(work, vec!["restore".into(), name.into()], [scope].into())
 }
 
-fn stored(api: &Connection, id: &str) -> Job {
-    Journal::load(api).unwrap().find(id).unwrap().clone()
+fn stored(api: &Connection, id: &str) -> Entry {
+    Journal::load(api).unwrap().entry(id).unwrap().clone()
+}
+
+fn put_step(api: &Connection, id: &str, entry: Option<&OpenEntry>, has_changed: bool, places: Vec<Place>) {
+    let mut step = Step::new(Action::Unknown, Vec::new(), places);
+    (step.id, step.part_of) = (id.into(), entry.map(|open| open.entry().id.clone()));
+    if has_changed {
+        step.begin_changes();
+    }
+    Journal::edit(api, |journal| journal.put_step(&step, &[].into())).unwrap();
 }
 
 fn lease(api: &Connection) -> Lease {
@@ -45,19 +60,19 @@ fn move_to_another_machine(api: &Connection) {
     });
 }
 
-fn holder_of(api: &Connection, job: &Job) -> Option<Box<Holder>> {
-    Share::try_take(api, CHANGES, &[], job.extent(), IfBusy::GiveUp).unwrap().err()
+fn holder_of(api: &Connection, entry: &Entry) -> Option<Box<Holder>> {
+    Share::try_take(api, CHANGES, &[], entry.extent(), IfBusy::GiveUp).unwrap().err()
 }
 
 #[test]
 fn an_entry_keeps_only_commands_on_its_scopes_waiting_and_is_named_to_them() {
     with_store(|api| {
-        let blog = Entry::open(api, restore("blog")).unwrap();
+        let blog = OpenEntry::open(api, restore("blog")).unwrap();
         move_to_another_machine(api);
 
         let holder = holder_of(api, &restore("blog")).unwrap().to_string();
         assert!(holder.starts_with("\"isopod restore blog\" on other (process 7, since 20"), "{holder}");
-        Entry::open(api, restore("wiki")).unwrap().close().unwrap();
+        OpenEntry::open(api, restore("wiki")).unwrap().close().unwrap();
 
         blog.close().unwrap();
         assert!(holder_of(api, &restore("blog")).is_none());
@@ -65,61 +80,67 @@ fn an_entry_keeps_only_commands_on_its_scopes_waiting_and_is_named_to_them() {
 }
 
 #[test]
-fn version_0_6_0_sees_one_holder_until_the_last_entry_is_closed() {
+fn the_lease_is_held_until_the_last_entry_is_closed_and_an_unknown_holder_has_all() {
     with_store(|api| {
         let state =
             || lease(api).spec.map(|spec| (spec.holder_identity.unwrap(), spec.lease_transitions.unwrap()));
-        let [blog, wiki] = ["blog", "wiki"].map(|name| Entry::open(api, restore(name)).unwrap());
+        let [blog, wiki] = ["blog", "wiki"].map(|name| OpenEntry::open(api, restore(name)).unwrap());
 
         blog.close().unwrap();
         assert_eq!(state(), Some(("isopod-commands".into(), 0)));
         wiki.close().unwrap();
         assert_eq!(state(), Some((String::new(), 0)));
 
-        let again = Entry::open(api, restore("blog")).unwrap();
+        let again = OpenEntry::open(api, restore("blog")).unwrap();
         assert_eq!(state(), Some(("isopod-commands".into(), 1)));
-        edit_lease(api, |lease| {
-            lease.spec.as_mut().unwrap().holder_identity = Some("server-of-0.6.0".into())
-        });
+        edit_lease(api, |lease| lease.spec.as_mut().unwrap().holder_identity = Some("unknown".into()));
         assert!(again.check().unwrap_err().to_string().starts_with("lost the Lease"));
-        assert_eq!(holders::stored_in(&lease(api))[0].extent, Extent::cluster());
+        assert_eq!(holders::stored_in(&lease(api))[0].extent, lock::Extent::cluster());
     });
 }
 
 #[test]
-fn a_repeated_command_takes_over_its_abandoned_entry() {
+fn a_command_with_the_same_subject_takes_over_the_abandoned_entry() {
     with_store(|api| {
-        let mut first = Entry::open(api, restore("blog")).unwrap();
-        first.record(|job| job.has_changed = true).unwrap();
-        let abandoned = first.job().clone();
-        assert!(jobs::is_running(api, &abandoned).wait().unwrap());
+        let mut first = OpenEntry::open(api, restore("blog")).unwrap();
+        first.begin_changes().unwrap();
+        let abandoned = first.entry().clone();
+        assert!(lock::is_running(api, &abandoned.id).wait().unwrap());
         drop(first);
-        assert!(!jobs::is_running(api, &abandoned).wait().unwrap());
+        assert!(!lock::is_running(api, &abandoned.id).wait().unwrap());
 
-        let other = Entry::open(api, Job { command: vec!["undo".into()], ..restore("blog") }).unwrap();
-        assert_ne!(other.job().id, abandoned.id);
-        assert_eq!(Entry::open(api, restore("blog")).unwrap().job(), &abandoned);
+        let mut undo = restore("blog");
+        undo.work = Work::Undo { change: None };
+        assert_ne!(OpenEntry::open(api, undo).unwrap().entry().id, abandoned.id);
+
+        let mut again = restore("blog");
+        again.command.push("--partial".into());
+        let again = OpenEntry::open(api, again).unwrap().load().unwrap();
+        assert_eq!(
+            (&again.id, again.began, again.state()),
+            (&abandoned.id, abandoned.began, State::Changing)
+        );
     });
 }
 
 #[test]
 fn a_continued_entry_knows_the_places_that_it_has_filled() {
     with_store(|api| {
-        let mut first = Entry::open(api, restore("blog")).unwrap();
-        first.record(|job| job.filled = ["pvc-1".into()].into()).unwrap();
-        drop(first);
+        let mut first = restore("blog");
+        let Work::Restore { filled, .. } = &mut first.work else { unreachable!() };
+        filled.insert("pvc-1".into());
+        drop(OpenEntry::open(api, first.clone()).unwrap());
 
-        let again = Entry::open(api, restore("blog")).unwrap();
-        assert_eq!(json!(stored(api, &again.job().id))["filled"], json!(["pvc-1"]));
+        assert_eq!(OpenEntry::open(api, restore("blog")).unwrap().load().unwrap().work, first.work);
     });
 }
 
 #[test]
 fn a_restored_cluster_drops_all_locks_but_those_of_commands_that_run_on_this_machine() {
     with_store(|api| {
-        let restored = Entry::open(api, restore("wiki")).unwrap();
+        let restored = OpenEntry::open(api, restore("wiki")).unwrap();
         move_to_another_machine(api);
-        let running = Entry::open(api, restore("blog")).unwrap();
+        let running = OpenEntry::open(api, restore("blog")).unwrap();
 
         Lock::remove_restored(api).unwrap();
 
@@ -132,22 +153,20 @@ fn a_restored_cluster_drops_all_locks_but_those_of_commands_that_run_on_this_mac
 fn clean_up_cancels_only_abandoned_entries_that_have_changed_nothing() {
     with_store(|api| {
         let [running, unchanged, changed] =
-            ["a", "b", "c"].map(|name| Entry::open(api, restore(name)).unwrap());
-        let ids = [&running, &unchanged, &changed].map(|entry| entry.job().id.clone());
-        let mut journal = Journal::load(api).unwrap();
-        for (entry, has_changed) in [(&ids[1], false), (&ids[2], true)] {
-            let places = vec![Place { key: entry.clone(), ..Place::default() }];
-            let part_of = Some(entry.clone());
-            journal.put(&Job { id: format!("step-{entry}"), part_of, has_changed, places, ..Job::default() });
+            ["a", "b", "c"].map(|name| OpenEntry::open(api, restore(name)).unwrap());
+        let ids = [&running, &unchanged, &changed].map(|entry| entry.entry().id.clone());
+        for (id, entry, has_changed) in [("unchanged", &unchanged, false), ("changed", &changed, true)] {
+            put_step(api, id, Some(entry), has_changed, vec![Place { key: id.into(), ..Place::default() }]);
         }
-        journal.save(api).unwrap();
         drop((unchanged, changed));
 
         clean_up_as_client(api).unwrap();
 
-        let state = |id: &String| (stored(api, id).is_finished(), stored(api, id).is_cancelled);
-        assert_eq!(ids.each_ref().map(state), [(false, false), (true, true), (false, false)]);
-        assert_eq!(state(&format!("step-{}", ids[1])), (true, true));
+        assert_eq!(
+            ids.each_ref().map(|id| stored(api, id).state()),
+            [State::Begun, State::Cancelled, State::Changing]
+        );
+        assert!(Journal::load(api).unwrap().step("unchanged").unwrap().is_cancelled());
     });
 }
 
@@ -155,10 +174,18 @@ fn clean_up_cancels_only_abandoned_entries_that_have_changed_nothing() {
 fn only_a_change_of_its_own_scopes_outdates_a_plan() {
     with_store(|api| {
         let planned_on = Journal::load(api).unwrap();
-        let is_outdated =
-            || Journal::load(api).unwrap().refuse_changes_since(&planned_on, &restore("blog")).is_err();
+        let is_outdated = || {
+            Journal::load(api)
+                .unwrap()
+                .refuse_changes_since(&planned_on, &restore("blog").extent(), None)
+                .is_err()
+        };
         let run = |name, has_changed| {
-            Entry::open(api, Job { has_changed, ..restore(name) }).unwrap().close().unwrap()
+            let mut entry = OpenEntry::open(api, restore(name)).unwrap();
+            if has_changed {
+                entry.begin_changes().unwrap();
+            }
+            entry.close().unwrap();
         };
 
         run("wiki", true);
@@ -171,26 +198,27 @@ fn only_a_change_of_its_own_scopes_outdates_a_plan() {
 }
 
 #[test]
-fn two_commands_that_end_parts_of_one_job_keep_each_others_writes() {
+fn two_commands_that_end_parts_of_one_step_keep_each_others_writes() {
     with_store(|api| {
         let places = ["a", "b"].map(|key| Place { key: key.into(), ..Place::default() }).into();
-        let mut journal = Journal::default();
-        journal.put(&Job { id: "killed".into(), places, ..Job::default() });
-        journal.save(api).unwrap();
+        put_step(api, "killed", None, true, places);
+        let abandon = |journal: &mut Journal, key| drop(journal.abandon(|_, place| place.key == key));
 
-        for (key, mut journal) in ["a", "b"].map(|key| (key, Journal::load(api).unwrap())) {
-            journal.abandon(|_, place| place.key == key);
-            journal.put(&Job { id: key.into(), ..Job::default() });
-            journal.save(api).unwrap();
-        }
+        let attempts = std::cell::Cell::new(0);
+        let overtaken = |journal: &mut Journal| {
+            if attempts.replace(attempts.get() + 1) == 0 {
+                Journal::edit(api, |journal| abandon(journal, "a")).unwrap();
+            }
+            abandon(journal, "b");
+        };
+        Journal::edit(api, overtaken).unwrap();
 
-        assert!(stored(api, "killed").is_finished());
-        assert_eq!(Journal::load(api).unwrap().jobs.len(), 3);
+        assert!(stored(api, "killed").is_finished() && attempts.get() == 2);
     });
 }
 
 #[test]
-fn the_claims_of_a_finished_step_are_released_unless_another_job_writes_to_them() {
+fn the_claims_of_a_finished_step_are_released_unless_another_step_writes_to_them() {
     const CLAIMS: &str = "/api/v1/namespaces/home/persistentvolumeclaims";
     let place = |name: &str, is_finished| Place {
         key: name.into(),
@@ -200,7 +228,7 @@ fn the_claims_of_a_finished_step_are_released_unless_another_job_writes_to_them(
     };
 
     with_store(|api| {
-        let entry = Entry::open(api, restore("blog")).unwrap();
+        let entry = OpenEntry::open(api, restore("blog")).unwrap();
         let names = ["free", "taken"];
         for name in names {
             let metadata = json!({"name": name, "namespace": "home"});
@@ -215,11 +243,8 @@ fn the_claims_of_a_finished_step_are_released_unless_another_job_writes_to_them(
         };
         let before = versions();
 
-        let mut journal = Journal::load(api).unwrap();
-        let (part_of, places) = (Some(entry.job().id.clone()), names.map(|name| place(name, true)).into());
-        journal.put(&Job { id: "stop".into(), part_of, has_changed: true, places, ..Job::default() });
-        journal.put(&Job { id: "other".into(), places: vec![place("taken", false)], ..Job::default() });
-        journal.save(api).unwrap();
+        put_step(api, "stop", Some(&entry), true, names.map(|name| place(name, true)).into());
+        put_step(api, "other", None, false, vec![place("taken", false)]);
         entry.release_steps().unwrap();
 
         let after = versions();
@@ -236,8 +261,8 @@ fn a_user_without_rights_in_kube_system_gets_an_entry_that_is_not_stored() {
     let refuse = |method: &str, _: &str, _| if method == "GET" { Err(403) } else { Err(500) };
 
     with_api(refuse, |api| {
-        let mut entry = Entry::open(api, restore("blog")).unwrap();
-        entry.record(|job| job.has_changed = true).unwrap();
+        let mut entry = OpenEntry::open(api, restore("blog")).unwrap();
+        entry.begin_changes().unwrap();
         entry.close().unwrap();
     });
 }

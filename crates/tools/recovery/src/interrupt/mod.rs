@@ -10,28 +10,41 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::Result;
 use application::advice;
-use application::jobs::Job;
 use application::verdict::Unfinished;
+use journal::lock::{self, Lock};
+use journal::{Entry, Journal, Step, wait};
 use terminal::{CommandLine, note};
 use tokio::runtime::Handle;
 
+use crate::cancel;
 use crate::connection::Connection;
-use crate::journal::Journal;
-use crate::lock::{self, Lock};
 use crate::rebind::{self, Rebinding};
-use crate::{cancel, wait};
 
-/// The journal's jobs (restores, updates, moves, undos and their steps) that this process runs, for the signal handler
-/// to end. A journal entry comes before its steps.
-static RUNNING: Mutex<Vec<RunningJob>> = Mutex::new(Vec::new());
+/// The entries and steps that this process runs, for the signal handler to end. An entry comes before its steps.
+static RUNNING: Mutex<Vec<Registration>> = Mutex::new(Vec::new());
 
-/// A job of the journal that this process runs, with all that the signal handler needs to end it.
-struct RunningJob {
+/// An entry or a step that this process runs.
+pub(crate) enum Running {
+    Entry(Entry),
+    Step(Step),
+}
+
+impl Running {
+    fn entry_id(&self) -> &str {
+        match self {
+            Running::Entry(entry) => &entry.id,
+            Running::Step(step) => step.entry_id(),
+        }
+    }
+}
+
+/// All that the signal handler needs to end an entry or a step.
+struct Registration {
     number: u64,
     api: Connection,
     runtime: Handle,
-    job: Job,
-    /// Whether the job is stored in the journal. False if the user may not write the journal.
+    work: Running,
+    /// Whether the work is stored in the journal. False if the user may not write the journal.
     is_stored: bool,
     lock: Option<Lock>,
     /// The stopped pods and Jobs that no controller would create again, so that the signal handler must. `None` except
@@ -40,21 +53,25 @@ struct RunningJob {
     successors: Option<Rebinding>,
 }
 
-/// A guard that registers a job with the signal handler, so that a signal ends the job in good order. Dropping the
-/// guard unregisters the job.
+/// A guard that registers work with the signal handler, until it is dropped.
 pub(crate) struct Interruptible(u64);
 
 impl Interruptible {
-    pub fn new(api: &Connection, job: &Job, is_stored: bool, lock: Option<&Lock>) -> Result<Interruptible> {
+    pub fn new(
+        api: &Connection,
+        work: Running,
+        is_stored: bool,
+        lock: Option<&Lock>,
+    ) -> Result<Interruptible> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         signals::listen(end_command)?;
 
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let added = RunningJob {
+        let added = Registration {
             number,
             api: api.clone(),
             runtime: Handle::current(),
-            job: job.clone(),
+            work,
             is_stored,
             lock: lock.cloned(),
             successors: None,
@@ -63,21 +80,21 @@ impl Interruptible {
             let mut running = running();
             running.push(added);
             // An entry comes before its steps.
-            crate::stamp::set_id(running[0].job.entry_id());
+            crate::stamp::set_id(running[0].work.entry_id());
         });
         Ok(Interruptible(number))
     }
 
-    /// Gives the signal handler the job's new state. This must precede each write of the job to the journal.
-    pub fn update(&self, job: &Job) {
-        self.edit(|own| own.job.clone_from(job));
+    /// Gives the signal handler the work's new state. This must precede each write of the work to the journal.
+    pub fn update(&self, work: Running) {
+        self.edit(|own| own.work = work);
     }
 
     pub fn set_successors(&self, successors: Option<Rebinding>) {
         self.edit(|own| own.successors = successors);
     }
 
-    fn edit(&self, edit: impl FnOnce(&mut RunningJob)) {
+    fn edit(&self, edit: impl FnOnce(&mut Registration)) {
         wait::unless_frozen(|| running().iter_mut().find(|own| own.number == self.0).map(edit));
     }
 }
@@ -88,11 +105,11 @@ impl Drop for Interruptible {
     }
 }
 
-fn running() -> MutexGuard<'static, Vec<RunningJob>> {
+fn running() -> MutexGuard<'static, Vec<Registration>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Handles a signal: stops the command's other threads, ends its jobs, tells the user what is left, and releases the
+/// Handles a signal: stops the command's other threads, ends its work, tells the user what is left, and releases the
 /// locks. It runs in a thread of its own, and the process exits when it returns.
 fn end_command() {
     wait::freeze_other_threads();
@@ -102,7 +119,7 @@ fn end_command() {
 
     match settle(&running) {
         Ok(journal) => {
-            report(&first.job, &journal).iter().for_each(|line| note!("{}", terminal::printable(line)))
+            report(&first.work, &journal).iter().for_each(|line| note!("{}", terminal::printable(line)))
         }
         Err(error) => {
             note!("interrupted, and failed to end the work: {error:#}");
@@ -112,24 +129,33 @@ fn end_command() {
     lock::release_all(&first.api);
 }
 
-/// After a signal, cancels those of this process's jobs that have changed nothing, and completes their pending
-/// replacements of pods and volumes. Returns the journal as it is afterwards.
-fn settle(running: &[RunningJob]) -> Result<Journal> {
+/// After a signal, cancels this process's work that has changed nothing, and completes its pending replacements of pods
+/// and volumes. Returns the journal as it is afterwards.
+fn settle(running: &[Registration]) -> Result<Journal> {
     let api = &running[0].api;
     let is_stored = running.iter().all(|own| own.is_stored);
     let mut journal = if is_stored { Journal::load(api)? } else { Journal::default() };
-    if !is_stored {
-        running.iter().for_each(|own| journal.put(&own.job));
+    for own in running.iter().filter(|_| !is_stored) {
+        match &own.work {
+            Running::Entry(entry) => journal.put(entry),
+            Running::Step(step) => journal.put_step(step, &[].into()),
+        }
     }
 
     for own in running.iter().rev() {
         // Release the holds first, because a pod without a controller is recreated only once its predecessor has
         // stopped.
-        if let Some(job) = journal.find(&own.job.id).filter(|job| journal.can_cancel(job)).cloned() {
-            cancel::cancel(api, &mut journal, &job)?;
-        }
-        if is_stored {
-            journal.save(api)?;
+        let step = if let Running::Step(step) = &own.work { journal.step(&step.id) } else { None };
+        let cancelled = step.filter(|step| step.can_be_cancelled()).cloned();
+        cancelled.iter().try_for_each(|step| cancel::release_places(api, step, &journal))?;
+
+        let end = |journal: &mut Journal| match &own.work {
+            Running::Entry(entry) => journal.close_if_possible(&entry.id),
+            Running::Step(_) => cancelled.iter().for_each(|step| journal.cancel(&step.id)),
+        };
+        match is_stored {
+            true => journal = Journal::edit(api, end)?,
+            false => end(&mut journal),
         }
 
         if let Some(successors) = own.successors.clone() {
@@ -140,23 +166,14 @@ fn settle(running: &[RunningJob]) -> Result<Journal> {
             journal = Journal::load(api)?;
         }
     }
-
-    if journal.find(&running[0].job.id).is_some_and(|entry| journal.can_close(entry)) {
-        journal.close_superseded(&running[0].job.id);
-        if is_stored {
-            journal.save(api)?;
-        }
-    }
     Ok(journal)
 }
 
-/// The lines that tell the user the state of the interrupted `job`, and how to continue, undo or abandon it.
-fn report(job: &Job, journal: &Journal) -> Vec<String> {
-    let mut own = journal.jobs.clone();
-    own.retain(|other| other.entry_id() == job.entry_id());
-
-    let Some(work) = Unfinished::among(&own).into_iter().next() else {
-        return vec![match own.iter().any(|job| job.has_changed) {
+/// The lines that tell the user the state of the interrupted `work`, and how to continue, undo or abandon it.
+fn report(work: &Running, journal: &Journal) -> Vec<String> {
+    let stored = journal.entry(work.entry_id());
+    let Some(entry) = stored.filter(|entry| !entry.is_finished()) else {
+        return vec![match stored.is_some_and(Entry::has_changed) {
             true => "interrupted after the last change. The applications were not checked".into(),
             false => {
                 "interrupted, and cancelled: nothing was changed, and any stopped pods start again".into()
@@ -164,18 +181,18 @@ fn report(job: &Job, journal: &Journal) -> Vec<String> {
         }];
     };
 
-    let command =
-        own.iter().find(|entry| entry.part_of.is_none()).map_or(&job.command, |entry| &entry.command);
     let mut lines = vec![
         "interrupted after the first change, so the work is unfinished, and pods may wait for it.".into(),
     ];
-    lines.push(match command.is_empty() {
+    lines.push(match entry.command.is_empty() {
         true => "To continue it, repeat the command.".into(),
-        false => format!("To continue it, run: {}", advice::isopod(CommandLine::arguments(command))),
+        false => format!("To continue it, run: {}", advice::isopod(CommandLine::arguments(&entry.command))),
     });
 
-    let way_back = work.way_back().map(|command| format!("To undo it, run: {command}"));
-    lines.extend(way_back.or_else(|| Some(format!("To give it up, run: {}", job.way_to_abandon()?))));
+    let undo = Unfinished::of(entry).undo_command().map(|command| format!("To undo it, run: {command}"));
+    lines.extend(
+        undo.or_else(|| Some(format!("To give it up, run: {}", advice::isopod(entry.abandon_command()?)))),
+    );
     lines
 }
 

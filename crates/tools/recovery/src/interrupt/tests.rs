@@ -1,9 +1,9 @@
 use std::process::Command;
 
-use application::jobs::{Kind, Place, ReplacedBackup};
+use serde_json::json;
 
 use super::*;
-use crate::entry::Entry;
+use crate::entry::OpenEntry;
 use crate::testing::with_store;
 
 const CHILD: &str = "ISOPOD_TEST_SIGNAL";
@@ -11,23 +11,16 @@ const CHILD: &str = "ISOPOD_TEST_SIGNAL";
 /// Opens an entry with one unfinished step, sends this process the signal, and goes on making requests.
 fn interrupt_a_restore(signal: &str, has_changed: bool) {
     with_store(|api| {
-        let command: Vec<String> = ["backup", "restore", "7"].map(Into::into).into();
-        let entry = Entry::open(api, Job { kind: Kind::Restore, command: command.clone(), ..Job::default() })
-            .unwrap();
-        let step = Job {
-            id: "replaced-1".into(),
-            kind: Kind::Restore,
-            command,
-            part_of: Some(entry.job().id.clone()),
-            has_changed,
-            backup: Some(ReplacedBackup::default()),
-            places: vec![Place::default()],
-            ..Job::default()
-        };
-        let _step = Interruptible::new(api, &step, true, None).unwrap();
-        let mut journal = Journal::load(api).unwrap();
-        journal.put(&step);
-        journal.save(api).unwrap();
+        let stored = journal::testing::entry(json!({
+            "change-1": {"kind": "restore", "command": ["backup", "restore", "7"]},
+            "replaced-1": {"kind": "restore", "partOf": "change-1", "hasChanged": has_changed, "backup": {}, "places": [{}]},
+        }));
+        let entry =
+            OpenEntry::open(api, Entry::new(stored.work.clone(), stored.command.clone(), [].into())).unwrap();
+        let mut step = stored.steps().next().unwrap().clone();
+        step.part_of = Some(entry.entry().id.clone());
+        let _step = Interruptible::new(api, Running::Step(step.clone()), true, None).unwrap();
+        Journal::edit(api, |journal| journal.put_step(&step, &[].into())).unwrap();
 
         let kill = format!("kill -{signal} {}", std::process::id());
         assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());

@@ -6,42 +6,27 @@
 //! once the rebinding is complete. Nobody can create an object with that UID again.
 
 use anyhow::{Context, Result, ensure};
-use application::jobs::{Job, Signed};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use journal::{Journal, Signed};
 use k8s_openapi::api::core::v1::ConfigMap;
 use ring::hmac;
 use serde_json::json;
 
 use crate::connection::Connection;
-use crate::journal::Journal;
 use crate::records::{self, SYSTEM};
 use crate::wait::Wait;
 
-/// The name of the ConfigMap in which Isopod 0.6.0 and earlier keep a rebinding, instead of the journal. The signature
-/// of such a rebinding covers the UID of this same ConfigMap.
-pub const EARLIER_CONFIG_MAP: &str = "isopod-volume-move";
-/// The name of the seal: an empty ConfigMap whose UID is signed together with a saved rebinding (a replacement of
-/// volumes, claims or pods), so that deleting the seal invalidates the signature. It differs from
-/// [`EARLIER_CONFIG_MAP`], because Isopod 0.6.0 would delete an empty ConfigMap of that name as a completed rebinding.
+/// The name of the seal: an empty ConfigMap whose UID is signed together with a saved rebinding, so that deleting the
+/// seal invalidates the signature.
 const SEAL: &str = "isopod-journal-seal";
-/// The ID of the journal's record of the unfinished rebinding (a replacement of volumes, claims or pods). One ID
-/// suffices, because every command that takes the lock first completes its predecessor's rebinding.
-const JOB: &str = "rebinding";
 
-/// A rebinding (a replacement of volumes, claims or pods) that has been saved and not removed, with a verified
-/// signature.
-pub struct StoredRebinding {
-    /// The rebinding as JSON. `None` if nothing is left to do but to remove its record.
-    pub text: Option<String>,
-    /// The name of the ConfigMap whose UID is signed with the text.
-    seal: &'static str,
-}
+/// The beginning of the message for an error in completing a rebinding.
+pub const CANNOT_COMPLETE: &str =
+    "cannot complete the change of volumes in the ConfigMap kube-system/isopod-journal";
 
-/// Whether a rebinding (a replacement of volumes, claims or pods) is saved and not completed. Its command is either
-/// still running, or was interrupted.
+/// Whether a rebinding is saved and not completed. Its command is either still running, or was interrupted.
 pub fn is_pending(api: &Connection) -> Result<bool> {
-    let is_in_journal = Journal::load(api)?.jobs.iter().any(|job| job.rebinding.is_some());
-    Ok(is_in_journal || records::load(api, EARLIER_CONFIG_MAP)?.is_some())
+    Ok(Journal::load(api)?.rebinding().is_some())
 }
 
 /// Signs a rebinding's JSON `text`, and writes it to the journal as a step of the entry `part_of`.
@@ -49,93 +34,41 @@ pub fn save(api: &Connection, key: &hmac::Key, text: String, part_of: Option<&st
     let seal = records::store(api, SEAL, json!({}))?;
     let signature = BASE64_STANDARD.encode(hmac::sign(key, signed_message(&seal, &text).as_bytes()));
 
-    let mut journal = Journal::load(api)?;
-    let entry = journal.jobs.iter().find(|job| Some(&*job.id) == part_of);
-    let job = Job {
-        id: JOB.into(),
-        command: entry.map(|entry| entry.command.clone()).unwrap_or_default(),
-        part_of: part_of.map(str::to_owned),
-        is_open: true,
-        has_changed: true,
-        rebinding: Some(Signed { text, signature }),
-        ..Job::default()
-    };
-    journal.put(&job);
-    journal.save(api)
+    let plan = Signed { text, signature };
+    Journal::edit(api, |journal| journal.put_rebinding(plan.clone(), part_of)).map(drop)
 }
 
-/// Reads the saved rebindings: first the one that Isopod 0.6.0 or earlier has left in its own ConfigMap, then the one
-/// in the journal, as far as they exist. Fails unless a server has signed them.
-pub fn load(api: &Connection, key: &hmac::Key) -> Result<Vec<StoredRebinding>> {
-    let mut found = Vec::new();
-    if let Some(earlier) = records::load(api, EARLIER_CONFIG_MAP)? {
-        let signature = records::entry(&earlier, "signature").unwrap_or_default().to_owned();
-        let signed = records::entry(&earlier, "journal").map(|text| Signed { text: text.into(), signature });
-        found.push(StoredRebinding::verified(
-            EARLIER_CONFIG_MAP,
-            signed.map(|signed| (signed, earlier)),
-            key,
-        )?);
-    }
+/// Reads the JSON of the saved rebinding. `None` if there is none, or if only its record is left to [`remove`]. Fails
+/// unless a server has signed it.
+pub fn load(api: &Connection, key: &hmac::Key) -> Result<Option<String>> {
+    let Some(Signed { text, signature }) = Journal::load(api)?.rebinding().cloned() else { return Ok(None) };
+    let Some(seal) = records::load(api, SEAL)? else { return Ok(None) };
 
-    let job = Journal::load(api)?.jobs.into_iter().find(|job| job.id == JOB);
-    if let Some(job) = job {
-        found.push(StoredRebinding::verified(SEAL, job.rebinding.zip(records::load(api, SEAL)?), key)?);
-    }
-    Ok(found)
+    let signature = BASE64_STANDARD.decode(signature).unwrap_or_default();
+    ensure!(
+        hmac::verify(key, signed_message(&seal, &text).as_bytes(), &signature).is_ok(),
+        "{CANNOT_COMPLETE}: no server wrote it, or the cluster's CA has changed since. Create those of its volumes that \
+         are yours, and delete the ConfigMap kube-system/{SEAL}"
+    );
+    Ok(Some(text))
 }
 
 fn signed_message(seal: &ConfigMap, text: &str) -> String {
     format!("{}\n{text}", seal.metadata.uid.as_deref().unwrap_or_default())
 }
 
-impl StoredRebinding {
-    fn verified(
-        name: &'static str,
-        sealed: Option<(Signed, ConfigMap)>,
-        key: &hmac::Key,
-    ) -> Result<StoredRebinding> {
-        let Some((Signed { text, signature }, seal)) = sealed else {
-            return Ok(StoredRebinding { text: None, seal: name });
-        };
-
-        let signature = BASE64_STANDARD.decode(signature).unwrap_or_default();
-        let is_genuine = hmac::verify(key, signed_message(&seal, &text).as_bytes(), &signature).is_ok();
-        let stored = StoredRebinding { text: Some(text), seal: name };
-        ensure!(
-            is_genuine,
-            "{}: no server wrote it, or the cluster's CA has changed since. Create those of its volumes that are yours, \
-             and delete the ConfigMap kube-system/{name}",
-            stored.error_context()
-        );
-        Ok(stored)
-    }
-
-    /// The beginning of the message for an error in completing this rebinding.
-    pub fn error_context(&self) -> String {
-        let config_map = if self.seal == SEAL { application::jobs::CONFIG_MAP } else { self.seal };
-        format!("cannot complete the change of volumes in the ConfigMap kube-system/{config_map}")
-    }
-
-    /// Removes the completed rebinding from the cluster. The seal (the ConfigMap whose UID was signed) is deleted
-    /// first, so that no interruption leaves a signature valid for a second use.
-    pub fn remove(self, api: &Connection) -> Result<()> {
-        api.delete_named::<ConfigMap>(SYSTEM, self.seal).wait().with_context(|| self.error_context())?;
-        if self.seal != SEAL {
-            return Ok(());
-        }
-
-        let mut journal = Journal::load(api)?;
-        journal.remove(JOB);
-        journal.save(api)
-    }
+/// Removes the completed rebinding from the cluster. The seal is deleted first, so that no interruption leaves a
+/// signature valid for a second use.
+pub fn remove(api: &Connection) -> Result<()> {
+    api.delete_named::<ConfigMap>(SYSTEM, SEAL).wait().context(CANNOT_COMPLETE)?;
+    Journal::edit(api, Journal::remove_rebinding).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use application::jobs::CONFIG_MAP;
+    use journal::CONFIG_MAP;
     use serde_json::Value;
 
     use super::*;
@@ -158,6 +91,9 @@ mod tests {
                 "POST" => {
                     created += 1;
                     body["metadata"]["uid"] = created.to_string().into();
+                    if body["metadata"]["name"] == CONFIG_MAP {
+                        body["metadata"]["resourceVersion"] = "1".into();
+                    }
                     stored.insert(body["metadata"]["name"].as_str().unwrap().into(), body.clone());
                     Ok(body)
                 }
@@ -173,22 +109,24 @@ mod tests {
         with_api(answer, work);
     }
 
-    fn texts(api: &Connection, secret: &str) -> Result<Vec<Option<String>>> {
-        Ok(load(api, &key(secret))?.into_iter().map(|stored| stored.text).collect())
+    fn text(api: &Connection, secret: &str) -> Result<Option<String>> {
+        load(api, &key(secret))
     }
 
     #[test]
     fn a_rebinding_is_an_unfinished_step_of_its_entry_until_it_is_removed() {
         with_config_maps(|api| {
+            records::store(api, CONFIG_MAP, json!({"change-1": r#"{"isOpen": true}"#})).unwrap();
             save(api, &key("ca"), "first".into(), Some("change-1")).unwrap();
             save(api, &key("ca"), "second".into(), Some("change-1")).unwrap();
 
-            let [step] = &Journal::load(api).unwrap().jobs[..] else { panic!("not one job") };
-            assert!(!step.is_finished() && !step.can_be_cancelled() && is_pending(api).unwrap());
-            assert_eq!(step.part_of.as_deref(), Some("change-1"));
-            assert_eq!(texts(api, "ca").unwrap(), [Some("second".into())]);
+            let journal = Journal::load(api).unwrap();
+            let [entry] = journal.entries().collect::<Vec<_>>()[..] else { panic!("{journal:?}") };
+            assert!(entry.id == "change-1" && !entry.is_finished() && !entry.can_be_closed());
+            assert!(is_pending(api).unwrap());
+            assert_eq!(text(api, "ca").unwrap(), Some("second".into()));
 
-            load(api, &key("ca")).unwrap().remove(0).remove(api).unwrap();
+            remove(api).unwrap();
             assert!(!is_pending(api).unwrap() && records::load(api, SEAL).unwrap().is_none());
         });
     }
@@ -197,31 +135,15 @@ mod tests {
     fn a_rebinding_that_is_forged_or_used_again_is_not_carried_out() {
         with_config_maps(|api| {
             save(api, &key("ca"), "text".into(), None).unwrap();
-            assert!(texts(api, "other").is_err());
+            assert!(text(api, "other").is_err());
 
             let copy = records::load(api, CONFIG_MAP).unwrap().unwrap().data;
-            load(api, &key("ca")).unwrap().remove(0).remove(api).unwrap();
+            remove(api).unwrap();
             records::store(api, CONFIG_MAP, json!(copy)).unwrap();
-            assert_eq!(texts(api, "ca").unwrap(), [None]);
+            assert_eq!(text(api, "ca").unwrap(), None);
 
             records::store(api, SEAL, json!({})).unwrap();
-            assert!(texts(api, "ca").is_err());
-        });
-    }
-
-    /// The HMAC of the text `{}` with the key `ca` and the UID `1`.
-    const SIGNATURE: &str = "u/ieyj+uksFUCtui0v6dIVqpTK/hOe/dhPK9RwIP3oo=";
-
-    #[test]
-    fn the_rebinding_that_0_6_0_left_is_read_and_removed() {
-        with_config_maps(|api| {
-            records::store(api, EARLIER_CONFIG_MAP, json!({"journal": "{}", "signature": SIGNATURE}))
-                .unwrap();
-            assert!(is_pending(api).unwrap() && texts(api, "other").is_err());
-            assert_eq!(texts(api, "ca").unwrap(), [Some("{}".into())]);
-
-            load(api, &key("ca")).unwrap().remove(0).remove(api).unwrap();
-            assert!(!is_pending(api).unwrap());
+            assert!(text(api, "ca").is_err());
         });
     }
 
@@ -235,10 +157,10 @@ mod tests {
         with_config_maps(|api| {
             records::store(api, seal["metadata"]["name"].as_str().unwrap(), seal["data"].clone()).unwrap();
             records::store(api, CONFIG_MAP, json!({"rebinding": RELEASED_JOB})).unwrap();
-            assert!(is_pending(api).unwrap() && texts(api, "other").is_err());
+            assert!(is_pending(api).unwrap() && text(api, "other").is_err());
 
-            let stored = load(api, &key("ca")).unwrap().remove(0);
-            assert_eq!(Rebinding::parse(&stored).unwrap().projects, ["shop"]);
+            let rebinding: Rebinding = serde_json::from_str(&text(api, "ca").unwrap().unwrap()).unwrap();
+            assert_eq!(rebinding.projects, ["shop"]);
         });
     }
 
@@ -248,6 +170,8 @@ mod tests {
         let seal: ConfigMap = serde_json::from_str(RELEASED_SEAL).unwrap();
         let rebinding = Rebinding { projects: vec!["shop".into()], ..Rebinding::default() };
         with_config_maps(|api| {
+            records::store(api, SEAL, json!({})).unwrap();
+            records::store(api, CONFIG_MAP, json!({"change-1": r#"{"isOpen": true}"#})).unwrap();
             save(api, &key("ca"), serde_json::to_string(&rebinding).unwrap(), Some("change-1")).unwrap();
             assert_eq!(records::load(api, SEAL).unwrap().as_ref(), Some(&seal));
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
 use application::check::{Check, Promise};
-use application::jobs::Job;
 use client::path::segment;
 use client::{ApiError, JsonApi};
 use erased::Sort;
 use http::Method;
 use jiff::Timestamp;
+use journal::Step;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{Consent, Output, Plan, Steps, WithoutTerminal, count, note, print_line};
@@ -39,11 +39,11 @@ pub trait Cluster {
     /// The cluster's name, to show above a plan that the user confirms.
     fn name_for_plan(&self) -> String;
 
-    /// Undoes the restore `job`, whose replaced files may be in a backup. `wait_timeout` is how long to wait for the
+    /// Undoes the restore `step`, whose replaced files may be in a backup. `wait_timeout` is how long to wait for the
     /// applications to respond afterwards; `None` for the default.
     fn undo_restore(
         &self,
-        job: &Job,
+        step: &Step,
         consent: Consent,
         wait_timeout: Option<Duration>,
     ) -> impl Future<Output = Result<()>>;
@@ -105,18 +105,18 @@ impl DeletedVolume {
         }
     }
 
-    /// The item of the trash for the files that the restore `job` has replaced.
-    fn of_job(job: &Job) -> DeletedVolume {
+    /// The item of the trash for the files that the restore `step` has replaced.
+    fn of_step(step: &Step) -> DeletedVolume {
         let claims =
-            job.places.iter().filter(|place| place.claim.is_some()).map(|place| place.label.as_str());
-        let hosts = job.places.iter().filter(|place| place.claim.is_none());
+            step.places.iter().filter(|place| place.claim.is_some()).map(|place| place.label.as_str());
+        let hosts = step.places.iter().filter(|place| place.claim.is_none());
         DeletedVolume {
             host_paths: hosts.map(|place| place.path.clone()).collect(),
-            volume: job.id.clone(),
+            volume: step.id.clone(),
             claim: claims.collect::<Vec<_>>().join(","),
-            node: job.places.first().map(|place| place.node.clone()).unwrap_or_default(),
-            directory: backed_up::directory(job),
-            backup: job.backup.as_ref().map(|backup| backup.name.clone()),
+            node: step.places.first().map(|place| place.node.clone()).unwrap_or_default(),
+            directory: backed_up::directory(step),
+            backup: step.backup.as_ref().map(|backup| backup.name.clone()),
         }
     }
 
@@ -287,18 +287,18 @@ pub async fn run(
 
 /// Undoes the restores whose IDs are among `options.volumes`, and removes these IDs from that list.
 async fn undo_restores(cluster: &impl Cluster, api: &JsonApi, options: &mut RestoreOptions) -> Result<()> {
-    let jobs = backed_up::read(api).await?;
+    let steps = backed_up::read(api).await?;
     for name in options.volumes.clone() {
-        let Some(job) = jobs.iter().find(|job| job.id == name) else { continue };
+        let Some(step) = steps.iter().find(|step| step.id == name) else { continue };
         if options.directory_only {
             let backup =
-                &job.backup.as_ref().with_context(|| format!("{name} is an unfinished restore"))?.name;
+                &step.backup.as_ref().with_context(|| format!("{name} is an unfinished restore"))?.name;
             bail!(
                 "{name} is in backup {backup}, and no directory. To get its files, use isopod backup restore with --to-dir"
             );
         }
 
-        cluster.undo_restore(job, options.consent, options.wait_timeout).await?;
+        cluster.undo_restore(step, options.consent, options.wait_timeout).await?;
         options.volumes.retain(|other| *other != name);
     }
     Ok(())
@@ -358,11 +358,11 @@ async fn read(
         }
     }
 
-    let jobs = backed_up::read(&api.with_timeout(timeout)).await?;
-    let is_chosen = |job: &&Job| {
-        job.backup.is_some() && only.is_none_or(|node| job.places.iter().any(|place| place.node == node))
+    let steps = backed_up::read(&api.with_timeout(timeout)).await?;
+    let is_chosen = |step: &&Step| {
+        step.backup.is_some() && only.is_none_or(|node| step.places.iter().any(|place| place.node == node))
     };
-    contents.volumes.extend(jobs.iter().filter(is_chosen).map(DeletedVolume::of_job));
+    contents.volumes.extend(steps.iter().filter(is_chosen).map(DeletedVolume::of_step));
     contents.volumes.order_by_key(|volume| volume.directory.deleted);
 
     // A user who may not list PersistentVolumes sees their names instead of their claims.
@@ -677,9 +677,12 @@ mod tests {
     fn a_restore_is_listed_with_all_of_its_claims_and_host_paths() {
         let places =
             json!([{"path": "/srv/a"}, {"label": "shop/db", "claim": ["shop", "db"]}, {"path": "/srv/b"}]);
-        let job: Job = apimachinery::object::typed(&json!({"places": places})).unwrap();
+        let entry = journal::testing::entry(json!({"replaced-1": {"places": places}}));
 
-        assert_eq!(DeletedVolume::of_job(&job).row(Timestamp::now())[0], "shop/db,/srv/a,/srv/b");
+        assert_eq!(
+            DeletedVolume::of_step(entry.own_step().unwrap()).row(Timestamp::now())[0],
+            "shop/db,/srv/a,/srv/b"
+        );
     }
 
     #[test]

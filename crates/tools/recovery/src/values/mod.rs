@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use api::value::Read;
 use application::advice;
 use application::check::Check;
-use application::jobs::ReplacedValues;
 use application::{Deployer, DeployerKind};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use journal::ReplacedValues;
 use serde_json::Value;
 use terminal::command;
 

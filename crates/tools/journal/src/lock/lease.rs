@@ -1,5 +1,5 @@
 //! Takes, renews and releases a share of a Lease: one command's lock, listed among the Lease's holders in the format of
-//! [`application::holders`].
+//! [`holders`].
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -7,13 +7,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use application::holders::{self, Extent, Holder, POLL_INTERVAL, Process, RENEWAL_INTERVAL, SILENCE_MAX};
 use client::{ApiError, JsonApi};
 use jiff::{SignedDuration, Timestamp};
-pub use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::coordination::v1::Lease;
 
-use crate::connection::Connection;
-use crate::records::SYSTEM;
+use super::holders::{self, Holder, POLL_INTERVAL, RENEWAL_INTERVAL, SILENCE_MAX, read};
+use super::process::Process;
+use crate::api::{Api, SYSTEM};
+use crate::extent::Extent;
 use crate::wait::Wait;
 
 /// The timeout of each request that releases a lock. A command must not hang at its end because the API is unavailable.
@@ -29,11 +30,9 @@ const FORGOTTEN_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 pub enum IfBusy {
     Wait,
     GiveUp,
-    /// Waits, but gives up if the other command is of Isopod 0.6.0, which records no process in the Lease.
-    WaitUnlessLegacy,
 }
 
-/// This process's lock on an [`Extent`] (a set of applications, namespaces, volumes and paths), recorded in a Lease.
+/// This process's lock on an [`Extent`], recorded in a Lease.
 /// The lock is released when this value is dropped, which is safe in async code too.
 ///
 /// The shares of one process never wait for each other, so a command can call the code of another command.
@@ -50,7 +49,7 @@ pub struct Share {
 impl Share {
     /// Waits until no other command has locked any part of `extent` in the Lease `name`, and locks it. `command` has
     /// the arguments by which waiting commands name this one. If it is empty, this process's subcommand is used.
-    pub fn take(api: &Connection, name: &'static str, command: &[String], extent: Extent) -> Result<Share> {
+    pub fn take(api: &Api, name: &'static str, command: &[String], extent: Extent) -> Result<Share> {
         let share = Share::try_take(api, name, command, extent, IfBusy::Wait)?;
         share.map_err(|holder| anyhow::anyhow!("{holder} has the lock"))
     }
@@ -58,7 +57,7 @@ impl Share {
     /// As [`Share::take`], but `if_busy` decides whether to wait. If it gives up, the inner error is the running
     /// command that has locked a part of `extent`.
     pub fn try_take(
-        api: &Connection,
+        api: &Api,
         name: &'static str,
         command: &[String],
         extent: Extent,
@@ -83,12 +82,12 @@ impl Share {
         Ok(Ok(Share { name, holder, renewals: Some(renewals), renewer: Some(renewer) }))
     }
 
-    /// Extends the lock to the journal's job with this ID, so that other commands see that this command runs the job.
-    /// Waits while another command runs that job.
-    pub fn add_job(&mut self, api: &Connection, id: &str) -> Result<()> {
-        if self.holder.extent.job.as_deref() != Some(id) {
+    /// Extends the lock to the entry or step with this ID, so that other commands see that this command runs it.
+    /// Waits while another command runs it.
+    pub fn add_id(&mut self, api: &Api, id: &str) -> Result<()> {
+        if self.holder.extent.id.as_deref() != Some(id) {
             self.verify()?;
-            self.holder.extent.job = Some(id.to_owned());
+            self.holder.extent.id = Some(id.to_owned());
             await_turn(api, self.name, &self.holder.extent, Some(&self.holder), IfBusy::Wait)?;
         }
         Ok(())
@@ -136,7 +135,7 @@ fn spawn_renewer(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let connection = {
         let _context = runtime.enter();
-        Connection::new(config)
+        Api::new(config, std::convert::identity)
     };
 
     let renew = move || {
@@ -196,7 +195,7 @@ pub async fn remove(api: &JsonApi, name: &str, is_chosen: impl Fn(&Holder) -> bo
 /// lock, to the holders of the Lease `name`. Without `own`, it only waits. Returns `None` on success. If `if_busy`
 /// makes it give up, it returns the running command that is in the way.
 pub fn await_turn(
-    api: &Connection,
+    api: &Api,
     name: &str,
     extent: &Extent,
     own: Option<&Holder>,
@@ -208,9 +207,9 @@ pub fn await_turn(
 
     loop {
         let (lease, mut holders) = read(api, name).wait().with_context(failed)?;
-        let has_removed = observer.remove_dead(&mut holders, &lease);
+        let has_removed = observer.remove_dead(&mut holders);
         let blocks = |other: &&Holder| match other.is_this_process() {
-            true => if_busy == IfBusy::GiveUp && other.extent.is_same_job(extent),
+            true => if_busy == IfBusy::GiveUp && other.extent.has_same_id(extent),
             false => other.extent.overlaps(extent),
         };
 
@@ -231,9 +230,7 @@ pub fn await_turn(
             continue;
         };
 
-        let gives_up =
-            if_busy == IfBusy::GiveUp || if_busy == IfBusy::WaitUnlessLegacy && other.process.is_none();
-        if gives_up && observer.is_running(other) {
+        if if_busy == IfBusy::GiveUp && observer.is_running(other) {
             return Ok(Some(other.clone()));
         }
         // Say nothing during the first polls: most commands that lock a record are done before the next poll.
@@ -264,10 +261,8 @@ struct ObservedHolder {
 impl Observer {
     /// Records one poll of the Lease, and removes the killed commands from `holders`. Returns whether it has removed
     /// any.
-    fn remove_dead(&mut self, holders: &mut Vec<Holder>, lease: &Lease) -> bool {
+    fn remove_dead(&mut self, holders: &mut Vec<Holder>) -> bool {
         let earlier = std::mem::take(&mut self.seen);
-        let seconds = lease.spec.as_ref().and_then(|spec| spec.lease_duration_seconds).unwrap_or(0);
-        let silence_max = Duration::from_secs(seconds.max(0).unsigned_abs().into());
         let count = holders.len();
 
         holders.retain(|holder| {
@@ -278,7 +273,7 @@ impl Observer {
             self.seen.push(ObservedHolder { holder: holder.clone(), polls, silent_polls });
 
             let is_forgotten = Timestamp::now().duration_since(holder.renewed) > FORGOTTEN_AFTER;
-            holder.is_alive().unwrap_or(!is_forgotten && POLL_INTERVAL * silent_polls < silence_max)
+            holder.is_alive().unwrap_or(!is_forgotten && POLL_INTERVAL * silent_polls < SILENCE_MAX)
         });
         holders.len() < count
     }
@@ -292,13 +287,6 @@ impl Observer {
         holder.is_alive() == Some(true)
             || self.seen.iter().any(|seen| seen.holder.id == holder.id && seen.silent_polls < seen.polls)
     }
-}
-
-/// Reads the Lease `name` and its holders. A Lease that does not exist is returned as an empty Lease without holders.
-pub async fn read(api: &JsonApi, name: &str) -> Result<(Lease, Vec<Holder>), ApiError> {
-    let lease: Lease = api.find_object(SYSTEM, name).await?.unwrap_or_default();
-    let holders = holders::stored_in(&lease);
-    Ok((lease, holders))
 }
 
 /// Stores `holders` in the Lease, and creates the Lease if need be. Returns false if another command has written the
@@ -326,17 +314,15 @@ mod tests {
     #[test]
     fn a_holder_on_another_machine_is_removed_only_after_a_silence() {
         let mut holder = Holder { id: "other".into(), renewed: Timestamp::now(), ..Holder::default() };
-        let mut lease = Lease::default();
-        holders::store_in(&mut lease, std::slice::from_ref(&holder), holder.renewed);
         let mut observer = Observer::default();
 
         for _ in 0..30 {
-            assert!(!observer.remove_dead(&mut vec![holder.clone()], &lease));
+            assert!(!observer.remove_dead(&mut vec![holder.clone()]));
             assert!(!observer.is_running(&holder));
         }
 
         holder.renewed += RENEWAL_INTERVAL;
-        let polls = (0..99).find(|_| observer.remove_dead(&mut vec![holder.clone()], &lease));
+        let polls = (0..99).find(|_| observer.remove_dead(&mut vec![holder.clone()]));
         assert_eq!(POLL_INTERVAL * polls.unwrap(), SILENCE_MAX);
     }
 }

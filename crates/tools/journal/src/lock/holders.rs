@@ -1,11 +1,7 @@
-//! The commands that hold a lock, and the part of the cluster that each has locked. The crate `recovery` takes locks.
+//! The commands that hold a lock, and the part of the cluster that each has locked.
 //!
 //! All holders of a lock share one Lease in `kube-system`, and an annotation of the Lease lists them. So one atomic
-//! write both checks for a conflict and takes the lock. To Isopod 0.6.0, such a Lease has a single holder, and so its
-//! commands wait.
-
-mod extent;
-mod process;
+//! write both checks for a conflict and takes the lock.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,8 +14,9 @@ use serde::{Deserialize, Serialize};
 use terminal::{CommandLine, command};
 use tokio::time::{Instant, sleep};
 
-pub use self::extent::{Extent, Record};
-pub use self::process::Process;
+use super::process::Process;
+use crate::api::SYSTEM;
+use crate::extent::Extent;
 use crate::scope::Scope;
 
 /// The name of the Lease in `kube-system` that is the lock of all commands that change volumes, applications or
@@ -50,7 +47,7 @@ pub struct Holder {
     pub id: String,
     /// The arguments of the holder's `isopod` command line.
     pub command: Vec<String>,
-    /// The process that runs the command. `None` for a command of Isopod 0.6.0 or earlier, which does not record it.
+    /// The process that runs the command. `None` if the Lease's list of holders cannot be read.
     pub process: Option<Process>,
     pub since: Timestamp,
     pub renewed: Timestamp,
@@ -75,14 +72,14 @@ impl fmt::Display for Holder {
                 let line = command!("isopod", ..CommandLine::arguments(&self.command));
                 write!(f, "\"{line}\" on {machine} (process {id}")?
             }
-            None => write!(f, "a backup, restore or move of an earlier Isopod ({}", self.id)?,
+            None => write!(f, "an unknown command ({}", self.id)?,
         }
         write!(f, ", since {})", self.since.strftime("%F %T UTC"))
     }
 }
 
-/// Returns the commands that hold this Lease. A command of Isopod 0.6.0 or earlier is always the only holder, and
-/// counts as having locked the whole cluster.
+/// Returns the commands that hold this Lease. If the Lease is held but does not say by which commands, its
+/// holder counts as having locked the whole cluster.
 pub fn stored_in(lease: &Lease) -> Vec<Holder> {
     let spec = lease.spec.clone().unwrap_or_default();
     let identity = spec.holder_identity.unwrap_or_default();
@@ -90,7 +87,6 @@ pub fn stored_in(lease: &Lease) -> Vec<Holder> {
         return Vec::new();
     }
 
-    // Isopod 0.6.0 leaves the annotation in place when it takes the Lease.
     let listed = lease.metadata.annotations.as_ref().and_then(|all| all.get(ANNOTATION));
     let listed = listed.filter(|_| identity == SHARED_IDENTITY);
     listed.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_else(|| {
@@ -129,38 +125,44 @@ pub fn store_in(lease: &mut Lease, holders: &[Holder], now: Timestamp) {
     annotations.insert(ANNOTATION.into(), serde_json::json!(holders).to_string());
 }
 
-/// Returns the applications, namespaces or cluster that other running processes have locked for their jobs in the
-/// journal. Empty if the user cannot read the Lease.
-pub(crate) async fn scopes_of_others(api: &JsonApi) -> Vec<Scope> {
-    let lease = api.find_object::<Lease>(Some("kube-system"), CHANGES).await.ok().flatten();
-    let mut holders = stored_in(&lease.unwrap_or_default());
+/// Reads the Lease `name` and its holders. A Lease that does not exist is returned as an empty Lease without holders.
+pub(super) async fn read(api: &JsonApi, name: &str) -> Result<(Lease, Vec<Holder>), ApiError> {
+    let lease: Lease = api.find_object(SYSTEM, name).await?.unwrap_or_default();
+    let holders = stored_in(&lease);
+    Ok((lease, holders))
+}
+
+/// Returns the scopes that other running processes have locked for their entries. Empty if the user cannot read the
+/// Lease.
+pub async fn scopes_of_others(api: &JsonApi) -> Vec<Scope> {
+    let (_, mut holders) = read(api, CHANGES).await.unwrap_or_default();
     holders.retain(|holder| {
         let is_recent = holder.renewed > Timestamp::now() - REPORTED_SILENCE_MAX;
-        holder.extent.job.is_some() && !holder.is_this_process() && holder.is_alive().unwrap_or(is_recent)
+        holder.extent.id.is_some() && !holder.is_this_process() && holder.is_alive().unwrap_or(is_recent)
     });
     holders.into_iter().flat_map(|holder| holder.extent.scopes).collect()
 }
 
-/// Returns the first command that holds the lock (the Lease `name` in `kube-system`) and that `is_chosen` accepts, if
-/// it still runs. A killed command stays in the Lease, so for a holder on another machine this function waits for a
-/// renewal. `None` if no such command runs, or if the user may not read the Lease.
-pub async fn find_running(
-    api: &JsonApi,
-    name: &str,
-    is_chosen: impl Fn(&Holder) -> bool,
-) -> Result<Option<Holder>, ApiError> {
+/// Whether a command is running the entry with this ID. This can take some seconds if the command is on another machine.
+pub async fn is_running(api: &JsonApi, entry: &str) -> Result<bool, ApiError> {
+    is_locked(api, |extent| extent.id.as_deref() == Some(entry)).await
+}
+
+/// Whether a running command has locked an extent that `is_chosen` accepts. A killed command stays in the Lease, so for
+/// a holder on another machine this function waits for a renewal. False if the user may not read the Lease.
+pub async fn is_locked(api: &JsonApi, is_chosen: impl Fn(&Extent) -> bool) -> Result<bool, ApiError> {
     let find = async || {
-        let lease = match api.find_object::<Lease>(Some("kube-system"), name).await {
-            Err(error) if error.code() == Some(403) => None,
-            lease => lease?,
+        let holders = match read(api, CHANGES).await {
+            Err(error) if error.code() == Some(403) => Vec::new(),
+            read => read?.1,
         };
-        let mut holders = stored_in(&lease.unwrap_or_default()).into_iter();
-        Ok::<_, ApiError>(holders.find(|holder| is_chosen(holder) && holder.is_alive() != Some(false)))
+        let is_found = |holder: &Holder| is_chosen(&holder.extent) && holder.is_alive() != Some(false);
+        Ok::<_, ApiError>(holders.into_iter().find(is_found))
     };
 
-    let Some(first) = find().await? else { return Ok(None) };
+    let Some(first) = find().await? else { return Ok(false) };
     if first.is_alive() == Some(true) {
-        return Ok(Some(first));
+        return Ok(true);
     }
 
     let silence = Timestamp::now().duration_since(first.renewed).try_into().unwrap_or_default();
@@ -169,10 +171,10 @@ pub async fn find_running(
         sleep(POLL_INTERVAL).await;
         match find().await? {
             Some(later) if later == first => {}
-            later => return Ok(later),
+            later => return Ok(later.is_some()),
         }
     }
-    Ok(None)
+    Ok(false)
 }
 
 #[cfg(test)]
@@ -180,6 +182,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::extent::Record;
 
     #[test]
     fn the_first_format_of_the_holders_is_read_and_written() {

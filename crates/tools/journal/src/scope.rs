@@ -4,8 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Application;
-
 /// The part of the cluster that a restore, update, move or undo changes and locks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -16,10 +14,6 @@ pub enum Scope {
 }
 
 impl Scope {
-    pub fn of(application: &Application) -> Scope {
-        Scope::Application { namespace: application.namespace.clone(), name: application.name.clone() }
-    }
-
     /// Whether everything in `other` is in this scope too.
     pub fn contains(&self, other: &Scope) -> bool {
         match (self, other) {

@@ -34,7 +34,7 @@ impl<F: Future> Wait for F {}
 
 /// Calls `call` and returns its result, unless another thread has called [`freeze_other_threads`]. In that case, this
 /// thread blocks for ever, before or after the call.
-pub(crate) fn unless_frozen<T>(call: impl FnOnce() -> T) -> T {
+pub fn unless_frozen<T>(call: impl FnOnce() -> T) -> T {
     let must_stop = || IS_FROZEN.load(Ordering::SeqCst) && !HAS_FROZEN_OTHERS.get();
 
     CALLS_IN_PROGRESS.fetch_add(1, Ordering::SeqCst);
@@ -51,7 +51,7 @@ pub(crate) fn unless_frozen<T>(call: impl FnOnce() -> T) -> T {
 
 /// Stops all other threads for good at their next API or node request, so that the caller can end their work
 /// undisturbed after a signal.
-pub(crate) fn freeze_other_threads() {
+pub fn freeze_other_threads() {
     HAS_FROZEN_OTHERS.set(true);
     IS_FROZEN.store(true, Ordering::SeqCst);
 

@@ -1,11 +1,6 @@
 //! The summary of an update in the journal, for commands that list changes or report unfinished work.
-//!
-//! An update's entry has its record in [`Job::update`]. While the entry is open, that record has further fields, which
-//! the crate `update` defines. A closed entry keeps only the [`UpdateSummary`].
 
 use serde::{Deserialize, Serialize};
-
-use crate::jobs::Job;
 
 /// Which images an update has changed, and how it has ended.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -43,29 +38,18 @@ pub enum UpdateOutcome {
     /// The application passed the health check with the new images, so the update kept them.
     Held,
     /// The update undid its change of the images, and left the data as the new version had left it.
-    ImagesTakenBack,
-    /// The update undid its change of the images, and restored the data from the backup in [`Job::source`].
-    ImagesAndDataTakenBack,
+    #[serde(rename = "imagesTakenBack")]
+    ImagesUndone,
+    /// The update undid its change of the images, and restored the data from the backup from before the update.
+    #[serde(rename = "imagesAndDataTakenBack")]
+    ImagesAndDataUndone,
     /// The update stopped where it stood, because somebody else had changed one of its images.
     Superseded,
 }
 
 impl UpdateOutcome {
     /// Whether the update has itself put the application's old images back, so that nothing is left to undo.
-    pub fn is_taken_back(self) -> bool {
-        matches!(self, UpdateOutcome::ImagesTakenBack | UpdateOutcome::ImagesAndDataTakenBack)
+    pub fn is_undone(self) -> bool {
+        matches!(self, UpdateOutcome::ImagesUndone | UpdateOutcome::ImagesAndDataUndone)
     }
-}
-
-impl UpdateSummary {
-    /// Reads the summary from an update's journal entry, finished or not. `None` if `job` is no update, or if its
-    /// record is damaged.
-    pub fn of(job: &Job) -> Option<UpdateSummary> {
-        UpdateSummary::deserialize(job.update.as_ref()?).ok()
-    }
-}
-
-/// Returns the arguments of the `isopod` command that continues an application's update.
-pub fn command(namespace: &str, application: &str) -> Vec<String> {
-    ["update", "-n", namespace, application].map(str::to_owned).into()
 }

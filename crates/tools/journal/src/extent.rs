@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::place::Place;
 use crate::scope::Scope;
 
 /// The part of the cluster that a command has locked.
@@ -15,9 +16,9 @@ use crate::scope::Scope;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Extent {
-    /// The ID of the journal's job (a restore, update, move or undo) that the command runs, so that no second command
-    /// runs it too. `None` if the lock is for no job.
-    pub job: Option<String>,
+    /// The ID of the entry or step that the command runs, so that no second command runs it too.
+    #[serde(rename = "job")]
+    pub id: Option<String>,
     pub scopes: BTreeSet<Scope>,
     /// The locked volumes: names of PersistentVolumes, and claims such as `shop/data`.
     pub volumes: BTreeSet<String>,
@@ -47,6 +48,21 @@ impl Extent {
         Extent { scopes: scopes.into_iter().collect(), ..Extent::default() }
     }
 
+    /// The extent of the entry or step `id`, which is empty for a new one, with these places.
+    pub fn of_places<'a>(id: &str, places: impl IntoIterator<Item = &'a Place>) -> Extent {
+        let mut extent = Extent { id: (!id.is_empty()).then(|| id.to_owned()), ..Extent::default() };
+
+        for place in places {
+            let claim = place.claim.as_ref().map(|(namespace, name)| format!("{namespace}/{name}"));
+            extent.volumes.insert(place.key.clone());
+            extent.volumes.extend(claim.into_iter().chain(place.static_claim.clone()));
+
+            let paths = place.held.iter().chain([&place.path]).filter(|path| !path.is_empty());
+            extent.paths.extend(paths.map(|path| (place.node.clone(), path.clone())));
+        }
+        extent
+    }
+
     pub fn of_record(record: Record) -> Extent {
         Extent { record: Some(record), ..Extent::default() }
     }
@@ -59,14 +75,14 @@ impl Extent {
         self.scopes.contains(&Scope::Cluster)
             || other.scopes.contains(&Scope::Cluster)
             || self.scopes.iter().any(|own| other.scopes.iter().any(|scope| own.overlaps(scope)))
-            || self.is_same_job(other)
+            || self.has_same_id(other)
             || !self.volumes.is_disjoint(&other.volumes)
             || shares_path
             || self.record.is_some() && self.record == other.record
     }
 
-    pub fn is_same_job(&self, other: &Extent) -> bool {
-        self.job.is_some() && self.job == other.job
+    pub fn has_same_id(&self, other: &Extent) -> bool {
+        self.id.is_some() && self.id == other.id
     }
 }
 
@@ -79,7 +95,6 @@ fn are_nested((node, path): &(String, String), (other_node, other_path): &(Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jobs::{Job, Place};
 
     #[test]
     fn only_commands_on_the_same_part_of_the_cluster_conflict() {
@@ -95,7 +110,7 @@ mod tests {
                 held: held.iter().map(ToString::to_string).collect(),
                 ..Place::default()
             };
-            Job { places: vec![place], ..Job::default() }.extent()
+            Extent::of_places("", [&place])
         };
         let record = Extent::of_record;
 
