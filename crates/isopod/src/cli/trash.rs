@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use application::jobs::Job;
 use backup::restore::UndoRestore;
 use futures::future::BoxFuture;
+use journal::Step;
 use recovery::connection::Connection;
 use recovery::trash::{self, Request};
 use terminal::{Consent, Output};
@@ -92,12 +92,17 @@ impl trash::Cluster for Installation {
         Installation::name_for_plan(self)
     }
 
-    async fn undo_restore(&self, job: &Job, consent: Consent, wait_timeout: Option<Duration>) -> Result<()> {
+    async fn undo_restore(
+        &self,
+        step: &Step,
+        consent: Consent,
+        wait_timeout: Option<Duration>,
+    ) -> Result<()> {
         let api = &Connection::new(self.kube_config().await?)?;
         let config = local_backups(self);
         let cluster = &self.name_for_plan();
 
         let undo = UndoRestore { config: config.as_ref(), api, cluster, consent, wait_timeout };
-        tokio::task::block_in_place(|| undo.run(job))
+        tokio::task::block_in_place(|| undo.run(step))
     }
 }

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, ensure};
 use application::advice;
+use journal::lock::Lock;
 use recovery::abandon::Abandonment;
 use recovery::connection::Connection;
-use recovery::lock::Lock;
 use recovery::{rebind, say};
 use terminal::{Consent, Steps};
 
@@ -33,7 +33,7 @@ pub fn abandon(config: &Config, api: &Connection, cluster: &str, options: &Aband
         return Ok(());
     }
 
-    let lock = Lock::take_extent(api, config.server(), plan.extent())?;
+    let lock = Lock::take_extent(api, &config.data_dir, plan.extent())?;
     rebind::complete(api, &lock)?;
     let present = Abandonment::plan(api, entry)?;
     ensure!(

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
-use application::jobs::{self, Scope};
 use application::{Application, Data, Listing, Storage};
+use journal::lock::Extent;
+use journal::{Place, Scope};
 use recovery::connection::Connection;
-use recovery::lock::Extent;
 use recovery::roots::Root;
 use recovery::volumes::normalized;
 use recovery::wait::Wait;
@@ -205,9 +205,9 @@ pub fn find_application<'a>(
 }
 
 /// The scopes of a change to a place: the applications that use the place, or else its `namespace`.
-pub fn scopes_of(listing: &Listing, place: &jobs::Place, namespace: &str) -> Vec<Scope> {
-    let users = listing.applications.iter().filter(|application| place.belongs_to(application));
-    let scopes: Vec<Scope> = users.map(Scope::of).collect();
+pub fn scopes_of(listing: &Listing, place: &Place, namespace: &str) -> Vec<Scope> {
+    let users = listing.applications.iter().filter(|application| application.has_data_in(place));
+    let scopes: Vec<Scope> = users.map(Application::scope).collect();
     if scopes.is_empty() { vec![Scope::Namespace(namespace.into())] } else { scopes }
 }
 

@@ -2,9 +2,9 @@
 //! counts as a backup of the cluster.
 
 use anyhow::Result;
+use journal::Journal;
 use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
-use recovery::journal::Journal;
 use recovery::{records, volumes};
 use serde_json::{Map, Value, json};
 
@@ -31,9 +31,8 @@ pub(crate) fn record(api: &Connection, backup: &Backup, index: &Index, repositor
 
 /// Removes the entries that vouch for one of the `deleted` backups, here and in the journal.
 pub(crate) fn forget(api: &Connection, deleted: &[&Backup]) -> Result<()> {
-    let mut journal = Journal::load(api)?;
-    journal.forget_backups(&deleted.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>());
-    journal.save(api)?;
+    let names: Vec<&str> = deleted.iter().map(|backup| backup.name.as_str()).collect();
+    Journal::edit(api, |journal| journal.forget_backups(&names))?;
 
     let stored = records::load(api, CONFIG_MAP)?.unwrap_or_default();
     let removals = removals(&stored, deleted);

@@ -16,13 +16,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use ::application::advice;
-use ::application::jobs::Job;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use journal::lock::{Extent, Loan, Lock, Overtaken};
+use journal::{Journal, Place, Step};
 use recovery::connection::Connection;
 use recovery::executor;
-use recovery::journal::Journal;
-use recovery::lock::{Extent, Loan, Lock, Overtaken};
 use recovery::say;
 use volume_copy::Images;
 
@@ -143,13 +142,13 @@ fn create_despite_updates(
     target: Target,
 ) -> Result<Attempt> {
     loop {
-        let mut earlier = Vec::new();
+        let mut earlier = Journal::default();
         match create_once(config, api, server, options, target, &mut earlier) {
             Err(error) if error.is::<Overtaken>() => {}
             outcome => return outcome,
         }
 
-        if options.if_due || !has_only_updates(&Journal::load(api)?.jobs, &earlier) {
+        if options.if_due || !has_only_updates(&Journal::load(api)?, &earlier) {
             bail!(Overtaken);
         }
         say!("note: an update has interrupted the backup, which now starts again");
@@ -158,7 +157,7 @@ fn create_despite_updates(
 
 /// Makes one attempt at a backup of the whole cluster. Fails with [`Overtaken`] if another command has interrupted it.
 ///
-/// `earlier_jobs` is set to the journal's jobs as they were once the lock was taken. They include the jobs of the
+/// `earlier_journal` is set to the journal as it was once the lock was taken. It includes the entries of the
 /// commands that the backup has waited for.
 fn create_once(
     config: &Config,
@@ -166,11 +165,11 @@ fn create_once(
     server: &dyn Server,
     options: &CreateOptions,
     target: Target,
-    earlier_jobs: &mut Vec<Job>,
+    earlier_journal: &mut Journal,
 ) -> Result<Attempt> {
     let restic = &Restic::new(config)?;
     let schedule = config.flags.schedule()?;
-    let (transfers, lock) = Lock::take_with_transfers(api, config.server(), &Extent::cluster())?;
+    let (transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &Extent::cluster())?;
     let status = Status::load(api)?;
     let now = Timestamp::now();
 
@@ -199,14 +198,14 @@ fn create_once(
     };
 
     let earlier = run.prepare(&lock, &status, options);
-    earlier_jobs.clone_from(&run.journal.jobs);
+    earlier_journal.clone_from(&run.journal);
     // After a failed preparation, the backup keeps the lock. If the journal has work that cannot be completed, each
     // retry of that work would otherwise take the lock, and so end the backup.
     let is_prepared = earlier.is_ok() && run.index.failures.is_empty();
     let loan = if is_prepared { lock.lend(api)? } else { Loan::Refused(Box::new(lock)) };
     let saved = earlier.and_then(|earlier| run.save(server, &loan, &earlier, &status, options));
 
-    let mut lock = match loan.end(api, config.server()) {
+    let mut lock = match loan.end(api, &config.data_dir) {
         Ok(lock) => lock,
         Err(error) => return saved.and(Err(error)),
     };
@@ -222,7 +221,7 @@ fn create_once(
         Ok(Ok(Some(deleting))) => {
             let loan = lock.lend(api)?;
             let pruned = run.prune(deleting, &loan);
-            lock = loan.end(api, config.server())?;
+            lock = loan.end(api, &config.data_dir)?;
             run.conclude(pruned)
         }
         Ok(expiry) => run.conclude(expiry.map(drop)),
@@ -365,14 +364,14 @@ impl<'a> Run<'a> {
     }
 
     /// Gives up the unfinished restores of volumes and host paths that no longer exist, because no command can finish
-    /// them. Jobs that began or changed during the backup are left alone, because they may write to a volume that the
+    /// them. Steps that began or changed during the backup are left alone, because they may write to a volume that the
     /// backup does not know.
     fn abandon_vanished_places(&self) -> Result<()> {
-        let mut journal = Journal::load(self.api)?;
-        let vanished = journal.abandon(|job, place| {
-            self.journal.jobs.contains(job) && self.index.inventory.iter().all(|entry| entry.key != place.key)
-        });
-        if vanished.is_empty() { Ok(()) } else { journal.save(self.api) }
+        let has_vanished = |step: &Step, place: &Place| {
+            self.journal.step(&step.id) == Some(step)
+                && self.index.inventory.iter().all(|entry| entry.key != place.key)
+        };
+        Journal::edit(self.api, |journal| drop(journal.abandon(has_vanished))).map(drop)
     }
 
     fn warn_of_shared_disk(&self) {

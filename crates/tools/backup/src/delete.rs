@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use jiff::Timestamp;
+use journal::lock::{Extent, Loan, Lock, Overtaken, TransferLock};
 use recovery::connection::Connection;
-use recovery::lock::{Extent, Loan, Lock, Overtaken, TransferLock};
 use recovery::say;
 use terminal::{Consent, Steps, WithoutTerminal};
 
@@ -68,7 +68,7 @@ pub fn delete(
     drop(deleting);
 
     let Some(api) = api.filter(|_| !is_freed) else { return Ok(()) };
-    let _lock = recovery::lock::take_status(api)?;
+    let _lock = journal::lock::take_status(api)?;
     let mut status = Status::load(api)?;
     if status.is_usual(&restic.location()) {
         status.prune_deferred_since.get_or_insert(Timestamp::now());
@@ -84,8 +84,9 @@ fn exclude_others(
 ) -> Result<(RepositoryUse, Option<(TransferLock, Lock)>)> {
     loop {
         drop(RepositoryUse::delete(config)?);
-        let locks =
-            api.map(|api| Lock::take_with_transfers(api, config.server(), &Extent::cluster())).transpose()?;
+        let locks = api
+            .map(|api| Lock::take_with_transfers(api, &config.data_dir, &Extent::cluster()))
+            .transpose()?;
         if let Some(deleting) = RepositoryUse::try_delete(config)? {
             return Ok((deleting, locks));
         }

@@ -6,16 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use application::holders::{self, Holder, Record};
-use application::jobs::{self, Job};
 use backoff::Backoff;
 use client::{Client, JsonApi, Selection};
+use journal::lock::{self, Lock, Record};
+use journal::{CONFIG_MAP, Journal, Step};
 use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
 use recovery::executor;
-use recovery::journal::Journal;
-use recovery::lock::Lock;
-use recovery::rebind::{EARLIER_CONFIG_MAP, Rebinding};
+use recovery::rebind::Rebinding;
 use tokio::sync::Notify;
 
 use crate::config::Config;
@@ -32,26 +30,13 @@ pub async fn watch(client: &Client, command: impl Fn() -> Command) -> Result<()>
 
 async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Result<()> {
     let changed = Arc::new(Notify::new());
-    let [rebinding, journal] = [EARLIER_CONFIG_MAP, jobs::CONFIG_MAP].map(|name| {
-        let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={name}"));
-        let informer = client.informer_selected::<ConfigMap>(selection);
-        let notify = changed.clone();
-        informer.subscribe(move |_| notify.notify_one());
-        informer
-    });
-    let find_work = || {
-        let jobs: Vec<Job> = journal.list_typed(None).iter().flat_map(jobs::stored_in).collect();
-        let journal = Journal::from(jobs);
-        Work {
-            has_rebinding: !rebinding.is_empty() || journal.jobs.iter().any(|job| job.rebinding.is_some()),
-            endable: journal
-                .jobs
-                .iter()
-                .filter(|job| journal.can_cancel(job) || journal.can_close(job))
-                .cloned()
-                .collect(),
-        }
-    };
+    let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={CONFIG_MAP}"));
+    let informer = client.informer_selected::<ConfigMap>(selection);
+    let notify = changed.clone();
+    informer.subscribe(move |_| notify.notify_one());
+
+    let find_work =
+        || Endable::in_journal(&Journal::stored_in(&informer.list_typed(None).pop().unwrap_or_default()));
     let api = JsonApi::new(client.kube());
 
     loop {
@@ -78,29 +63,37 @@ async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Re
 }
 
 /// The unfinished work that the server can end, once its command is gone.
-struct Work {
+struct Endable {
     has_rebinding: bool,
-    endable: Vec<Job>,
+    /// The IDs of the entries that can be closed, or have a step that can be cancelled.
+    entries: Vec<String>,
 }
 
-impl Work {
+impl Endable {
+    fn in_journal(journal: &Journal) -> Endable {
+        let entries = journal
+            .entries()
+            .filter(|entry| entry.can_be_closed() || entry.steps().any(Step::can_be_cancelled));
+        Endable {
+            has_rebinding: journal.rebinding().is_some(),
+            entries: entries.map(|entry| entry.id.clone()).collect(),
+        }
+    }
+
     fn is_empty(&self) -> bool {
-        !self.has_rebinding && self.endable.is_empty()
+        !self.has_rebinding && self.entries.is_empty()
     }
 
     /// Whether any of it has lost its command.
     async fn is_abandoned(&self, api: &JsonApi) -> Result<bool> {
-        for job in &self.endable {
-            if !jobs::is_running(api, job).await? {
+        for id in &self.entries {
+            if !lock::is_running(api, id).await? {
                 return Ok(true);
             }
         }
-        Ok(self.has_rebinding && holders::find_running(api, holders::CHANGES, is_rebinding).await?.is_none())
+        Ok(self.has_rebinding
+            && !lock::is_locked(api, |extent| extent.record == Some(Record::Rebinding)).await?)
     }
-}
-
-fn is_rebinding(holder: &Holder) -> bool {
-    holder.extent.record == Some(Record::Rebinding)
 }
 
 async fn run(command: Command) -> Result<()> {
@@ -116,11 +109,11 @@ async fn run(command: Command) -> Result<()> {
 /// arrived, and a restore that has changed nothing is cancelled.
 pub fn complete(config: &Config, api: &Connection) -> Result<()> {
     ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");
-    let lock = Lock::reserve(api, config.server())?;
-    let rebindings = Rebinding::load(api, &lock)?;
+    let lock = Lock::reserve(api, &config.data_dir)?;
+    let rebinding = Rebinding::load(api, &lock)?;
 
     // A restored snapshot can bring back an outdated rebinding, and only the nodes know where the files are by now.
-    for volume in rebindings.iter().flat_map(|rebinding| &rebinding.volumes) {
+    for volume in &rebinding.volumes {
         let connection = api.connect(volume.node()).with_context(|| format!("look for {volume}"))?;
         let is_there = volume_copy::client::exists(connection, Path::new(volume.path()))?;
         ensure!(

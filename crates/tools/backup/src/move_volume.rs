@@ -6,12 +6,11 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
 use application::check::{Check, Promise};
-use application::jobs::{self, Job, Kind, Scope};
+use journal::lock::{Extent, Lock};
+use journal::{Action, Entry, Journal, Place, Scope, Step, Work};
 use recovery::connection::Connection;
-use recovery::entry::Entry;
-use recovery::executor::{self, Executor, Stop, Work};
-use recovery::journal::Journal;
-use recovery::lock::{Extent, Lock};
+use recovery::entry::OpenEntry;
+use recovery::executor::{self, Executor, PlannedStep, Stop};
 use recovery::projects::{self, is_service};
 use recovery::rebind::{self, Rebinding, find_claim, users};
 use recovery::roots::{Root, name_on_node};
@@ -98,7 +97,7 @@ fn prepare(api: &Connection, options: &MoveOptions) -> Result<(Vec<Volume>, Node
     let volumes = chosen(api, &all, options)?;
     let journal = Journal::load(api)?;
     let is_restoring =
-        |volume: &&Volume| journal.unfinished_job(volume.name()).is_some_and(|job| job.has_changed);
+        |volume: &&Volume| journal.unfinished_step(volume.name()).is_some_and(Step::has_changed);
     if let Some(volume) = volumes.iter().find(is_restoring) {
         bail!("the restore of {volume} is unfinished. Repeat it first");
     }
@@ -116,7 +115,7 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
 fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOptions) -> Result<()> {
     let scopes = scopes_of_claims(api, options)?;
     let extent = Extent::of_scopes(scopes.iter().cloned());
-    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &extent)?;
+    let (_transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &extent)?;
     options.claims.iter().try_for_each(|claim| check.cover(options.key_of(claim).0).wait())?;
     executor::clean_up(api, &lock)?;
 
@@ -127,11 +126,11 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
 
     let suffix = format!("-{}", &short_hash(&[&jiff::Timestamp::now().to_string()])[..6]);
     let moving = Move { api, lock: &lock, check, volumes: &volumes, target: &target, suffix };
-    let mut entry = Entry::open(api, moving.job(scopes))?;
+    let mut entry = OpenEntry::open(api, moving.entry(scopes))?;
     let outcome = moving.run(&mut entry);
 
     // If the rebinding could not be completed, the entry stays open, and the servers keep trying.
-    let can_close = Journal::load(api).map(|journal| journal.can_close(entry.job()));
+    let can_close = entry.load().map(|stored| stored.can_be_closed());
     outcome.and(can_close.and_then(|can_close| if can_close { entry.close() } else { Ok(()) }))?;
 
     for volume in &volumes {
@@ -147,7 +146,7 @@ fn scopes_of_claims(api: &Connection, options: &MoveOptions) -> Result<BTreeSet<
     let listing = read_applications(api)?;
     let keys = options.claims.iter().map(|claim| options.key_of(claim));
     let scopes = keys.flat_map(|(namespace, name)| {
-        let place = jobs::Place { label: format!("{namespace}/{name}"), ..jobs::Place::default() };
+        let place = Place { label: format!("{namespace}/{name}"), ..Place::default() };
         scopes_of(&listing, &place, namespace)
     });
     Ok(scopes.collect())
@@ -299,17 +298,20 @@ fn check_unused(volume: &Volume, report: &Report) -> Result<()> {
 }
 
 impl Move<'_> {
-    /// The job of the move's entry in the journal.
-    fn job(&self, scopes: BTreeSet<Scope>) -> Job {
+    /// The move's entry in the journal.
+    fn entry(&self, scopes: BTreeSet<Scope>) -> Entry {
         let claims = self.volumes.iter().map(Volume::to_string);
         let words = ["volume", "move", "--to", self.target.name()].map(str::to_owned);
         let command = words.into_iter().chain(claims).collect();
 
-        let subjects = self.volumes.iter().map(Volume::to_string).collect();
-        Job { kind: Kind::Move, command, scopes, subjects, ..Job::default() }
+        Entry::new(
+            Work::Move { claims: self.volumes.iter().map(Volume::to_string).collect() },
+            command,
+            scopes,
+        )
     }
 
-    fn run(&self, entry: &mut Entry) -> Result<()> {
+    fn run(&self, entry: &mut OpenEntry) -> Result<()> {
         let to = self.target.name();
         for volume in self.volumes {
             if let Err(error) = copy_images(self.api, volume, to) {
@@ -323,9 +325,13 @@ impl Move<'_> {
 
         // Its claims take no pods while they have no PersistentVolumes, so no path has to be held.
         let roots: Vec<Root> = self.volumes.iter().cloned().map(Root::Volume).collect();
-        let mut work =
-            Work::new(Kind::Move, entry.job().command.clone(), roots.iter().collect(), Stop::NoPods);
-        work.job.part_of = Some(entry.job().id.clone());
+        let mut work = PlannedStep::new(
+            Action::Move,
+            entry.entry().command.clone(),
+            roots.iter().collect(),
+            Stop::NoPods,
+        );
+        work.step.part_of = Some(entry.entry().id.clone());
         Executor::on_server(self.api, self.check, self.lock).run(
             work,
             |_, _| Ok(()),
@@ -366,14 +372,14 @@ impl Move<'_> {
     /// Stops the pods, and sends the last changes.
     ///
     /// The saved rebinding leads back to the old node until the last step, which turns it towards the new one.
-    fn switch(&self, entry: &mut Entry, begun: Vec<Transfer<'_>>) -> Result<()> {
+    fn switch(&self, entry: &mut OpenEntry, begun: Vec<Transfer<'_>>) -> Result<()> {
         let abandoned_copy = |volume: &Volume| {
             let path = Path::new(volume.path()).with_file_name(volume.new_directory(&self.suffix));
             self.released(&volume.placed(self.target, &path))
         };
         let released = self.volumes.iter().map(abandoned_copy).collect();
         let mut rebinding = Rebinding {
-            part_of: Some(entry.job().id.clone()),
+            part_of: Some(entry.entry().id.clone()),
             volumes: self.volumes.to_vec(),
             released,
             ..Rebinding::default()
@@ -409,7 +415,7 @@ impl Move<'_> {
         rebinding.projects = projects.into_iter().collect();
         rebinding.released = self.volumes.iter().map(|volume| self.released(volume)).collect();
 
-        entry.record(|job| job.has_changed = true)?;
+        entry.begin_changes()?;
         rebinding.save(self.api, self.lock)
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use application::jobs::KEPT_FOR;
 use jiff::{SignedDuration, Timestamp};
+use journal::KEPT_FOR;
 
 use crate::catalog::{Backup, Catalog, State};
 use crate::lineage::Lineage;

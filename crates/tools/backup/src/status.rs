@@ -204,7 +204,7 @@ impl Status {
     /// Records that a restore has just ended, which postpones a due backup by up to an hour. The backup's hooks could
     /// overwrite a restored dump that the user has yet to load.
     pub(crate) fn record_restore(api: &Connection) -> Result<()> {
-        let _lock = recovery::lock::take_status(api)?;
+        let _lock = journal::lock::take_status(api)?;
         Status { last_restore: Some(Timestamp::now()), ..Status::load(api)? }.save(api)
     }
 
@@ -216,7 +216,7 @@ impl Status {
     /// Records the outcome of an attempt to back up to the second repository; `failure` is `None` for a success. The
     /// outcome stands until the next such attempt.
     pub(crate) fn record_second_attempt(api: &Connection, failure: Option<String>) -> Result<()> {
-        let _lock = recovery::lock::take_status(api)?;
+        let _lock = journal::lock::take_status(api)?;
         let mut status = Status::load(api)?;
         if failure.is_none() {
             status.second.behind_since = None;

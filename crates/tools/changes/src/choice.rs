@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use application::advice;
-use application::jobs::Job;
-use application::updates::UpdateOutcome;
 use application::verdict::Unfinished;
 use history::{Change, ChangeKind, ChangeState};
 use jiff::{SignedDuration, Timestamp};
+use journal::updates::UpdateOutcome;
+use journal::{Action, Step};
 use recovery::object::Id;
 use terminal::{CommandLine, command, printable};
 
@@ -21,9 +21,9 @@ pub enum Choice {
     /// Return objects to their state before a change. With `None`, the list has chosen no change: the history of the
     /// objects is then searched for the last change, and explains it if there is none.
     Objects(Option<Reversal>),
-    /// Restore the files, and the values of Secrets and ConfigMaps, that the restores or undos recorded in `jobs` have
+    /// Restore the files, and the values of Secrets and ConfigMaps, that the restores or undos recorded in `steps` have
     /// replaced, in this order. `notes` are printed for the user.
-    Files { jobs: Vec<Job>, notes: Vec<String> },
+    Files { steps: Vec<Step>, notes: Vec<String> },
     /// Let the crate `update` undo the application's unfinished `isopod update`.
     UnfinishedUpdate,
     /// Change nothing and print this reason, which is no error.
@@ -69,9 +69,7 @@ impl Changes {
     pub(super) fn shown(&self) -> Vec<Change> {
         let with_undo_command = |(index, item): (usize, &Item)| {
             let has_undo_command = match self.choice_at(index) {
-                Choice::Files { jobs, .. } => {
-                    jobs.iter().any(|job| job.restore_command_from_trash().is_some())
-                }
+                Choice::Files { steps, .. } => steps.iter().any(|step| step.trash_command().is_some()),
                 Choice::Objects(_) => !item.is_creation,
                 Choice::UnfinishedUpdate => true,
                 Choice::Nothing(_) | Choice::Refuse(_) => false,
@@ -104,14 +102,13 @@ impl Changes {
         let blocks_pods = |item: &Item| {
             item.change.state == ChangeState::Unfinished
                 && !item.is_passed_over()
-                && (item.change.kind == ChangeKind::Update
-                    || item.jobs.iter().any(|job| job.unfinished_places().next().is_some()))
+                && (item.change.kind == ChangeKind::Update || item.steps().any(|step| !step.is_finished()))
         };
         let last = self.items.iter().rposition(blocks_pods).or_else(|| self.last_before(self.items.len()));
         let Some(index) = last else { return Choice::Objects(None) };
 
         let item = &self.items[index];
-        if item.change.state == ChangeState::Done && item.change.time < self.begins && !item.jobs.is_empty() {
+        if item.change.state == ChangeState::Done && item.change.time < self.begins && item.entry.is_some() {
             return Choice::Refuse(format!(
                 "nothing was changed: the history of objects does not reach back to {}, so there may have been later \
                  changes. To undo that change all the same, run: {}",
@@ -127,13 +124,12 @@ impl Changes {
     /// change.
     pub fn interrupted_rollback(&self, reversal: Option<&Reversal>) -> Option<String> {
         let undos = self.items.iter().filter(|item| {
-            let target = item.jobs.first().and_then(|entry| entry.takes_back.as_ref());
+            let target = item.entry.as_ref().and_then(journal::Entry::undoes);
             item.change.kind == ChangeKind::Undo
-                && target.is_none_or(|target| reversal.is_some_and(|reversal| reversal.id == *target))
+                && target.is_none_or(|target| reversal.is_some_and(|reversal| reversal.id == target))
         });
-        let mut jobs =
-            undos.flat_map(|item| &item.jobs).filter(|job| job.kind == application::jobs::Kind::Step);
-        jobs.find(|job| job.has_changed && job.unfinished_places().next().is_some())?.source.clone()
+        let mut fills = undos.flat_map(Item::steps).filter(|step| matches!(step.action, Action::Fill(_)));
+        fills.find(|step| step.is_half_written())?.source_backup().map(str::to_owned)
     }
 
     /// For `undo --to TIME`: finds the first update that wrote objects after `time`, and that is still in effect or was
@@ -149,7 +145,7 @@ impl Changes {
             }
         }
 
-        let first = kept.pop().filter(|first| !first.jobs.is_empty() || !kept.is_empty())?;
+        let first = kept.pop().filter(|first| first.entry.is_some() || !kept.is_empty())?;
         Some(FirstUpdate { id: first.change.id.clone(), backup: first.backup_before() })
     }
 
@@ -182,12 +178,12 @@ impl Changes {
             (ChangeState::Cancelled, Some(target)) if previous == Some(target) => self.choice_at(target),
             (ChangeState::Cancelled, _) => self.choice_at(index),
             (_, Some(target)) => self.choice_at(target),
-            (ChangeState::Unfinished, None) if item.reversible_jobs().next().is_some() => {
+            (ChangeState::Unfinished, None) if item.reversible_steps().next().is_some() => {
                 refuse_unfinished(item)
             }
             (ChangeState::Unfinished | ChangeState::Failed, None) => Choice::Objects(None),
             // An undo of a single object, or an interrupted one without an entry.
-            (_, None) if item.jobs.is_empty() && previous.is_none_or(|at| self.items[at].is_of_objects()) => {
+            (_, None) if item.entry.is_none() && previous.is_none_or(|at| self.items[at].is_of_objects()) => {
                 Choice::Objects(None)
             }
             (_, None) => {
@@ -212,7 +208,7 @@ impl Changes {
             (ChangeKind::Restore, ChangeState::Unfinished) if item.is_of_objects() => refuse_unfinished(item),
             _ if item.is_of_objects() && item.returns_to.is_some() => self.choose_objects(index),
             (_, ChangeState::Undone) => self.undone_already(item),
-            _ if item.reversible_jobs().next().is_some() => self.choose_files(index),
+            _ if item.reversible_steps().next().is_some() => self.choose_files(index),
             (_, ChangeState::Unfinished) => refuse_unfinished(item),
             (ChangeKind::Restore, _) => Choice::Refuse(format!(
                 "nothing was changed: {what} has only created what was missing, and undo deletes no data. {}",
@@ -235,19 +231,18 @@ impl Changes {
     /// changes only cause a warning, because the present files go to the trash and are not lost.
     fn choose_files(&self, index: usize) -> Choice {
         let item = &self.items[index];
-        let mut jobs: Vec<Job> =
-            item.reversible_jobs().filter(|job| !item.undone_jobs.contains(&job.id)).cloned().collect();
-        jobs.reverse();
-        if jobs.is_empty() {
+        let mut steps: Vec<Step> =
+            item.reversible_steps().filter(|step| !item.undone_steps.contains(&step.id)).cloned().collect();
+        steps.reverse();
+        if steps.is_empty() {
             return refuse_unfinished(item);
         }
 
-        // A job that cannot be undone would only explain why, so it must not keep the other jobs from being undone.
-        let can_return = |job: &Job| {
-            job.restore_command_from_trash().is_some() || job.can_be_cancelled() || job.places.is_empty()
-        };
-        if jobs.iter().any(can_return) {
-            jobs.retain(can_return);
+        // A step that cannot be undone would only explain why, so it must not keep the other steps from being undone.
+        let can_return =
+            |step: &Step| step.trash_command().is_some() || step.can_be_cancelled() || step.places.is_empty();
+        if steps.iter().any(can_return) {
+            steps.retain(can_return);
         }
 
         let mut notes = vec![format!("This undoes {}.", describe(item))];
@@ -258,7 +253,7 @@ impl Changes {
             };
             notes.push(format!("warning: {} {effect}", describe(later)));
         }
-        Choice::Files { jobs, notes }
+        Choice::Files { steps, notes }
     }
 
     /// Plans the undo of the change at `index`, which has edited objects. Refuses if a later change that is still in
@@ -297,7 +292,7 @@ impl Changes {
             only: (!later.is_empty() || has_other_undo).then(|| item.objects.clone()),
             may_overwrite_undo: undos.all(concerns_later_change),
             backup: origin.backup_before(),
-            is_update_without_entry: origin.change.kind == ChangeKind::Update && origin.jobs.is_empty(),
+            is_update_without_entry: origin.change.kind == ChangeKind::Update && origin.entry.is_none(),
         }))
     }
 
@@ -352,7 +347,7 @@ impl Changes {
     }
 
     fn refuse_move(&self, item: &Item) -> Choice {
-        let places = item.jobs.iter().flat_map(|job| &job.places);
+        let places = item.steps().flat_map(|step| &step.places);
         let commands: BTreeSet<String> = places
             .map(|place| advice::isopod(command!("volume move", place.label, "--to", place.node)))
             .map(|command| format!("\nTo move a volume back, run: {command}"))
@@ -396,8 +391,8 @@ impl Item {
     /// The name of the backup whose data suits the images from before this change, if the journal has one.
     fn backup_before(&self) -> Option<String> {
         match self.change.kind {
-            ChangeKind::Update => self.jobs.first()?.source.clone(),
-            _ => self.jobs.iter().find_map(|job| Some(job.backup.as_ref()?.name.clone())),
+            ChangeKind::Update => self.entry.as_ref()?.backup().map(str::to_owned),
+            _ => self.steps().find_map(|step| Some(step.backup.as_ref()?.name.clone())),
         }
     }
 
@@ -408,19 +403,24 @@ impl Item {
         own.changes.iter().any(|change| earlier.changes.iter().any(|before| before.new == change.old))
     }
 
-    /// True if undoing this change could only edit objects, because it has no [`Item::reversible_jobs`]. False if the
+    /// True if undoing this change could only edit objects, because it has no [`Item::reversible_steps`]. False if the
     /// undo would restore replaced files, or values of Secrets and ConfigMaps.
     fn is_of_objects(&self) -> bool {
-        self.reversible_jobs().next().is_none()
+        self.reversible_steps().next().is_none()
     }
 }
 
 fn refuse_unfinished(item: &Item) -> Choice {
     let mut lines =
         vec![format!("nothing was changed: undo cannot end {}, which is unfinished.", describe(item))];
-    if let Some(entry) = item.jobs.first() {
-        lines.push(Unfinished::Job(Box::new(entry.clone())).advice());
-        lines.extend(entry.way_to_abandon().map(|command| format!("To give it up instead, run: {command}")));
+    if let Some(entry) = &item.entry {
+        lines.push(Unfinished::advice_to_run(&entry.command));
+        lines.extend(
+            entry
+                .abandon_command()
+                .map(advice::isopod)
+                .map(|command| format!("To give it up instead, run: {command}")),
+        );
     }
     Choice::Refuse(lines.join("\n"))
 }

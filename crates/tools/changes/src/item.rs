@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use application::jobs::{Job, Kind, Scope};
-use application::updates::{UpdateOutcome, UpdateSummary};
-use application::{Application, ObjectRef};
+use application::Application;
 use history::{Change, ChangeKind, ChangeState, Entry};
 use jiff::Timestamp;
+use journal::updates::{UpdateOutcome, UpdateSummary};
+use journal::{Action, Scope, State, Step, Work};
 use recovery::object::Id;
 
 use crate::story::{Story, stamp_id};
@@ -16,9 +16,8 @@ use crate::upgrade_from_0_7::Period;
 #[derive(Default)]
 pub(super) struct Item {
     pub change: Change,
-    /// The journal's records of the change: first that of the whole command (its entry), then those of its steps, the
-    /// oldest first. Empty if only the history of objects has the change.
-    pub jobs: Vec<Job>,
+    /// The change's entry in the journal. `None` if only the history of objects has the change.
+    pub entry: Option<journal::Entry>,
     /// The change's writes to objects, as indexes into [`Story::entries`].
     pub writes: Vec<usize>,
     /// When the change last wrote an object, or `None` if it wrote none. An update writes long after its journal entry
@@ -32,8 +31,8 @@ pub(super) struct Item {
     pub is_creation: bool,
     /// The objects that the change has created, deleted or left different.
     pub objects: BTreeSet<Id>,
-    /// The IDs among `jobs`, the journal's records of this change, whose work a later undo has reversed already.
-    pub undone_jobs: BTreeSet<String>,
+    /// The IDs of the change's steps whose work a later undo has reversed already.
+    pub undone_steps: BTreeSet<String>,
     /// The ID of the undo that has undone this change, or the change's own ID for an update that has undone itself.
     /// `None` if the change is not undone.
     pub undone_by: Option<String>,
@@ -42,29 +41,37 @@ pub(super) struct Item {
 }
 
 impl Item {
-    pub fn of_entry(entry: &Job, jobs: &[Job]) -> Item {
-        let steps = jobs.iter().filter(|step| step.part_of.as_ref() == Some(&entry.id));
-        let jobs: Vec<Job> = std::iter::once(entry).chain(steps).cloned().collect();
-
-        let kind = match entry.kind {
-            _ if entry.update.is_some() => ChangeKind::Update,
-            Kind::Move => ChangeKind::Move,
-            _ if jobs.iter().any(|job| job.kind == Kind::WayBack) => ChangeKind::Undo,
-            // The undo of a claim's deletion has no entry but the job that refills the claim.
-            Kind::Step if entry.is_from_trash => ChangeKind::Undo,
+    pub fn of_entry(entry: &journal::Entry) -> Item {
+        let kind = match (&entry.work, entry.own_step().map(|step| &step.action)) {
+            (Work::Update { .. }, _) => ChangeKind::Update,
+            (Work::Move { .. }, _) | (_, Some(Action::Move)) => ChangeKind::Move,
+            (Work::Undo { .. }, _) | (_, Some(Action::Undo(_))) => ChangeKind::Undo,
+            // The undo of a claim's deletion has no entry but the step that refills the claim.
+            (_, Some(Action::Fill(journal::Source::Trash(_)))) => ChangeKind::Undo,
             _ => ChangeKind::Restore,
         };
-        let state = match jobs.iter().all(Job::is_finished) {
-            false => ChangeState::Unfinished,
-            true if entry.is_cancelled => ChangeState::Cancelled,
-            true if entry.has_failed => ChangeState::Failed,
-            true => ChangeState::Done,
+        let state = match entry.state() {
+            State::Begun | State::Changing => ChangeState::Unfinished,
+            State::Cancelled => ChangeState::Cancelled,
+            State::Failed => ChangeState::Failed,
+            State::Done => ChangeState::Done,
         };
 
-        let time = entry.began.unwrap_or(entry.time);
-        let targets = jobs.iter().filter_map(|job| job.takes_back.clone()).collect();
-        let change = Change { id: entry.id.clone(), kind, time, state, ..Change::default() };
-        Item { change, jobs, targets, ..Item::default() }
+        let parts =
+            entry.steps().filter(|step| step.id != entry.id).filter_map(|step| step.undoes.as_deref());
+        let targets = entry.undoes().into_iter().chain(parts).map(str::to_owned).collect();
+        let change = Change { id: entry.id.clone(), kind, time: entry.began, state, ..Change::default() };
+        Item { change, entry: Some(entry.clone()), targets, ..Item::default() }
+    }
+
+    /// The steps of the change's entry, the oldest first.
+    pub fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.entry.iter().flat_map(journal::Entry::steps)
+    }
+
+    /// The names of the things that the change's entry restores or moves.
+    pub fn subjects(&self) -> impl Iterator<Item = &String> {
+        self.entry.iter().flat_map(journal::Entry::subjects)
     }
 
     pub fn of_write(kind: ChangeKind, first: &Entry) -> Item {
@@ -93,14 +100,14 @@ impl Item {
 
     /// When the journal last recorded the change, or `Timestamp::MAX` while it is unfinished. `None` without an entry.
     fn ended(&self) -> Option<Timestamp> {
-        let last = self.jobs.iter().map(|job| job.time).max()?;
+        let last = self.entry.as_ref()?.last_written();
         Some(if self.change.state == ChangeState::Unfinished { Timestamp::MAX } else { last })
     }
 
     /// Marks an update as undone if it failed and has set the old images again itself. Such an update has left nothing
     /// to undo.
     pub fn note_failed_update(&mut self) {
-        if self.update().and_then(|update| update.outcome).is_some_and(UpdateOutcome::is_taken_back) {
+        if self.update().and_then(|update| update.outcome).is_some_and(UpdateOutcome::is_undone) {
             (self.returns_to, self.objects) = (None, BTreeSet::new());
             self.undone_by = Some(self.change.id.clone());
         }
@@ -108,26 +115,25 @@ impl Item {
 
     /// The summary of the update that this change is. `None` unless the change is an update with a journal entry.
     pub fn update(&self) -> Option<UpdateSummary> {
-        UpdateSummary::of(self.jobs.first()?)
+        self.entry.as_ref()?.update()
     }
 
-    /// Whether `name` is the ID of one of the change's journal jobs, or the revision of one of its writes. Any of these
+    /// Whether `name` is the ID of the change's entry or of one of its steps, or the revision of one of its writes. Any of these
     /// identifies the change, because a running command knows only its own steps and writes.
     pub fn is_called(&self, name: &str) -> bool {
-        self.jobs.iter().any(|job| job.id == name)
+        self.entry.as_ref().is_some_and(|entry| entry.id == name)
+            || self.steps().any(|step| step.id == name)
             || name.parse().is_ok_and(|revision: u64| self.change.revisions.contains(&revision))
     }
 
-    /// Returns the change's jobs (records in the journal) that have replaced files, or values of Secrets and
-    /// ConfigMaps, which an undo restores. The oldest is first, and cancelled jobs do not count. The jobs of an update
+    /// Returns the change's steps that have replaced files, or values of Secrets and
+    /// ConfigMaps, which an undo restores. The oldest is first, and cancelled steps do not count. The steps of an update
     /// or of an update's undo are left out, because the files that they replaced suit only the other images.
-    pub fn reversible_jobs(&self) -> impl Iterator<Item = &Job> {
-        let is_alone =
-            matches!(&self.jobs[..], [job] if job.is_from_trash || self.change.kind == ChangeKind::Restore);
-        self.jobs.iter().filter(move |job| {
-            (is_alone || matches!(job.kind, Kind::Restore | Kind::WayBack))
-                && has_data(job)
-                && !job.is_cancelled
+    pub fn reversible_steps(&self) -> impl Iterator<Item = &Step> {
+        self.steps().filter(|step| {
+            let is_alone = step.id == self.change.id
+                && (step.is_from_trash() || self.change.kind == ChangeKind::Restore);
+            (is_alone || step.is_reversible()) && has_data(step) && !step.is_cancelled()
         })
     }
 
@@ -135,27 +141,28 @@ impl Item {
     /// next command has reversed, such as a Compose `down` before an `up`, and that next command only if the two
     /// together have changed nothing. It also skips a restore that was one step of a command which the journal lacks.
     pub fn is_passed_over(&self) -> bool {
-        match self.jobs.first() {
-            Some(entry) => entry.kind == Kind::Step && self.change.kind == ChangeKind::Restore,
+        match &self.entry {
+            Some(entry) => {
+                entry.own_step().is_some_and(|step| !step.is_reversible())
+                    && self.change.kind == ChangeKind::Restore
+            }
             None => self.returns_to.is_none(),
         }
     }
 
     fn scopes(&self) -> impl Iterator<Item = &Scope> {
-        self.jobs.iter().flat_map(|job| &job.scopes)
+        self.entry.iter().flat_map(|entry| &entry.scopes)
     }
 
     /// Whether the command of this journal entry may have written to the application's objects. The time of a write
     /// alone does not show that, because commands on other applications can run at the same time.
     pub fn may_have_written_to(&self, application: &Application) -> bool {
-        let own = Scope::of(application);
-        let mut values = self.jobs.iter().flat_map(|job| &job.values);
+        let own = application.scope();
+        let mut values = self.steps().flat_map(|step| &step.values);
 
         self.scopes().any(|scope| scope.contains(&own))
-            || self.jobs.iter().any(|job| job.concerns(application))
-            || values.any(|values| {
-                application.contains(&ObjectRef::new(&values.kind, &values.namespace, &values.name))
-            })
+            || self.steps().any(|step| application.is_restored_by(step))
+            || values.any(|values| application.has_values(values))
     }
 
     /// Whether this change belongs in the application's list of changes. It does if it has written the application's
@@ -164,14 +171,14 @@ impl Item {
         if let Some(update) = self.update().filter(|_| self.writes.is_empty()) {
             return (&update.namespace, &update.application) == (&application.namespace, &application.name);
         }
-        if !self.writes.is_empty() || self.jobs.iter().any(|job| job.concerns(application)) {
+        if !self.writes.is_empty() || self.steps().any(|step| application.is_restored_by(step)) {
             return true;
         }
 
         // A restore's scopes also have the applications that only had to stop for it. An application without workloads
         // does not show which files it uses.
-        let own = Scope::of(application);
-        let is_of_other_files = self.jobs.iter().any(has_data) && !application.workloads.is_empty();
+        let own = application.scope();
+        let is_of_other_files = self.steps().any(has_data) && !application.workloads.is_empty();
         let may_have_meant_it = self.change.state != ChangeState::Done;
         !is_of_other_files
             && self.scopes().any(|scope| *scope == own || may_have_meant_it && scope.contains(&own))
@@ -188,9 +195,8 @@ impl Item {
     /// `kind` and user, because anybody can copy a stamp.
     pub fn owns(&self, story: &Story, write: &Entry, kind: ChangeKind) -> bool {
         let Some(id) = stamp_id(write) else { return false };
-        if !self.jobs.is_empty() {
-            return self.change.state != ChangeState::Cancelled
-                && self.jobs.iter().any(|job| job.entry_id() == id);
+        if let Some(entry) = &self.entry {
+            return self.change.state != ChangeState::Cancelled && entry.id == id;
         }
 
         let first = &story.entries[self.writes[0]];
@@ -198,6 +204,6 @@ impl Item {
     }
 }
 
-fn has_data(job: &Job) -> bool {
-    !job.places.is_empty() || !job.values.is_empty()
+fn has_data(step: &Step) -> bool {
+    !step.places.is_empty() || !step.values.is_empty()
 }

@@ -34,13 +34,13 @@ use std::collections::BTreeSet;
 
 use application::Application;
 use application::image_version::Labels;
-use application::jobs::{self, Job};
 use application::versions::read_labels;
 use client::JsonApi;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use history::{Change, Entry, Query};
 use jiff::Timestamp;
+use journal::Journal;
 use recovery::error::cannot;
 
 pub use self::choice::{Choice, FirstUpdate, Reversal};
@@ -53,34 +53,32 @@ use self::story::{Story, read, stamp_id};
 /// Reads the changes of an application that the user may see, the oldest first.
 pub fn of(kube: kube::Client, application: Application) -> BoxFuture<'static, Result<Vec<Change>, Error>> {
     let reading = async move {
-        let jobs = read_journal(&JsonApi::new(kube.clone())).await?;
-        Ok(Changes::read(&kube, &jobs, &application).await?.shown())
+        let journal = read_journal(&JsonApi::new(kube.clone())).await?;
+        Ok(Changes::read(&kube, &journal, &application).await?.shown())
     };
     reading.boxed()
 }
 
-/// Returns the restore, update, move or undo that `job` is part of, whichever applications it concerns. `jobs` are all
-/// records of the journal. `None` if `job` is not among them.
-pub fn of_job(jobs: &[Job], job: &Job) -> Option<Change> {
-    let changes = Changes::of_journal(jobs);
-    changes.shown().into_iter().nth(changes.find(&job.id)?)
+/// Returns the restore, update, move or undo that has an entry or a step with this ID, whichever applications it
+/// concerns.
+pub fn of_id(journal: &Journal, id: &str) -> Option<Change> {
+    let changes = Changes::of_journal(journal);
+    changes.shown().into_iter().nth(changes.find(id)?)
 }
 
-/// Reads all jobs of the journal, which are its records of restores, updates, moves and undos. Returns an empty list if
-/// the user may not read the journal.
-pub async fn read_journal(api: &JsonApi) -> Result<Vec<Job>, Error> {
-    match jobs::read(api).await {
-        Err(error) if error.code() == Some(403) => Ok(Vec::new()),
-        read => Ok(read.map_err(cannot("read the journal of restores and updates".into()))?),
-    }
+/// Reads the journal, or returns an empty one if the user may not read it.
+pub async fn read_journal(api: &JsonApi) -> Result<Journal, Error> {
+    Ok(Journal::read_if_allowed(api)
+        .await
+        .map_err(cannot("read the journal of restores and updates".into()))?)
 }
 
 impl Changes {
-    /// Builds an application's list of changes from the history and the journal's `jobs`. If the server keeps no
+    /// Builds an application's list of changes from the history and the `journal`. If the server keeps no
     /// history, the list has only the changes in the journal.
     pub async fn read(
         kube: &kube::Client,
-        jobs: &[Job],
+        journal: &Journal,
         application: &Application,
     ) -> Result<Changes, Error> {
         let api = JsonApi::new(kube.clone());
@@ -92,7 +90,7 @@ impl Changes {
             }
             reading => reading?.story,
         };
-        drop_forged_stamps(&mut story.entries, jobs, |user| has_written_journal(&records.history, user))
+        drop_forged_stamps(&mut story.entries, journal, |user| has_written_journal(&records.history, user))
             .await?;
 
         let members = read::members(application, &story);
@@ -100,24 +98,24 @@ impl Changes {
         let begins = dropped.map_or(Timestamp::MIN, |(_, time)| time).max(records.begins);
 
         let labels = read_labels(&api, &application.namespace).await;
-        Ok(Changes::new(story, begins, jobs, Some(application), &labels))
+        Ok(Changes::new(story, begins, journal, Some(application), &labels))
     }
 
     /// Builds a list of changes from the journal's entries alone, whichever applications they concern.
-    pub fn of_journal(jobs: &[Job]) -> Changes {
-        Changes::new(Story::default(), Timestamp::MAX, jobs, None, &Labels::default())
+    pub fn of_journal(journal: &Journal) -> Changes {
+        Changes::new(Story::default(), Timestamp::MAX, journal, None, &Labels::default())
     }
 }
 
-/// Removes the stamps that name one of the journal's `jobs` from the writes of users who are not `is_trusted`. Otherwise
+/// Removes the stamps that name an entry of the `journal` from the writes of users who are not `is_trusted`. Otherwise
 /// a tenant could add a write to an administrator's restore or update, and so choose what the next undo undoes.
 async fn drop_forged_stamps<Answer: Future<Output = Result<bool, Error>>>(
     writes: &mut [Entry],
-    jobs: &[Job],
+    journal: &Journal,
     is_trusted: impl Fn(String) -> Answer,
 ) -> Result<(), Error> {
     let mut claims: Vec<&mut Entry> = writes.iter_mut().collect();
-    claims.retain(|write| jobs.iter().any(|job| Some(job.entry_id()) == stamp_id(write)));
+    claims.retain(|write| stamp_id(write).is_some_and(|id| journal.entry(id).is_some()));
 
     let users: BTreeSet<String> = claims.iter().map(|write| write.user.clone()).collect();
     for user in users {
@@ -130,7 +128,7 @@ async fn drop_forged_stamps<Answer: Future<Output = Result<bool, Error>>>(
 
 /// Whether the history shows a write of `user` to the journal, as each command makes that stores an entry.
 async fn has_written_journal(history: &history::Client, user: String) -> Result<bool, Error> {
-    let query = Query { user, limit: 1, ..read::writes_to("ConfigMap", "kube-system", jobs::CONFIG_MAP) };
+    let query = Query { user, limit: 1, ..read::writes_to("ConfigMap", "kube-system", journal::CONFIG_MAP) };
     match history.page(&query).await {
         Err(history::Error::Refused { code: 403, .. }) => Ok(false),
         page => Ok(page?.entries.iter().any(|write| write.user == query.user)),

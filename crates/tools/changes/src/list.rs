@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use application::Application;
 use application::image_version::Labels;
-use application::jobs::{Job, subject_for};
 use erased::Sort;
 use history::{ChangeKind, Entry};
 use jiff::Timestamp;
+use journal::Journal;
 
 use crate::item::Item;
 use crate::story::{Command, Story, UPDATE_CLIENT, is_by_undo};
@@ -28,11 +28,11 @@ impl Changes {
     pub(super) fn new(
         mut story: Story,
         begins: Timestamp,
-        jobs: &[Job],
+        journal: &Journal,
         application: Option<&Application>,
         labels: &Labels,
     ) -> Changes {
-        let mut items = journal_items(jobs);
+        let mut items: Vec<Item> = journal.entries().map(Item::of_entry).collect();
         let writers =
             items.iter().filter(|item| application.is_some_and(|own| item.may_have_written_to(own)));
         upgrade_from_0_7::stamp_writes(&mut story.entries, &Vec::from_iter(writers.filter_map(Item::period)));
@@ -59,30 +59,23 @@ impl Changes {
         Changes { items, application, begins }
     }
 
-    /// Returns the index in `items` of the change that `name` identifies: the ID of one of its journal jobs, or the
+    /// Returns the index in `items` of the change that `name` identifies: the ID of its entry or of a step, or the
     /// revision of one of its writes.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.items.iter().position(|item| item.is_called(name))
     }
 }
 
-/// Makes a change for each entry of the journal, together with the entry's steps. A step whose entry has expired counts
-/// as an entry itself.
-fn journal_items(jobs: &[Job]) -> Vec<Item> {
-    let is_entry = |job: &&Job| jobs.iter().all(|other| Some(&other.id) != job.part_of.as_ref());
-    jobs.iter().filter(is_entry).map(|entry| Item::of_entry(entry, jobs)).collect()
-}
-
 /// Returns the IDs of the journal entries whose commands named the application, and the IDs of their undos. These
 /// entries are the application's changes even if all their files belong to its database. `items` must be sorted oldest
 /// first.
 fn named_for(items: &[Item], application: &Application) -> BTreeSet<String> {
-    let subject = subject_for(application);
+    let subject = application.subject();
 
     let mut named: Vec<&Item> = Vec::new();
     for item in items {
         let target = item.targets.first();
-        if item.jobs.iter().any(|job| job.subjects.contains(&subject))
+        if item.subjects().any(|own| *own == subject)
             || target.is_some_and(|target| named.iter().any(|earlier| earlier.is_called(target)))
         {
             named.push(item);
@@ -130,7 +123,7 @@ fn add_undos(items: &mut Vec<Item>, story: &Story) {
         item.objects.extend(objects);
     }
     items.retain(|item| {
-        item.change.kind != ChangeKind::Undo || !item.jobs.is_empty() || !item.objects.is_empty()
+        item.change.kind != ChangeKind::Undo || item.entry.is_some() || !item.objects.is_empty()
     });
 }
 

@@ -19,10 +19,10 @@ const NAMES_MAX: usize = 2;
 pub(super) fn summarize(item: &Item, writes: &[&Entry], labels: &Labels) -> String {
     let change = &item.change;
     let objects = describe_objects(&item.objects, writes);
-    let places = item.jobs.iter().flat_map(|job| &job.places).map(|place| place.label.clone());
-    let values = item.jobs.iter().flat_map(|job| &job.values);
+    let places = item.steps().flat_map(|step| &step.places).map(|place| place.label.clone());
+    let values = item.steps().flat_map(|step| &step.values);
     let values = values.map(|values| format!("{}/{}", values.kind.to_lowercase(), values.name));
-    let subjects = item.jobs.iter().flat_map(|job| &job.subjects).cloned();
+    let subjects = item.subjects().cloned();
     let data = join_first_names(subjects.chain(places).chain(values).collect());
 
     if let Some(update) = item.update().filter(|update| !update.changes.is_empty()) {
@@ -43,7 +43,13 @@ pub(super) fn summarize(item: &Item, writes: &[&Entry], labels: &Labels) -> Stri
         _ => format!("{word} of {data}"),
     };
 
-    match item.jobs.iter().find_map(|job| job.source.as_ref()).filter(|_| change.kind == ChangeKind::Restore)
+    let of_steps = || item.steps().find_map(journal::Step::source_backup);
+    match item
+        .entry
+        .as_ref()
+        .and_then(journal::Entry::backup)
+        .or_else(of_steps)
+        .filter(|_| change.kind == ChangeKind::Restore)
     {
         Some(backup) => format!("{subject} from backup {backup}"),
         None => subject,

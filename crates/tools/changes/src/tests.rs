@@ -1,6 +1,6 @@
-use application::jobs::{Kind, Place, ReplacedBackup, Scope};
 use history::{ChangeKind, ChangeState, Stamp};
 use jiff::SignedDuration;
+use journal::{Place, ReplacedBackup, Scope};
 use recovery::writes::UNDO_MANAGER;
 
 use super::*;
@@ -9,17 +9,57 @@ use crate::project_in;
 use crate::story::tests::{Stage, service, variables, web};
 use crate::testing::at;
 
+#[derive(Clone, Copy, Default, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+enum Kind {
+    Restore,
+    #[serde(rename = "wayBack")]
+    Undo,
+    Move,
+    #[default]
+    Step,
+}
+
+/// An entry or a step, as the journal stores it.
+#[derive(Clone, Default, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    id: String,
+    kind: Kind,
+    part_of: Option<String>,
+    began: Option<Timestamp>,
+    time: Timestamp,
+    scopes: BTreeSet<Scope>,
+    subjects: BTreeSet<String>,
+    source: Option<String>,
+    #[serde(rename = "takesBack")]
+    undoes: Option<String>,
+    update: Option<serde_json::Value>,
+    places: Vec<Place>,
+    backup: Option<ReplacedBackup>,
+    is_open: bool,
+    is_cancelled: bool,
+    has_changed: bool,
+    has_failed: bool,
+}
+
+fn journal_of(records: &[Record]) -> Journal {
+    journal::testing::journal(
+        records.iter().map(|record| (record.id.clone(), serde_json::json!(record))).collect(),
+    )
+}
+
 /// A Compose project whose first `up` has run, and the journal.
 struct Project {
     stage: Stage,
-    jobs: Vec<Job>,
+    records: Vec<Record>,
 }
 
 impl Project {
     fn new() -> Project {
         let mut stage = Stage::new(true);
         stage.up(&[variables("a"), web("app@1")]);
-        Project { stage, jobs: Vec::new() }
+        Project { stage, records: Vec::new() }
     }
 
     /// Returns the ID of the change.
@@ -29,15 +69,15 @@ impl Project {
     }
 
     /// Adds an entry that is open while `work` runs, and stamps the writes of `work`.
-    fn entry(&mut self, id: &str, job: Job, work: impl FnOnce(&mut Stage)) {
+    fn entry(&mut self, id: &str, record: Record, work: impl FnOnce(&mut Stage)) {
         self.stage.second += 60;
         let began = Some(at(self.stage.second));
         id.clone_into(&mut self.stage.stamp.get_or_insert_default().id);
         work(&mut self.stage);
         self.stage.stamp = None;
 
-        let scopes = [Scope::of(&project_in("shop"))].into();
-        self.jobs.push(Job { id: id.into(), began, time: at(self.stage.second), scopes, ..job });
+        let scopes = [project_in("shop").scope()].into();
+        self.records.push(Record { id: id.into(), began, time: at(self.stage.second), scopes, ..record });
     }
 
     fn restore(&mut self, id: &str) {
@@ -47,15 +87,15 @@ impl Project {
     fn undo(&mut self, id: &str, target: &str, work: impl FnOnce(&mut Stage)) {
         let changes = self.stamped_changes();
         self.begin_undo(changes.items[changes.find(target).unwrap()].change.time);
-        self.entry(id, Job { kind: Kind::WayBack, takes_back: Some(target.into()), ..Job::default() }, work);
+        self.entry(id, Record { kind: Kind::Undo, undoes: Some(target.into()), ..Record::default() }, work);
     }
 
     /// An update whose backup, `before-ID`, takes a minute.
     fn update(&mut self, id: &str, old: &str, new: &str) {
-        let mut job = Job { source: Some(format!("before-{id}")), ..held_update("shop") };
-        job.update.as_mut().unwrap()["changes"] = serde_json::json!([{"kind": "StatefulSet", "name": "web", "container": "a", "old": old, "new": new}]);
+        let mut record = Record { source: Some(format!("before-{id}")), ..held_update("shop") };
+        record.update.as_mut().unwrap()["changes"] = serde_json::json!([{"kind": "StatefulSet", "name": "web", "container": "a", "old": old, "new": new}]);
 
-        self.entry(id, job, |stage| {
+        self.entry(id, record, |stage| {
             stage.second += 60;
             stage.update(new, UPDATE_BACKUP);
         });
@@ -64,7 +104,7 @@ impl Project {
     /// An undo to a time, which brings back these objects.
     fn undo_to(&mut self, id: &str, second: i64, objects: &[serde_json::Value]) {
         self.begin_undo(at(second) + SignedDuration::from_millis(1));
-        self.entry(id, Job { kind: Kind::WayBack, ..Job::default() }, |stage| {
+        self.entry(id, Record { kind: Kind::Undo, ..Record::default() }, |stage| {
             objects.iter().for_each(|object| stage.write(UNDO_MANAGER, object));
         });
     }
@@ -100,7 +140,7 @@ impl Project {
     }
 
     fn changes_of(&self, story: Story) -> Changes {
-        Changes::new(story, at(0), &self.jobs, Some(&project_in("shop")), &Labels::default())
+        Changes::new(story, at(0), &journal_of(&self.records), Some(&project_in("shop")), &Labels::default())
     }
 
     fn stamped_changes(&self) -> Changes {
@@ -127,11 +167,11 @@ impl Project {
     }
 }
 
-fn files(kind: Kind, key: &str) -> Job {
+fn files(kind: Kind, key: &str) -> Record {
     let place =
         Place { key: key.into(), label: format!("shop/{key}"), is_finished: true, ..Place::default() };
     let backup = Some(ReplacedBackup { namespace: "shop".into(), ..ReplacedBackup::default() });
-    Job { kind, places: vec![place], backup, has_changed: true, ..Job::default() }
+    Record { kind, places: vec![place], backup, has_changed: true, ..Record::default() }
 }
 
 fn word(choice: Choice) -> String {
@@ -141,8 +181,8 @@ fn word(choice: Choice) -> String {
             let only = only.iter().flatten().map(|id| format!(" only {id}")).collect::<String>();
             format!("{} {id}{only}", if may_overwrite_undo { "revert" } else { "complete" })
         }
-        Choice::Files { jobs, .. } => {
-            format!("files {}", jobs.iter().map(|job| job.id.as_str()).collect::<Vec<_>>().join(" "))
+        Choice::Files { steps, .. } => {
+            format!("files {}", steps.iter().map(|step| step.id.as_str()).collect::<Vec<_>>().join(" "))
         }
         Choice::UnfinishedUpdate => "update".into(),
         Choice::Nothing(_) => "nothing".into(),
@@ -153,15 +193,17 @@ fn word(choice: Choice) -> String {
 #[test]
 fn the_list_has_each_command_once_and_an_entry_owns_its_writes() {
     let mut project = Project::new();
-    let update = Job { update: Some(true.into()), source: Some("b1".into()), ..Job::default() };
+    let update = Record {
+        update: Some(serde_json::json!({"namespace": "shop", "application": "shop"})),
+        source: Some("b1".into()),
+        ..Record::default()
+    };
     project.entry("update", update, |stage| stage.update("app@2", UPDATE_BACKUP));
     project
         .entry("restore", files(Kind::Restore, "data"), |stage| stage.write(UNDO_MANAGER, &variables("b")));
-    project.entry(
-        "back",
-        Job { takes_back: Some("restore".into()), ..files(Kind::WayBack, "data") },
-        |stage| stage.write(UNDO_MANAGER, &variables("a")),
-    );
+    project.entry("back", Record { undoes: Some("restore".into()), ..files(Kind::Undo, "data") }, |stage| {
+        stage.write(UNDO_MANAGER, &variables("a"))
+    });
 
     let shown = project.changes().shown();
     let rows: Vec<_> = shown.iter().map(|change| (change.kind, change.state, &*change.summary)).collect();
@@ -185,7 +227,11 @@ fn an_undo_after_a_cancelled_restore_undoes_nothing_earlier() {
     project.restore("first");
     assert_eq!(project.last(), "files first");
 
-    project.entry("second", Job { is_cancelled: true, ..files(Kind::Restore, "data") }, |_| {});
+    project.entry(
+        "second",
+        Record { is_cancelled: true, has_changed: false, ..files(Kind::Restore, "data") },
+        |_| {},
+    );
     assert_eq!(
         [project.last(), project.named("second"), project.named("first")],
         ["nothing", "nothing", "files first"]
@@ -199,7 +245,7 @@ fn a_cancelled_undo_is_repeated_only_if_it_was_of_the_last_change() {
         project.restore("first");
         project.restore("second");
         project.undo("back", target, |_| {});
-        project.jobs[2].is_cancelled = true;
+        project.records[2].is_cancelled = true;
 
         assert_eq!(project.last(), expected);
     }
@@ -227,7 +273,7 @@ fn an_undo_that_is_pasted_again_leaves_a_later_change_to_the_same_state_alone() 
         let mut project = Project::new();
         let first = project.up(&[variables("a"), web("app@2")]);
         project.undo("back", &first, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
-        project.jobs.retain(|_| has_entry);
+        project.records.retain(|_| has_entry);
         assert_eq!(project.last(), format!("complete {first}"));
 
         project.up(&[variables("a"), web("app@2")]);
@@ -256,7 +302,7 @@ fn an_undo_leaves_the_undo_of_another_change_in_effect() {
         let password = project.up(&[variables("b"), web("app@1")]);
         let image = project.up(&[variables("b"), web("app@2")]);
         project.undo("back", &password, |stage| stage.write(UNDO_MANAGER, &variables("a")));
-        project.jobs.retain(|_| has_entry);
+        project.records.retain(|_| has_entry);
 
         assert_eq!(project.named(&image), format!("revert {image} only statefulset/web"));
     }
@@ -270,7 +316,7 @@ fn a_failed_undo_leaves_its_change_in_effect_and_can_be_repeated() {
         project.undo("back", &change, |stage| {
             stage.write(UNDO_MANAGER, &variables(if is_half_done { "a" } else { "b" }));
         });
-        project.jobs[0].has_failed = true;
+        project.records[0].has_failed = true;
 
         let shown = project.changes().shown();
         assert_eq!([shown[1].state, shown[2].state], [ChangeState::Done, ChangeState::Failed]);
@@ -295,16 +341,16 @@ fn only_an_update_without_an_entry_leaves_its_backup_to_the_annotation() {
     }
 }
 
-fn held_update(application: &str) -> Job {
+fn held_update(application: &str) -> Record {
     let summary = serde_json::json!({"namespace": "shop", "application": application, "outcome": "held"});
-    Job { update: Some(summary), ..Job::default() }
+    Record { update: Some(summary), ..Record::default() }
 }
 
 #[test]
 fn an_entry_of_another_application_gets_none_of_the_writes() {
     let mut project = Project::new();
     project.entry("own", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
-    project.jobs.push(Job {
+    project.records.push(Record {
         id: "other".into(),
         began: Some(at(project.stage.second)),
         is_open: true,
@@ -337,9 +383,9 @@ fn an_id_means_the_same_change_or_none_when_older_changes_expire() {
 #[test]
 fn the_steps_of_a_restore_go_back_together_and_each_only_once() {
     let mut project = Project::new();
-    project.entry("restore", Job { kind: Kind::Restore, ..Job::default() }, |_| {});
+    project.entry("restore", Record { kind: Kind::Restore, ..Record::default() }, |_| {});
     for key in ["a", "b"] {
-        project.jobs.push(Job {
+        project.records.push(Record {
             id: key.into(),
             part_of: Some("restore".into()),
             ..files(Kind::Restore, key)
@@ -347,10 +393,10 @@ fn the_steps_of_a_restore_go_back_together_and_each_only_once() {
     }
     assert_eq!(project.named("restore"), "files b a");
 
-    project.entry("back-b", Job { takes_back: Some("b".into()), ..files(Kind::WayBack, "b") }, |_| {});
+    project.entry("back-b", Record { undoes: Some("b".into()), ..files(Kind::Undo, "b") }, |_| {});
     assert_eq!(project.last(), "files a");
 
-    project.entry("back-a", Job { takes_back: Some("a".into()), ..files(Kind::WayBack, "a") }, |_| {});
+    project.entry("back-a", Record { undoes: Some("a".into()), ..files(Kind::Undo, "a") }, |_| {});
     assert_eq!([project.last(), project.named("restore")], ["nothing", "nothing"]);
 }
 
@@ -360,40 +406,56 @@ fn unfinished_work_goes_back_first_and_a_move_never_does() {
     project.entry("move", files(Kind::Move, "data"), |_| {});
     assert_eq!(project.last(), "refuse");
 
-    project.entry("update", Job { update: Some(true.into()), is_open: true, ..Job::default() }, |_| {});
+    project.entry(
+        "update",
+        Record {
+            update: Some(serde_json::json!({"namespace": "shop", "application": "shop"})),
+            is_open: true,
+            ..Record::default()
+        },
+        |_| {},
+    );
     project.up(&[variables("b"), web("app@1")]);
     assert_eq!(project.last(), "update");
 }
 
 #[test]
 fn an_interrupted_undo_of_files_is_continued_and_a_finished_one_is_not_redone() {
-    let mut jobs = [
-        Job { id: "replaced-1".into(), ..files(Kind::Restore, "a") },
-        Job { id: "replaced-2".into(), takes_back: Some("replaced-1".into()), ..files(Kind::WayBack, "a") },
+    let mut records = [
+        Record { id: "replaced-1".into(), ..files(Kind::Restore, "a") },
+        Record { id: "replaced-2".into(), undoes: Some("replaced-1".into()), ..files(Kind::Undo, "a") },
     ];
-    let last = |jobs: &[Job]| {
-        word(Changes::new(Story::default(), at(0), jobs, None, &Labels::default()).choose_last())
+    let last = |records: &[Record]| {
+        word(
+            Changes::new(Story::default(), at(0), &journal_of(records), None, &Labels::default())
+                .choose_last(),
+        )
     };
-    assert_eq!([last(&jobs), last(&jobs[1..])], ["nothing", "nothing"]);
+    assert_eq!([last(&records), last(&records[1..])], ["nothing", "nothing"]);
 
-    jobs[1].places[0].is_finished = false;
-    assert_eq!(last(&jobs), "files replaced-1");
+    records[1].places[0].is_finished = false;
+    assert_eq!(last(&records), "files replaced-1");
 }
 
 #[test]
 fn a_restore_and_its_undo_are_changes_of_the_named_application_even_with_only_the_files_of_its_database() {
     let mut project = Project::new();
-    let subjects = [jobs::subject_for(&project_in("shop"))].into();
-    project.entry("restore", Job { subjects, ..files(Kind::Restore, "db") }, |_| {});
-    project.entry("back", Job { takes_back: Some("restore".into()), ..files(Kind::WayBack, "db") }, |_| {});
-    for job in &mut project.jobs {
-        job.scopes = [Scope::Application { namespace: "shop".into(), name: "db".into() }].into();
-        job.backup.as_mut().unwrap().namespace = "other".into();
+    let subjects = [project_in("shop").subject()].into();
+    project.entry("restore", Record { kind: Kind::Restore, subjects, ..Record::default() }, |_| {});
+    project.records.push(Record {
+        id: "step".into(),
+        part_of: Some("restore".into()),
+        ..files(Kind::Restore, "db")
+    });
+    project.entry("back", Record { undoes: Some("restore".into()), ..files(Kind::Undo, "db") }, |_| {});
+    for record in &mut project.records {
+        record.scopes = [Scope::Application { namespace: "shop".into(), name: "db".into() }].into();
+        record.backup.iter_mut().for_each(|backup| backup.namespace = "other".into());
     }
     assert_eq!([project.named("restore"), project.named("back")], ["nothing", "files back"]);
 
-    project.jobs.pop();
-    assert_eq!(project.last(), "files restore");
+    project.records.pop();
+    assert_eq!(project.last(), "files step");
 }
 
 #[test]
@@ -401,15 +463,16 @@ fn undoing_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
     let mut project = Project::new();
     project.entry("update", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
     project.undo("back", "update", |stage| stage.write(UNDO_MANAGER, &web("app@1")));
-    let mut step = Job { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
+    let mut step = Record { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
     step.backup.as_mut().unwrap().name = "replaced".into();
-    project.jobs.push(step.clone());
+    project.records.push(step);
 
     let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("back") else { panic!() };
     assert_eq!(reversal.backup.as_deref(), Some("replaced"));
 
     project.undo("forth", "back", |stage| stage.write(UNDO_MANAGER, &web("app@2")));
-    assert!(!step.is_undone_in(&project.jobs), "the files stay in the trash");
+    let journal = journal_of(&project.records);
+    assert!(!journal.is_undone(journal.step("step").unwrap()), "the files stay in the trash");
 }
 
 #[test]
@@ -417,7 +480,7 @@ fn an_undo_to_a_time_undoes_all_changes_since_and_has_the_data_from_before_the_f
     let mut project = Project::new();
     let before = at(project.stage.second);
     for (id, image) in [("first", "app@2"), ("second", "app@3")] {
-        let update = Job { source: Some(format!("before-{id}")), ..held_update("shop") };
+        let update = Record { source: Some(format!("before-{id}")), ..held_update("shop") };
         project.entry(id, update, |stage| stage.update(image, UPDATE_BACKUP));
     }
     assert_eq!(project.backup_at(before).as_deref(), Some("before-first"));
@@ -445,7 +508,7 @@ fn an_undo_to_a_time_has_no_backup_if_its_first_update_made_none() {
     let before = at(project.stage.second);
     project.update("first", "app@1", "app@2");
     project.update("second", "app@2", "app@3");
-    project.jobs[0].source = None;
+    project.records[0].source = None;
 
     let expected = FirstUpdate { id: "first".into(), backup: None };
     assert_eq!(project.changes().first_update_after(before), Some(expected));
@@ -456,7 +519,7 @@ fn an_undo_to_a_time_leaves_the_backup_to_the_annotation_only_after_a_single_upd
     let mut project = Project::new();
     let before = at(project.stage.second);
     project.update("first", "app@1", "app@2");
-    project.jobs.clear();
+    project.records.clear();
     assert_eq!(project.changes().first_update_after(before), None);
 
     project.update("second", "app@2", "app@3");
@@ -483,12 +546,12 @@ fn an_interrupted_undo_to_a_time_continues_with_the_backup_that_it_has_begun_to_
     let before = project.stage.second;
     project.update("update", "app@1", "app@2");
     project.undo_to("back", before, &[web("app@1")]);
-    project.jobs[1].is_open = true;
+    project.records[1].is_open = true;
 
-    let mut step = Job { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
+    let mut step = Record { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
     step.source = Some("before-update".into());
     step.places[0].is_finished = false;
-    project.jobs.push(step);
+    project.records.push(step);
 
     assert_eq!(project.changes().interrupted_rollback(None).as_deref(), Some("before-update"));
 }
@@ -530,7 +593,7 @@ fn undoing_an_undo_that_has_installed_an_update_again_offers_the_backup_of_that_
         (3, "app@1", None),
         (4, "app@2", Some("before-update")),
     ] {
-        let (id, target) = (format!("undo-{number}"), project.jobs.last().unwrap().id.clone());
+        let (id, target) = (format!("undo-{number}"), project.records.last().unwrap().id.clone());
         project.undo(&id, &target, |stage| stage.write(UNDO_MANAGER, &web(image)));
         assert_eq!(project.backup_for_undo_of(&id).as_deref(), expected, "{id}");
     }
@@ -538,13 +601,13 @@ fn undoing_an_undo_that_has_installed_an_update_again_offers_the_backup_of_that_
 
 #[test]
 fn an_undo_that_brings_back_a_deleted_namespace_does_not_undo_the_creation_of_its_objects() {
-    let mut project = Project { stage: Stage::new(false), jobs: Vec::new() };
+    let mut project = Project { stage: Stage::new(false), records: Vec::new() };
     project.stage.write("kubectl", &web("app@1"));
     project.stage.delete("namespace-controller", &web("app@1"));
     project.stage.story.entries.last_mut().unwrap().user =
         "system:serviceaccount:kube-system:namespace-controller".into();
 
-    let undo = Job { kind: Kind::WayBack, ..Job::default() };
+    let undo = Record { kind: Kind::Undo, ..Record::default() };
     project.entry("back", undo, |stage| stage.write(recovery::recreate::MANAGER, &web("app@1")));
 
     let shown = project.changes().shown();
@@ -559,7 +622,7 @@ fn an_update_from_a_machine_with_a_wrong_clock_is_listed_once_and_in_its_place()
         project.edit(&variables("b"));
         project.update("update", "app@1", "app@2");
         project.edit(&variables("c"));
-        let entry = &mut project.jobs[0];
+        let entry = &mut project.records[0];
         (entry.began, entry.time) = (entry.began.map(|began| began + error), entry.time + error);
 
         let shown = project.stamped_changes().shown();
@@ -570,7 +633,7 @@ fn an_update_from_a_machine_with_a_wrong_clock_is_listed_once_and_in_its_place()
 #[test]
 fn an_unfinished_entry_does_not_get_the_writes_of_another_undo() {
     let mut project = Project::new();
-    project.entry("restore", Job { kind: Kind::Restore, is_open: true, ..Job::default() }, |_| {});
+    project.entry("restore", Record { kind: Kind::Restore, is_open: true, ..Record::default() }, |_| {});
     project.edit(&variables("b"));
     project.undo_without_entry(project.stage.second, &variables("a"));
 
@@ -626,7 +689,10 @@ fn the_id_of_an_entry_counts_only_in_the_writes_of_those_who_write_the_journal()
         let writes = &mut project.stage.story.entries;
         writes.last_mut().unwrap().user = user.into();
         let is_trusted = |user: String| std::future::ready(Ok(user == "admin"));
-        drop_forged_stamps(writes, &project.jobs, is_trusted).now_or_never().unwrap().unwrap();
+        drop_forged_stamps(writes, &journal_of(&project.records), is_trusted)
+            .now_or_never()
+            .unwrap()
+            .unwrap();
 
         assert!(word(project.stamped_changes().choose_last()).starts_with(expected), "{user}");
     }

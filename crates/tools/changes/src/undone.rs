@@ -44,7 +44,7 @@ fn targets_in_stamp(undo: &Item, earlier: &[Item], story: &Story) -> Option<Vec<
         let can_be_target = match item.change.kind {
             ChangeKind::Restore => false,
             // To undo an undo puts its target back into effect. No stamp may do that to what the journal records.
-            ChangeKind::Undo => number == 0 && item.jobs.is_empty(),
+            ChangeKind::Undo => number == 0 && item.entry.is_none(),
             _ => item.undone_by.is_none(),
         };
         let before = item.returns_to.and_then(|revision| story.position_of(revision));
@@ -59,11 +59,11 @@ fn targets_in_stamp(undo: &Item, earlier: &[Item], story: &Story) -> Option<Vec<
     Some(targets)
 }
 
-/// Sets [`Item::undone_by`] and [`Item::undone_jobs`] from the undos among `items`. An undo counts only if it has
+/// Sets [`Item::undone_by`] and [`Item::undone_steps`] from the undos among `items`. An undo counts only if it has
 /// succeeded, and has not been undone itself.
 fn note_undos(items: &mut [Item]) {
     for item in items.iter_mut() {
-        item.undone_jobs.clear();
+        item.undone_steps.clear();
         item.undone_by.take_if(|by| *by != item.change.id);
     }
 
@@ -76,9 +76,9 @@ fn note_undos(items: &mut [Item]) {
         let by = change.id.clone();
         for name in targets.clone() {
             let Some(item) = items.iter_mut().find(|item| item.is_called(&name)) else { continue };
-            let is_one_job = item.reversible_jobs().any(|job| job.id == name);
-            item.undone_jobs.insert(name);
-            if !is_one_job || item.reversible_jobs().all(|job| item.undone_jobs.contains(&job.id)) {
+            let is_one_step = item.reversible_steps().any(|step| step.id == name);
+            item.undone_steps.insert(name);
+            if !is_one_step || item.reversible_steps().all(|step| item.undone_steps.contains(&step.id)) {
                 item.undone_by = Some(by.clone());
             }
         }

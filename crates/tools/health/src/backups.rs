@@ -1,14 +1,13 @@
 //! Backups that have failed, lack something or are overdue, and what restores have left to do.
 
-use application::jobs::{self, Job, orphans, updates};
+use application::orphans;
 use application::verdict::Unfinished;
 use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, Status, Subject, UnprotectedPlace, newer_files};
 use client::JsonApi;
 use jiff::Timestamp;
 use membership::tasks::Task;
-use recovery::rebind::EARLIER_CONFIG_MAP;
 use serde_json::Value;
-use why::{Object, Problem, Step, Verdict};
+use why::{Object, Problem, Step};
 
 use crate::findings::Findings;
 use crate::nodes::Listings;
@@ -44,52 +43,26 @@ async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
     let unfinished =
         findings.read("backups", "backup/restore/", Unfinished::read(api).await).unwrap_or_default();
 
-    let rebinding = api.find(&format!("{CONFIG_MAPS}/{EARLIER_CONFIG_MAP}")).await;
-    if findings.read("backups", "restore/", rebinding).flatten().is_some() && unfinished.is_empty() {
-        let step = Step::broken(
-            "volume-moving",
-            config_map(EARLIER_CONFIG_MAP),
-            "A volume is being moved or restored.",
-        )
-        .fix("If that command was interrupted, repeat it.");
-        findings.add("restore/journal/".into(), Step { verdict: Verdict::Unknown, ..step });
-    }
-
     for work in unfinished {
         if findings.problems.iter().any(|known| known.step.fix == Some(work.advice())) {
             continue;
         }
 
         // An update is reported with its application, as long as that exists.
-        let abandon = way_to_abandon(api, &work).await;
-        if matches!(work, Unfinished::Update { .. }) && abandon.is_none() {
+        let abandon = orphans::abandon_command(api, &work.0).await;
+        if work.is_update() && abandon.is_none() {
             continue;
         }
 
-        let object = config_map(jobs::CONFIG_MAP);
+        let object = config_map(journal::CONFIG_MAP);
         let step = Step::broken(why::UNFINISHED_RESTORE, object.clone(), format!("In the journal, {work}."));
 
-        let step = Step { undo_command: work.way_back(), abandon, ..step.fix(work.advice()) };
+        let step = Step { undo_command: work.undo_command(), abandon, ..step.fix(work.advice()) };
         findings.problems.push(Problem { step, affected: vec![object] });
         findings
             .notices
             .problems
             .insert("backup/restore/".into(), "A restore is unfinished: see isopod why.".into());
-    }
-}
-
-/// The command that gives the work up, if it is a restore or its application is gone.
-async fn way_to_abandon(api: &JsonApi, work: &Unfinished) -> Option<String> {
-    let job = match work {
-        Unfinished::Job(job) => (**job).clone(),
-        Unfinished::Update { id, namespace, application } => {
-            Job { id: id.clone(), command: updates::command(namespace, application), ..Job::default() }
-        }
-    };
-
-    match orphans::is_orphan(api, &job).await {
-        Ok(true) => Some(orphans::way_to_abandon(job.entry_id())),
-        _ => job.way_to_abandon(),
     }
 }
 

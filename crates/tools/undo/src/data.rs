@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use application::check::Check;
-use application::jobs::Job;
 use application::{Application, ObjectRef};
 use backup::restore::{Caller, Repository, UndoRestore, UpdateRestore};
 use client::JsonApi;
+use journal::{Entry, Step};
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::connection::Connection;
 use recovery::object::{annotation, kind, name, namespace};
@@ -23,18 +23,18 @@ use crate::plan::{Plan, Revert};
 use changes::Reversal;
 use changes::images::{self, UPDATE_BACKUP};
 
-/// Undoes the restores or undos that the journal has recorded as `jobs`, one after another: restores the files, and the
+/// Undoes the restores or undos that the journal has recorded as `steps`, one after another: restores the files, and the
 /// values of Secrets and ConfigMaps, that they have replaced. Only the last one waits for the applications.
 pub fn restore_replaced(
     config: &Config,
-    jobs: &[Job],
+    steps: &[Step],
     consent: Consent,
     wait_timeout: Option<Duration>,
 ) -> Result<()> {
     let api = &Connection::new(config.kube.clone())?;
-    for (position, job) in jobs.iter().enumerate() {
+    for (position, step) in steps.iter().enumerate() {
         // The application cannot be expected to answer before all of its files are back.
-        let wait_timeout = if position + 1 < jobs.len() { Some(Duration::ZERO) } else { wait_timeout };
+        let wait_timeout = if position + 1 < steps.len() { Some(Duration::ZERO) } else { wait_timeout };
         let undo = UndoRestore {
             config: config.backups.as_ref(),
             api,
@@ -42,14 +42,14 @@ pub fn restore_replaced(
             consent,
             wait_timeout,
         };
-        block_in_place(|| undo.run(job))?;
+        block_in_place(|| undo.run(step))?;
     }
     Ok(())
 }
 
 /// Carries out `plan.refills`: moves the files of deleted claims into the new claims that have their names now. `entry`
 /// is the journal's record of the whole undo, if it has one.
-pub fn refill(config: &Config, check: &Check, plan: &Plan, entry: Option<&Job>) -> Result<()> {
+pub fn refill(config: &Config, check: &Check, plan: &Plan, entry: Option<&Entry>) -> Result<()> {
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
         let mut returns = Vec::new();
@@ -117,7 +117,7 @@ pub fn roll_back_update(
     check: &Check,
     application: &Application,
     backup: &str,
-    entry: Option<&Job>,
+    entry: Option<&Entry>,
     revert: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let backups = config.backups.as_ref().context("only root on a server can restore the data")?;

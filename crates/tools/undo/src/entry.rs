@@ -2,11 +2,10 @@
 //! each restore, update, move and undo.
 
 use anyhow::Result;
-use application::jobs::{CONFIG_MAP, Job, Kind, Scope};
 use client::JsonApi;
+use journal::{CONFIG_MAP, Entry, Journal, Scope, Work};
 use recovery::connection::Connection;
-use recovery::entry::Entry;
-use recovery::journal::Journal;
+use recovery::entry::OpenEntry;
 use serde_json::json;
 use tokio::task::block_in_place;
 
@@ -14,14 +13,11 @@ use crate::Config;
 use crate::target::Target;
 
 /// Builds the journal entry for the undo of an application or a namespace, without opening it. `undoes` is the ID
-/// of the change to undo, and `is_partial` stands for `--partial`. If `jobs` has the open entry of an interrupted
-/// attempt at the same undo, the result continues that entry. Returns `None` for the undo of a single object, which has
-/// no entry.
-pub fn plan(target: &Target, undoes: Option<&str>, is_partial: bool, jobs: &[Job]) -> Option<Job> {
+/// of the change to undo, and `is_partial` stands for `--partial`. Returns `None` for the undo of a single object,
+/// which has no entry.
+pub fn plan(target: &Target, undoes: Option<&str>, is_partial: bool) -> Option<Entry> {
     let (scope, mut command) = match &target.application {
-        Some(own) => {
-            (Scope::of(own), vec!["undo".into(), "-n".into(), own.namespace.clone(), own.name.clone()])
-        }
+        Some(own) => (own.scope(), vec!["undo".into(), "-n".into(), own.namespace.clone(), own.name.clone()]),
         None if target.is_namespace() => {
             (Scope::Namespace(target.name.clone()), vec!["undo".into(), format!("namespace/{}", target.name)])
         }
@@ -34,30 +30,20 @@ pub fn plan(target: &Target, undoes: Option<&str>, is_partial: bool, jobs: &[Job
     }
     command.extend(is_partial.then(|| "--partial".into()));
 
-    let scopes = [scope].into();
-    let entry =
-        Job { kind: Kind::WayBack, command, scopes, takes_back: undoes.map(str::to_owned), ..Job::default() };
-    let interrupted = jobs.iter().rfind(|job| {
-        job.is_open
-            && job.command.first() == entry.command.first()
-            && (&job.scopes, &job.takes_back) == (&entry.scopes, &entry.takes_back)
-    });
-    Some(match interrupted {
-        Some(job) => Job { command: entry.command, ..job.clone() },
-        None => entry,
-    })
+    Some(Entry::new(Work::Undo { change: undoes.map(str::to_owned) }, command, [scope].into()))
 }
 
-/// Opens `job` as the undo's journal entry. Returns `None` if the user may not write the journal. The application's
+/// Opens the undo's journal entry, or continues that of an interrupted attempt.
+/// Returns `None` if the user may not write the journal. The application's
 /// list of changes then knows the undo only by its writes to objects.
-pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Entry>> {
+pub async fn open(config: &Config, api: &JsonApi, entry: Entry) -> Result<Option<OpenEntry>> {
     let attributes =
         json!({"verb": "patch", "resource": "configmaps", "namespace": "kube-system", "name": CONFIG_MAP});
     if !api.may(attributes).await? {
         return Ok(None);
     }
 
-    block_in_place(|| Entry::open(&Connection::new(config.kube.clone())?, job).map(Some))
+    block_in_place(|| OpenEntry::open(&Connection::new(config.kube.clone())?, entry).map(Some))
 }
 
 /// Closes the undo's journal entry, but leaves it open while one of its steps (a restore of files) is unfinished,
@@ -66,35 +52,40 @@ pub async fn open(config: &Config, api: &JsonApi, job: Job) -> Result<Option<Ent
 /// After any other failure the entry is closed, because the user has been told what is missing, and may never be able
 /// to complete the undo. The entry then records the failure, so that the change that was to be undone still counts as
 /// in effect.
-pub fn close(config: &Config, entry: Entry, has_failed: bool) -> Result<()> {
-    block_in_place(|| {
-        let jobs = Journal::load(&Connection::new(config.kube.clone())?)?.jobs;
-        let mut steps = jobs.iter().filter(|step| step.part_of.as_ref() == Some(&entry.job().id));
-        if steps.all(Job::is_finished) { entry.close_with(|job| job.has_failed = has_failed) } else { Ok(()) }
+pub fn close(entry: OpenEntry, has_failed: bool) -> Result<()> {
+    block_in_place(|| match entry.load()?.are_steps_finished() {
+        true if has_failed => entry.close_as_failed(),
+        true => entry.close(),
+        false => Ok(()),
     })
 }
 
-/// Closes the journal entry of an interrupted undo as failed, when a repeated undo finds nothing more that it can do.
-/// Does nothing unless `job` is an open entry.
-pub async fn close_interrupted(config: &Config, api: &JsonApi, job: Option<Job>) -> Result<()> {
-    let Some(job) = job.filter(|job| job.is_open) else { return Ok(()) };
-    open(config, api, job).await?.map_or(Ok(()), |entry| close(config, entry, true))
+/// Closes the journal entry of an interrupted undo as failed, when the `repeated` undo finds nothing more that it can
+/// do. Does nothing unless `journal` has such an entry.
+pub async fn close_interrupted(
+    config: &Config,
+    api: &JsonApi,
+    journal: &Journal,
+    repeated: Option<Entry>,
+) -> Result<()> {
+    let Some(entry) = repeated.filter(|entry| journal.continued_by(entry).is_some()) else { return Ok(()) };
+    open(config, api, entry).await?.map_or(Ok(()), |entry| close(entry, true))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use changes::project_in;
 
+    use super::*;
+
     #[test]
-    fn an_undo_continues_only_the_open_entry_that_undoes_the_same_change() {
+    fn an_undo_continues_only_the_entry_that_undoes_the_same_change() {
         let target = Target::application(project_in("blog"));
-        let first = plan(&target, Some("7"), false, &[]).unwrap();
+        let first = plan(&target, Some("7"), false).unwrap();
         assert_eq!(first.command.join(" "), "undo -n blog blog --change 7");
 
-        for (is_open, change, expected) in [(true, "7", "first"), (true, "8", ""), (false, "7", "")] {
-            let jobs = [Job { id: "first".into(), is_open, ..first.clone() }];
-            assert_eq!(plan(&target, Some(change), true, &jobs).unwrap().id, expected);
+        for (change, expected) in [("7", true), ("8", false)] {
+            assert_eq!(first.is_continued_by(&plan(&target, Some(change), true).unwrap()), expected);
         }
     }
 }

@@ -3,20 +3,21 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use application::jobs::{self, orphans};
-use application::updates::UpdateSummary;
+use application::orphans;
 use application::versions::read_labels;
 use application::{Application, Readiness};
 use backup::Members;
 use backup::status::Status;
 use clap::builder::Resettable;
 use client::JsonApi;
+use journal::updates::UpdateSummary;
+use journal::{Entry, Journal};
 use recovery::connection::Connection;
 use terminal::{Consent, Output, command};
 use tokio::task::block_in_place;
 
 use crate::check::{Extent, Findings};
-use crate::entry::{self, Interrupted, ONLY_ADMINISTRATORS, UpdateEntry};
+use crate::entry::{Interrupted, ONLY_ADMINISTRATORS, UpdateEntry};
 use crate::execute::{Finished, Update};
 use crate::plan::{Backups, Choice, Plan};
 use crate::record::{Phase, Record};
@@ -353,11 +354,8 @@ impl<U: UserLogins> Context<'_, U> {
 
     /// Returns the updates that are running or were interrupted. Empty if the user may not read the journal.
     async fn unfinished_updates(&self) -> Result<Vec<UpdateSummary>> {
-        let jobs = match jobs::read(&self.api).await {
-            Err(error) if error.code() == Some(403) => Vec::new(),
-            jobs => jobs.context("look for interrupted updates")?,
-        };
-        Ok(entry::unfinished(&jobs).map(|(_, update)| update).collect())
+        let journal = Journal::read_if_allowed(&self.api).await.context("look for interrupted updates")?;
+        Ok(journal.entries().filter_map(Entry::open_update).collect())
     }
 
     async fn survey(&self, namespace: Option<&str>) -> Result<Survey> {

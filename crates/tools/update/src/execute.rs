@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use application::advice;
 use application::check::{Check, Promise, STEADY_FOR};
-use application::updates::UpdateOutcome;
 use backup::restore::{Caller, Repository, UpdateRestore};
 use client::JsonApi;
+use journal::updates::UpdateOutcome;
 use recovery::connection::Connection;
 use recovery::wait::Wait;
 use terminal::{CommandLine, Consent, StandardStreams, Terminal, command, note, print_line};
@@ -107,8 +107,8 @@ impl Update<'_> {
             Ended::Updated => Some(UpdateOutcome::Held),
             Ended::Cancelled => None,
             Ended::Superseded(_) => Some(UpdateOutcome::Superseded),
-            _ if record.phase == Phase::Restoring => Some(UpdateOutcome::ImagesAndDataTakenBack),
-            _ => Some(UpdateOutcome::ImagesTakenBack),
+            _ if record.phase == Phase::Restoring => Some(UpdateOutcome::ImagesAndDataUndone),
+            _ => Some(UpdateOutcome::ImagesUndone),
         };
 
         if let Err(error) = self.entry.close(record, outcome) {

@@ -249,7 +249,7 @@ impl Plan {
 
     /// Returns the plan for undoing the interrupted update in `record`. `age` is the age of its backup, if that backup
     /// is outdated.
-    pub fn taking_back(record: &Record, age: Option<&str>) -> Plan {
+    pub fn undoing(record: &Record, age: Option<&str>) -> Plan {
         Plan { is_given_up: true, ..Plan::continuing(record, age) }
     }
 
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_was_taken_back_is_left_out_and_holds_no_other_back() {
+    fn an_image_that_was_undone_is_left_out_and_holds_no_other_back() {
         let mut objects = [outdated(), deployment("worker", "app:1", "app@sha256:old")].concat();
         for index in [0, 2] {
             objects[index]["metadata"]["labels"] = json!({"compose.isopod.io/project": "home"});

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use application::Application;
-use application::updates::{ImageChange, UpdateOutcome, UpdateSummary};
 use application::verdict::{Port, WorkingPorts};
 use backup::ApplicationData;
 use jiff::Timestamp;
+use journal::updates::{ImageChange, UpdateOutcome, UpdateSummary};
 use k8s_openapi::api::batch::v1::Job;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -45,19 +45,15 @@ pub struct Baseline {
     pub workloads: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "WorkingPorts::is_empty")]
     pub ports: WorkingPorts,
-    /// The Services that worked. Only Isopod 0.5.0 recorded these and `addresses`, instead of the `ports` behind them.
+    /// Unused, as is `addresses`. During the upgrade from 0.7.0, that release cannot read a record without them.
     pub services: BTreeSet<String>,
     pub addresses: BTreeSet<String>,
 }
 
 impl Baseline {
-    /// Whether the port worked before the update. A record of Isopod 0.5.0 has no ports: the port then counts if its
-    /// workload worked, and any address (for a published port) or any Service did.
+    /// Whether the port worked before the update.
     pub fn includes(&self, port: &Port) -> bool {
-        let recorded = if port.is_published { &self.addresses } else { &self.services };
-        self.ports.open.contains(&port.key())
-            || self.ports.good_status(port).is_some()
-            || !recorded.is_empty() && self.workloads.contains(&port.workload.to_string())
+        self.ports.open.contains(&port.key()) || self.ports.good_status(port).is_some()
     }
 }
 
@@ -135,7 +131,7 @@ impl Record {
 
     /// The arguments after `isopod` in the command that continues the update.
     pub fn command(&self) -> Vec<String> {
-        application::updates::command(&self.namespace, &self.application)
+        ["update", "-n", &self.namespace, &self.application].map(str::to_owned).into()
     }
 
     pub fn changes_workload(&self, workload: &application::Workload) -> bool {
@@ -241,7 +237,7 @@ mod tests {
         assert_eq!(json!(record), stored);
         assert_eq!(UpdateSummary::deserialize(&stored).unwrap(), record.summary(None));
         assert_eq!(
-            json!(record.summary(Some(UpdateOutcome::ImagesAndDataTakenBack))),
+            json!(record.summary(Some(UpdateOutcome::ImagesAndDataUndone))),
             serde_json::from_str::<Value>(include_str!("../released/summary.json")).unwrap()
         );
     }
@@ -251,8 +247,8 @@ mod tests {
         let mut stored: Value = serde_json::from_str(include_str!("../released/summary.json")).unwrap();
         for (name, outcome) in [
             ("held", UpdateOutcome::Held),
-            ("imagesTakenBack", UpdateOutcome::ImagesTakenBack),
-            ("imagesAndDataTakenBack", UpdateOutcome::ImagesAndDataTakenBack),
+            ("imagesTakenBack", UpdateOutcome::ImagesUndone),
+            ("imagesAndDataTakenBack", UpdateOutcome::ImagesAndDataUndone),
             ("superseded", UpdateOutcome::Superseded),
         ] {
             stored["outcome"] = json!(name);

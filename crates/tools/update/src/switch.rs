@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use application::Application;
 use application::check::Check;
-use application::jobs::Kind;
 use backup::UpdateBackup;
-use recovery::executor::{Executor, Stop, Work};
-use recovery::lock::Lock;
+use journal::Action;
+use journal::lock::Lock;
+use recovery::executor::{Executor, PlannedStep, Stop};
 use recovery::wait::Wait;
 use terminal::print_line;
 use tokio::task::block_in_place;
@@ -105,10 +105,12 @@ impl Update<'_> {
         let mut upload = backup.upload()?;
 
         let spared_pods = self.prepare_stop(record).wait()?;
-        let mut work =
-            Work { spared_pods, ..Work::new(Kind::Step, record.command(), upload.roots(), Stop::AllPods) };
-        work.job.part_of = Some(self.entry.id());
-        let lock = Lock::reserve(api, config.server())?;
+        let mut work = PlannedStep {
+            spared_pods,
+            ..PlannedStep::new(Action::ExchangeImages, record.command(), upload.roots(), Stop::AllPods)
+        };
+        work.step.part_of = Some(self.entry.id());
+        let lock = Lock::reserve(api, &config.data_dir)?;
         let mut stopped = Executor::on_server(api, check, &lock).stop(work)?;
 
         let exchanged = upload.complete().and_then(|name| {

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use application::jobs;
 use client::JsonApi;
+use journal::{Entry, Journal};
 use recovery::connection::Connection;
 use terminal::{StandardStreams, Terminal as _};
 
 use crate::Config;
-use crate::entry::{self, Interrupted, UpdateEntry};
+use crate::entry::{Interrupted, UpdateEntry};
 use crate::execute::Update;
 use crate::plan::Plan;
 use crate::watch::Patience;
@@ -21,11 +21,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// application has no such update or the user may not read the journal.
 pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<bool> {
     let api = &JsonApi::new(recovery::stamp::client(client::connect(config.kube.clone())?));
-    let jobs = match jobs::read(api).await {
-        Err(error) if error.code() == Some(403) => return Ok(false),
-        jobs => jobs.context("look for an interrupted update")?,
-    };
-    let mut named = entry::unfinished(&jobs).map(|(_, update)| update).filter(|update| {
+    let journal = Journal::read_if_allowed(api).await.context("look for an interrupted update")?;
+    let mut named = journal.entries().filter_map(Entry::open_update).filter(|update| {
         update.application == request.name && request.namespace.is_none_or(|own| own == update.namespace)
     });
     let Some(update) = named.next() else { return Ok(false) };
@@ -54,7 +51,7 @@ async fn undo_update(
     let consent = request.consent;
     let outdated_backup = interrupted.outdated_backup();
     let labels = application::versions::read_labels(api, &interrupted.record.namespace).await;
-    let plan = Plan::taking_back(&interrupted.record, outdated_backup.as_deref()).with_labels(labels);
+    let plan = Plan::undoing(&interrupted.record, outdated_backup.as_deref()).with_labels(labels);
     if !consent.approve(&config.cluster, &plan)? {
         return Ok(());
     }

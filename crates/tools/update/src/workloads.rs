@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_does_not_depend_on_the_registry() {
+    fn the_undo_does_not_depend_on_the_registry() {
         let mut objects = deployment("web", "app:1", "");
         objects[0]["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = "Always".into();
         let survey = survey(&objects);

@@ -76,7 +76,12 @@ impl Unfinished {
 
     /// Returns a sentence that tells the user which command continues the work.
     pub fn advice(&self) -> String {
-        match &self.0.command[..] {
+        Unfinished::advice_to_run(&self.0.command)
+    }
+
+    /// As [`Unfinished::advice`], for work whose `isopod` command has these arguments.
+    pub fn advice_to_run(command: &[String]) -> String {
+        match command {
             [] => "If it was interrupted, repeat that command".to_owned(),
             words => format!(
                 "If it was interrupted, continue it: {}",

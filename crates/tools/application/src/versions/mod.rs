@@ -92,7 +92,8 @@ pub struct NewerImage {
     pub version: Option<String>,
     /// Whether this image was installed before, and a failed update or an undo has undone that. The image then does not
     /// count as an available update, and `isopod update` installs it only with `--retry`.
-    pub was_taken_back: bool,
+    #[serde(rename = "wasTakenBack")]
+    pub was_undone: bool,
 }
 
 /// A tag with a higher version than the one that runs.
@@ -211,7 +212,7 @@ impl ImageVersion {
     /// Whether the tag points to a newer image that is to be installed, because no earlier installation of it was
     /// undone.
     fn has_due_image(&self) -> bool {
-        self.newer_image.as_ref().is_some_and(|newer| !newer.was_taken_back)
+        self.newer_image.as_ref().is_some_and(|newer| !newer.was_undone)
     }
 }
 
@@ -252,7 +253,7 @@ fn image_version(
         NewerImage {
             digest: moved.to.clone(),
             version: check.labels.version_under(name, &moved.to).map(str::to_owned),
-            was_taken_back: moved.was_taken_back || failed.any(|image| digest_in(image) == Some(&moved.to)),
+            was_undone: moved.was_undone || failed.any(|image| digest_in(image) == Some(&moved.to)),
         }
     });
 

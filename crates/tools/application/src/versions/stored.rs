@@ -59,7 +59,8 @@ pub struct MovedTag {
     pub outdated: BTreeSet<String>,
     /// Whether the newer image had been installed before, and a failed update or an undo had undone that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub was_taken_back: bool,
+    #[serde(rename = "wasTakenBack")]
+    pub was_undone: bool,
 }
 
 impl StoredCheck {

@@ -54,7 +54,7 @@ fn only_a_result_about_the_present_image_marks_it() {
 }
 
 #[test]
-fn an_image_that_was_taken_back_after_the_check_no_longer_waits() {
+fn an_image_that_was_undone_after_the_check_no_longer_waits() {
     let metadata = json!({"annotations": {FAILED_IMAGES: "app:1.2@sha256:new"}});
     let versions = versions("app:1.2@sha256:old", "sha256:old", metadata);
 

@@ -5,8 +5,8 @@
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
+use journal::lock::{Lock, Overtaken};
 use recovery::connection::Connection;
-use recovery::lock::{Lock, Overtaken};
 use recovery::say;
 use recovery::wait::Wait;
 
@@ -50,7 +50,7 @@ pub(super) fn repeat_if_overtaken<T>(attempt: impl Fn() -> Result<T>) -> Result<
 
 fn try_saving(config: &Config, api: &Connection, data: &ApplicationData) -> Result<()> {
     let restic = Restic::new(config)?;
-    let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &data.extent())?;
+    let (_transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &data.extent())?;
     let status = Status::load(api)?;
 
     let backup =

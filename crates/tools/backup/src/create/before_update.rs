@@ -13,8 +13,8 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use application::Application;
 use jiff::{SignedDuration, Timestamp};
+use journal::lock::{Lock, TransferLock};
 use recovery::connection::Connection;
-use recovery::lock::{Lock, TransferLock};
 use recovery::mounts::{Holder, Mount};
 use recovery::roots::Root;
 use recovery::volumes::Volume;
@@ -87,7 +87,7 @@ pub struct Upload<'a> {
 impl<'a> Upload<'a> {
     fn run(backup: &'a UpdateBackup<'a>) -> Result<Upload<'a>> {
         let UpdateBackup { config, api, ref restic, ref saved, ref returning } = *backup;
-        let (_transfers, lock) = Lock::take_with_transfers(api, config.server(), &saved.extent())?;
+        let (_transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &saved.extent())?;
         let status = Status::load(api)?;
         let lineage = Lineage::load(api)?;
         let began = Timestamp::now();

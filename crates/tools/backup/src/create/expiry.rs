@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use jiff::{SignedDuration, Timestamp};
-use recovery::lock::{Extent, Loan, Lock};
+use journal::lock::{Extent, Loan, Lock};
 use recovery::say;
 
 use super::Run;

@@ -4,17 +4,16 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use application::jobs::{Job, Place};
+use journal::lock::{Loan, Overtaken};
+use journal::{Journal, Place};
 use recovery::connection::Connection;
-use recovery::journal::Journal;
-use recovery::lock::{Loan, Overtaken};
 
 use crate::inventory::Entry;
 
 pub enum Guard<'a> {
     /// Any restore ends a backup of the whole cluster.
     Cluster(&'a Loan),
-    /// Only a job on one of its own places ends an application's backup. This has the IDs of the earlier jobs.
+    /// Only a step on one of its own places ends an application's backup. This has the IDs of the earlier steps.
     Places(BTreeSet<String>),
     /// The restore itself makes the backup, and has the lock.
     Locked,
@@ -22,7 +21,7 @@ pub enum Guard<'a> {
 
 impl Guard<'_> {
     pub fn of_places(journal: &Journal) -> Guard<'static> {
-        Guard::Places(journal.jobs.iter().map(|job| job.id.clone()).collect())
+        Guard::Places(journal.steps().map(|step| step.id.clone()).collect())
     }
 
     /// Fails with [`Overtaken`] if the files of the `inventory` may have been restored since the backup began.
@@ -30,7 +29,7 @@ impl Guard<'_> {
         match self {
             Guard::Cluster(loan) => loan.check_unused(api)?,
             Guard::Places(earlier) => {
-                ensure!(!is_disturbed(&Journal::load(api)?.jobs, earlier, inventory), Overtaken)
+                ensure!(!is_disturbed(&Journal::load(api)?, earlier, inventory), Overtaken)
             }
             Guard::Locked => {}
         }
@@ -38,7 +37,7 @@ impl Guard<'_> {
     }
 }
 
-fn is_disturbed(jobs: &[Job], earlier: &BTreeSet<String>, inventory: &[Entry]) -> bool {
+fn is_disturbed(journal: &Journal, earlier: &BTreeSet<String>, inventory: &[Entry]) -> bool {
     let overlaps = |place: &Place, entry: &Entry| {
         let is_nested = entry.host.as_ref().is_some_and(|host| {
             let (saved, restored) = (Path::new(&host.path), Path::new(&place.path));
@@ -49,25 +48,20 @@ fn is_disturbed(jobs: &[Job], earlier: &BTreeSet<String>, inventory: &[Entry]) -
         place.key == entry.key || is_nested
     };
 
-    let mut places =
-        jobs.iter().filter(|job| !earlier.contains(&job.id) && !job.is_cancelled).flat_map(|job| &job.places);
+    let new = journal.steps().filter(|step| !earlier.contains(&step.id) && !step.is_cancelled());
+    let mut places = new.flat_map(|step| &step.places);
     places.any(|place| inventory.iter().any(|entry| overlaps(place, entry)))
 }
 
-/// Whether the `jobs` that are new or have changed since the `earlier` ones were read all belong to updates, and there
-/// are some.
-pub(super) fn has_only_updates(jobs: &[Job], earlier: &[Job]) -> bool {
-    let mut new = jobs.iter().filter(|job| !earlier.contains(job)).peekable();
-    let is_harmless = |job: &Job| {
-        let entry = jobs.iter().find(|entry| entry.id == job.entry_id());
-        entry.is_some_and(|entry| entry.update.is_some())
-    };
-    new.peek().is_some() && new.all(is_harmless)
+/// Whether the entries that are new or have changed since `earlier` was read are all updates, and there are some.
+pub(super) fn has_only_updates(journal: &Journal, earlier: &Journal) -> bool {
+    let mut new = journal.entries().filter(|entry| earlier.entry(&entry.id) != Some(entry)).peekable();
+    new.peek().is_some() && new.all(|entry| entry.update().is_some())
 }
 
 #[cfg(test)]
 mod tests {
-    use application::jobs::Kind;
+    use journal::testing::journal;
     use recovery::testing::typed;
     use serde_json::json;
 
@@ -89,26 +83,28 @@ mod tests {
             ("new", "elsewhere", "b", "/srv/blog", false),
             ("earlier", "pvc-1", "a", "/v/pvc-1", false),
         ] {
-            let place = Place { key: key.into(), node: node.into(), path: path.into(), ..Place::default() };
-            let job = Job { id: id.into(), places: vec![place], ..Job::default() };
-            assert_eq!(is_disturbed(&[job], &["earlier".into()].into(), &inventory), expected, "{id} {key}");
+            let journal = journal(json!({id: {"places": [{"key": key, "node": node, "path": path}]}}));
+            assert_eq!(
+                is_disturbed(&journal, &["earlier".into()].into(), &inventory),
+                expected,
+                "{id} {key}"
+            );
         }
     }
 
     #[test]
     fn a_backup_starts_again_after_an_update_unless_a_restore_has_interrupted_it_too() {
-        let job = |id: &str, kind| Job { id: id.into(), kind, ..Job::default() };
-        let update = Job { update: Some(true.into()), ..job("update", Kind::Step) };
-        let step = Job { part_of: Some("update".into()), ..job("step", Kind::Step) };
-        let earlier = [job("earlier", Kind::Restore)];
+        let update = json!({"update": {"namespace": "shop", "application": "blog"}});
+        let restore = json!({"kind": "restore"});
+        let earlier = journal(json!({"earlier": restore}));
 
-        for (new, expected) in [
-            (vec![update.clone(), step], true),
-            (vec![update, job("restore", Kind::Restore)], false),
-            (vec![], false),
+        for (now, expected) in [
+            (json!({"earlier": restore, "update": update, "step": {"partOf": "update"}}), true),
+            (json!({"earlier": restore, "update": update, "restore": restore}), false),
+            (json!({"earlier": restore, "update": update, "step": {"partOf": "earlier"}}), false),
+            (json!({"earlier": restore}), false),
         ] {
-            let jobs = [&earlier[..], &new].concat();
-            assert_eq!(has_only_updates(&jobs, &earlier), expected, "{new:?}");
+            assert_eq!(has_only_updates(&journal(now.clone()), &earlier), expected, "{now}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use ::application::advice;
 use anyhow::{Context, Result};
 use jiff::Timestamp;
-use recovery::lock::Overtaken;
+use journal::lock::Overtaken;
 use recovery::roots::Root;
 use recovery::say;
 use terminal::command;

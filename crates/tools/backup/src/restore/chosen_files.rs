@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use journal::Journal;
 use recovery::connection::Connection;
 use recovery::holds;
-use recovery::journal::Journal;
 use recovery::mounts::{self, Holder, Mount};
 use recovery::object::{Id, kind};
 use recovery::roots::Root;
@@ -112,7 +112,7 @@ pub fn with_effects(
     let Restore { api, source, request, .. } = *restore;
     let has_all_files = plan.paths.is_empty();
     plan.values = match &plan.purpose {
-        Purpose::Undo(job) => undo::values_before(api, job)?,
+        Purpose::Undo(step) => undo::values_before(api, step)?,
         _ if has_all_files => changed_values(restore, chosen, &plan.roots(), besides)?,
         _ => Values::default(),
     };
@@ -126,7 +126,7 @@ pub fn with_effects(
     plan.warnings.extend(restore.backup_warning());
     plan.warnings.extend(plan.values.warnings.iter().cloned());
 
-    // An update exchanges the images itself, and the undo of a job has its own warning.
+    // An update exchanges the images itself, and the undo of a step has its own warning.
     if matches!(plan.purpose, Purpose::Restore) && !plan.stopped_pods.is_empty() {
         plan.warnings.extend(images::judge_running(restore, &plan.stopped_pods, has_all_files)?);
     }
@@ -143,14 +143,14 @@ pub fn with_effects(
 
 /// Decides which files within the `targets` are restored, and whether extra files are deleted.
 ///
-/// A restore deletes extra files only without `--path`. The undo of a job selects the job's paths, and also deletes the
-/// files that the job has added within the selected directories.
+/// A restore deletes extra files only without `--path`. The undo of a step selects the step's paths, and also deletes the
+/// files that the step has added within the selected directories.
 fn selection(chosen: &ChosenFiles, purpose: &Purpose, targets: &[Target<'_>]) -> Result<Selection> {
-    let Purpose::Undo(job) = purpose else {
+    let Purpose::Undo(step) = purpose else {
         return Ok(Selection { paths: chosen.paths.clone(), remove_extra: chosen.paths.is_empty() });
     };
 
-    let restored = job.places.first().map_or(&[][..], |place| &place.paths);
+    let restored = step.places.first().map_or(&[][..], |place| &place.paths);
     let existed = |path: &PathBuf| {
         let alone = Selection { paths: vec![path.clone()], remove_extra: false };
         targets.iter().any(|target| target.files.has(&alone))
@@ -211,7 +211,7 @@ fn compare_values(
     values
 }
 
-/// Whether an interrupted job has left the volume or host path `root` unfinished. Fails if the `selection` covers only
+/// Whether an interrupted step has left the volume or host path `root` unfinished. Fails if the `selection` covers only
 /// some paths, and would let pods start on files that another restore has left half written.
 fn is_unfinished(
     api: &Connection,
@@ -223,7 +223,7 @@ fn is_unfinished(
     let begun = journal.unfinished(&root.key());
     let is_unfinished = begun.is_some() || holds::is_held(api, &root.in_journal())?;
     let takes_it_back =
-        matches!(purpose, Purpose::Undo(job) if journal.unfinished_job(&root.key()) == Some(&**job));
+        matches!(purpose, Purpose::Undo(step) if journal.unfinished_step(&root.key()) == Some(&**step));
 
     ensure!(
         !is_unfinished

@@ -1,13 +1,12 @@
-//! Writes saved files into volumes and host paths, as a job of [`recovery::executor`].
+//! Writes saved files into volumes and host paths, as a step of [`recovery::executor`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use application::jobs::{Kind, Place};
+use journal::{Action, Journal, Place, Source};
 use recovery::connection::Connection;
-use recovery::executor::{Executor, Stop, Stopped, Work};
-use recovery::journal::Journal;
+use recovery::executor::{Executor, PlannedStep, Stop, Stopped};
 use recovery::mounts::{self, Mount};
 use recovery::projects::Project;
 use recovery::restore_from_trash::note_displaced;
@@ -191,25 +190,28 @@ impl Target<'_> {
     }
 }
 
-/// Builds the executor's job (a journal record, with the pods to `stop`) for writing the `targets`. It does not run the
-/// job. The job also lists the Secrets and ConfigMaps whose values the restore has replaced so far.
+/// Builds the executor's step (a journal record, with the pods to `stop`) for writing the `targets`. It does not run the
+/// step. The step also lists the Secrets and ConfigMaps whose values the restore has replaced so far.
 pub fn work<'a>(
     restore: &Restore<'_>,
     targets: &'a [Target<'_>],
     selection: &Selection,
     stop: Stop,
-) -> Work<'a> {
+) -> PlannedStep<'a> {
     let roots = targets.iter().map(|target| &target.root).collect();
 
-    let mut work = Work::new(Kind::Restore, restore.command(), roots, stop);
-    work.job.part_of = restore.entry_id();
-    work.job.places.iter_mut().for_each(|place| place.paths.clone_from(&selection.paths));
-    work.job.source = Some(restore.source.backup.name.clone());
-    work.job.values = restore.source.replaced_values.borrow().clone();
+    let mut work = PlannedStep::new(Action::Restore(source(restore)), restore.command(), roots, stop);
+    work.step.part_of = restore.entry_id();
+    work.step.places.iter_mut().for_each(|place| place.paths.clone_from(&selection.paths));
+    work.step.values = restore.source.replaced_values.borrow().clone();
     work
 }
 
-/// Writes the selected files into the `targets`, as one job of a larger restore that has changed other things already.
+fn source(restore: &Restore<'_>) -> Source {
+    Source::Backup(restore.source.backup.name.clone())
+}
+
+/// Writes the selected files into the `targets`, as one step of a larger restore that has changed other things already.
 /// `stop` says which pods are stopped meanwhile.
 pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
     if targets.is_empty() {
@@ -219,10 +221,10 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
     let was_empty = stop == Stop::RunningPods;
     let moves_aside = targets.iter().any(|target| target.occupant.is_some());
     let mut work = work(restore, targets, selection, if moves_aside { Stop::AllPods } else { stop });
-    work.job.has_changed = true;
-    work.job.places.iter_mut().for_each(|place| place.was_empty = was_empty);
+    work.step.begin_changes();
+    work.step.places.iter_mut().for_each(|place| place.was_empty = was_empty);
     if was_empty && !moves_aside || restore.request.is_whole_cluster() {
-        work.job.kind = Kind::Step;
+        work.step.action = Action::Fill(source(restore));
     }
     Writing::begin(restore, work, targets, selection)?.finish()
 }
@@ -248,43 +250,43 @@ pub fn verify(restore: &Restore<'_>, plan: &InPlace) -> Result<()> {
     targets(restore, plan)?.iter().try_for_each(|target| target.verify(&plan.selection(), restore.request))
 }
 
-/// Begins the job for the `plan`: stops the pods, saves the present files, and replaces the values of Secrets.
+/// Begins the step for the `plan`: stops the pods, saves the present files, and replaces the values of Secrets.
 pub fn stop_pods<'a>(restore: &Restore<'a>, plan: &InPlace) -> Result<Writing<'a>> {
     restore.lock.verify()?;
     let (targets, selection) = (&targets(restore, plan)?, &plan.selection());
 
     let mut work =
         work(restore, targets, selection, if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods });
-    work.job.values = plan.values.in_journal();
-    for (place, rewrite) in work.job.places.iter_mut().zip(&plan.rewrites) {
+    work.step.values = plan.values.in_journal();
+    for (place, rewrite) in work.step.places.iter_mut().zip(&plan.rewrites) {
         place.static_claim = rewrite.claim.clone().filter(|_| place.claim.is_none());
     }
 
     match &plan.purpose {
         Purpose::Restore => {}
         Purpose::PartOf(caller) => {
-            work.job.kind = Kind::Step;
-            work.job.command.clone_from(&caller.command);
-            work.job.part_of = Some(caller.entry.clone());
-            work.job.caveat = Some(UPDATED_FILES.to_owned());
+            work.step.action = Action::Fill(source(restore));
+            work.step.command.clone_from(&caller.command);
+            work.step.part_of = Some(caller.entry.clone());
+            work.step.caveat = Some(UPDATED_FILES.to_owned());
         }
-        Purpose::Undo(job) => {
-            work.job.kind = Kind::WayBack;
-            work.job.command = ["trash", "restore", &job.id].map(str::to_owned).into();
-            work.takes_back = Some(&job.id);
-            for place in &mut work.job.places {
-                let restored = job.places.iter().find(|restored| restored.key == place.key);
+        Purpose::Undo(step) => {
+            work.step.action = Action::Undo(source(restore));
+            work.step.command = ["trash", "restore", &step.id].map(str::to_owned).into();
+            work.step.undoes = Some(step.id.clone());
+            for place in &mut work.step.places {
+                let restored = step.places.iter().find(|restored| restored.key == place.key);
                 place.static_claim = restored.and_then(|restored| restored.static_claim.clone());
             }
         }
     }
 
     let writing = Writing::begin(restore, work, targets, selection)?;
-    // The executor does not count a job that stops no pods as a change.
+    // The executor does not count a step that stops no pods as a change.
     writing.continue_after(restore.begin_changes().and_then(|()| restore.write_values(&plan.values)))
 }
 
-/// A job whose pods are stopped, and whose present files are saved. Only the new files are still to be written.
+/// A step whose pods are stopped, and whose present files are saved. Only the new files are still to be written.
 #[must_use]
 pub struct Writing<'a> {
     restore: Restore<'a>,
@@ -298,7 +300,7 @@ impl<'a> Writing<'a> {
     /// Has the executor begin `work` and stop the pods, and saves the files that the `targets` will lose.
     pub fn begin(
         restore: &Restore<'a>,
-        work: Work<'_>,
+        work: PlannedStep<'_>,
         targets: &[Target<'a>],
         selection: &Selection,
     ) -> Result<Writing<'a>> {
@@ -306,7 +308,7 @@ impl<'a> Writing<'a> {
 
         // Where no file is in the way, the node keeps any files that turn up meanwhile. A new file system has no files
         // to keep.
-        let displaces = work.stop == Stop::AllPods && work.job.places.iter().any(|place| !place.was_empty);
+        let displaces = work.stop == Stop::AllPods && work.step.places.iter().any(|place| !place.was_empty);
         let displaced = displaces.then(|| Displaced::prepare(restore, targets, selection)).transpose()?;
         let fills_mounts = !displaces
             && targets.iter().all(|target| target.root.mounted().is_some())
@@ -328,16 +330,16 @@ impl<'a> Writing<'a> {
     }
 
     fn save(&mut self, displaced: Option<Displaced<'_>>) -> Result<()> {
-        let Stopped { job, found, .. } = &mut self.stopped;
+        let Stopped { step, found, .. } = &mut self.stopped;
         if let Some(displaced) = displaced {
-            self.keeping = displaced.save(job, *found)?;
-            job.keeps_on_nodes = self.keeping == Keeping::OnNode;
+            self.keeping = displaced.save(step, *found)?;
+            step.keeps_on_nodes = self.keeping == Keeping::OnNode;
         }
-        job.keeps_on_nodes |= self.targets.iter().any(|target| target.occupant.is_some());
+        step.keeps_on_nodes |= self.targets.iter().any(|target| target.occupant.is_some());
         self.stopped.begin_writing()
     }
 
-    /// Fails the job if `outcome`, the result of a change while its pods are stopped, is an error.
+    /// Fails the step if `outcome`, the result of a change while its pods are stopped, is an error.
     pub fn continue_after(self, outcome: Result<()>) -> Result<Writing<'a>> {
         match outcome {
             Ok(()) => Ok(self),
@@ -348,7 +350,7 @@ impl<'a> Writing<'a> {
     /// Writes the files, and lets the pods start again.
     pub fn finish(self) -> Result<()> {
         let Writing { restore, targets, selection, keeping, mut stopped } = self;
-        let mut places = targets.iter().zip(&mut stopped.job.places);
+        let mut places = targets.iter().zip(&mut stopped.step.places);
         let written =
             places.try_for_each(|(target, place)| target.write(&restore, &selection, keeping, place));
         stopped.end(written)
@@ -386,16 +388,15 @@ pub fn report(
 /// Lets pods use a host path that the plan leaves with its present files, and drops an interrupted restore of it from
 /// the journal. Pods go on waiting if that restore has half overwritten the files.
 pub fn release_kept(api: &Connection, host: &HostPath) -> Result<()> {
-    let mut journal = Journal::load(api)?;
-    for path in abandon(&mut journal, host) {
+    for path in abandon(&mut Journal::load(api)?, host) {
         holds::set_on_path(api, &host.node, &path, Hold::Released)?;
     }
-    journal.save(api)
+    Journal::edit(api, |journal| drop(abandon(journal, host))).map(drop)
 }
 
 /// Drops the unfinished restore of `host` from the `journal`, unless that restore was overwriting existing files, which
 /// are half written by now. Returns the paths to release: `host`'s path and those that the dropped restore made pods
-/// wait for, unless an unfinished job still needs them closed.
+/// wait for, unless an unfinished step still needs them closed.
 fn abandon(journal: &mut Journal, host: &HostPath) -> BTreeSet<String> {
     let abandoned = journal.abandon(|_, place| place.key == host.key() && place.was_empty);
     let held = abandoned.into_iter().flat_map(|place| place.held).chain([host.path.clone()]);
@@ -404,8 +405,6 @@ fn abandon(journal: &mut Journal, host: &HostPath) -> BTreeSet<String> {
 
 #[cfg(test)]
 mod tests {
-    use application::jobs::Job;
-
     use super::*;
 
     #[test]
@@ -416,7 +415,8 @@ mod tests {
         {
             let held = ["/srv".to_owned(), host.path.clone()].into();
             let place = Place { key, was_empty, held, ..Place::default() };
-            let mut journal = Journal::from(vec![Job { places: vec![place], ..Job::default() }]);
+            let mut journal =
+                journal::testing::journal(serde_json::json!({"replaced-1": {"places": [place]}}));
 
             let released = abandon(&mut journal, &host).len();
             assert_eq!([released, journal.unfinished_places().count()], released_and_left);

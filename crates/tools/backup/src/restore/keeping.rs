@@ -4,8 +4,7 @@
 //! the node keeps a whole copy, or the restore is refused for lack of room.
 
 use anyhow::{Context, Result};
-use application::jobs::{Job, ReplacedBackup};
-use recovery::executor::Found;
+use journal::{Found, ReplacedBackup, Step};
 use recovery::say;
 
 use super::in_place::Target;
@@ -32,7 +31,7 @@ impl Restore<'_> {
     }
 }
 
-/// The present files that one job of a restore is about to replace, and that must be saved first.
+/// The present files that one step of a restore is about to replace, and that must be saved first.
 pub struct Displaced<'a> {
     restore: &'a Restore<'a>,
     targets: &'a [Target<'a>],
@@ -68,13 +67,13 @@ impl<'a> Displaced<'a> {
         Ok(displaced)
     }
 
-    /// Saves the present files in the backup, and records that backup in `job`. Runs once the pods have stopped.
-    /// `found` says whether an interrupted attempt has half written the files. If so, `job` does not record the backup.
+    /// Saves the present files in the backup, and records that backup in `step`. Runs once the pods have stopped.
+    /// `found` says whether an interrupted attempt has half written the files. If so, `step` does not record the backup.
     /// Returns where the replaced files are kept, which tells the nodes whether they still have to keep them.
-    pub fn save(mut self, job: &mut Job, found: Found) -> Result<Keeping> {
+    pub fn save(mut self, step: &mut Step, found: Found) -> Result<Keeping> {
         let Restore { source, request, .. } = *self.restore;
         // A node that has begun to keep the files goes on, so that one command undoes both attempts.
-        let is_on_node = found == Found::OwnAttempt && job.keeps_on_nodes;
+        let is_on_node = found == Found::OwnAttempt && step.keeps_on_nodes;
         let Some(backup) = self.backup.take().filter(|_| !is_on_node) else {
             return Ok(if request.overwrite { Keeping::Nowhere } else { Keeping::OnNode });
         };
@@ -91,7 +90,7 @@ impl<'a> Displaced<'a> {
             Ok(Some((name, bytes))) if found == Found::Untouched => {
                 say!("saved the present files as backup {name}");
                 let namespace = request.scope().unwrap_or_default().to_owned();
-                job.backup =
+                step.backup =
                     Some(ReplacedBackup { name, namespace, bytes, host_paths: request.host_paths.clone() });
             }
             // Somebody may have edited the half-written files, so they are saved. But an undo must not restore them.

@@ -7,8 +7,8 @@ use anyhow::{Result, ensure};
 use application::dependencies::{settings_among, uses};
 use application::{Application, Listing};
 use client::ApiError;
+use journal::Journal;
 use recovery::connection::Connection;
-use recovery::journal::Journal;
 use recovery::object::{Id, NAMESPACE, kind};
 use recovery::rebind::find_claim;
 use recovery::recreate::{is_unfinished, select};
@@ -215,8 +215,8 @@ fn is_vacant(source: &Source<'_>, journal: &Journal, host: &HostPath, found: &Ho
     let had_files = tree.is_none_or(|tree| tree.files > 0);
     let is_begun = journal.unfinished(&host.key()).is_some_and(|place| place.was_empty)
         || journal
-            .unfinished_job(&host.key())
-            .is_some_and(|job| job.source.as_ref() == Some(&source.backup.name));
+            .unfinished_step(&host.key())
+            .is_some_and(|step| step.source_backup() == Some(&source.backup.name));
 
     !found.exists || found.is_empty && had_files || is_begun
 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use journal::{Journal, Work};
 use recovery::connection::Connection;
-use recovery::journal::Journal;
 use recovery::pods::delete_pod;
 use recovery::typed::{Node, Pod};
 use recovery::wait::Wait;
@@ -42,9 +42,11 @@ pub fn kept_nodes(config: &Config, api: &Connection, request: &Request) -> Resul
     nodes.extend_from_slice(&request.keep_node);
 
     let journal = Journal::load(api)?;
-    for attempt in entry::interrupted(&journal.jobs, &[entry::CLUSTER.to_owned()].into()) {
-        let flags = attempt.command.windows(2).filter(|pair| pair[0] == "--keep-node");
-        nodes.extend(flags.map(|pair| pair[1].clone()));
+    let cluster = [entry::CLUSTER.to_owned()].into();
+    for attempt in journal.entries().filter(|entry| entry.is_unfinished_restore_of(&cluster)) {
+        if let Work::Restore { kept_nodes, .. } = &attempt.work {
+            nodes.extend_from_slice(kept_nodes);
+        }
     }
 
     nodes.sort();

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use journal::Journal;
 use recovery::connection::Connection;
-use recovery::journal::Journal;
 use recovery::roots::HostPath;
 use volume_copy::awaited;
 

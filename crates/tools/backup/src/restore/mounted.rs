@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use application::advice;
+use journal::Journal;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::connection::Connection;
 use recovery::executor::Stop;
 use recovery::holds;
-use recovery::journal::Journal;
 use recovery::mounts::{self, Holder, MOUNT_TIMEOUT, Mount, best_user, sharing};
 use recovery::rebind::{self, NewClaim, Rebinding};
 use recovery::roots::Root;

@@ -1,10 +1,10 @@
 //! Restores the objects and files that a namespace lacks, or makes a copy of the namespace.
 
 use anyhow::{Context, Result, anyhow, ensure};
+use journal::Journal;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use recovery::connection::Connection;
 use recovery::executor::Stop;
-use recovery::journal::Journal;
 use recovery::say;
 use recovery::values::Live;
 use recovery::wait::Wait;
@@ -127,9 +127,9 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[St
             return Ok(());
         }
 
-        // This job writes no files. It records the replaced values, so that an undo can restore them.
+        // This step writes no files. It records the replaced values, so that an undo can restore them.
         let mut work = in_place::work(restore, &[], &Selection::default(), Stop::NoPods);
-        work.job.values = plan.values.in_journal();
+        work.step.values = plan.values.in_journal();
         Writing::begin(restore, work, &[], &Selection::default())?.finish()?;
 
         execute::begin(restore, plan)?;

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use journal::Journal;
 use recovery::connection::Connection;
-use recovery::journal::Journal;
 use recovery::roots::{HostPath, Root};
 use volume_copy::{HostPathState, Reserve, aside, awaited, client, host_paths};
 

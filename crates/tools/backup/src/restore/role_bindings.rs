@@ -5,9 +5,9 @@
 
 use anyhow::Result;
 use history::{Category, Query};
+use journal::Journal;
 use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::rbac::v1::{RoleBinding, Subject};
-use recovery::journal::Journal;
 use recovery::object::{Id, name, namespace};
 use recovery::typed::Lossless;
 use recovery::wait::Wait;
@@ -85,8 +85,9 @@ fn returning_accounts(restore: &Restore<'_>, binding: &Lossless<RoleBinding>) ->
     let saved = Lossless::<ServiceAccount>::among(&source.objects_of(scope)?)?;
 
     let journal = Journal::load(api)?;
-    let is_repeated =
-        journal.jobs.iter().any(|job| !job.is_finished() && job.source.as_ref() == Some(&source.backup.name));
+    let backup = Some(source.backup.name.as_str());
+    let is_repeated = journal.entries().any(|entry| entry.is_open() && entry.backup() == backup)
+        || journal.steps().any(|step| !step.is_finished() && step.source_backup() == backup);
 
     let mut names = Vec::new();
     for account in

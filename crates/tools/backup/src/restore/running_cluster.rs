@@ -6,12 +6,12 @@ use std::cell::RefCell;
 use anyhow::{Result, ensure};
 use application::advice;
 use application::check::Check;
-use application::jobs::Scope;
+use journal::Outdated;
+use journal::Scope;
+use journal::lock::{self, Extent, Lock};
 use recovery::connection::Connection;
-use recovery::entry::Entry;
+use recovery::entry::OpenEntry;
 use recovery::executor;
-use recovery::journal::Outdated;
-use recovery::lock::{self, Extent, Lock};
 use recovery::typed::PersistentVolume;
 use recovery::volumes::Volume;
 use recovery::wait::Wait;
@@ -124,7 +124,7 @@ pub struct Session<'a> {
     check: &'a Check,
     source: Source<'a>,
     request: Request,
-    entry: RefCell<Option<Entry>>,
+    entry: RefCell<Option<OpenEntry>>,
     lock: Lock,
 }
 
@@ -138,7 +138,7 @@ impl<'a> Session<'a> {
         mut source: Source<'a>,
         request: Request,
     ) -> Result<Session<'a>> {
-        let lock = Lock::reserve(api, config.server())?;
+        let lock = Lock::reserve(api, &config.data_dir)?;
         if !request.consent.dry_run {
             if let Some(namespace) = request.scope() {
                 check.cover(namespace).wait()?;

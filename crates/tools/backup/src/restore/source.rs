@@ -6,11 +6,11 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use application::check::{Check, ReadyResource};
-use application::jobs::ReplacedValues;
+use journal::Journal;
+use journal::ReplacedValues;
+use journal::lock::{Lock, TransferLock};
 use recovery::connection::Connection;
-use recovery::entry::Entry;
-use recovery::journal::Journal;
-use recovery::lock::{Lock, TransferLock};
+use recovery::entry::OpenEntry;
 use recovery::object;
 use recovery::roots::{HostPath, name_on_node};
 use recovery::say;
@@ -441,7 +441,7 @@ pub struct Restore<'a> {
     pub api: &'a Connection,
     pub lock: &'a Lock,
     /// The restore's open journal entry during [`Restore::in_entry`]. `None` while no entry is open.
-    pub entry: &'a RefCell<Option<Entry>>,
+    pub entry: &'a RefCell<Option<OpenEntry>>,
     /// The health check that waits, at the end of the restore, for the affected applications to be healthy.
     pub check: &'a Check,
     pub source: &'a Source<'a>,
@@ -475,7 +475,7 @@ impl Restore<'_> {
     pub fn write_values(&self, values: &Values) -> Result<()> {
         values.write(self.api).wait()?;
         self.source.replaced_values.borrow_mut().extend(values.in_journal());
-        self.source.closing_advice.borrow_mut().extend(values.ways_back());
+        self.source.closing_advice.borrow_mut().extend(values.undo_commands());
         self.advise_on_values(values);
         Ok(())
     }

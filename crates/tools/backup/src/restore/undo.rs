@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use application::check::{Check, Promise};
-use application::jobs::{self, Job, Kind, ReplacedBackup};
 use application::verdict::Unfinished;
+use journal::{Action, Journal, ReplacedBackup, Step, lock};
 use recovery::connection::Connection;
-use recovery::executor::{self, Executor, Stop, Work};
-use recovery::journal::Journal;
+use recovery::executor::{self, Executor, PlannedStep, Stop};
 use recovery::restore_from_trash::{self, Return};
 use recovery::values::{Live, Values};
 use recovery::wait::Wait;
@@ -21,7 +20,7 @@ use super::running_cluster::Session;
 use super::source::{Repository, Source};
 use crate::config::Config;
 
-/// The connection and options with which a job of the journal, such as a restore, is undone.
+/// The connection and options with which a step of the journal, such as a restore, is undone.
 pub struct UndoRestore<'a> {
     /// The backup configuration, which is needed if the replaced files are in a backup. `None` unless this machine is a
     /// server whose repository the user can reach.
@@ -35,28 +34,28 @@ pub struct UndoRestore<'a> {
 }
 
 impl UndoRestore<'_> {
-    /// Undoes `job`, a change that the journal records: restores the files and the values of Secrets and ConfigMaps
-    /// that the job has replaced, and checks that the applications are healthy. An interrupted job that has changed
+    /// Undoes `step`, a change that the journal records: restores the files and the values of Secrets and ConfigMaps
+    /// that the step has replaced, and checks that the applications are healthy. An interrupted step that has changed
     /// nothing is cancelled instead.
-    pub fn run(&self, job: &Job) -> Result<()> {
+    pub fn run(&self, step: &Step) -> Result<()> {
         Check::around_blocking(self.api, Promise::Recovers, self.wait_timeout, |check| {
             if !self.consent.dry_run {
-                executor::cover(self.api, check, job)?;
+                executor::cover(self.api, check, step)?;
             }
 
-            job.caveat.iter().for_each(|caveat| terminal::note!("warning: {caveat}"));
-            match &job.backup {
-                _ if job.can_be_cancelled() => self.cancel(check, job),
-                Some(backup) => self.restore_backup(check, job, backup),
-                None => self.restore_from_nodes(check, job),
+            step.caveat.iter().for_each(|caveat| terminal::note!("warning: {caveat}"));
+            match &step.backup {
+                _ if step.can_be_cancelled() => self.cancel(check, step),
+                Some(backup) => self.restore_backup(check, step, backup),
+                None => self.restore_from_nodes(check, step),
             }
         })
     }
 
-    /// Asks the user, and cancels an interrupted `job` that has changed nothing, so that its pods start again.
-    fn cancel(&self, check: &Check, job: &Job) -> Result<()> {
+    /// Asks the user, and cancels an interrupted `step` that has changed nothing, so that its pods start again.
+    fn cancel(&self, check: &Check, step: &Step) -> Result<()> {
         ensure!(
-            !jobs::is_running(self.api, job).wait()?,
+            !lock::is_running(self.api, step.entry_id()).wait()?,
             "nothing was changed, because the restore still runs. Interrupt it or let it end, and repeat the command"
         );
 
@@ -64,13 +63,13 @@ impl UndoRestore<'_> {
             vec!["Cancel the interrupted restore, which has changed nothing, and start its pods.".into()];
         if self.consent.approve(self.cluster, &Steps::new("Cancel it?", steps))? {
             drop(Executor::as_client(self.api, check)?);
-            require_cancelled(&Journal::load(self.api)?, &job.id)?;
+            require_cancelled(&Journal::load(self.api)?, &step.id)?;
         }
         Ok(())
     }
 
-    /// Undoes `job` by restoring `saved`, the backup of the files that the job has replaced.
-    fn restore_backup(&self, check: &Check, job: &Job, saved: &ReplacedBackup) -> Result<()> {
+    /// Undoes `step` by restoring `saved`, the backup of the files that the step has replaced.
+    fn restore_backup(&self, check: &Check, step: &Step, saved: &ReplacedBackup) -> Result<()> {
         let name = &saved.name;
         let config = self.config.with_context(|| {
             format!("the replaced files are in backup {name}, which only root on a server can restore. Repeat this there")
@@ -103,31 +102,32 @@ impl UndoRestore<'_> {
             &session.restore(),
             self.cluster,
             files,
-            Purpose::Undo(job.clone().into()),
+            Purpose::Undo(step.clone().into()),
         ))
     }
 
-    /// Asks the user, and undoes the journal's job `recorded` with the replaced files that the nodes have kept in their
-    /// trash. Also restores the values of the Secrets and ConfigMaps that the job has replaced.
-    fn restore_from_nodes(&self, check: &Check, recorded: &Job) -> Result<()> {
+    /// Asks the user, and undoes the journal's step `recorded` with the replaced files that the nodes have kept in their
+    /// trash. Also restores the values of the Secrets and ConfigMaps that the step has replaced.
+    fn restore_from_nodes(&self, check: &Check, recorded: &Step) -> Result<()> {
         let api = self.api;
         ensure!(
             recorded.is_finished() || recorded.is_undone_by_id(),
             "nothing was changed: the last restore is unfinished, and keeps no earlier files. {}",
-            Unfinished::Job(Box::new(recorded.clone())).advice()
+            Unfinished::advice_to_run(&recorded.command)
         );
 
-        let job = &restore_from_trash::with_kept_files(api, recorded)?;
-        let returns = Return::of_job(api, job)?;
+        let step = &restore_from_trash::with_kept_files(api, recorded)?;
+        let returns = Return::of_step(api, step)?;
         ensure!(
-            !returns.is_empty() || job.places.is_empty() || !job.is_finished(),
+            !returns.is_empty() || step.places.is_empty() || !step.is_finished(),
             "nothing was changed: the restore has kept no earlier files, or they have left the \
              trash. To undo an earlier change, pass --change with an ID from isopod history APPLICATION --list"
         );
 
-        let values = values_before(api, job)?;
+        let values = values_before(api, step)?;
         let mut steps = restore_from_trash::steps(api, &returns)?;
-        steps.extend((!job.is_finished()).then(|| "End the interrupted restore, and start its pods.".into()));
+        steps
+            .extend((!step.is_finished()).then(|| "End the interrupted restore, and start its pods.".into()));
         steps.extend(values.steps().iter().map(|(verb, rest)| format!("Also {verb} {rest}.")));
         values.warnings.iter().for_each(|warning| terminal::note!("warning: {warning}"));
 
@@ -136,18 +136,15 @@ impl UndoRestore<'_> {
             return Ok(());
         }
 
-        if job != recorded {
-            restore_from_trash::record_kept_files(api, recorded, job)?;
+        if step != recorded {
+            restore_from_trash::record_kept_files(api, recorded, step)?;
         }
         values.write(api).wait()?;
 
         if returns.is_empty() {
-            let work = Work::new(Kind::WayBack, Vec::new(), Vec::new(), Stop::NoPods);
-            let work = Work {
-                job: Job { values: values.in_journal(), ..work.job },
-                takes_back: Some(&job.id),
-                ..work
-            };
+            let mut work =
+                PlannedStep::new(Action::Undo(journal::Source::None), Vec::new(), Vec::new(), Stop::NoPods);
+            (work.step.values, work.step.undoes) = (values.in_journal(), Some(step.id.clone()));
             Executor::as_client(api, check)?.run(work, |_, _| Ok(()), |_| Ok(()))?;
             values.offer_undo_commands(check);
         } else {
@@ -159,36 +156,41 @@ impl UndoRestore<'_> {
     }
 }
 
-/// Fails unless the journal shows the job `id` as cancelled. The executor's clean-up skips a job that another command
+/// Fails unless the journal shows the step `id` as cancelled. The executor's clean-up skips a step that another command
 /// has continued, or whose volumes and host paths it cannot release.
 fn require_cancelled(journal: &Journal, id: &str) -> Result<()> {
     ensure!(
-        journal.find(id).is_some_and(|job| job.is_cancelled),
+        journal.step(id).is_some_and(Step::is_cancelled),
         "the restore was not cancelled: it has gone on, or its pods cannot start yet. Repeat the command"
     );
     Ok(())
 }
 
-/// Plans to give the Secrets and ConfigMaps that the journal's `job` has changed their earlier values. It writes
+/// Plans to give the Secrets and ConfigMaps that the journal's `step` has changed their earlier values. It writes
 /// nothing.
-pub(super) fn values_before(api: &Connection, job: &Job) -> Result<Values> {
-    let live = Live::read(api, job.values.iter().map(|values| values.namespace.as_str()).collect()).wait()?;
-    Ok(Values::taking_back(&job.values, &live))
+pub(super) fn values_before(api: &Connection, step: &Step) -> Result<Values> {
+    let live =
+        Live::read(api, step.values.iter().map(|values| values.namespace.as_str()).collect()).wait()?;
+    Ok(Values::undoing(&step.values, &live))
 }
 
 #[cfg(test)]
 mod tests {
-    use application::jobs::Place;
+    use serde_json::json;
 
     use super::*;
 
     #[test]
     fn a_cancellation_fails_if_the_restore_has_gone_on() {
-        let running = Job { id: "step".into(), places: vec![Place::default()], ..Job::default() };
-        let finished = Job { places: Vec::new(), has_changed: true, ..running.clone() };
-
-        for (job, is_ok) in [(running.clone(), false), (finished, false), (running.cancelled(), true)] {
-            assert_eq!(require_cancelled(&vec![job].into(), "step").is_ok(), is_ok);
+        for (stored, is_ok) in [
+            (json!({"places": [{}]}), false),
+            (json!({"places": [{"isFinished": true}], "hasChanged": true}), false),
+            (json!({"places": [{"isFinished": true}], "isCancelled": true}), true),
+        ] {
+            assert_eq!(
+                require_cancelled(&journal::testing::journal(json!({"step": stored})), "step").is_ok(),
+                is_ok
+            );
         }
     }
 }

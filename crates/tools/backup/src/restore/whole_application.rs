@@ -7,7 +7,6 @@
 use std::path::Path;
 
 use anyhow::Result;
-use application::jobs::Scope;
 use application::{Application, Listing, advice};
 use recovery::claims::needed_claims;
 use recovery::connection::Connection;
@@ -216,8 +215,8 @@ impl Work {
         let roots = plan.in_place.iter().flat_map(InPlace::roots);
         let mut extent = restore
             .extent_of_roots(roots.filter(|root| !self.paths.missing.contains(root.path())), is_approved)?;
-        extent.subjects.insert(application::jobs::subject_for(&self.members[0]));
-        extent.scopes.extend(self.members.iter().map(Scope::of));
+        extent.subjects.insert(self.members[0].subject());
+        extent.scopes.extend(self.members.iter().map(Application::scope));
 
         if plan.in_place.iter().any(|part| !part.is_empty()) {
             execute::verify(restore, &plan)?;

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_images_that_were_taken_back_outlast_down() {
+    fn the_images_that_were_undone_outlast_down() {
         let key = "failed-images.compose.isopod.io/web";
         let metadata = json!({"name": "web", "annotations": {"isopod.io/failed-images": "app@bad"}});
 

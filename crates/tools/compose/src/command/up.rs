@@ -129,7 +129,7 @@ impl UpFlags {
         }
 
         let work = async |check: &Check| {
-            check.offer_undo_command_from(prepared.way_back(&up));
+            check.offer_undo_command_from(prepared.undo_command(&up));
             if self.services.is_empty() {
                 check.require(&prepared.namespace.name, &prepared.namespace.name);
             }
@@ -210,7 +210,7 @@ pub struct Prepared<R> {
 
 impl<R> Prepared<R> {
     /// The advice for a failure, if this `up` has changed something. A project's first `up` has nothing to return to.
-    fn way_back(&self, up: &Up<'_>) -> BoxFuture<'static, Option<String>> {
+    fn undo_command(&self, up: &Up<'_>) -> BoxFuture<'static, Option<String>> {
         let first_write = (!self.earlier_images.is_empty()).then(|| up.first_write.clone());
         let (kube, project) = (self.namespace.api.kube().clone(), changes::project_in(&self.namespace.name));
 
@@ -224,7 +224,7 @@ impl<R> Prepared<R> {
 
     async fn with_undo_command(&self, up: &Up<'_>, outcome: Result<()>) -> Result<()> {
         let Err(error) = outcome else { return Ok(()) };
-        match self.way_back(up).await {
+        match self.undo_command(up).await {
             Some(sentence) => Err(anyhow!("{error:#}\n{sentence}")),
             None => Err(error),
         }

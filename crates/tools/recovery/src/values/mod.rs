@@ -404,9 +404,9 @@ impl Values {
     /// Makes the plan that undoes an earlier command's replacements of values. `replaced` is the journal's list of the
     /// Secrets and ConfigMaps, each with the copy that keeps its former values. A missing object or copy causes a
     /// warning.
-    pub fn taking_back(replaced: &[ReplacedValues], live: &Live) -> Values {
+    pub fn undoing(replaced: &[ReplacedValues], live: &Live) -> Values {
         let mut values = Values::default();
-        // If an object was replaced twice, its first copy has the values from before the job.
+        // If an object was replaced twice, its first copy has the values from before the step.
         for ReplacedValues { kind, namespace, name, copy } in replaced {
             let [id, copy] = [name, copy].map(|name| Id::new(("", kind), namespace, name));
             match live.find(&copy).zip(live.find(&id)) {
@@ -432,7 +432,7 @@ impl Values {
 
     /// Returns a sentence for each replacement, with the command that undoes it. For a Compose project, a last
     /// sentence asks for the same values in its files.
-    pub fn ways_back(&self) -> Vec<String> {
+    pub fn undo_commands(&self) -> Vec<String> {
         let describe = |(id, copy): &(Id, String)| {
             let command = undo_command(id, copy);
             format!("{id} must match the files. To restore its replaced values, run: {command}")

@@ -29,7 +29,7 @@ fn database() -> Value {
 
 fn assert_says(values: &Values, expected: &str) {
     let steps = values.steps().into_iter().map(|(verb, rest)| format!("{verb} {rest}"));
-    let text = Vec::from_iter(steps.chain(values.warnings.clone()).chain(values.ways_back())).join("\n");
+    let text = Vec::from_iter(steps.chain(values.warnings.clone()).chain(values.undo_commands())).join("\n");
 
     assert!(text.contains(expected) && text.is_empty() == expected.is_empty(), "{expected}: {text}");
     assert!(!text.contains("lion") && !text.contains("tiger"), "{text}");
@@ -96,7 +96,7 @@ fn replacing_a_projects_values_ends_with_a_reminder_of_its_files() {
 
         let mut values = Values::default();
         values.replace(&secret("old", "lion"), &present, &Live::default());
-        assert_eq!(values.ways_back().last().unwrap().contains(".env"), is_of_project);
+        assert_eq!(values.undo_commands().last().unwrap().contains(".env"), is_of_project);
     }
 }
 

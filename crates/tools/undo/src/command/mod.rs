@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use application::check::{Check, Promise};
-use application::jobs::{Job, Scope, orphans};
+use application::orphans;
 use application::{Application, advice};
 use changes::{Changes, Choice};
 use client::JsonApi;
 use jiff::Timestamp;
+use journal::{Journal, Step};
 use terminal::{CommandLine, Consent, Steps, command, note, printable};
 
 use crate::error::Error;
@@ -95,8 +96,8 @@ impl Arguments {
         let Arguments { consent, wait_timeout, .. } = *self;
         let kube = recovery::stamp::client(kube);
         let api = JsonApi::new(kube.clone());
-        let jobs = changes::read_journal(&api).await?;
-        let Some(object) = &self.object else { return self.run_without_application(config, &jobs) };
+        let journal = changes::read_journal(&api).await?;
+        let Some(object) = &self.object else { return self.run_without_application(config, &journal) };
 
         let target = self.target(&kube, object).await?;
         let is_listed = self.change.is_some() || target.to.is_none();
@@ -111,15 +112,15 @@ impl Arguments {
             }
 
             let changes = match target.application.as_ref().filter(|_| target.deletion.is_none()) {
-                Some(application) => Some(Changes::read(&kube, &jobs, application).await?),
+                Some(application) => Some(Changes::read(&kube, &journal, application).await?),
                 None => None,
             };
-            return self.revert(&kube, config, &target, &jobs, changes.as_ref()).await;
+            return self.revert(&kube, config, &target, &journal, changes.as_ref()).await;
         };
 
-        let changes = Changes::read(&kube, &jobs, &application).await?;
+        let changes = Changes::read(&kube, &journal, &application).await?;
         let choice = match &self.change {
-            Some(id) => choose_named(&changes, &jobs, &application, id),
+            Some(id) => choose_named(&changes, &journal, &application, id),
             None => changes.choose_last(),
         };
 
@@ -133,12 +134,12 @@ impl Arguments {
                     advice::isopod(command!("undo -n", namespace, name)),
                     orphans::advice(&api, Some(namespace), name).await
                 );
-                self.revert(&kube, config, &target, &jobs, None).await
+                self.revert(&kube, config, &target, &journal, None).await
             }
             Choice::Objects(reversal) => {
-                self.revert(&kube, config, &Target { reversal, ..target }, &jobs, Some(&changes)).await
+                self.revert(&kube, config, &Target { reversal, ..target }, &journal, Some(&changes)).await
             }
-            Choice::Files { jobs, notes } => self.restore_replaced(config, &jobs, &notes),
+            Choice::Files { steps, notes } => self.restore_replaced(config, &steps, &notes),
             Choice::UnfinishedUpdate => {
                 let request = OfApplication { namespace: Some(namespace), name, consent, wait_timeout };
                 ensure!(
@@ -148,11 +149,11 @@ impl Arguments {
                 Ok(())
             }
             Choice::Nothing(reason) => {
-                self.give_up_earlier_attempt(config, &api, &target, &jobs).await?;
+                self.give_up_earlier_attempt(config, &api, &target, &journal).await?;
                 self.check_only(config, &api, &application, &reason).await
             }
             Choice::Refuse(reason) => {
-                self.give_up_earlier_attempt(config, &api, &target, &jobs).await?;
+                self.give_up_earlier_attempt(config, &api, &target, &journal).await?;
                 Err(Error::Refused(reason).into())
             }
         }
@@ -160,12 +161,12 @@ impl Arguments {
 
     /// Runs `isopod undo --change ID` without an application's name. That works only for a restore, which may concern
     /// several applications, or none.
-    fn run_without_application(&self, config: &Config, jobs: &[Job]) -> anyhow::Result<()> {
+    fn run_without_application(&self, config: &Config, journal: &Journal) -> anyhow::Result<()> {
         let id = self.change.as_deref().unwrap_or_default();
         ensure!(self.namespace.is_none(), "--namespace needs an application");
 
-        match Changes::of_journal(jobs).choose_named(id) {
-            Some(Choice::Files { jobs, notes }) => self.restore_replaced(config, &jobs, &notes[..1]),
+        match Changes::of_journal(journal).choose_named(id) {
+            Some(Choice::Files { steps, notes }) => self.restore_replaced(config, &steps, &notes[..1]),
             Some(Choice::Nothing(reason)) => self.do_nothing(config, &reason),
             Some(Choice::Refuse(reason)) => bail!(reason),
             _ => bail!(
@@ -177,10 +178,10 @@ impl Arguments {
         }
     }
 
-    fn restore_replaced(&self, config: &Config, jobs: &[Job], notes: &[String]) -> anyhow::Result<()> {
+    fn restore_replaced(&self, config: &Config, steps: &[Step], notes: &[String]) -> anyhow::Result<()> {
         ensure!(!self.partial, "nothing was changed: --partial does not apply to the undo of a restore");
         notes.iter().for_each(|line| note!("{line}"));
-        data::restore_replaced(config, jobs, self.consent, self.wait_timeout)
+        data::restore_replaced(config, steps, self.consent, self.wait_timeout)
     }
 
     /// Called when `undo --change ID` is refused or has nothing to do: closes as failed the journal entry that an
@@ -191,10 +192,10 @@ impl Arguments {
         config: &Config,
         api: &JsonApi,
         target: &Target,
-        jobs: &[Job],
+        journal: &Journal,
     ) -> anyhow::Result<()> {
         let Some(id) = self.change.as_deref().filter(|_| !self.consent.dry_run) else { return Ok(()) };
-        entry::close_interrupted(config, api, entry::plan(target, Some(id), self.partial, jobs)).await
+        entry::close_interrupted(config, api, journal, entry::plan(target, Some(id), self.partial)).await
     }
 
     fn do_nothing(&self, config: &Config, reason: &str) -> anyhow::Result<()> {
@@ -225,13 +226,13 @@ impl Arguments {
 }
 
 /// Decides what the undo of the application's change `id` has to do. Refuses if there is no such change.
-fn choose_named(changes: &Changes, jobs: &[Job], application: &Application, id: &str) -> Choice {
+fn choose_named(changes: &Changes, journal: &Journal, application: &Application, id: &str) -> Choice {
     // The undo command that a restore prints names the application that the restore was asked for. That application may
     // no longer use the restored files, so its own list may lack the restore.
-    let is_in_scope = jobs.iter().any(|job| job.id == id && job.scopes.contains(&Scope::of(application)));
+    let is_in_scope = journal.entry(id).is_some_and(|entry| entry.scopes.contains(&application.scope()));
     let chosen = changes
         .choose_named(id)
-        .or_else(|| is_in_scope.then(|| Changes::of_journal(jobs).choose_named(id))?);
+        .or_else(|| is_in_scope.then(|| Changes::of_journal(journal).choose_named(id))?);
 
     chosen.unwrap_or_else(|| {
         let Application { namespace, name, .. } = application;

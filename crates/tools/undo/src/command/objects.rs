@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use application::check::{Check, Checked, Promise};
-use application::jobs::Job;
 use changes::records::Records;
 use changes::{Changes, images};
 use client::JsonApi;
+use journal::{Entry, Journal};
 use recovery::recreate::outcome::await_binding;
 use recovery::wait::Wait;
 use terminal::{StandardStreams, note, printable};
@@ -32,13 +32,13 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Arguments {
     /// Plans an undo of objects, asks the user, carries the plan out, and checks the applications. `changes` is the
-    /// target's list of changes, if the target is an application that exists. `jobs` are the journal's records.
+    /// target's list of changes, if the target is an application that exists.
     pub(super) async fn revert(
         &self,
         kube: &kube::Client,
         config: &Config,
         target: &Target,
-        jobs: &[Job],
+        journal: &Journal,
         changes: Option<&Changes>,
     ) -> anyhow::Result<()> {
         let api = JsonApi::new(kube.clone());
@@ -81,8 +81,8 @@ impl Arguments {
         let is_whole = (target.application.is_some() || target.is_namespace()) && plan.losses.is_empty();
         let promise = if is_whole { Promise::Recovers } else { Promise::NoWorse };
         let undoes = target.reversal.as_ref().map(|reversal| reversal.id.as_str());
-        let planned = entry::plan(target, undoes, self.partial, jobs)
-            .filter(|job| is_approved || rollback.is_some() || job.is_open);
+        let planned = entry::plan(target, undoes, self.partial)
+            .filter(|entry| is_approved || rollback.is_some() || journal.continued_by(entry).is_some());
 
         recovery::stamp::begin_undo(plan.since);
 
@@ -90,17 +90,17 @@ impl Arguments {
         let work = async |check: &Check| {
             prepare_check(check, target, &plan, restore.filter(|_| rollback.is_none())).await?;
             let mut entry = match planned {
-                Some(job) => entry::open(config, &api, job).await?,
+                Some(entry) => entry::open(config, &api, entry).await?,
                 None => None,
             };
             // The executor records a change of files itself, once the pods have stopped.
             let begins_with_objects = is_approved && rollback.is_none() && !plan.begins_with_files();
             if let Some(entry) = entry.as_mut().filter(|_| begins_with_objects) {
-                block_in_place(|| entry.record(|job| job.has_changed = true))?;
+                block_in_place(|| entry.begin_changes())?;
             }
 
-            let job = entry.as_ref().map(|entry| entry.job());
-            offer_undo_command(check, target, &plan, job);
+            let recorded = entry.as_ref().map(|entry| entry.entry());
+            offer_undo_command(check, target, &plan, recorded);
 
             let outcome = match &rollback {
                 Some((application, backup)) => {
@@ -108,21 +108,21 @@ impl Arguments {
                     let revert = || {
                         let plan = &mut **plan.borrow_mut();
                         if is_approved {
-                            carry_out(config, &api, check, plan, job).wait()?;
+                            carry_out(config, &api, check, plan, recorded).wait()?;
                         }
                         data::end_new_pods(&api, plan)
                     };
-                    data::roll_back_update(config, check, application, backup, job, &revert)
+                    data::roll_back_update(config, check, application, backup, recorded, &revert)
                 }
-                None if is_approved => carry_out(config, &api, check, &mut plan, job).await,
+                None if is_approved => carry_out(config, &api, check, &mut plan, recorded).await,
                 None => Ok(()),
             };
 
             // A restore that finds the files unchanged has no journal step that would record the change of the objects.
-            if let Some(entry) = entry.as_mut().filter(|entry| outcome.is_ok() && !entry.job().has_changed) {
-                block_in_place(|| entry.record(|job| job.has_changed = true))?;
+            if let Some(entry) = entry.as_mut().filter(|_| outcome.is_ok()) {
+                block_in_place(|| entry.begin_changes())?;
             }
-            let closed = entry.map_or(Ok(()), |entry| entry::close(config, entry, outcome.is_err()));
+            let closed = entry.map_or(Ok(()), |entry| entry::close(entry, outcome.is_err()));
             outcome.and(closed)
         };
         let Checked { all_answer, .. } = Check::around(&api, promise, self.wait_timeout, work).await?;
@@ -157,10 +157,10 @@ async fn carry_out(
     api: &JsonApi,
     check: &Check,
     plan: &mut Plan,
-    entry: Option<&Job>,
+    entry: Option<&Entry>,
 ) -> anyhow::Result<()> {
     plan.values.write(api).await?;
-    plan.values.ways_back().iter().for_each(|line| print(line));
+    plan.values.undo_commands().iter().for_each(|line| print(line));
 
     if !plan.refills.is_empty() {
         data::refill(config, check, plan, entry)?;

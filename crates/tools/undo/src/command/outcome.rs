@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use application::check::Check;
-use application::jobs::Job;
 use application::{Storage, advice};
 use changes::timeline::local;
 use client::JsonApi;
 use jiff::Timestamp;
+use journal::Entry;
 use recovery::object::Id;
 use recovery::recreate::{Report, outcome};
 use serde_json::Value;
@@ -58,7 +58,7 @@ pub async fn prepare_check(
 
 /// Gives `check` the command that undoes this undo, to be printed if the applications fail. The command names the
 /// undo's journal entry, or else the present time. Does nothing unless the plan edits or removes objects.
-pub fn offer_undo_command(check: &Check, target: &Target, plan: &Plan, entry: Option<&Job>) {
+pub fn offer_undo_command(check: &Check, target: &Target, plan: &Plan, entry: Option<&Entry>) {
     if plan.reverts.is_empty() && plan.removals.is_empty() {
         return;
     }

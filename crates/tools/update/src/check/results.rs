@@ -97,12 +97,11 @@ impl Results {
             None => {}
             Some(Err(reason)) => result.target = Some(Err(reason.clone())),
             Some(Ok(answer)) => {
-                let unmoved =
-                    MovedTag { to: answer.digest.clone(), was_taken_back: true, ..MovedTag::default() };
+                let unmoved = MovedTag { to: answer.digest.clone(), was_undone: true, ..MovedTag::default() };
                 let Ok(moved) = result.target.get_or_insert(Ok(unmoved)) else { return };
                 for running in image.running.iter().filter(|running| answer.outdated.contains(running)) {
                     moved.outdated.insert(running.digest.clone());
-                    moved.was_taken_back &= image.has_failed_with(&answer.digest);
+                    moved.was_undone &= image.has_failed_with(&answer.digest);
                 }
 
                 // The other digests in the answer may be those of other namespaces.
@@ -221,7 +220,7 @@ fn new_versions(image: &ImageVersion) -> Vec<(String, String)> {
     let repository = ImageName::new(&image.image).repository();
     let mut versions = Vec::new();
 
-    if let Some(newer) = image.newer_image.as_ref().filter(|newer| !newer.was_taken_back) {
+    if let Some(newer) = image.newer_image.as_ref().filter(|newer| !newer.was_undone) {
         match &newer.version {
             Some(_) if newer.version == image.version => {}
             Some(version) => versions.push((format!("{repository}:{version}"), version.clone())),

@@ -7,7 +7,6 @@ mod undone_update;
 
 use application::check::answered;
 use application::image_version::short_name;
-use application::jobs::{self, Job, Kind};
 use application::versions::{self, StoredCheck};
 use application::{Application, ObjectRef};
 use erased::Sort;
@@ -316,15 +315,15 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
 /// The last restore in `namespace` within [`RECENT`], as a change that can be undone; `None` if there is no such
 /// restore. The whole namespace counts, because a site can fail when its database's files are restored.
 fn recent_restore(facts: &Facts, namespace: &str) -> Flow<Option<Change>> {
-    let journal = facts.get(CONFIG_MAP, "kube-system", jobs::CONFIG_MAP)?;
-    let journal = journal.and_then(|stored| client::view(stored).ok()).unwrap_or_default();
-    let jobs = jobs::stored_in(&journal);
+    let stored = facts.get(CONFIG_MAP, "kube-system", journal::CONFIG_MAP)?;
+    let journal =
+        journal::Journal::stored_in(&stored.and_then(|stored| client::view(stored).ok()).unwrap_or_default());
 
-    let is_recent = |job: &&Job| {
-        let is_own = job.backup.as_ref().is_some_and(|backup| backup.namespace == namespace);
-        is_own && job.kind != Kind::Step && facts.now.duration_since(job.time) < RECENT
-    };
-    Ok(jobs.iter().rfind(is_recent).and_then(|job| ::changes::of_job(&jobs, job)))
+    let recent = journal.steps().filter(|step| {
+        let is_own = step.backup.as_ref().is_some_and(|backup| backup.namespace == namespace);
+        is_own && step.is_reversible() && facts.now.duration_since(step.time) < RECENT
+    });
+    Ok(recent.max_by_key(|step| step.time).and_then(|step| ::changes::of_id(&journal, &step.id)))
 }
 
 /// The history entries by which `change` wrote to the application's present objects, oldest first. Creations and

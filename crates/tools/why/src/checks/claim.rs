@@ -1,7 +1,7 @@
 //! Claims and their volumes, by the binder's rules.
 
 use apimachinery::object::typed;
-use application::jobs;
+use journal::{Action, Journal};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_controller_manager::decisions::{binding_error, find_volume, volume_mismatch};
 use kube_scheduler::storage::SELECTED_NODE;
@@ -106,11 +106,10 @@ pub fn for_pod(chain: &mut Chain<'_>, pod: &Value, name: &str, claim: Option<&Va
 
 /// A move deletes the PersistentVolume, and then creates it again.
 fn is_being_moved(facts: &Facts, volume: &str) -> Flow<bool> {
-    let journal = facts.get(CONFIG_MAP, "kube-system", jobs::CONFIG_MAP).optional()?.flatten();
-    let jobs = jobs::stored_in(&journal.and_then(|stored| client::view(stored).ok()).unwrap_or_default());
-
-    let mut moves = jobs.iter().filter(|job| job.kind == jobs::Kind::Move);
-    Ok(moves.any(|job| job.unfinished_places().any(|place| place.key == volume)))
+    let stored = facts.get(CONFIG_MAP, "kube-system", journal::CONFIG_MAP).optional()?.flatten();
+    let journal =
+        Journal::stored_in(&stored.and_then(|stored| client::view(stored).ok()).unwrap_or_default());
+    Ok(journal.unfinished_step(volume).is_some_and(|step| step.action == Action::Move))
 }
 
 /// Whether the claim waits for its first pod, or else is bound. Ends the chain otherwise.

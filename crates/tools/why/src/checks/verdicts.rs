@@ -2,7 +2,7 @@
 //! fails, a start that does not end, and unfinished work.
 
 use application::browser::Standing;
-use application::verdict::{Fault, PAGE_CAUSE, Port, Reply, Unfinished, Verdict as Judgement};
+use application::verdict::{Fault, PAGE_CAUSE, Port, Reply, Verdict as Judgement};
 use application::{Application, ObjectRef, Workload};
 use jiff::SignedDuration;
 use serde_json::Value;
@@ -47,11 +47,10 @@ pub fn findings(
 ) -> Flow<Vec<Step>> {
     let mut steps = Vec::new();
     if let Some(work) = &judgement.unfinished {
-        let cause =
-            if matches!(work, Unfinished::Update { .. }) { UNFINISHED_UPDATE } else { UNFINISHED_RESTORE };
+        let cause = if work.is_update() { UNFINISHED_UPDATE } else { UNFINISHED_RESTORE };
         let step = broken(cause, (&application.object()).into(), capitalized(&format!("{work}.")));
         let verdict = if judgement.faults.len() > 1 { Verdict::Broken } else { Verdict::Unknown };
-        steps.push(Step { verdict, undo_command: work.way_back(), ..step.fix(work.advice()) });
+        steps.push(Step { verdict, undo_command: work.undo_command(), ..step.fix(work.advice()) });
     }
 
     if known == Verdict::Waiting && chain.facts.requests_pages() {

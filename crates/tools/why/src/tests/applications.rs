@@ -129,15 +129,15 @@ async fn an_unfinished_update_is_shown(cluster: &Cluster) {
     let admin = &cluster.admin;
     cluster.add_namespace("photos").await;
     cluster.run("photos", "put Deployment/album {}\nput Deployment/other {}").await;
-    let journal = r#"{data: {journal: '{"format": 1, "namespace": "photos", "application": "album"}'}}"#;
-    cluster.run("kube-system", &format!("put ConfigMap/isopod-update-1 {journal}")).await;
+    let journal = r#"{data: {change-1: '{"isOpen": true, "command": ["update", "-n", "photos", "album"], "update": {"namespace": "photos", "application": "album"}}'}}"#;
+    cluster.run("kube-system", &format!("put ConfigMap/isopod-journal {journal}")).await;
 
     answer_with(admin, "photos", "album", "isopod update -n photos album").await;
     let all = overview(admin, Some("photos")).await;
     assert!(all.problems.iter().any(|problem| problem.step.cause == Some("unfinished-update")), "{all}");
     answer_becomes(admin, "photos", "other", is_sound).await.unwrap();
 
-    cluster.run("kube-system", "delete ConfigMap/isopod-update-1").await;
+    cluster.run("kube-system", "delete ConfigMap/isopod-journal").await;
     answer_becomes(admin, "photos", "album", is_sound).await.unwrap();
 }
 

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use application::image_names::{digest_in, pinned, short};
-use application::updates::{ImageChange, UpdateSummary};
 use application::{Application, ObjectRef, advice};
-use recovery::journal::Journal;
+use journal::updates::ImageChange;
+use journal::{Entry, Journal};
 use recovery::object::namespace;
 use recovery::typed::Pod;
 use recovery::wait::Wait;
@@ -134,7 +134,7 @@ pub fn judge_running(
     let (mut updates, mut earlier) = (Vec::new(), Vec::new());
     if replaces_all_files && !mismatches.is_empty() {
         let journal = Journal::load(api)?;
-        updates.extend(journal.jobs.iter().filter_map(UpdateSummary::of).flat_map(|update| update.changes));
+        updates.extend(journal.entries().filter_map(Entry::update).flat_map(|update| update.changes));
         earlier = earlier_states(source, from);
     }
     announce(&decide(&mismatches, &updates, &earlier))

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use application::jobs::Job;
+use journal::Step;
 use recovery::roots::Root;
 use recovery::values::Values;
 use serde::Serialize;
@@ -79,7 +79,7 @@ pub enum Purpose {
     Restore,
     PartOf(Caller),
     /// The restore undoes this earlier restore, from the backup of the files that it has replaced.
-    Undo(Box<Job>),
+    Undo(Box<Step>),
 }
 
 /// The update or undo that a restore is a part of.
@@ -87,7 +87,7 @@ pub enum Purpose {
 pub struct Caller {
     /// The arguments of the `isopod` command that continues the work.
     pub command: Vec<String>,
-    /// The ID of its open entry in the journal. The restore's job is a step of that entry.
+    /// The ID of its open entry in the journal. The restore's step is a step of that entry.
     pub entry: String,
 }
 

@@ -2,7 +2,7 @@
 //! volume's files stay.
 
 use anyhow::{Result, bail, ensure};
-use application::{advice, jobs};
+use application::advice;
 use k8s_openapi::api::storage::v1::StorageClass;
 use recovery::identity::{base, have_common_witness};
 use recovery::mounts::sharing::shares_files;
@@ -87,7 +87,7 @@ impl MountedClaim {
 
     /// Decides what to do with the files that the claim's mounted volume has now. `begun` is the journal's record of an
     /// unfinished restore of this volume, if there is one.
-    pub fn decide(&self, mount: &Mount, begun: Option<&jobs::Place>) -> Result<Action> {
+    pub fn decide(&self, mount: &Mount, begun: Option<&journal::Place>) -> Result<Action> {
         ensure!(
             !mount.state.is_held,
             "files are returning to it from the trash. Repeat isopod trash restore"
@@ -347,7 +347,7 @@ mod tests {
             ("copy", mount("b", "1", false), None, None),
             ("copy", mount("b", "2", true), None, Some(Action::Fill)),
         ] {
-            let begun = was_empty.map(|was_empty| jobs::Place { was_empty, ..jobs::Place::default() });
+            let begun = was_empty.map(|was_empty| journal::Place { was_empty, ..journal::Place::default() });
             assert_eq!(claim_in(scope).decide(&mount, begun.as_ref()).ok(), expected);
         }
     }
