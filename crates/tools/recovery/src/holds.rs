@@ -38,7 +38,7 @@ pub(crate) fn hold(api: &Connection, place: &Place) -> Result<()> {
 }
 
 /// Lets pods mount the paths again that were blocked for `place` (a volume or host path). A path stays blocked if one
-/// of the `others`, the unfinished places of other jobs, blocks it on the same node.
+/// of the `others`, the unfinished places of other steps, blocks it on the same node.
 pub(crate) fn release_paths(api: &Connection, place: &Place, others: &[&Place]) -> Result<()> {
     let is_shared = |path| others.iter().any(|other| other.node == place.node && other.held.contains(path));
     let mut own = place.held.iter().filter(|path| !is_shared(*path));

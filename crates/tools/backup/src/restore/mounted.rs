@@ -328,7 +328,7 @@ fn fill(
 }
 
 /// Asks the user, and then stops the pods and replaces the contents of these CSI and NFS volumes with the saved files.
-/// All volumes are written in one job, so that a pod with several volumes never runs on a mix. Returns the written
+/// All volumes are written in one step, so that a pod with several volumes never runs on a mix. Returns the written
 /// volumes.
 fn displace(
     restore: &Restore<'_>,

@@ -61,7 +61,7 @@ fn restore_in_place(restore: &Restore<'_>, plan: &InPlace, holders: Vec<Holder<'
         Ok(plan.values.restart(restore.api, restore.check).wait()?)
     };
 
-    // The job of an undo is its own entry.
+    // The step of an undo is its own entry.
     match plan.purpose {
         Purpose::Restore => {
             restore.in_entry(restore.extent_of_roots(plan.roots().into_iter(), !plan.is_empty())?, write)?

@@ -548,7 +548,7 @@ impl Restore<'_> {
 
     /// Tells `node` to let pods mount `path`, the directory that the restore has just created for `volume`. An
     /// abandoned restore may have left pods waiting for an earlier directory at the same path. Does nothing while the
-    /// journal has an unfinished job for the volume.
+    /// journal has an unfinished step for the volume.
     fn release_new_directory(&self, volume: &Volume, node: &Node, path: &Path) -> Result<()> {
         if Journal::load(self.api)?.unfinished(volume.name()).is_some() {
             return Ok(());
