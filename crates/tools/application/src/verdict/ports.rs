@@ -173,7 +173,7 @@ pub struct WorkingPorts {
     /// The open ports that also answered in HTTP, with any status, by [`Port::key`].
     pub pages: BTreeSet<String>,
     /// The HTTP status of each port's page after redirects, if it was below 400. The keys are [`Port::key`] and, for a
-    /// published page, also its URL. Empty in the records of Isopod 0.6.0, which did not store statuses.
+    /// published page, also its URL.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub statuses: BTreeMap<String, u16>,
     /// The URLs that answered this machine at their published address with a status below 400. They are not stored,

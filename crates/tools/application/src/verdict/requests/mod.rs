@@ -215,7 +215,7 @@ pub async fn pod_report(
     container: &str,
     query: &Query,
 ) -> Result<Option<Box<Report>>, ApiError> {
-    // Isopod 0.3.0 and earlier have no such reports, and send the container's log instead. With `limitBytes=1`, no
+    // Upstream's kubelet has no such reports, and sends the container's log instead. With `limitBytes=1`, no
     // container can pass its log off as a report.
     let path = format!(
         "{}/log?container={}&limitBytes=1&{}={}",
