@@ -74,7 +74,7 @@ pub struct Arguments {
     output: Option<Format>,
 }
 
-/// Reads an application's list of changes. The crate `undo` does that, and depends on this one.
+/// Reads an application's list of changes. The crate `changes` does that, and depends on this one.
 pub type ReadChanges = fn(kube::Client, Application) -> BoxFuture<'static, Result<Vec<Change>, String>>;
 
 /// The application that the command is about.

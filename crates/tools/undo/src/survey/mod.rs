@@ -131,8 +131,7 @@ impl Survey<'_> {
 
         let live = match entries.iter().rev().find_map(|entry| entry.before.as_ref()) {
             Some(known) => self.get(known).await?,
-            // In Isopod 0.4.0 and earlier, `up` did not record each run on the namespace, so the history may have no
-            // write of it.
+            // The history may have a project's changes, but no write of its namespace.
             None if target.is_namespace() => {
                 self.get(&core("Namespace", "", &target.name)).await?.filter(project::is_member)
             }
