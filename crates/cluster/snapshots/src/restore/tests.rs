@@ -8,7 +8,7 @@ use super::*;
 use crate::saver::Saver;
 use crate::testing::{NO_ENCRYPTION, machine, settings};
 
-/// A snapshot with encrypted secrets, saved by the second of two servers of Isopod 0.1.0. Its keys protect nothing.
+/// A snapshot with encrypted secrets, saved by the second of two servers. Its keys protect nothing.
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/joined-server.tar.gz");
 
 const PLAIN: RestoreOptions = RestoreOptions { force: false, rehearse: false };
