@@ -1,5 +1,5 @@
 //! The annotations, labels and settings that `isopod compose` stores in a project's objects. The projects of every
-//! release since Isopod 0.3.0 must stay readable.
+//! release must stay readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
@@ -60,8 +60,8 @@ pub const ONE_OFF: &str = "compose.isopod.io/one-off";
 pub struct Settings {
     /// The project's name, before it was turned into a valid name for a namespace.
     pub project: String,
-    /// The paths of the Compose files of the last `up`, separated by commas, or else the project's directory. Isopod
-    /// 0.3.0 stores neither `directory` nor `files`, so its projects have only this path.
+    /// The paths of the Compose files of the last `up`, separated by commas, or else the project's directory. Stored
+    /// settings may have only this path, and neither `directory` nor `files`.
     pub origin: String,
     /// The directory against which the project's relative paths are resolved. Backups save the files that services
     /// mount from there. If this is `None`, [`Settings::directory()`] guesses the directory from `origin`.
@@ -224,7 +224,7 @@ pub struct Image {
     pub users: BTreeMap<String, u32>,
     /// The numeric IDs of groups in the image, by name.
     pub groups: BTreeMap<String, u32>,
-    /// How the image starts its program. `None` if Isopod 0.3.0, which did not record this, inspected the image.
+    /// How the image starts its program. `None` if the stored settings do not record that.
     pub launch: Option<Launch>,
 }
 

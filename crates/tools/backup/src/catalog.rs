@@ -17,11 +17,9 @@ use crate::restic::{Restic, Snapshot};
 pub const LATEST: &str = "latest";
 /// How a backup's name begins.
 const NAME_FORMAT: &str = "%Y%m%d-%H%M%S";
-/// The tag with the name of an application's backup. Isopod 0.4.0 and earlier know only the tag `backup`, and so cannot
-/// take an application's backup for a backup of the whole cluster.
+/// The tag with the name of an application's backup. It takes the place of the tag `backup`.
 const APPLICATION_BACKUP: &str = "application-backup";
-/// The tag with the name of a backup of the files that a restore has replaced. Isopod 0.5.0 and earlier do not know
-/// this tag, and so do not see such a backup.
+/// The tag with the name of a backup of the files that a restore has replaced.
 const REPLACED_BACKUP: &str = "replaced-backup";
 /// The tag with the namespace and name of that application.
 const APPLICATION: &str = "application";

@@ -152,8 +152,7 @@ pub struct Status {
     /// The number of scheduled backups of each earlier cluster that this cluster was restored from, by that cluster's
     /// ID. These backups never expire. See `retention::inherited`.
     pub(crate) inherited: BTreeMap<String, usize>,
-    /// The unfinished restores that Isopod 0.5.0 and earlier recorded here. They stay until the journal takes them
-    /// over.
+    /// Unfinished restores, which must not be lost before `migrations` has moved them into the journal.
     #[serde(skip_serializing_if = "Map::is_empty")]
     rewrites: Map<String, Value>,
     /// The location of the repository that has failed `isopod backup verify`, if one has. It has a key of its own in
@@ -423,7 +422,7 @@ impl Status {
             return Some(shortened(format!("latest backup lacks a sound copy of {}", places.join("; "))));
         }
 
-        // The backups of Isopod 0.3.0 (index format 1) have no inventory.
+        // Backups of index format 1 have no inventory.
         (!self.inconsistent.is_empty())
             .then(|| format!("latest backup is not consistent: {}", terminal::names(&self.inconsistent)))
     }

@@ -109,7 +109,6 @@ impl<'a> Executor<'a> {
         let api = self.api;
 
         if stop != Stop::NoPods {
-            mounts::check_nodes(api, roots.iter().copied())?;
             let mut users = holds::users_of(api, &roots)?;
             users.retain(|pod| !spared_pods.contains(pod.uid()));
             holds::refuse_static_pods(&users)?;

@@ -21,7 +21,7 @@
 //!   Secrets or other objects. A command with a single step needs no other entry. Only the snapshot of a whole cluster
 //!   comes earlier, because no API server runs yet.
 //! - The journal says that an entry has changed something before it does. Until then, the entry can be cancelled.
-//! - No node erases replaced files by itself, except the files that Isopod 0.5.0 has put among the deleted volumes.
+//! - No node erases replaced files by itself, unless their record puts them among the deleted volumes.
 
 #![forbid(unsafe_code)]
 

@@ -45,15 +45,19 @@ pub struct Baseline {
     pub workloads: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "WorkingPorts::is_empty")]
     pub ports: WorkingPorts,
-    /// Unused, as is `addresses`. During the upgrade from 0.7.0, that release cannot read a record without them.
+    /// The Services that worked. Only a stored record without `ports` has these and `addresses`.
     pub services: BTreeSet<String>,
     pub addresses: BTreeSet<String>,
 }
 
 impl Baseline {
-    /// Whether the port worked before the update.
+    /// Whether the port worked before the update. In a record without ports, it counts if its workload worked, and any
+    /// address (for a published port) or any Service did.
     pub fn includes(&self, port: &Port) -> bool {
-        self.ports.open.contains(&port.key()) || self.ports.good_status(port).is_some()
+        let recorded = if port.is_published { &self.addresses } else { &self.services };
+        self.ports.open.contains(&port.key())
+            || self.ports.good_status(port).is_some()
+            || !recorded.is_empty() && self.workloads.contains(&port.workload.to_string())
     }
 }
 

@@ -48,7 +48,8 @@ impl Records {
 /// may have copied such a place into the journal already, and finished it since.
 fn move_restores(records: &mut Records) -> Result<Outcome> {
     let Some(mut status) = records.backup_status.clone() else { return Ok(Outcome::Done) };
-    let Some(Value::Object(rewrites)) = status.as_object_mut().and_then(|status| status.remove("rewrites")) else {
+    let Some(Value::Object(rewrites)) = status.as_object_mut().and_then(|status| status.remove("rewrites"))
+    else {
         return Ok(Outcome::Done);
     };
 
@@ -69,7 +70,8 @@ fn move_restores(records: &mut Records) -> Result<Outcome> {
 fn move_updates(records: &mut Records) -> Result<Outcome> {
     for stored in std::mem::take(&mut records.updates) {
         let Some(record) = parse(&stored["data"]["journal"]) else { continue };
-        let (Some(namespace), Some(name)) = (record["namespace"].as_str(), record["application"].as_str()) else {
+        let (Some(namespace), Some(name)) = (record["namespace"].as_str(), record["application"].as_str())
+        else {
             continue;
         };
 
@@ -150,7 +152,9 @@ fn add_entries(records: &mut Records) -> Result<Outcome> {
     for (id, job) in oldest_first {
         if is_old(job) {
             match commands.last_mut() {
-                Some(ids) if follows_old_job && continues_restore(&records.jobs, ids, job) => ids.push(id.clone()),
+                Some(ids) if follows_old_job && continues_restore(&records.jobs, ids, job) => {
+                    ids.push(id.clone())
+                }
                 _ => commands.push(vec![id.clone()]),
             }
         }
@@ -185,7 +189,8 @@ fn add_entry(jobs: &mut Map<String, Value>, ids: &[String]) {
     // For the undo of an update, only the job that restored the files was recorded.
     let is_undo_of_update = first["kind"] == "step" && words().next() == Some("undo");
     if ids.len() == 1 && !is_undo_of_update {
-        let undone = words().next_back().filter(|word| first["kind"] == "wayBack" && word.starts_with("replaced-"));
+        let undone =
+            words().next_back().filter(|word| first["kind"] == "wayBack" && word.starts_with("replaced-"));
         if let Some(undone) = undone.filter(|_| first["takesBack"].is_null()) {
             jobs[first_id]["takesBack"] = json!(undone);
         }

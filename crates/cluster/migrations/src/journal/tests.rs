@@ -83,7 +83,8 @@ impl Cluster {
 
         let ca_key = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&ca_key, "ca").unwrap();
-        let outcome = migrate(&JsonApi::new(kube::Client::new(service, "default")), ca_key.path(), false).await;
+        let outcome =
+            migrate(&JsonApi::new(kube::Client::new(service, "default")), ca_key.path(), false).await;
         assert_eq!(outcome.is_err(), writes_max.is_some(), "{outcome:?}");
 
         Cluster { writes_max: None, ..shared.lock().unwrap().clone() }
@@ -132,7 +133,8 @@ async fn a_restore_of_0_5_0_that_the_journal_has_finished_stays_finished() {
 #[tokio::test]
 async fn an_unfinished_update_of_0_6_0_becomes_an_open_entry_with_its_restore_as_a_step() {
     let jobs = json!({"replaced-1": job("step", "update -n home blog", 1, "pvc-1", false)});
-    let cluster = Cluster::default().with_jobs(&jobs).with("isopod-update-d83c", unfinished_update_of_0_6_0());
+    let cluster =
+        Cluster::default().with_jobs(&jobs).with("isopod-update-d83c", unfinished_update_of_0_6_0());
     let cluster = cluster.with("isopod-update-notes", json!({"text": "of a user"})).migrated().await;
 
     let entry = &cluster.jobs()["earlier-update-2"];
@@ -146,7 +148,8 @@ async fn an_unfinished_update_of_0_6_0_becomes_an_open_entry_with_its_restore_as
 #[tokio::test]
 async fn a_rebinding_of_0_6_0_is_signed_anew_only_if_a_server_had_signed_it() {
     // The first is the signature of `{}` with the key `ca` and the seal's UID, which is `2`.
-    for (text, expected) in [("{}", "ZgFz/ZtvYad2LNU9mbg25Vymx6ithLcKL/7BjGjvBYo="), (r#"{"forged":1}"#, "")] {
+    for (text, expected) in [("{}", "ZgFz/ZtvYad2LNU9mbg25Vymx6ithLcKL/7BjGjvBYo="), (r#"{"forged":1}"#, "")]
+    {
         let stored = json!({"journal": text, "signature": SIGNATURE});
         let cluster = Cluster::default().with(REBINDING, stored).migrated().await;
 
@@ -168,7 +171,9 @@ async fn the_jobs_of_one_command_of_0_6_0_get_one_entry() {
     });
     let jobs = Cluster::default().with_jobs(&jobs).migrated().await.jobs();
 
-    for (id, part_of) in [("f", Some("change-f")), ("e", Some("change-f")), ("d", None), ("b", Some("change-b"))] {
+    for (id, part_of) in
+        [("f", Some("change-f")), ("e", Some("change-f")), ("d", None), ("b", Some("change-b"))]
+    {
         assert_eq!(jobs[format!("replaced-{id}")]["partOf"].as_str(), part_of, "{id}");
     }
     assert_eq!([&jobs["change-f"]["kind"], &jobs["change-b"]["kind"]], ["restore", "wayBack"]);

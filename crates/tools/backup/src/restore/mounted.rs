@@ -85,7 +85,7 @@ fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
             advice::kubectl(command!("delete node", node))
         );
     }
-    mounts::check_nodes(api, [&root])
+    Ok(())
 }
 
 /// Mounts the CSI and NFS volumes of the `claims`, and writes the saved files into the volumes that lack them. Adds the

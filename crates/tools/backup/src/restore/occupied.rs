@@ -18,8 +18,7 @@ use crate::config::Config;
 use crate::files::{Destination, Keeping, Selection};
 
 /// The name of a ConfigMap in `kube-system` that maps the keys of host paths to their receipts (notes of the saved
-/// directory whose files a path has got). Isopod 0.5.0 wrote it for nodes that ran 0.4.0, which could not store
-/// receipts themselves. It is only read now.
+/// directory whose files a path has got). A cluster may have one, with receipts that its nodes lack.
 const RECEIPTS: &str = "isopod-restored-paths";
 
 /// Has the node store a receipt: a note that the directory at `host` has got the files of `copy`. Later restores then

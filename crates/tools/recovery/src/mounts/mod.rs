@@ -6,7 +6,7 @@ pub mod sharing;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 pub use holder::{Holder, delete_abandoned};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::connection::Connection;
 use crate::identity;
 use crate::rebind::{find_claim, patch_claim, patch_volume};
 use crate::roots::Root;
-use crate::typed::{Claim, Node, Pod};
+use crate::typed::{Claim, Pod};
 use crate::volumes::{Volume, claims_of, short_hash};
 use crate::wait::{Wait, wait_until};
 
@@ -164,23 +164,6 @@ pub fn set_receipt(api: &Connection, volume: &Volume, receipt: Option<String>) -
 pub fn set_restoring(api: &Connection, claim: (&str, &str), is_restoring: bool) -> Result<()> {
     let patch = json!({"metadata": {"annotations": {RESTORING: is_restoring.then_some("true")}}});
     patch_claim(api, claim, patch).map(drop)
-}
-
-/// Fails if one of `roots` is a CSI or NFS volume, and the Isopod on some Ready node is too old to obey
-/// [`set_restoring`]. That node would start pods on the volume during the restore.
-pub fn check_nodes<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Root>) -> Result<()> {
-    let Some(volume) = roots.into_iter().find_map(Root::mounted) else { return Ok(()) };
-    for node in api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()) {
-        if let Ok(Err(error)) = api.connect(node.name()).map(|connection| find_mounted(connection, ""))
-            && error.kind() == std::io::ErrorKind::Unsupported
-        {
-            bail!(
-                "node {} would start pods on {volume} during the restore; upgrade Isopod there",
-                node.name()
-            );
-        }
-    }
-    Ok(())
 }
 
 /// Waits until the command's own pod (a [`Holder`]) has mounted a volume whose application pods were stopped. The
