@@ -27,6 +27,9 @@ use crate::typed::Pod;
 use crate::wait::Wait;
 use crate::{cancel, holds, mounts, pods, rebind, say};
 
+/// Begins the ID of each step.
+const STEP_PREFIX: &str = "replaced";
+
 /// Runs a step that changes files in places, and keeps pods off the files meanwhile.
 pub struct Executor<'a> {
     api: &'a Connection,
@@ -56,9 +59,18 @@ pub enum Stop {
     NoPods,
 }
 
+/// Returns the ID for a step that will be an entry of its own, and stamps all further requests with it. This is for a
+/// command that writes objects before the step begins.
+pub fn announce_step() -> String {
+    let id = new_id(STEP_PREFIX, &[]);
+    crate::stamp::set_id(&id);
+    id
+}
+
 /// A step that the executor has yet to run, with the places to change and the pods to stop.
 pub struct PlannedStep<'a> {
-    /// The record for the journal. It lists a place for each of the `roots`, and has no ID yet.
+    /// The record for the journal. It lists a place for each of the `roots`, and has no ID yet, unless that
+    /// is from [`announce_step`].
     pub step: Step,
     pub roots: Vec<&'a Root>,
     pub stop: Stop,
@@ -107,6 +119,7 @@ impl<'a> Executor<'a> {
     pub fn stop(self, planned: PlannedStep<'_>) -> Result<Stopped<'a>> {
         let PlannedStep { mut step, roots, stop, spared_pods } = planned;
         let api = self.api;
+        let announced = std::mem::take(&mut step.id);
 
         if stop != Stop::NoPods {
             let mut users = holds::users_of(api, &roots)?;
@@ -127,7 +140,7 @@ impl<'a> Executor<'a> {
         if !step.has_changed() && is_awaited_without_step(api, &journal, &step)? {
             step.begin_changes();
         }
-        step.id = new_id("replaced", &step.command);
+        step.id = if announced.is_empty() { new_id(STEP_PREFIX, &step.command) } else { announced };
         let found = step.inherit(&journal)?;
         share.iter_mut().try_for_each(|share| share.add_id(api, &step.id))?;
 
@@ -449,5 +462,19 @@ mod tests {
 
         assert!(take_over(None, "entry").is_ok());
         assert!(take_over(Some("before"), "other").is_ok(), "a restore can complete the files of a rollback");
+    }
+
+    #[test]
+    fn a_step_has_the_id_that_its_command_has_announced() {
+        crate::testing::with_store(|api| {
+            let id = announce_step();
+            let mut planned = PlannedStep::new(Action::Unknown, Vec::new(), Vec::new(), Stop::NoPods);
+            (planned.step.id, planned.step.part_of) = (id.clone(), Some("change-1".into()));
+
+            let run =
+                |check: &Check| Executor::as_client(api, check)?.run(planned, |_, _| Ok(()), |_| Ok(()));
+            Check::around_blocking(api, Promise::NoWorse, Some(std::time::Duration::ZERO), run).unwrap();
+            assert!(Journal::load(api).unwrap().step(&id).is_some());
+        });
     }
 }

@@ -255,12 +255,14 @@ pub struct LargerCommand<'a> {
 }
 
 /// Carries out restores from the trash: stops the pods that use the target volumes and host paths, and has the nodes
-/// move the files. `part_of` is `None` if the restore is a command of its own. Returns the stopped pods.
+/// move the files. `part_of` is `None` if the restore is a command of its own. `announced` is the ID from
+/// [`executor::announce_step`], if any. Returns the stopped pods.
 pub fn run(
     api: &Connection,
     check: &Check,
     returns: &[Return],
     part_of: Option<LargerCommand<'_>>,
+    announced: Option<String>,
 ) -> Result<Vec<Value>> {
     let executor = Executor::as_client(api, check)?;
     let pods = users(api, returns)?;
@@ -287,6 +289,7 @@ pub fn run(
     let roots = returns.iter().map(|planned| &planned.root).collect();
     let mut planned = PlannedStep::new(action, command, roots, Stop::AllPods);
     let has_all_names = |step: &&Step| step.is_finished() || step.is_undone_by_id() && !step.awaits_names();
+    planned.step.id = announced.unwrap_or_default();
     planned.step.undoes = undone.filter(has_all_names).map(|step| step.id.clone());
     planned.step.part_of = part_of.and_then(|command| command.entry).map(str::to_owned);
     if part_of.is_some_and(|command| command.has_changed)

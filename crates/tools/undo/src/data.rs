@@ -61,7 +61,7 @@ pub fn refill(config: &Config, check: &Check, plan: &Plan, entry: Option<&Entry>
 
         let entry = entry.map(|entry| entry.id.as_str());
         let undo = LargerCommand { entry, has_changed: !plan.begins_with_files() };
-        restore_from_trash::run(api, check, &returns, Some(undo)).map(drop)
+        restore_from_trash::run(api, check, &returns, Some(undo), None).map(drop)
     })
 }
 

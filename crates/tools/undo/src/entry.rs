@@ -33,9 +33,8 @@ pub fn plan(target: &Target, undoes: Option<&str>, is_partial: bool) -> Option<E
     Some(Entry::new(Work::Undo { change: undoes.map(str::to_owned) }, command, [scope].into()))
 }
 
-/// Opens the undo's journal entry, or continues that of an interrupted attempt.
-/// Returns `None` if the user may not write the journal. The application's
-/// list of changes then knows the undo only by its writes to objects.
+/// Opens the undo's journal entry, or continues that of an interrupted attempt. Returns `None` if the user may not
+/// write the journal. The application's list of changes then knows the undo only by the stamp of its writes.
 pub async fn open(config: &Config, api: &JsonApi, entry: Entry) -> Result<Option<OpenEntry>> {
     let attributes =
         json!({"verb": "patch", "resource": "configmaps", "namespace": "kube-system", "name": CONFIG_MAP});

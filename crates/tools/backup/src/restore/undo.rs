@@ -139,16 +139,18 @@ impl UndoRestore<'_> {
         if step != recorded {
             restore_from_trash::record_kept_files(api, recorded, step)?;
         }
+        let id = executor::announce_step();
         values.write(api).wait()?;
 
         if returns.is_empty() {
             let mut work =
                 PlannedStep::new(Action::Undo(journal::Source::None), Vec::new(), Vec::new(), Stop::NoPods);
+            work.step.id = id;
             (work.step.values, work.step.undoes) = (values.in_journal(), Some(step.id.clone()));
             Executor::as_client(api, check)?.run(work, |_, _| Ok(()), |_| Ok(()))?;
             values.offer_undo_commands(check);
         } else {
-            restore_from_trash::run(api, check, &returns, None)?;
+            restore_from_trash::run(api, check, &returns, None, Some(id))?;
         }
 
         values.restart(api, check).wait()?;

@@ -231,7 +231,7 @@ async fn restore(
 
     let work = async |check: &Check| {
         let stopped =
-            tokio::task::block_in_place(|| restore_from_trash::run(&blocking, check, &returns, None))?;
+            tokio::task::block_in_place(|| restore_from_trash::run(&blocking, check, &returns, None, None))?;
 
         let namespaces = stopped.iter().map(crate::object::namespace).collect();
         for line in crate::values::Live::read(api, namespaces).await?.other_values(&stopped) {
