@@ -133,7 +133,7 @@ fn convert(write: Committed) -> history::Write {
         user: write.user,
         impersonator: write.impersonator,
         client: write.manager,
-        stamp: None,
+        stamp: write.change.and_then(|header| history::Stamp::parse(header.to_str().ok()?)),
         namespace: write.namespace,
         before: write.before,
         after: write.after,

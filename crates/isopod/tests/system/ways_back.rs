@@ -78,6 +78,9 @@ fn undo_of_the_site_brings_back_the_database(lab: &Lab<'_>) {
 
     assert!(printed.contains("Restore web with db") && printed.ends_with("Done.\n"), "{printed}");
     assert_eq!(lab.page(PORT), FIRST_PAGE, "{printed}");
+
+    let history = lab.succeed("history -n shop deployment/web -o json");
+    assert!(history.contains("\"undoesSince\""), "the undo's writes have its stamp: {history}");
 }
 
 fn restore_of_the_site_rolls_back_the_database(lab: &Lab<'_>) {

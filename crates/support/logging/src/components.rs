@@ -55,6 +55,7 @@ pub const COMPONENTS: Table = &[
             "application",
             "atomic_file",
             "backoff",
+            "changes",
             "cluster_settings",
             "component",
             "compose",

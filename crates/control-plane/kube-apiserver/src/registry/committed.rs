@@ -5,6 +5,7 @@ use std::sync::Arc;
 use apimachinery::object::{Attributes, Encoded};
 use apimachinery::status::Status;
 use bytes::Bytes;
+use http::HeaderValue;
 use jiff::Timestamp;
 use storage::{Error, Expect, WriteOutcome, WriteRequest};
 
@@ -32,6 +33,8 @@ pub struct Committed {
     pub user: String,
     pub impersonator: String,
     pub manager: String,
+    /// The request's header `Isopod-Change`, by which a client says what the write is part of. Nothing has checked it.
+    pub change: Option<HeaderValue>,
     /// The namespace that the object is in.
     pub namespace: Option<Arc<Attributes>>,
     pub before: Option<Arc<Encoded>>,
@@ -123,6 +126,7 @@ impl Write<'_> {
             user: self.user.name.clone(),
             impersonator: self.impersonator.clone(),
             manager: self.manager.clone(),
+            change: self.change.clone(),
             namespace: namespace.map(|namespace| namespace.attributes.clone()),
             before: before.cloned(),
             after: after.cloned().map(Arc::new),

@@ -166,6 +166,7 @@ async fn take_from_budget(
         policy: None,
         dry_run: write.dry_run,
         manager: write.manager.clone(),
+        change: write.change.clone(),
         options: Value::Null,
         notes: Notes::default(),
     };

@@ -49,6 +49,7 @@ impl Call {
             policy: Some(registry.policy()?),
             dry_run: self.dry_run()?,
             manager: self.manager()?,
+            change: self.headers.get("isopod-change").cloned(),
             options: self.options(),
             notes: Notes::default(),
         })

@@ -57,6 +57,8 @@ pub struct Write<'a> {
     pub dry_run: bool,
     /// The field manager that is recorded in the object's managed fields.
     pub manager: String,
+    /// See [`Committed::change`](super::committed::Committed::change).
+    pub change: Option<http::HeaderValue>,
     /// The request's CreateOptions, UpdateOptions, PatchOptions or DeleteOptions, which are passed to admission.
     pub options: Value,
     /// Collects the write's warnings, audit annotations and webhook latency.
@@ -104,6 +106,7 @@ impl<'a> Write<'a> {
             policy: None,
             dry_run: false,
             manager: "kube-apiserver".to_owned(),
+            change: None,
             options: Value::Null,
             notes: Notes::default(),
         }
@@ -119,6 +122,7 @@ pub(super) struct OwnedWrite {
     user: UserInfo,
     impersonator: String,
     manager: String,
+    change: Option<http::HeaderValue>,
     dry_run: bool,
 }
 
@@ -134,6 +138,7 @@ impl OwnedWrite {
             user: write.user.clone(),
             impersonator: write.impersonator.clone(),
             manager: write.manager.clone(),
+            change: write.change.clone(),
             dry_run: write.dry_run,
         })
     }
@@ -144,6 +149,7 @@ impl OwnedWrite {
             subresource: &self.subresource,
             impersonator: self.impersonator.clone(),
             manager: self.manager.clone(),
+            change: self.change.clone(),
             dry_run: self.dry_run,
             ..Write::own(&self.registry, &self.entry, &self.user)
         }

@@ -113,6 +113,28 @@ async fn lists_support_pagination_and_selectors() {
 }
 
 #[tokio::test]
+async fn the_change_that_a_write_names_reaches_the_observer_but_not_the_object() {
+    const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+    let cluster = cluster().await;
+    let (sender, mut writes) = tokio::sync::mpsc::unbounded_channel();
+    cluster.handle.observe_writes(move |write| {
+        if write.key.ends_with(b"/default/stamped") {
+            sender.send(write.change).unwrap();
+        }
+    });
+
+    let creation = (http::Request::post(MAPS), json!({"metadata": {"name": "stamped"}, "data": {"k": "v"}}));
+    let deletion = (http::Request::delete(format!("{MAPS}/stamped")), json!({}));
+    for (request, body) in [creation, deletion] {
+        let request = request.header("content-type", "application/json").header("Isopod-Change", "change-1f");
+        let answer = cluster.client.request_text(request.body(body.to_string().into_bytes()).unwrap()).await;
+
+        assert!(!answer.unwrap().contains("change-1f"));
+        assert_eq!(writes.try_recv().unwrap().unwrap(), "change-1f");
+    }
+}
+
+#[tokio::test]
 async fn answers_are_written_as_upstreams() {
     let cluster = cluster().await;
     let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");
