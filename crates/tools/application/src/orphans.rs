@@ -4,7 +4,7 @@
 //! `isopod backup abandon` can end the work.
 
 use client::{ApiError, JsonApi};
-use journal::{Entry, Journal, Scope, Work};
+use journal::{Entry, Journal, Work};
 use terminal::command;
 
 use crate::advice;
@@ -13,8 +13,9 @@ const WORKLOAD_RESOURCES: [&str; 4] = ["deployments", "statefulsets", "daemonset
 
 /// Returns the namespace and name of the application that the entry updates or undoes. `None` for other work.
 fn application_of(entry: &Entry) -> Option<(String, String)> {
-    match (&entry.work, entry.scopes.first()) {
-        (Work::Undo { .. }, Some(Scope::Application { namespace, name })) => {
+    match (&entry.work, &entry.command[..]) {
+        // The entry that a migration has made for an undo has no scopes.
+        (Work::Undo { .. }, [_, flag, namespace, name, ..]) if flag == "-n" => {
             Some((namespace.clone(), name.clone()))
         }
         _ => entry.update().map(|update| (update.namespace, update.application)),
@@ -42,7 +43,7 @@ pub async fn abandon_command(api: &JsonApi, entry: &Entry) -> Option<String> {
 /// journal cannot be read.
 pub async fn advice(api: &JsonApi, namespace: Option<&str>, name: &str) -> String {
     let is_meant = |entry: &&Entry| {
-        entry.is_open()
+        !entry.is_finished()
             && application_of(entry)
                 .is_some_and(|own| own.1 == name && namespace.is_none_or(|wanted| wanted == own.0))
     };

@@ -127,9 +127,7 @@ mod tests {
             ["update", _, namespace, name] => {
                 json!({"update": {"namespace": namespace, "application": name}})
             }
-            ["undo", _, namespace, name] => {
-                json!({"kind": "wayBack", "scopes": [{"application": {"namespace": namespace, "name": name}}]})
-            }
+            ["undo", ..] => json!({"kind": "wayBack"}),
             ["volume", _] => json!({"kind": "move"}),
             _ => json!({"kind": "restore"}),
         };
