@@ -33,7 +33,7 @@ pub fn abandon(config: &Config, api: &Connection, cluster: &str, options: &Aband
         return Ok(());
     }
 
-    let lock = Lock::take_extent(api, &config.data_dir, plan.extent())?;
+    let lock = Lock::take_extent(api, config.prepared_data_dir()?, plan.extent())?;
     rebind::complete(api, &lock)?;
     let present = Abandonment::plan(api, entry)?;
     ensure!(

@@ -125,6 +125,13 @@ impl Config {
         LocalServer { data_dir: &self.data_dir, node_name: &self.node_name }
     }
 
+    /// The data directory, for a command that takes a lock. This creates the directory for the state of backups in it,
+    /// without which restic has no temporary files, and readers are not kept from a deletion.
+    pub(crate) fn prepared_data_dir(&self) -> Result<&Path> {
+        self.server().state_dir()?;
+        Ok(&self.data_dir)
+    }
+
     /// The same configuration, with the two repositories swapped. `None` if there is no second repository.
     pub(crate) fn for_second_repository(&self) -> Option<Config> {
         let flags = Flags {

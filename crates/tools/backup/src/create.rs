@@ -169,7 +169,7 @@ fn create_once(
 ) -> Result<Attempt> {
     let restic = &Restic::new(config)?;
     let schedule = config.flags.schedule()?;
-    let (transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &Extent::cluster())?;
+    let (transfers, lock) = Lock::take_with_transfers(api, config.prepared_data_dir()?, &Extent::cluster())?;
     let status = Status::load(api)?;
     let now = Timestamp::now();
 

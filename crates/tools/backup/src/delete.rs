@@ -85,7 +85,7 @@ fn exclude_others(
     loop {
         drop(RepositoryUse::delete(config)?);
         let locks = api
-            .map(|api| Lock::take_with_transfers(api, &config.data_dir, &Extent::cluster()))
+            .map(|api| Lock::take_with_transfers(api, config.prepared_data_dir()?, &Extent::cluster()))
             .transpose()?;
         if let Some(deleting) = RepositoryUse::try_delete(config)? {
             return Ok((deleting, locks));

@@ -109,7 +109,7 @@ async fn run(command: Command) -> Result<()> {
 /// arrived, and a restore that has changed nothing is cancelled.
 pub fn complete(config: &Config, api: &Connection) -> Result<()> {
     ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");
-    let lock = Lock::reserve(api, &config.data_dir)?;
+    let lock = Lock::reserve(api, config.prepared_data_dir()?)?;
     let rebinding = Rebinding::load(api, &lock)?;
 
     // A restored snapshot can bring back an outdated rebinding, and only the nodes know where the files are by now.

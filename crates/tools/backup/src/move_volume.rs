@@ -115,7 +115,7 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
 fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOptions) -> Result<()> {
     let scopes = scopes_of_claims(api, options)?;
     let extent = Extent::of_scopes(scopes.iter().cloned());
-    let (_transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &extent)?;
+    let (_transfers, lock) = Lock::take_with_transfers(api, config.prepared_data_dir()?, &extent)?;
     options.claims.iter().try_for_each(|claim| check.cover(options.key_of(claim).0).wait())?;
     executor::clean_up(api, &lock)?;
 

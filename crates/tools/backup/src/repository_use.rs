@@ -74,7 +74,7 @@ mod tests {
         let defaults = Flags::augment_args(clap::Command::new("test")).get_matches_from(["test"]);
         let flags = Flags::from_arg_matches(&defaults).unwrap();
         let config = Config { flags, data_dir: directory.path().into(), node_name: "a".into() };
-        config.server().state_dir().unwrap();
+        config.prepared_data_dir().unwrap();
         let deleting = RepositoryUse::try_delete(&config).unwrap().unwrap();
         assert!(!RepositoryUse::is_awaited(&config));
 

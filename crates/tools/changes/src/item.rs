@@ -118,17 +118,17 @@ impl Item {
         self.entry.as_ref()?.update()
     }
 
-    /// Whether `name` is the ID of the change's entry or of one of its steps, or the revision of one of its writes.
-    /// Any of these identifies the change, because a running command knows only its own steps and writes.
+    /// Whether `name` is the ID of the change's entry or of one of its steps, or the revision of one of its writes. Any
+    /// of these identifies the change, because a running command knows only its own steps and writes.
     pub fn is_called(&self, name: &str) -> bool {
         self.entry.as_ref().is_some_and(|entry| entry.id == name)
             || self.steps().any(|step| step.id == name)
             || name.parse().is_ok_and(|revision: u64| self.change.revisions.contains(&revision))
     }
 
-    /// Returns the change's steps that have replaced files, or values of Secrets and ConfigMaps, which an undo restores.
-    /// The oldest is first, and cancelled steps do not count. The steps of an update or of an update's undo are left
-    /// out, because the files that they replaced suit only the other images.
+    /// Returns the change's steps that have replaced files, or values of Secrets and ConfigMaps, which an undo
+    /// restores. The oldest is first, and cancelled steps do not count. The steps of an update or of an update's undo
+    /// are left out, because the files that they replaced suit only the other images.
     pub fn reversible_steps(&self) -> impl Iterator<Item = &Step> {
         self.steps().filter(|step| {
             let is_alone = step.id == self.change.id

@@ -150,7 +150,7 @@ impl Journal {
 
     /// Ends the entry `id` and its steps where they stand. An update or undo then counts as failed.
     pub fn give_up(&mut self, id: &str) {
-        self.abandon(|step, _| step.entry_id() == id);
+        self.abandon(|step, _| step.entry_id() == id || step.id == id);
         self.close_as(id, self.entry(id).is_some_and(|entry| !entry.is_restore_from_backup()));
     }
 

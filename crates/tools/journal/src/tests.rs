@@ -201,6 +201,30 @@ fn a_closed_entry_is_cancelled_unless_it_or_a_step_has_changed_something() {
 }
 
 #[test]
+fn a_stored_entry_is_read_even_if_it_has_every_optional_field() {
+    let stored = sample(include_str!("../released/journal-entry-with-scopes.json"));
+    let read = journal(json!({"change-2c": stored}));
+
+    assert!(read.rebinding().is_some() && !read.entries[0].is_finished());
+}
+
+#[test]
+fn giving_up_ends_all_steps_even_of_an_entry_that_is_missing() {
+    let step =
+        json!({"kind": "restore", "source": "monday", "partOf": "entry", "hasChanged": true, "places": [{}]});
+
+    for (stored, id, expected) in [
+        (json!({"entry": {"kind": "restore", "isOpen": true}, "step": step}), "entry", State::Done),
+        (json!({"entry": {"kind": "wayBack", "isOpen": true}, "step": step}), "entry", State::Failed),
+        (json!({"step": step}), "step", State::Done),
+    ] {
+        let mut journal = journal(stored);
+        journal.give_up(id);
+        assert_eq!(journal.entry(id).unwrap().state(), expected, "{journal:?}");
+    }
+}
+
+#[test]
 fn a_step_that_has_changed_something_is_never_cancelled() {
     for has_changed in [false, true] {
         let mut journal = interrupted(has_changed);

@@ -36,8 +36,8 @@ pub fn clean_up(api: &Connection, lock: &Lock) -> Result<()> {
     end_abandoned(api, |_| true)
 }
 
-/// As [`clean_up`], for a command on any machine. It skips volume moves and rebindings, which only a server can end, and
-/// does nothing if the user lacks the rights.
+/// As [`clean_up`], for a command on any machine. It skips volume moves and rebindings, which only a server can end,
+/// and does nothing if the user lacks the rights.
 pub(crate) fn clean_up_as_client(api: &Connection) -> Result<()> {
     match end_abandoned(api, |entry| !entry.is_move()) {
         Err(error) if is_forbidden(&error) => Ok(()),
@@ -68,8 +68,8 @@ fn end_abandoned(api: &Connection, is_chosen: impl Fn(&Entry) -> bool) -> Result
     Ok(())
 }
 
-/// Whether [`end_step`] can end the step or a part of it. A restore from the trash counts, because the node releases the
-/// restored paths itself, even if the command has gone.
+/// Whether [`end_step`] can end the step or a part of it. A restore from the trash counts, because the node releases
+/// the restored paths itself, even if the command has gone.
 fn may_be_ended(step: &Step) -> bool {
     step.can_be_cancelled() || step.is_from_trash() && !step.is_finished()
 }

@@ -1,12 +1,12 @@
 //! The one sequence in which restores, undo, updates, the trash and moves change files that pods use.
 //!
-//! The executor locks the places of a [`Step`], and writes the step to the journal. It then holds the places, so that no
-//! pod starts on them, and stops their pods. The caller saves the present files and writes the new files, and the
+//! The executor locks the places of a [`Step`], and writes the step to the journal. It then holds the places, so that
+//! no pod starts on them, and stops their pods. The caller saves the present files and writes the new files, and the
 //! executor releases the places. The caller's [`Check`] then tests whether the application answers.
 //!
 //! Until the journal says that a step has changed something, the step can be cancelled: by its own command after a
-//! failure, or by [`clean_up`], which the server runs. Afterwards, pods wait until another step has finished the places:
-//! the same command again, or its undo.
+//! failure, or by [`clean_up`], which the server runs. Afterwards, pods wait until another step has finished the
+//! places: the same command again, or its undo.
 
 use std::collections::BTreeSet;
 
@@ -100,8 +100,8 @@ impl<'a> Executor<'a> {
         Ok(Executor { api, check, runs_on: RunsOn::Client(Journal::load_if_allowed(api)?) })
     }
 
-    /// Runs all phases of a step, with `save` before [`Stopped::begin_writing`] and `write` after it. Both record in the
-    /// step where the replaced files are.
+    /// Runs all phases of a step, with `save` before [`Stopped::begin_writing`] and `write` after it. Both record in
+    /// the step where the replaced files are.
     pub fn run(
         self,
         planned: PlannedStep<'_>,
@@ -164,8 +164,8 @@ impl<'a> Executor<'a> {
         self.server_lock().map_or(Ok(()), |lock| rebind::complete(self.api, lock))
     }
 
-    /// Locks `extent` for `step`, after waiting for the commands that use it. Fails if one of those commands has outdated
-    /// the plan. Returns `None` if the user may not take the lock.
+    /// Locks `extent` for `step`, after waiting for the commands that use it. Fails if one of those commands has
+    /// outdated the plan. Returns `None` if the user may not take the lock.
     fn lock(&self, step: &Step, extent: Extent) -> Result<Option<Share>> {
         let share = lock::take_as_client(self.api, &step.command, extent.clone())?;
         let own_entry = step.part_of.as_deref();
@@ -209,7 +209,8 @@ pub struct Stopped<'a> {
     executor: Executor<'a>,
     /// The scopes of a step that is an entry of its own.
     scopes: BTreeSet<Scope>,
-    /// The lock on the step's places. `None` if the user may not take the lock, and so must not write the journal either.
+    /// The lock on the step's places. `None` if the user may not take the lock, and so must not write the journal
+    /// either.
     share: Option<Share>,
     interruptible: Interruptible,
     /// The journal as of the step's last write.
@@ -389,8 +390,8 @@ fn warn_of_missing_controller(pod: &Pod) {
     );
 }
 
-/// Fails if another entry's update was interrupted while it exchanged images on one of the places of `step`. That writes
-/// no files, so no restore can complete it, and ending it would start the new images unwatched.
+/// Fails if another entry's update was interrupted while it exchanged images on one of the places of `step`. That
+/// writes no files, so no restore can complete it, and ending it would start the new images unwatched.
 fn refuse_stop_of_update(journal: &Journal, step: &Step) -> Result<()> {
     for place in &step.places {
         let is_exchange = |earlier: &&Step| {

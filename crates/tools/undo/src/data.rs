@@ -23,8 +23,8 @@ use crate::plan::{Plan, Revert};
 use changes::Reversal;
 use changes::images::{self, UPDATE_BACKUP};
 
-/// Undoes the restores or undos that the journal has recorded as `steps`, one after another: restores the files, and the
-/// values of Secrets and ConfigMaps, that they have replaced. Only the last one waits for the applications.
+/// Undoes the restores or undos that the journal has recorded as `steps`, one after another: restores the files, and
+/// the values of Secrets and ConfigMaps, that they have replaced. Only the last one waits for the applications.
 pub fn restore_replaced(
     config: &Config,
     steps: &[Step],

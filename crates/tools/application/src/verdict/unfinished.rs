@@ -46,8 +46,8 @@ impl Unfinished {
         Ok(all)
     }
 
-    /// Reads all unfinished work in the journal, even if it still runs. Updates come first, because continuing an update
-    /// also finishes its restore.
+    /// Reads all unfinished work in the journal, even if it still runs. Updates come first, because continuing an
+    /// update also finishes its restore.
     pub async fn read_all(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
         let journal = Journal::read_if_allowed(api).await?;
         let all = journal.entries().filter(|entry| !entry.is_finished()).map(Unfinished::of);

@@ -50,7 +50,7 @@ pub(super) fn repeat_if_overtaken<T>(attempt: impl Fn() -> Result<T>) -> Result<
 
 fn try_saving(config: &Config, api: &Connection, data: &ApplicationData) -> Result<()> {
     let restic = Restic::new(config)?;
-    let (_transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &data.extent())?;
+    let (_transfers, lock) = Lock::take_with_transfers(api, config.prepared_data_dir()?, &data.extent())?;
     let status = Status::load(api)?;
 
     let backup =

@@ -87,7 +87,8 @@ pub struct Upload<'a> {
 impl<'a> Upload<'a> {
     fn run(backup: &'a UpdateBackup<'a>) -> Result<Upload<'a>> {
         let UpdateBackup { config, api, ref restic, ref saved, ref returning } = *backup;
-        let (_transfers, lock) = Lock::take_with_transfers(api, &config.data_dir, &saved.extent())?;
+        let (_transfers, lock) =
+            Lock::take_with_transfers(api, config.prepared_data_dir()?, &saved.extent())?;
         let status = Status::load(api)?;
         let lineage = Lineage::load(api)?;
         let began = Timestamp::now();

@@ -143,8 +143,8 @@ pub fn with_effects(
 
 /// Decides which files within the `targets` are restored, and whether extra files are deleted.
 ///
-/// A restore deletes extra files only without `--path`. The undo of a step selects the step's paths, and also deletes the
-/// files that the step has added within the selected directories.
+/// A restore deletes extra files only without `--path`. The undo of a step selects the step's paths, and also deletes
+/// the files that the step has added within the selected directories.
 fn selection(chosen: &ChosenFiles, purpose: &Purpose, targets: &[Target<'_>]) -> Result<Selection> {
     let Purpose::Undo(step) = purpose else {
         return Ok(Selection { paths: chosen.paths.clone(), remove_extra: chosen.paths.is_empty() });

@@ -134,7 +134,7 @@ fn start_and_finish(
 
     let digests = images::Digests::from_pods(&source.pods().context(UNFINISHED)?);
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
-        let lock = &Lock::take(api, &config.data_dir)?;
+        let lock = &Lock::take(api, config.prepared_data_dir()?)?;
         let request =
             &Request { keep_node: lost_nodes::kept_nodes(config, api, request)?, ..request.clone() };
         let restore = Restore { config, api, lock, entry: &RefCell::default(), check, source, request };

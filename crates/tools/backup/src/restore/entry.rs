@@ -12,8 +12,8 @@ use super::request::Subject;
 use super::source::Restore;
 use crate::application_data::{read_applications, scopes_of};
 
-/// The name among [`Entry::subjects`] by which the journal entry of a whole cluster's restore is recognized. A restore of
-/// lost volumes has the same subject, because only those volumes are left to restore once the restored cluster runs.
+/// The name among [`Entry::subjects`] by which the journal entry of a whole cluster's restore is recognized. A restore
+/// of lost volumes has the same subject, because only those volumes are left to restore once the restored cluster runs.
 pub const CLUSTER: &str = "the cluster";
 
 /// The part of the cluster that a restore changes, as its journal entry records it.

@@ -190,8 +190,8 @@ impl Target<'_> {
     }
 }
 
-/// Builds the executor's step (a journal record, with the pods to `stop`) for writing the `targets`. It does not run the
-/// step. The step also lists the Secrets and ConfigMaps whose values the restore has replaced so far.
+/// Builds the executor's step (a journal record, with the pods to `stop`) for writing the `targets`. It does not run
+/// the step. The step also lists the Secrets and ConfigMaps whose values the restore has replaced so far.
 pub fn work<'a>(
     restore: &Restore<'_>,
     targets: &'a [Target<'_>],

@@ -138,7 +138,7 @@ impl<'a> Session<'a> {
         mut source: Source<'a>,
         request: Request,
     ) -> Result<Session<'a>> {
-        let lock = Lock::reserve(api, &config.data_dir)?;
+        let lock = Lock::reserve(api, config.prepared_data_dir()?)?;
         if !request.consent.dry_run {
             if let Some(namespace) = request.scope() {
                 check.cover(namespace).wait()?;

@@ -106,8 +106,8 @@ impl UndoRestore<'_> {
         ))
     }
 
-    /// Asks the user, and undoes the journal's step `recorded` with the replaced files that the nodes have kept in their
-    /// trash. Also restores the values of the Secrets and ConfigMaps that the step has replaced.
+    /// Asks the user, and undoes the journal's step `recorded` with the replaced files that the nodes have kept in
+    /// their trash. Also restores the values of the Secrets and ConfigMaps that the step has replaced.
     fn restore_from_nodes(&self, check: &Check, recorded: &Step) -> Result<()> {
         let api = self.api;
         ensure!(

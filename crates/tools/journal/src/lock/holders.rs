@@ -143,7 +143,8 @@ pub async fn scopes_of_others(api: &JsonApi) -> Vec<Scope> {
     holders.into_iter().flat_map(|holder| holder.extent.scopes).collect()
 }
 
-/// Whether a command is running the entry with this ID. This can take some seconds if the command is on another machine.
+/// Whether a command is running the entry with this ID. This can take some seconds if the command is on another
+/// machine.
 pub async fn is_running(api: &JsonApi, entry: &str) -> Result<bool, ApiError> {
     is_locked(api, |extent| extent.id.as_deref() == Some(entry)).await
 }

@@ -127,8 +127,8 @@ impl Lock {
         unpoisoned(&self.state.rebinding).iter().try_for_each(Share::verify)
     }
 
-    /// Fails if another command has changed a part of `extent` since [`Lock::reserve`]. The caller has locked it, and is
-    /// about to make its first change, in `own_entry` if that is open. After one success, later calls check nothing.
+    /// Fails if another command has changed a part of `extent` since [`Lock::reserve`]. The caller has locked it, and
+    /// is about to make its first change, in `own_entry` if that is open. After one success, later calls check nothing.
     pub fn refuse_outdated_plan(&self, extent: &Extent, own_entry: Option<&str>) -> Result<()> {
         if !self.is_taken() {
             let journal = Journal::load(&self.api)?;
