@@ -221,13 +221,13 @@ fn within_limits(mut dns: DnsConfig) -> (DnsConfig, Vec<String>) {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::{PodDNSConfig, PodDNSConfigOption, PodSpec};
+
     use super::*;
 
     fn parse_resolv_conf(text: &str) -> DnsConfig {
         inherited(ResolverConfig::parse(text))
     }
-
-    use k8s_openapi::api::core::v1::{PodDNSConfig, PodDNSConfigOption, PodSpec};
 
     fn pod(spec: PodSpec) -> Pod {
         let mut pod = Pod { spec: Some(spec), ..Pod::default() };
