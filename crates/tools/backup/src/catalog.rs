@@ -95,6 +95,16 @@ impl Backup {
         self.application.is_none()
     }
 
+    /// The namespace and name of its application. `None` for a backup of the whole cluster.
+    pub fn owner(&self) -> Option<(&str, &str)> {
+        self.application.as_deref()?.split_once('/')
+    }
+
+    /// The command that restores an application from this backup.
+    pub fn restore_command(&self, namespace: &str, application: &str) -> String {
+        advice::isopod(terminal::command!("backup restore", self.name, "-n", namespace, application))
+    }
+
     /// `None` for a backup of the whole cluster.
     pub fn namespace(&self) -> Option<&str> {
         self.application.as_deref()?.split('/').next()
@@ -302,6 +312,16 @@ impl Catalog {
     /// The listed backups, without those of replaced files. A restore may choose among these by itself.
     pub fn finished(&self) -> impl DoubleEndedIterator<Item = &Backup> {
         self.listed().filter(|backup| !backup.has_replaced_files)
+    }
+
+    /// The finished backups with earlier states of the cluster `lineage`, the newest first.
+    pub fn past_of<'a>(&'a self, lineage: &Lineage) -> impl Iterator<Item = &'a Backup> {
+        self.finished().rev().filter(|backup| backup.is_past_of(lineage))
+    }
+
+    /// The finished backups of the same cluster that began before `later`, the newest first.
+    pub fn before<'a>(&'a self, later: &Backup) -> impl Iterator<Item = &'a Backup> {
+        self.past_of(&later.lineage).filter(|backup| backup.began < later.began)
     }
 
     /// The finished backups, without those of single applications.

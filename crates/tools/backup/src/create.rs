@@ -431,6 +431,15 @@ impl<'a> Run<'a> {
         Ok(catalog)
     }
 
+    /// Fails unless all that was saved so far is sound.
+    fn refuse_flaw(&mut self) -> Result<()> {
+        self.index.failures.append(&mut self.place_failures);
+        match self.index.flaw() {
+            Some(flaw) => bail!("the backup would be {flaw}"),
+            None => Ok(()),
+        }
+    }
+
     fn write_index(&self, is_manual: bool) -> Result<Snapshot> {
         let mut tags = self.backup.index_tags(&self.index);
         tags.push(format!("{UNCOVERED}={}", self.uncovered));

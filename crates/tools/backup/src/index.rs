@@ -145,6 +145,11 @@ impl Index {
         volumes.chain(self.paths.iter().map(|saved| (saved.host.to_string(), &saved.content)))
     }
 
+    /// The volumes that have a copy, and the static volumes, whose files are saved as host paths.
+    pub fn all_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.iter().map(|saved| &saved.volume).chain(&self.static_volumes)
+    }
+
     /// How many of the host paths are single files, such as a project's `.env`.
     pub fn single_files(&self) -> usize {
         self.paths.iter().filter(|saved| saved.content.is_single_file).count()

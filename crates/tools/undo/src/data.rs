@@ -122,7 +122,8 @@ pub fn roll_back_update(
 ) -> Result<()> {
     let backups = config.backups.as_ref().context("only root on a server can restore the data")?;
     let entry = entry.context("only a user who may write the journal can restore the data")?;
-    let caller = Caller { command: entry.command.clone(), entry: entry.id.clone() };
+    let caller =
+        Caller { cluster: config.cluster.clone(), command: entry.command.clone(), entry: entry.id.clone() };
 
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
@@ -130,7 +131,7 @@ pub fn roll_back_update(
         let restore =
             UpdateRestore::of_application(backups, api, check, repository, backup, application, caller)?;
 
-        let Some(stopped) = restore.stop_pods(&config.cluster, false)? else { return Ok(()) };
+        let Some(stopped) = restore.stop_pods(false)? else { return Ok(()) };
         stopped.restore_files(revert())
     })
 }

@@ -190,6 +190,11 @@ impl Update<'_> {
         self.check_old_images(record, is_data_unused).await
     }
 
+    /// Reads the applications in the update's namespace.
+    pub async fn survey(&self, record: &Record) -> Result<Survey> {
+        Survey::read(self.api, Some(&record.namespace)).await?.complete()
+    }
+
     fn enter(&self, record: &mut Record, phase: Phase) -> Result<()> {
         record.phase = phase;
         self.entry.store(record)
@@ -197,7 +202,7 @@ impl Update<'_> {
 
     async fn try_new_images(&self, record: &Record) -> Result<Outcome> {
         jobs::complete_project(self.api, record).await?;
-        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        let survey = self.survey(record).await?;
         if let Some(change) = record.changes.iter().find(|change| workloads::is_superseded(&survey, change)) {
             return Ok(Outcome::Superseded(change.workload()));
         }
@@ -242,7 +247,7 @@ impl Update<'_> {
     }
 
     async fn conclude(&self, check: &Check, record: &Record) -> Result<Ended> {
-        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        let survey = self.survey(record).await?;
         if let Err(error) = pull::provide(self.api, &survey, record, Wanted::Tags).await {
             note!("warning: a manifest with the bare tag would install the old image again: {error:#}");
         }
@@ -287,7 +292,7 @@ impl Update<'_> {
 
     async fn set_old_images(&self, record: &Record, ending: Ending) -> Result<()> {
         self.entry.check()?;
-        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        let survey = self.survey(record).await?;
         jobs::replace(self.api, record, Version::Old).await?;
         workloads::set_images(self.api, &survey, record, Version::Old).await?;
         workloads::end_pods(self.api, record, ending).await?;
@@ -298,13 +303,17 @@ impl Update<'_> {
     /// It blocks.
     fn restore(&self, config: &backup::Config, check: &Check, record: &mut Record) -> Result<()> {
         let backup = record.backup.as_deref().context("the record names no backup")?;
-        let caller = Caller { command: record.command(), entry: self.entry.id() };
+        let caller = Caller {
+            cluster: self.config.cluster.clone(),
+            command: record.command(),
+            entry: self.entry.id(),
+        };
         let api = &self.connection()?;
         let repository = &Repository::open(config)?;
         let restore = UpdateRestore::of_data(config, api, check, repository, backup, &record.data, caller)?;
 
         let has_begun = record.phase == Phase::Restoring;
-        let Some(stopped) = restore.stop_pods(&self.config.cluster, has_begun)? else { return Ok(()) };
+        let Some(stopped) = restore.stop_pods(has_begun)? else { return Ok(()) };
         let exchanged = self
             .enter(record, Phase::Restoring)
             .and_then(|()| self.set_old_images(record, Ending::NewAndUnpinned).wait());

@@ -144,7 +144,7 @@ impl Update<'_> {
     /// includes pods without a volume, which would write to the database again as soon as the database restarts.
     async fn exchange_images(&self, record: &Record) -> Result<()> {
         self.entry.check()?;
-        let survey = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        let survey = self.survey(record).await?;
         workloads::switch(self.api, &survey, record).await?;
         jobs::replace_running(self.api, record).await?;
         workloads::end_pods(self.api, record, Ending::Old).await?;
@@ -155,7 +155,7 @@ impl Update<'_> {
     /// Reads the applications of all namespaces. Fails if a container that the update in `record` changes no longer has
     /// the image from which the user has agreed to update.
     async fn survey_unchanged(&self, record: &Record) -> Result<Survey> {
-        let own = Survey::read(self.api, Some(&record.namespace)).await?.complete()?;
+        let own = self.survey(record).await?;
         for change in &record.changes {
             ensure!(
                 workloads::present_image(&own, change)

@@ -7,10 +7,10 @@
 //! Hooks need running pods, so they run for the draft. If a post hook deletes a dump again, only the draft has the dump.
 //! The draft then stays as a backup of its own.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use application::Application;
 use jiff::{SignedDuration, Timestamp};
 use journal::lock::{Lock, TransferLock};
@@ -157,22 +157,16 @@ impl<'a> Upload<'a> {
 
     fn save_remainder(&mut self) -> Result<()> {
         let (places, status) = (&self.places, &self.status);
-        let mut by_node: BTreeMap<&str, (Vec<Root>, Vec<Shape>)> = BTreeMap::new();
-        for (root, content) in places {
-            let (roots, shapes) = by_node.entry(root.node()).or_default();
-            roots.push(root.clone());
-            shapes.push(match content.identity.clone() {
-                Some(identity) => Shape::Mount { identity, is_used_elsewhere: false },
-                None if content.is_single_file => Shape::File,
-                None => Shape::Directory,
-            });
-        }
+        let shape = |content: &Content| match content.identity.clone() {
+            Some(identity) => Shape::Mount { identity, is_used_elsewhere: false },
+            None if content.is_single_file => Shape::File,
+            None => Shape::Directory,
+        };
+        let shapes = places.iter().map(|(root, content)| (root.clone(), shape(content))).collect();
 
         let excluded = places.iter().map(|(root, content)| (root.key(), content.excluded.clone())).collect();
         let parents = Earlier::with_unfinished(&self.catalog, &self.draft.name, self.draft_index.clone());
-        for (roots, shapes) in by_node.values() {
-            self.run.save_group(roots, shapes, &excluded, &parents, &Guard::Locked)?;
-        }
+        self.run.save_locked(shapes, &excluded, &parents)?;
         self.run.refuse_flaw()?;
 
         // Only a repository with known damage is worth reading back while the application is down.
@@ -250,14 +244,6 @@ impl Run<'_> {
                 draft
             }
             _ => &self.backup,
-        }
-    }
-
-    fn refuse_flaw(&mut self) -> Result<()> {
-        self.index.failures.append(&mut self.place_failures);
-        match self.index.flaw() {
-            Some(flaw) => bail!("the backup would be {flaw}"),
-            None => Ok(()),
         }
     }
 }

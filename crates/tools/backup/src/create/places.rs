@@ -93,7 +93,7 @@ impl<'a> Run<'a> {
         }
 
         let mut pending = VecDeque::from(inventory.0);
-        let past = earlier.finished().filter(|backup| backup.is_past_of(&self.backup.lineage));
+        let past = earlier.past_of(&self.backup.lineage);
         let saved_before: BTreeSet<&str> = past.flat_map(|backup| backup.volumes().into_keys()).collect();
 
         let mut wanted = Vec::new();
@@ -365,7 +365,7 @@ impl<'a> Run<'a> {
     /// Whether the newest copy of a place has files, and is of another directory than the present one.
     fn has_lost_files(&self, root: &Root, identity: Option<&String>, earlier: &Catalog) -> Result<bool> {
         let key = root.key();
-        let past = earlier.finished().rev().filter(|backup| backup.is_past_of(&self.backup.lineage));
+        let past = earlier.past_of(&self.backup.lineage);
 
         for backup in past.filter(|backup| backup.volumes().contains_key(&*key)) {
             if let Some(has_files) = backup.index(self.restic)?.has_files_of_other_directory(&key, identity) {
@@ -375,20 +375,27 @@ impl<'a> Run<'a> {
         Ok(false)
     }
 
-    /// Saves all or none: half of a group would be restored beside older copies of the other half.
-    pub(super) fn save_group(
+    /// Saves `places` whose pods are stopped, without a limit on their size. The caller has their lock.
+    pub(super) fn save_locked(
         &mut self,
-        roots: &[Root],
-        shapes: &[Shape],
+        places: Vec<(Root, Shape)>,
         excluded: &BTreeMap<String, Exclusions>,
         earlier: &Earlier<'_>,
-        guard: &Guard<'_>,
     ) -> Result<()> {
-        let saving = Saving { excluded, earlier, guard };
-        self.save_within(roots, shapes, &saving, Allowance::UNLIMITED, &RefCell::default())
+        let mut by_node: BTreeMap<String, (Vec<Root>, Vec<Shape>)> = BTreeMap::new();
+        for place in places {
+            by_node.entry(place.0.node().to_owned()).or_default().extend([place]);
+        }
+
+        let saving = &Saving { excluded, earlier, guard: &Guard::Locked };
+        by_node.values().try_for_each(|(roots, shapes)| {
+            self.save_within(roots, shapes, saving, Allowance::UNLIMITED, &RefCell::default())
+        })
     }
 
-    /// Like [`Run::save_group`]. Also if it fails, `measured` gets the bytes that each root has to upload.
+    /// Saves all or none: half of a group would be restored beside older copies of the other half.
+    ///
+    /// Also if it fails, `measured` gets the bytes that each root has to upload.
     fn save_within(
         &mut self,
         roots: &[Root],

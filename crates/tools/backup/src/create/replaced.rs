@@ -2,10 +2,9 @@
 //!
 //! It has the form of an application's backup, but is never `latest`, and stands in for no other backup.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use jiff::Timestamp;
 use recovery::connection::Connection;
 use recovery::mounts::Mount;
@@ -13,8 +12,8 @@ use recovery::roots::Root;
 use volume_copy::client;
 use volume_copy::exclusions::Exclusions;
 
+use super::Run;
 use super::places::Shape;
-use super::{Guard, Run};
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
 use crate::files::Earlier;
@@ -57,30 +56,19 @@ impl<'a> ReplacedFiles<'a> {
         earlier: &Catalog,
         roots: &[(&Root, Exclusions)],
     ) -> Result<Option<(String, u64)>> {
-        let mut by_node: BTreeMap<&str, (Vec<Root>, Vec<Shape>)> = BTreeMap::new();
+        let mut present = Vec::new();
         for (root, _) in roots {
-            let Some(shape) = self.find(root)? else { continue };
-            let (present, shapes) = by_node.entry(root.node()).or_default();
-            present.push((*root).clone());
-            shapes.push(shape);
+            present.extend(self.find(root)?.map(|shape| ((*root).clone(), shape)));
         }
-        if by_node.is_empty() {
+        if present.is_empty() {
             return Ok(None);
         }
 
         let excluded = roots.iter().map(|(root, excluded)| (root.key(), excluded.clone())).collect();
-        let parents = Earlier::new(earlier);
-        for (present, shapes) in by_node.values() {
-            self.run.save_group(present, shapes, &excluded, &parents, &Guard::Locked)?;
-        }
+        self.run.save_locked(present, &excluded, &Earlier::new(earlier))?;
+        self.run.refuse_flaw()?;
 
-        let index = &mut self.run.index;
-        index.failures.append(&mut self.run.place_failures);
-        if let Some(flaw) = index.flaw() {
-            bail!("the backup would be {flaw}");
-        }
-
-        let bytes = index.contents().map(|(_, content)| content.bytes).sum();
+        let bytes = self.run.index.contents().map(|(_, content)| content.bytes).sum();
         self.run.write_index(false)?;
         Ok(Some((self.run.backup.name, bytes)))
     }

@@ -127,7 +127,7 @@ impl Run<'_> {
         });
 
         let week = |time: Timestamp| time.strftime("%G-%V").to_string();
-        let mut own = earlier.finished().filter(|backup| backup.is_past_of(&self.backup.lineage));
+        let mut own = earlier.past_of(&self.backup.lineage);
         self.is_scheduled
             && had_no_room
             && !facts.saved_before.contains(&*key)

@@ -29,7 +29,6 @@ use crate::members::{Members, neighbours};
 pub(super) fn run(
     config: &Config,
     api: &Connection,
-    cluster: &str,
     request: &Request,
     name: &str,
     written: &ChosenFiles,
@@ -45,11 +44,11 @@ pub(super) fn run(
     let has_all = |source: &Source<'_>| saved_files::has_selected_files(source, request, files);
     let source = latest::open(restic, catalog, &latest::Known::load(api)?, request, has_all)?;
     if let Some(directory) = &files.to_dir {
-        return extraction::run(&source, cluster, directory, request, files);
+        return extraction::run(&source, directory, request, files);
     }
 
     with_health_check(config, api, source, &request.with_files(files), Some(&application.name), |restore| {
-        chosen_files::run(restore, cluster, files, Purpose::Restore)
+        chosen_files::run(restore, files, Purpose::Restore)
     })
 }
 
@@ -110,8 +109,7 @@ pub(super) fn saved_together<'a>(
 
 /// Whether the backup has a claim or host path of `other` that a backup of only the data in `own` would not have.
 fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationData) -> bool {
-    let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
-    let has_claim = |claim: &String| volumes.clone().any(|volume| volume.claim().1 == claim);
+    let has_claim = |claim: &String| index.all_volumes().any(|volume| volume.claim().1 == claim);
 
     let outer = own
         .host_paths
@@ -128,9 +126,9 @@ fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationDat
 /// Returns a `--claim` or `--bind-mount` flag for each claim or host path in `read` (the data that an application only
 /// reads) that the backup has, and that is not covered by the `restored` data.
 fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationData) -> Vec<CommandLine> {
-    let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
-    let has_claim =
-        |claim: &&String| volumes.clone().any(|volume| volume.claim() == (&*read.namespace, claim.as_str()));
+    let has_claim = |claim: &&String| {
+        index.all_volumes().any(|volume| volume.claim() == (&*read.namespace, claim.as_str()))
+    };
     let claims = read.claims.difference(&restored.claims).filter(has_claim);
 
     let is_kept = |path: &&String| {
@@ -146,7 +144,7 @@ fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationD
 fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: &Backup) {
     for Application { name, namespace, .. } in found.dependencies().filter(|other| !is_among(restored, other))
     {
-        let command = advice::isopod(command!("backup restore", backup.name, "-n", namespace, name));
+        let command = backup.restore_command(namespace, name);
         let remedy =
             backup.is_of_whole_cluster().then(|| format!(". To restore that data too, run: {command}"));
         terminal::note!(

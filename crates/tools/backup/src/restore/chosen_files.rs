@@ -22,28 +22,27 @@ use super::source::Restore;
 use super::{images, other_claims, proposal, saved_files, sequence, targets, undo};
 use crate::files::{Keeping, Selection};
 
-/// Plans the restore in place of the `chosen` files, asks the user, and carries the plan out. `cluster` is the
-/// cluster's name in plans.
-pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: Purpose) -> Result<()> {
+/// Plans the restore in place of the `chosen` files, asks the user, and carries the plan out.
+pub fn run(restore: &Restore<'_>, chosen: &ChosenFiles, purpose: Purpose) -> Result<()> {
     let is_requested = matches!(purpose, Purpose::Restore);
     let mut holders = Vec::new();
     let compared = compare(restore, chosen, purpose, &mut holders)?;
     let plan = &with_effects(compared, restore, chosen, Returning::default())?.into();
 
-    let is_approved = approve(restore, cluster, plan)?;
+    let is_approved = approve(restore, plan)?;
     if restore.request.consent.dry_run {
         return Ok(());
     }
     if !is_approved && is_requested {
         restore.check.note_unchanged();
     }
-    sequence::run(restore, cluster, plan, holders).map(drop)
+    sequence::run(restore, plan, holders).map(drop)
 }
 
 /// As [`proposal::approve`]. If no files will be restored in place, it also gives the advice on Secrets and ConfigMaps
 /// that differ from the backup, which writing the files would have given.
-pub fn approve(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<bool> {
-    let is_approved = proposal::approve(restore.request.consent, cluster, plan)?;
+pub fn approve(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
+    let is_approved = proposal::approve(restore.request, plan)?;
     if let Some(skipped) = plan.in_place.as_ref().filter(|part| !is_approved || part.is_empty()) {
         restore.advise_on_values(&skipped.values);
     }

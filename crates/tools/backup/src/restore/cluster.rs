@@ -112,7 +112,7 @@ fn approve(
     }
 
     let rule = if occupied.is_empty() { WithoutTerminal::Proceed } else { WithoutTerminal::Refuse };
-    request.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps).with_rule(rule))
+    request.approve(&Steps::new("Restore the cluster?", steps).with_rule(rule))
 }
 
 /// Starts the restored server, restores the files of lost nodes, and waits until the applications answer.
@@ -135,10 +135,13 @@ fn start_and_finish(
     let digests = images::Digests::from_pods(&source.pods().context(UNFINISHED)?);
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         let lock = &Lock::take(api, config.prepared_data_dir()?)?;
-        let request =
-            &Request { keep_node: lost_nodes::kept_nodes(config, api, request)?, ..request.clone() };
+        let request = &Request {
+            keep_node: lost_nodes::kept_nodes(config, api, request)?,
+            cluster: machine.name(),
+            ..request.clone()
+        };
         let restore = Restore { config, api, lock, entry: &RefCell::default(), check, source, request };
-        source.conclude(restore_files(&restore, machine))
+        source.conclude(restore_files(&restore))
     });
 
     digests.report(api, request);
@@ -147,16 +150,16 @@ fn start_and_finish(
 
 /// Plans and carries out the restore of volumes and host paths in the running cluster, as one journal entry, and
 /// reports the result.
-fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
+fn restore_files(restore: &Restore<'_>) -> Result<()> {
     let Restore { api, lock, source, .. } = *restore;
     restore.recall_readiness(source.workloads().context(UNFINISHED)?.iter().map(|workload| &workload.object));
 
     executor::clean_up(api, lock).context(UNFINISHED)?;
 
     let finish = || {
-        let plan = plan_volumes(restore, &machine.name())?;
+        let plan = plan_volumes(restore)?;
         lost_nodes::refuse_returned(restore, &plan)?;
-        sequence::run(restore, &machine.name(), &plan, Vec::new())?;
+        sequence::run(restore, &plan, Vec::new())?;
         record_completion(restore).map(|()| plan)
     };
     let plan = restore.in_entry(restore.extent(true), finish).context(UNFINISHED)?;
@@ -215,7 +218,7 @@ fn advise_on_kept_volumes<'a>(
 
 /// Finds the lost nodes, and plans the restore of volumes and host paths. The user has agreed to the restore already,
 /// and is asked again only before a node is removed or files are moved aside.
-fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
+fn plan_volumes(restore: &Restore<'_>) -> Result<Plan> {
     let Restore { config, api, source, request, .. } = *restore;
     let (lost, kept_nodes) = lost_nodes::find_lost_and_kept(config, api, request)?;
 
@@ -229,7 +232,7 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
         plan.notes.iter().for_each(|note| say!("note: {note}"));
         plan.warnings.iter().for_each(|warning| say!("warning: {warning}"));
     } else {
-        proposal::approve(request.consent, cluster, &plan)?;
+        proposal::approve(request, &plan)?;
     }
     Ok(Plan { pods: source.pods()?, ..plan })
 }

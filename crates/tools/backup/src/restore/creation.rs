@@ -21,12 +21,10 @@ use super::{hooks, images};
 
 /// The volumes of the claims that were created again since the backup, each with the saved files that replace its own.
 pub fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
-    let source = restore.source;
     let mut targets = Vec::new();
     for (saved, volume) in &plan.refills {
-        let files =
-            source.copy_of(saved.place.name()).context("the backup lacks a volume")?.files(source.restic);
-        targets.push(Target { files, root: Root::Volume(volume.clone()), occupant: None });
+        let files = restore.source.copy_of(saved.place.name()).context("the backup lacks a volume")?.files();
+        targets.push(Target::new(files, Root::Volume(volume.clone())));
     }
     Ok(targets)
 }

@@ -63,9 +63,8 @@ pub fn verify(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
         .try_for_each(|copy| source.verify(copy, request))?;
 
     for (saved, host) in &plan.paths {
-        let files = source.copy_at(&saved.place)?.files(source.restic);
-        Target { files, root: Root::Host(host.clone()), occupant: None }
-            .verify(&Selection::default(), request)?;
+        let files = source.copy_at(&saved.place)?.files();
+        Target::new(files, Root::Host(host.clone())).verify(&Selection::default(), request)?;
     }
     Ok(())
 }
@@ -90,7 +89,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
     let mut postponed: Vec<Target<'_>> = Vec::new();
     for (saved, host) in &plan.paths {
         let target = Target {
-            files: source.copy_at(&saved.place)?.files(source.restic),
+            files: source.copy_at(&saved.place)?.files(),
             root: Root::Host(host.clone()),
             occupant: plan.displaced.get(host).cloned(),
         };

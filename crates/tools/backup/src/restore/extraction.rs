@@ -13,13 +13,7 @@ use crate::files::{Destination, Selection};
 
 /// Writes the saved files of one claim or bind mount into `directory` on this machine (`--to-dir`). It needs no running
 /// cluster.
-pub fn run(
-    source: &Source<'_>,
-    cluster: &str,
-    directory: &Path,
-    request: &Request,
-    chosen: &ChosenFiles,
-) -> Result<()> {
+pub fn run(source: &Source<'_>, directory: &Path, request: &Request, chosen: &ChosenFiles) -> Result<()> {
     let mut path = std::path::absolute(directory)?;
     let (origin, files) = match (&chosen.claims[..], &chosen.bind_mounts[..]) {
         ([claim], []) => (format!("the claim {claim}"), files_of_claim(source, request, claim)?),
@@ -43,7 +37,7 @@ pub fn run(
         ..InPlace::default()
     };
     let replaces_files = in_place.replaces_or_deletes();
-    if !proposal::approve(request.consent, cluster, &in_place.into())? {
+    if !proposal::approve(request, &in_place.into())? {
         return Ok(());
     }
 

@@ -132,6 +132,7 @@ impl Flags {
             new_volume: self.new_volume,
             host_paths: self.host_paths,
             own_paths: Vec::new(),
+            cluster: String::new(),
             data_dirs: Vec::new(),
             overwrite: self.overwrite,
             partial: self.partial,

@@ -43,7 +43,7 @@ impl<'a> UpdateRestore<'a> {
         data: &ApplicationData,
         caller: Caller,
     ) -> Result<UpdateRestore<'a>> {
-        let (source, request) = open(config, api, repository, backup, data)?;
+        let (source, request) = open(config, api, repository, backup, data, &caller)?;
         let files = select(&source, data)?;
         let request = for_files(request, &source, &files);
         Ok(UpdateRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
@@ -63,7 +63,7 @@ impl<'a> UpdateRestore<'a> {
         let application = find_application(&listing, Some(&application.namespace), &application.name)?;
         let found = Members::read(api, &listing, application, &[]).wait()?;
         let (source, request) =
-            open(config, api, repository, backup, &ApplicationData::own(&listing, &found.all).0)?;
+            open(config, api, repository, backup, &ApplicationData::own(&listing, &found.all).0, &caller)?;
 
         let (members, data) = own_data(&source, &listing, &found);
         warn_of_kept_data(&source, &members, &data);
@@ -74,19 +74,18 @@ impl<'a> UpdateRestore<'a> {
         Ok(UpdateRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
     }
 
-    /// Shows the plan, stops the pods that use the data, and saves the present files. `cluster` is the cluster's name
-    /// in the plan.
+    /// Shows the plan, stops the pods that use the data, and saves the present files.
     ///
     /// `has_begun` says that an earlier attempt has stopped the pods. If that attempt has also restored the files and
     /// let pods use them, this does nothing and returns `None`.
-    pub fn stop_pods(&self, cluster: &str, has_begun: bool) -> Result<Option<StoppedPods<'_>>> {
-        match self.plan_and_stop(cluster, has_begun) {
+    pub fn stop_pods(&self, has_begun: bool) -> Result<Option<StoppedPods<'_>>> {
+        match self.plan_and_stop(has_begun) {
             Ok(Some(stopped)) => Ok(Some(stopped)),
             ended => self.session.end(ended.map(drop)).map(|()| None),
         }
     }
 
-    fn plan_and_stop(&self, cluster: &str, has_begun: bool) -> Result<Option<StoppedPods<'_>>> {
+    fn plan_and_stop(&self, has_begun: bool) -> Result<Option<StoppedPods<'_>>> {
         let restore = &self.session.restore();
         let mut holders = Vec::new();
         let purpose = Purpose::PartOf(self.caller.clone());
@@ -99,7 +98,7 @@ impl<'a> UpdateRestore<'a> {
         let compared = InPlace { resumes: true, ..compared };
         let plan =
             Plan::from(chosen_files::with_effects(compared, restore, &self.files, Returning::default())?);
-        let is_approved = proposal::approve(restore.request.consent, cluster, &plan)?;
+        let is_approved = proposal::approve(restore.request, &plan)?;
         let Some(part) = plan.in_place.as_ref().filter(|_| is_approved) else { return Ok(None) };
 
         in_place::verify(restore, part)?;
@@ -135,6 +134,7 @@ fn open<'a>(
     Repository { restic, catalog, .. }: &'a Repository,
     backup: &str,
     data: &ApplicationData,
+    caller: &Caller,
 ) -> Result<(Source<'a>, Request)> {
     let request = Request {
         backup: backup.to_owned(),
@@ -142,7 +142,7 @@ fn open<'a>(
         consent: terminal::Consent::YES,
         ..Request::default()
     };
-    let request = request.with_data_dirs(config)?;
+    let request = request.on_server(config, &caller.cluster)?;
 
     let source =
         latest::open(restic, catalog, &Known::load(api)?, &request, |source| Ok(has_data(source, data)))?;

@@ -45,10 +45,14 @@ pub fn everything() -> Selection {
     Selection { remove_extra: true, ..Selection::default() }
 }
 
-impl Target<'_> {
+impl<'a> Target<'a> {
+    pub fn new(files: Files<'a>, root: Root) -> Target<'a> {
+        Target { files, root, occupant: None }
+    }
+
     /// The target's volume or host path, as a destination that is compared or written through its node. `keeping` says
     /// where the files go that a write replaces.
-    pub fn destination<'a>(&'a self, restore: &Restore<'a>, keeping: Keeping) -> Destination<'a> {
+    pub fn destination<'b>(&'b self, restore: &Restore<'b>, keeping: Keeping) -> Destination<'b> {
         Destination::Node(restore.api, &self.root, keeping)
     }
 
@@ -233,11 +237,7 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
 fn targets<'a>(restore: &Restore<'a>, plan: &InPlace) -> Result<Vec<Target<'a>>> {
     let mut targets = Vec::new();
     for Rewrite { root, backup, file, .. } in &plan.rewrites {
-        targets.push(Target {
-            files: restore.source.find_files(backup, file)?,
-            root: root.clone(),
-            occupant: None,
-        });
+        targets.push(Target::new(restore.source.find_files(backup, file)?, root.clone()));
     }
     Ok(targets)
 }

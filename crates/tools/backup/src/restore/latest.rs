@@ -152,23 +152,18 @@ pub fn check_lost_places(source: &Source<'_>, own: &Lineage, plan: &Plan, reques
 
 /// The backups of the cluster `own` that began after the one that is restored, the newest first.
 pub fn backups_after<'a>(source: &Source<'a>, own: &Lineage) -> Vec<&'a Backup> {
-    let newest_first = source.catalog.finished().rev();
-    newest_first.filter(|backup| backup.began > source.backup.began && backup.is_past_of(own)).collect()
+    source.catalog.past_of(own).filter(|backup| backup.began > source.backup.began).collect()
 }
 
 /// The command that restores each single application from its newest among the `backups`, which are listed newest first.
 pub fn restores_of_applications(backups: &[&Backup]) -> Vec<String> {
     let mut newest = BTreeMap::new();
     for backup in backups {
-        if let Some(application) = backup.application.as_deref().and_then(|label| label.split_once('/')) {
-            newest.entry(application).or_insert(&backup.name);
+        if let Some(application) = backup.owner() {
+            newest.entry(application).or_insert(backup);
         }
     }
-
-    let restore = |((namespace, name), backup): ((&str, &str), &String)| {
-        advice::isopod(command!("backup restore", backup, "-n", namespace, name))
-    };
-    newest.into_iter().map(restore).collect()
+    newest.into_iter().map(|((namespace, name), backup)| backup.restore_command(namespace, name)).collect()
 }
 
 /// Fails if `latest` has led to `chosen`, although single applications have `newer` backups, which are listed newest

@@ -10,8 +10,8 @@ use super::{execute, latest, mounted, plan, proposal, sequence, survey};
 use crate::lineage::Lineage;
 
 /// Plans the restore of all lost volumes and host paths in the running cluster, asks the user, and carries the plan
-/// out. `cluster` is the cluster's name in plans.
-pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
+/// out.
+pub fn restore_all(restore: &Restore<'_>) -> Result<()> {
     let Restore { api, source, request, .. } = *restore;
     let contents = survey::contents(source);
     let mut plan =
@@ -20,7 +20,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     mounted::check(restore, &plan.mounted)?;
 
     plan.warnings.extend(restore.backup_warning());
-    if !proposal::approve(request.consent, cluster, &plan)? {
+    if !proposal::approve(request, &plan)? {
         return Ok(());
     }
 
@@ -39,7 +39,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     }
 
     plan.pods = source.pods()?;
-    sequence::run(restore, cluster, &plan, Vec::new())?;
+    sequence::run(restore, &plan, Vec::new())?;
 
     if execute::check_files(restore, &plan)? && plan.steps().is_empty() && !source.has_written_mounts.get() {
         say!(

@@ -81,15 +81,14 @@ use source::Source;
 /// restores the whole cluster and starts it.
 pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
     let is_stopped = || Ok(!machine.is_running() || marker::read_marker(config)?.is_some());
-    let request = &flags.into_request(is_stopped)?.with_data_dirs(config)?;
-    let cluster = &machine.name();
+    let request = &flags.into_request(is_stopped)?.on_server(config, &machine.name())?;
 
     match &request.subject {
         Subject::Files(files @ ChosenFiles { application: Some(name), .. }) if !files.has_places() => {
-            whole_application::run(config, &machine.connect()?, cluster, request, name)
+            whole_application::run(config, &machine.connect()?, request, name)
         }
         Subject::Files(files @ ChosenFiles { application: Some(name), .. }) => {
-            application::run(config, &machine.connect()?, cluster, request, name, files)
+            application::run(config, &machine.connect()?, request, name, files)
         }
         Subject::Files(files @ ChosenFiles { to_dir: Some(directory), .. }) => {
             let Repository { restic, catalog, .. } = &Repository::open(config)?;
@@ -97,25 +96,22 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
             let known = known.unwrap_or_else(|_| Known::of_stored(&machine.stored_records()));
             let has_all = |source: &Source<'_>| saved_files::has_selected_files(source, request, files);
             let source = latest::open(restic, catalog, &known, request, has_all)?;
-            extraction::run(&source, cluster, directory, request, files)
+            extraction::run(&source, directory, request, files)
         }
         Subject::Files(files) => with_chosen_backup(
             config,
             || machine.connect(),
             request,
-            |restore| chosen_files::run(restore, cluster, files, Purpose::Restore),
+            |restore| chosen_files::run(restore, files, Purpose::Restore),
         ),
-        Subject::Values(_) | Subject::Namespace => with_chosen_backup(
-            config,
-            || machine.connect(),
-            request,
-            |restore| namespace::restore(restore, cluster),
-        ),
+        Subject::Values(_) | Subject::Namespace => {
+            with_chosen_backup(config, || machine.connect(), request, |restore| namespace::restore(restore))
+        }
         Subject::LostVolumes => with_chosen_backup(
             config,
             || machine.connect(),
             request,
-            |restore| lost_volumes::restore_all(restore, cluster),
+            |restore| lost_volumes::restore_all(restore),
         ),
         Subject::WholeCluster { .. } => cluster::run(config, machine, request),
     }

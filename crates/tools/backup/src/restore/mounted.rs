@@ -96,7 +96,6 @@ fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
 /// the end.
 pub fn restore(
     restore: &Restore<'_>,
-    cluster: &str,
     claims: &[MountedClaim],
     stored_pods: &[Pod],
     restored: &mut Vec<Volume>,
@@ -140,7 +139,7 @@ pub fn restore(
         fill(restore, &work, stored_pods, restored).unwrap_or_else(|error| fail(work.claim, error));
     }
 
-    match displace(restore, cluster, &others, stored_pods, restored) {
+    match displace(restore, &others, stored_pods, restored) {
         Ok(written) => {
             restored.extend_from_slice(&written);
             before.recreated.extend(written);
@@ -262,8 +261,7 @@ fn examine<'a>(
 
     let action = claim.decide(&mount, journal.unfinished(mount.volume.name()))?;
     let copy = source.copy_of(claim.saved.place.name()).context("the backup lacks a volume")?;
-    let target =
-        Target { files: copy.files(source.restic), root: Root::Volume(mount.volume.clone()), occupant: None };
+    let target = Target::new(copy.files(), Root::Volume(mount.volume.clone()));
 
     if action == Action::Compare {
         let changes = target
@@ -332,7 +330,6 @@ fn fill(
 /// volumes.
 fn displace(
     restore: &Restore<'_>,
-    cluster: &str,
     works: &[PendingWrite<'_>],
     stored_pods: &[Pod],
     restored: &[Volume],
@@ -365,9 +362,7 @@ fn displace(
     }
 
     if works.is_empty()
-        || !request
-            .consent
-            .approve(cluster, &Steps::new("Go ahead?", steps).with_rule(WithoutTerminal::Refuse))?
+        || !request.approve(&Steps::new("Go ahead?", steps).with_rule(WithoutTerminal::Refuse))?
     {
         return Ok(Vec::new());
     }

@@ -19,7 +19,7 @@ use crate::files::Selection;
 
 /// Restores the namespace that the request names: the objects and files that it lacks, a copy of it (`--into`), or only
 /// the values of some Secrets and ConfigMaps (`--values-of`).
-pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
+pub fn restore(restore: &Restore<'_>) -> Result<()> {
     let Restore { source, request, .. } = *restore;
     let from = request.namespace.as_deref().unwrap_or_default();
     let mut objects = source.objects_of(from)?;
@@ -42,17 +42,17 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
 
     let live = Live::read(restore.api, [stored.name.as_str()].into()).wait()?;
     if let Subject::Values(wanted) = &request.subject {
-        return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, wanted)?, wanted);
+        return restore_values(restore, &Plan::of_values(&stored.objects, &live, wanted)?, wanted);
     }
 
     let scope = &stored.name.clone();
     let mut plan = plan_creation(restore, &contents, stored, &live)?;
     plan.notes.extend(omitted);
-    if !proposal::approve(request.consent, cluster, &plan)? {
+    if !proposal::approve(request, &plan)? {
         return Ok(());
     }
 
-    let Counts { created, replaced } = sequence::run(restore, cluster, &plan, Vec::new())?;
+    let Counts { created, replaced } = sequence::run(restore, &plan, Vec::new())?;
     let is_whole = execute::check_files(restore, &plan)?;
     let has_storage = plan.restores_storage() || source.has_written_mounts.get();
     if created == 0 && replaced == 0 && !has_storage {
@@ -117,8 +117,8 @@ fn explain_absence(source: &Source<'_>, scope: &str) -> anyhow::Error {
 
 /// Asks for consent to a `plan` that only gives Secrets and ConfigMaps their saved values, and carries it out. `names`
 /// are the values of `--values-of`.
-fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[String]) -> Result<()> {
-    if !proposal::approve(restore.request.consent, cluster, plan)? {
+fn restore_values(restore: &Restore<'_>, plan: &Plan, names: &[String]) -> Result<()> {
+    if !proposal::approve(restore.request, plan)? {
         return Ok(());
     }
 

@@ -63,7 +63,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
                 true => Destination::Local(Path::new(&host.path)),
                 false => Destination::Node(api, &root, Keeping::Nowhere),
             };
-            if has_saved_content(source, copy, &destination) {
+            if has_saved_content(copy, &destination) {
                 facts.equal.insert((saved.place.clone(), host.clone()));
                 continue;
             }
@@ -127,9 +127,7 @@ pub fn on_this_machine(source: &Source<'_>, config: &Config, request: &Request) 
         };
 
         let copy = source.copy_at(&wanted.place)?;
-        if !is_foreign(false)
-            || !is_foreign(has_saved_content(source, copy, &Destination::Local(Path::new(path))))
-        {
+        if !is_foreign(false) || !is_foreign(has_saved_content(copy, &Destination::Local(Path::new(path)))) {
             continue;
         }
 
@@ -149,8 +147,8 @@ pub fn on_this_machine(source: &Source<'_>, config: &Config, request: &Request) 
 }
 
 /// Whether `destination` has the same content as the saved `copy`. False if the two cannot be compared.
-fn has_saved_content(source: &Source<'_>, copy: &PathCopy<'_>, destination: &Destination<'_>) -> bool {
-    copy.files(source.restic)
+fn has_saved_content(copy: &PathCopy<'_>, destination: &Destination<'_>) -> bool {
+    copy.files()
         .compare(destination, &Selection::default())
         .inspect_err(
             |error| tracing::debug!(path = %copy.saved.host, %error, "cannot compare a path with the backup"),

@@ -6,15 +6,17 @@ use terminal::{Consent, WithoutTerminal};
 
 use super::plan::in_place::InPlace;
 use super::plan::{Creates, Plan};
+use super::request::Request;
 
 /// Shows the `plan`, and asks for the user's consent. Returns false after a dry run, or if there is nothing to do.
-pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
+pub fn approve(request: &Request, plan: &Plan) -> Result<bool> {
+    let consent = request.consent;
     let creates_all = plan.creates == Creates::All;
     let proposal = Proposal::new(plan, !creates_all || consent.dry_run || consent.is_json());
 
     // Such a plan only completes an interrupted restore.
     let needs_no_answer = creates_all && proposal.creation.steps.is_empty();
-    Consent { yes: consent.yes || needs_no_answer, ..consent }.approve(cluster, &proposal)
+    Consent { yes: consent.yes || needs_no_answer, ..consent }.approve(&request.cluster, &proposal)
 }
 
 /// A [`Plan`] as text or JSON. The plan itself cannot be shown, because it holds Secrets.

@@ -27,6 +27,8 @@ pub struct Request {
     /// The host paths of the named application that are restored to their own nodes. The restore may write to them
     /// without `--host-paths`, unless they are system directories or can give control of the machine.
     pub own_paths: Vec<String>,
+    /// The cluster's name in plans.
+    pub cluster: String,
     /// The server's data directory, as it is written and with its links resolved.
     pub data_dirs: Vec<PathBuf>,
     pub overwrite: bool,
@@ -104,11 +106,16 @@ impl ChosenFiles {
 }
 
 impl Request {
-    /// Returns this request with `data_dirs` set to the data directory in `config`.
-    pub fn with_data_dirs(self, config: &crate::Config) -> anyhow::Result<Request> {
+    /// Returns this request for the server of `config`, whose cluster has this name.
+    pub fn on_server(self, config: &crate::Config, cluster: &str) -> anyhow::Result<Request> {
         let data_dir = std::path::absolute(&config.data_dir)?;
         let data_dirs = vec![volume_copy::host_paths::resolve(&data_dir)?, data_dir];
-        Ok(Request { data_dirs, ..self })
+        Ok(Request { cluster: cluster.to_owned(), data_dirs, ..self })
+    }
+
+    /// Shows the `plan` and asks, as [`terminal::Consent::approve`] does.
+    pub fn approve(&self, plan: &impl terminal::Plan) -> anyhow::Result<bool> {
+        self.consent.approve(&self.cluster, plan)
     }
 
     /// Returns a copy of this request that has `files` as its subject.

@@ -68,8 +68,8 @@ pub fn files_of_claim<'a>(source: &'a Source<'a>, request: &Request, claim: &str
     let files = source
         .copy_of(volume)
         .filter(|_| contents.volume(volume).is_some())
-        .map(|copy| copy.files(source.restic))
-        .or(on_host.map(|copy| copy.files(source.restic)));
+        .map(|copy| copy.files())
+        .or(on_host.map(|copy| copy.files()));
     files.with_context(|| {
         let saved: Vec<&str> = source.backup.claims_in(scope).into_keys().collect();
         let other = other_claims::advise(&saved, &[claim]).map(|advice| format!("\n{advice}"));
@@ -135,7 +135,7 @@ pub fn files_of_mount<'a>(
         )
     })?;
     ensure!(copies.next().is_none(), "several nodes have {written}. Name one, as in {}", copy.saved.host);
-    Ok((&copy.saved.host, copy.files(source.restic)))
+    Ok((&copy.saved.host, copy.files()))
 }
 
 /// Compares the selected `files` with `destination`, whose name for the user is `place`.
@@ -175,11 +175,8 @@ fn suggest_backup(
 
     terminal::note!("{error}; looking in the other backups");
     let restic = source.restic;
-    let mut others = source
-        .catalog
-        .finished()
-        .rev()
-        .filter(|other| other.name != files.backup.name && other.is_past_of(&source.backup.lineage));
+    let mut others =
+        source.catalog.past_of(&source.backup.lineage).filter(|other| other.name != files.backup.name);
     let newest = others.find(|backup| {
         let Ok(index) = backup.index(restic) else { return false };
         index.contents().any(|(_, content)| {

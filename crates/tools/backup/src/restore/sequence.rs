@@ -27,12 +27,11 @@ pub struct Counts {
     pub replaced: usize,
 }
 
-/// Carries out a plan that the user has approved, or that has nothing to do. `cluster` is the cluster's name in
-/// questions to the user. The `holders` keep the places of [`Plan::in_place`] mounted.
+/// Carries out a plan that the user has approved, or that has nothing to do. The `holders` keep the places of [`Plan::in_place`] mounted.
 ///
 /// The caller opens the journal's entry if it has more work for it, and must do so if the plan both restores in place
 /// and creates.
-pub fn run(restore: &Restore<'_>, cluster: &str, plan: &Plan, holders: Vec<Holder<'_>>) -> Result<Counts> {
+pub fn run(restore: &Restore<'_>, plan: &Plan, holders: Vec<Holder<'_>>) -> Result<Counts> {
     if let Some(part) = &plan.in_place {
         restore_in_place(restore, part, holders)?;
     }
@@ -45,7 +44,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, plan: &Plan, holders: Vec<Holde
 
     // Only its mount shows whether a CSI or NFS volume needs files.
     let has_work = !plan.steps().is_empty() || !plan.mounted.is_empty();
-    restore.in_entry(restore.extent(has_work), || create(restore, cluster, plan, &refills))
+    restore.in_entry(restore.extent(has_work), || create(restore, plan, &refills))
 }
 
 /// Gives the existing places their saved files, and the Secrets that go with them their saved values.
@@ -72,7 +71,7 @@ fn restore_in_place(restore: &Restore<'_>, plan: &InPlace, holders: Vec<Holder<'
 }
 
 /// Replaces values, gives the missing places their files, creates the objects, and runs the hooks.
-fn create(restore: &Restore<'_>, cluster: &str, plan: &Plan, refills: &[Target<'_>]) -> Result<Counts> {
+fn create(restore: &Restore<'_>, plan: &Plan, refills: &[Target<'_>]) -> Result<Counts> {
     let Restore { config, api, request, .. } = *restore;
     let pods = &plan.pods;
 
@@ -109,8 +108,8 @@ fn create(restore: &Restore<'_>, cluster: &str, plan: &Plan, refills: &[Target<'
     restore.source.stopped.replace(plan.stopped().cloned().collect());
     execute::finish(restore, plan, postponed)?;
     images::import_for_pending(restore)?;
-    mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
-    let replaced_later = restore_values_of_mounts(restore, cluster, plan, &before.recreated)?;
+    mounted::restore(restore, &plan.mounted, pods, &mut restored, &mut before)?;
+    let replaced_later = restore_values_of_mounts(restore, plan, &before.recreated)?;
 
     hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
     plan.values.restart(api, restore.check).wait()?;
@@ -120,19 +119,14 @@ fn create(restore: &Restore<'_>, cluster: &str, plan: &Plan, refills: &[Target<'
 /// Plans and restores the values of the Secrets that go with the CSI and NFS volumes among `written`, the volumes whose
 /// other files the restore has just replaced. They need a separate plan, because
 /// only a mount shows whether such a volume gets the saved files. Returns how many objects have got other values.
-fn restore_values_of_mounts(
-    restore: &Restore<'_>,
-    cluster: &str,
-    plan: &Plan,
-    written: &[Volume],
-) -> Result<usize> {
+fn restore_values_of_mounts(restore: &Restore<'_>, plan: &Plan, written: &[Volume]) -> Result<usize> {
     let claims =
         Vec::from_iter(written.iter().filter(|volume| volume.needs_mount()).map(|volume| volume.claim()));
     let api = restore.api;
     let live = Live::read(api, claims.iter().map(|(scope, _)| *scope).collect()).wait()?;
 
     let addition = plan.for_values_of_claims(&claims, &live);
-    if addition.values.replaced() == 0 || !proposal::approve(restore.request.consent, cluster, &addition)? {
+    if addition.values.replaced() == 0 || !proposal::approve(restore.request, &addition)? {
         return Ok(0);
     }
 

@@ -20,7 +20,7 @@ use recovery::volumes::Volume;
 use recovery::wait::Wait;
 use recovery::workloads::{Workload, pod_template};
 use serde_json::Value;
-use terminal::{command, size};
+use terminal::size;
 use volume_copy::awaited::Hold;
 use volume_copy::client::Upload;
 
@@ -75,6 +75,7 @@ pub struct Source<'a> {
 
 /// A volume's files in a backup.
 pub struct VolumeCopy<'a> {
+    restic: &'a Restic,
     pub backup: &'a Backup,
     pub saved: SavedVolume,
     /// True if the chosen backup lacks this volume, and these are the files from which an earlier restore made the
@@ -84,14 +85,19 @@ pub struct VolumeCopy<'a> {
     is_verified: Cell<bool>,
 }
 
-impl VolumeCopy<'_> {
-    pub fn files<'a>(&'a self, restic: &'a Restic) -> Files<'a> {
-        Files { restic, backup: self.backup, content: &self.saved.content }
+impl<'a> VolumeCopy<'a> {
+    fn new(restic: &'a Restic, backup: &'a Backup, saved: SavedVolume) -> VolumeCopy<'a> {
+        VolumeCopy { restic, backup, saved, is_origin: false, is_verified: Cell::new(false) }
+    }
+
+    pub fn files(&self) -> Files<'_> {
+        Files { restic: self.restic, backup: self.backup, content: &self.saved.content }
     }
 }
 
 /// A host path's files in a backup.
 pub struct PathCopy<'a> {
+    restic: &'a Restic,
     pub backup: &'a Backup,
     pub saved: SavedPath,
     /// The identity of the saved directory, which distinguishes it from another directory at the same path. `None` if
@@ -100,8 +106,8 @@ pub struct PathCopy<'a> {
 }
 
 impl PathCopy<'_> {
-    pub fn files<'a>(&'a self, restic: &'a Restic) -> Files<'a> {
-        Files { restic, backup: self.backup, content: &self.saved.content }
+    pub fn files(&self) -> Files<'_> {
+        Files { restic: self.restic, backup: self.backup, content: &self.saved.content }
     }
 }
 
@@ -120,17 +126,12 @@ impl<'a> Source<'a> {
     /// newest earlier copy: after a node has died, every backup misses exactly the volumes that are needed.
     pub fn read(restic: &'a Restic, catalog: &'a Catalog, backup: &'a Backup) -> Result<Source<'a>> {
         let index = backup.index(restic)?;
-        let copy =
-            |backup, saved| VolumeCopy { backup, saved, is_origin: false, is_verified: Cell::new(false) };
+        let copy = |backup, saved| VolumeCopy::new(restic, backup, saved);
         let mut copies: Vec<VolumeCopy<'a>> =
             index.volumes.iter().map(|saved| copy(backup, saved.clone())).collect();
 
         let mut missing: Vec<&str> = index.missing.iter().map(|volume| volume.name()).collect();
-        for earlier in catalog
-            .finished()
-            .rev()
-            .filter(|other| other.is_past_of(&backup.lineage) && other.began < backup.began)
-        {
+        for earlier in catalog.before(backup) {
             if !earlier.volumes().keys().any(|name| missing.contains(name)) {
                 continue;
             }
@@ -171,14 +172,12 @@ impl<'a> Source<'a> {
     /// Tells the user that this backup is being restored. Fails if the request's flags do not fit the backup.
     pub fn announce(self, request: &Request) -> Result<Source<'a>> {
         let Source { backup, index, copies, paths, .. } = &self;
-        if let Some((namespace, name)) = backup.application.as_deref().and_then(|label| label.split_once('/'))
-        {
-            let command = command!("backup restore", backup.name, "-n", namespace, name);
+        if let Some((namespace, name)) = backup.owner() {
             ensure!(
                 request.namespace.as_deref() == Some(namespace),
                 "backup {} holds only the data of one application. To restore that, run: {}",
                 backup.name,
-                application::advice::isopod(command)
+                backup.restore_command(namespace, name)
             );
         }
 
@@ -225,12 +224,8 @@ impl<'a> Source<'a> {
                 backup.index(self.restic)?.volumes.into_iter().find(|saved| saved.volume.name() == original);
             if let Some(saved) = saved {
                 let saved = SavedVolume { volume, ..saved };
-                self.copies.push(VolumeCopy {
-                    backup,
-                    saved,
-                    is_origin: true,
-                    is_verified: Cell::new(false),
-                });
+                self.copies
+                    .push(VolumeCopy { is_origin: true, ..VolumeCopy::new(self.restic, backup, saved) });
             }
         }
         Ok(())
@@ -276,8 +271,8 @@ impl<'a> Source<'a> {
 
     /// The copy of a place that `backup` has under the name `file`.
     pub fn find_files(&self, backup: &str, file: &str) -> Result<Files<'_>> {
-        let volumes = self.copies.iter().map(|copy| copy.files(self.restic));
-        let mut all = volumes.chain(self.paths.iter().map(|copy| copy.files(self.restic)));
+        let volumes = self.copies.iter().map(|copy| copy.files());
+        let mut all = volumes.chain(self.paths.iter().map(|copy| copy.files()));
         all.find(|files| files.backup.name == backup && files.content.file == file)
             .with_context(|| format!("backup {backup} lacks {file}"))
     }
@@ -329,7 +324,7 @@ impl<'a> Source<'a> {
         {
             let volume = Volume::for_copy(&saved.host.key(), &saved.host.node);
             let saved = SavedVolume { volume, content: saved.content.clone() };
-            self.copies.push(VolumeCopy { backup, saved, is_origin: false, is_verified: Cell::new(false) });
+            self.copies.push(VolumeCopy::new(self.restic, backup, saved));
         }
     }
 
@@ -347,7 +342,7 @@ impl<'a> Source<'a> {
     /// Each volume is read only once. With `--partial` nothing is read, because the restore would go on anyway.
     pub fn verify(&self, copy: &VolumeCopy<'_>, request: &Request) -> Result<()> {
         if !request.partial && !copy.is_verified.replace(true) {
-            let files = copy.files(self.restic);
+            let files = copy.files();
             let checked = files.check().and_then(|damaged| files.refuse_damage(&damaged));
             request.tolerate(checked.with_context(|| format!("cannot restore {}", copy.saved.volume)))?;
         }
@@ -379,12 +374,13 @@ pub fn read_objects(restic: &Restic, backup: &Backup, wanted: impl Fn(&Value) ->
 /// Lists the backup's host paths. For each path that the backup missed, it adds the copy in the newest earlier backup
 /// that has one.
 fn newest_paths<'a>(
-    restic: &Restic,
+    restic: &'a Restic,
     catalog: &'a Catalog,
     backup: &'a Backup,
     index: &Index,
 ) -> Result<Vec<PathCopy<'a>>> {
     let copy = |backup, index: &Index, saved: &SavedPath| PathCopy {
+        restic,
         backup,
         saved: saved.clone(),
         identity: index.identities.get(&saved.host.key()).cloned(),
@@ -392,11 +388,7 @@ fn newest_paths<'a>(
 
     let mut paths: Vec<_> = index.paths.iter().map(|saved| copy(backup, index, saved)).collect();
     for host in &index.missing_paths {
-        let candidates = catalog
-            .finished()
-            .rev()
-            .filter(|other| other.is_past_of(&backup.lineage) && other.began < backup.began);
-        for earlier in candidates.filter(|other| other.volumes().contains_key(&*host.key())) {
+        for earlier in catalog.before(backup).filter(|other| other.volumes().contains_key(&*host.key())) {
             let index = earlier.index(restic)?;
             if let Some(saved) = index.paths.iter().find(|saved| saved.host == *host) {
                 paths.push(copy(earlier, &index, saved));
@@ -421,12 +413,9 @@ fn newest_images<'a>(
     let deleted =
         index.missing.iter().map(Volume::node).filter(|node| !index.nodes.iter().any(|known| known == node));
     for node in deleted.chain(index.missing_images.iter().map(String::as_str)).collect::<BTreeSet<_>>() {
-        let mut candidates = catalog
-            .finished()
-            .filter(|other| other.is_past_of(&backup.lineage) && other.began < backup.began);
         let has_images =
             |other: &&Backup| other.snapshots.iter().any(|snapshot| snapshot.tag("images") == Some(node));
-        if let Some(earlier) = candidates.rfind(has_images) {
+        if let Some(earlier) = catalog.before(backup).find(has_images) {
             let saved = earlier.index(restic)?.images.into_iter().find(|saved| saved.node == node);
             images.extend(saved.map(|saved| (earlier, saved)));
         }
@@ -517,7 +506,7 @@ impl Restore<'_> {
             capacity: volume.capacity(),
         };
         let connect = || self.api.connect(node.name());
-        let sent = copy.files(self.source.restic).create_volume(&connect, &upload, self.request.partial);
+        let sent = copy.files().create_volume(&connect, &upload, self.request.partial);
         let sent = sent.with_context(|| format!("cannot restore {volume} on {}", node.name()));
         let Some((placed, damaged)) = self.request.tolerate(sent)? else { return Ok(None) };
 

@@ -178,7 +178,7 @@ fn is_newer(
     let Some(copy) = copy else { return Ok(false) };
 
     let root = Root::Volume(volume.placed(&restore.api.ready_node(&directory.node)?, path));
-    let changes = copy.files(restore.source.restic).survey(
+    let changes = copy.files().survey(
         &Destination::Node(restore.api, &root, Keeping::Nowhere),
         &Selection { remove_extra: true, ..Selection::default() },
     )?;

@@ -65,7 +65,7 @@ pub fn find<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: &Purpose) 
             "the claim {scope}/{claim} is the host path {root}. To write there, add --host-paths={}",
             shell_word(root.path())
         );
-        targets.push(Target { files, root, occupant: None });
+        targets.push(Target::new(files, root));
     }
 
     for written in &chosen.bind_mounts {
@@ -85,15 +85,13 @@ pub fn find<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: &Purpose) 
         );
 
         let root = if let [only] = present[..] { only.clone() } else { Root::Host(host.clone()) };
-        targets.push(Target { files, root, occupant: None });
+        targets.push(Target::new(files, root));
     }
 
     if let Purpose::Undo(_) = purpose {
-        targets.extend(source.paths.iter().map(|copy| Target {
-            files: copy.files(source.restic),
-            root: Root::Host(copy.saved.host.clone()),
-            occupant: None,
-        }));
+        targets.extend(
+            source.paths.iter().map(|copy| Target::new(copy.files(), Root::Host(copy.saved.host.clone()))),
+        );
     }
     Ok(targets)
 }

@@ -81,7 +81,7 @@ impl UndoRestore<'_> {
             consent: self.consent,
             ..Request::default()
         };
-        let request = request.with_data_dirs(config)?;
+        let request = request.on_server(config, self.cluster)?;
 
         let Repository { restic, catalog, .. } = &Repository::open(config)?;
         let backup = catalog
@@ -94,16 +94,10 @@ impl UndoRestore<'_> {
 
         let source = Source::open(restic, catalog, backup, &request)?;
         let claims = source.copies.iter().map(|copy| copy.saved.volume.claim().1.to_owned()).collect();
-        let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
-        let application = label.map(|(_, name)| name.to_owned());
+        let application = backup.owner().map(|(_, name)| name.to_owned());
         let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
         let session = Session::begin(config, self.api, check, source, request.with_files(files))?;
-        session.end(chosen_files::run(
-            &session.restore(),
-            self.cluster,
-            files,
-            Purpose::Undo(step.clone().into()),
-        ))
+        session.end(chosen_files::run(&session.restore(), files, Purpose::Undo(step.clone().into())))
     }
 
     /// Asks the user, and undoes the journal's step `recorded` with the replaced files that the nodes have kept in

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use application::{Application, Listing, advice};
+use application::{Application, Listing};
 use recovery::claims::needed_claims;
 use recovery::connection::Connection;
 use recovery::helm;
@@ -20,7 +20,6 @@ use recovery::volumes::host_mounts;
 use recovery::wait::Wait;
 use recovery::workloads::Workload;
 use serde_json::Value;
-use terminal::command;
 
 use super::application::{has_data, own_data, require_places, secrets_of, select_saved, warn_of_kept_data};
 use super::lacking::{SavedObjects, SavedPaths, Storage, counterpart};
@@ -38,12 +37,11 @@ use crate::members::Members;
 
 /// Restores the application `name`, which may have been deleted from the cluster, with its data and its missing
 /// objects.
-pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, name: &str) -> Result<()> {
+pub fn run(config: &Config, api: &Connection, request: &Request, name: &str) -> Result<()> {
     let live = read_applications(api)?;
     let wanted = saved_application::find(config, api, &live, request, name)?;
     let files = ChosenFiles { application: Some(wanted.name.clone()), ..ChosenFiles::default() };
     let request = Request { namespace: Some(wanted.namespace.clone()), ..request.with_files(&files) };
-    let request = request.with_data_dirs(config)?;
     let needs = BackupRequirements::read(api, &live, &wanted)?;
 
     let Repository { restic, catalog, .. } = &Repository::open(config)?;
@@ -55,7 +53,7 @@ pub fn run(config: &Config, api: &Connection, cluster: &str, request: &Request, 
         let live = read_applications(api)?;
         let mut request = request.clone();
         let work = Work::read(config, api, restore.source, &live, &wanted, &mut request)?;
-        work.run(&Restore { request: &request.with_files(&work.files), ..*restore }, cluster)
+        work.run(&Restore { request: &request.with_files(&work.files), ..*restore })
     })
 }
 
@@ -192,7 +190,7 @@ impl Work {
     }
 
     /// Plans the restore, asks the user once, and carries the plan out in one journal entry.
-    fn run(&self, restore: &Restore<'_>, cluster: &str) -> Result<()> {
+    fn run(&self, restore: &Restore<'_>) -> Result<()> {
         let mut plan = self.plan_creation(restore)?;
         let mut holders = Vec::new();
         if self.files.has_places() {
@@ -202,7 +200,7 @@ impl Work {
         }
         plan.omissions = self.omissions(restore.source.backup);
 
-        let is_approved = chosen_files::approve(restore, cluster, &plan)?;
+        let is_approved = chosen_files::approve(restore, &plan)?;
         if restore.request.consent.dry_run {
             return Ok(());
         }
@@ -224,7 +222,7 @@ impl Work {
 
         let folders = self.missing_folders(restore, &plan);
         let outcome = restore.in_entry(extent, || {
-            let counts = sequence::run(restore, cluster, &plan, holders)?;
+            let counts = sequence::run(restore, &plan, holders)?;
             if plan.creates == Creates::Nothing {
                 return Ok(());
             }
@@ -334,7 +332,7 @@ impl Work {
         omissions.extend(other_claims::advise(&claims.collect::<Vec<_>>(), &self.claims()));
 
         for other in &self.objects.deleted_dependencies {
-            let command = advice::isopod(command!("backup restore", backup.name, "-n", namespace, other));
+            let command = backup.restore_command(namespace, other);
             omissions.push(format!(
                 "{name} seems to use {other}, which stays deleted. To restore it, run: {command}"
             ));
@@ -356,12 +354,8 @@ impl Work {
         check.note_unchanged();
 
         let data = ApplicationData::all(&self.members.iter().collect::<Vec<_>>());
-        let is_earlier = |other: &&Backup| {
-            other.began < source.backup.began
-                && other.is_past_of(&source.backup.lineage)
-                && other.application.as_ref().is_none_or(|label| *label == data.label())
-        };
-        let Some(earlier) = source.catalog.finished().rfind(is_earlier) else { return Ok(()) };
+        let is_own = |other: &&Backup| other.application.as_ref().is_none_or(|label| *label == data.label());
+        let Some(earlier) = source.catalog.before(source.backup).find(is_own) else { return Ok(()) };
 
         let saved_claims = earlier.claims_in(namespace);
         let has_claim = |claim: &String| saved_claims.contains_key(claim.as_str());
@@ -378,7 +372,7 @@ impl Work {
                 earlier.name
             );
         } else {
-            let command = advice::isopod(command!("backup restore", earlier.name, "-n", namespace, name));
+            let command = earlier.restore_command(namespace, name);
             check.advise(format!(
                 "Backup {} has the same files, so it may have been made after the damage. To try an older backup, \
                  run: {command}",

@@ -58,8 +58,7 @@ impl LaterImages {
         // Only the newest objects of a namespace are read. `None` stands for all namespaces.
         let mut known: BTreeSet<Option<&str>> = BTreeSet::new();
         for backup in later {
-            let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
-            if let Some((namespace, application)) = label.filter(|_| !backup.is_manual()) {
+            if let Some((namespace, application)) = backup.owner().filter(|_| !backup.is_manual()) {
                 evidence.push(Evidence::Update {
                     backup: backup.name.clone(),
                     namespace: namespace.to_owned(),

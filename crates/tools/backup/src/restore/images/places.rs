@@ -206,7 +206,7 @@ impl<'a> Survey<'a> {
             false => Destination::Node(restore.api, &root, Keeping::Nowhere),
         };
         let copy = restore.source.copy_at(&saved.place).ok()?;
-        self.judge(&root, copy.files(restore.source.restic).are_unchanged_in(&destination))
+        self.judge(&root, copy.files().are_unchanged_in(&destination))
     }
 
     /// Returns the saved volume of `claim` (namespace and name), and the state of the claim's files after the plan.
@@ -254,7 +254,7 @@ impl<'a> Survey<'a> {
         let compare = || {
             let copy = restore.source.copy_of(saved.place.name()).context("the backup lacks it")?;
             let destination = Destination::Node(restore.api, &root, Keeping::Nowhere);
-            copy.files(restore.source.restic).are_unchanged_in(&destination)
+            copy.files().are_unchanged_in(&destination)
         };
         Some((saved, self.judge(&root, compare())?))
     }

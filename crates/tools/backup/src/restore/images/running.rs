@@ -143,12 +143,8 @@ pub fn judge_running(
 /// Reads the state of the namespace `scope` from the last few backups before the restored backup, the newest first. An
 /// unreadable backup is skipped with a warning, so that it prevents no restore.
 fn earlier_states(source: &Source<'_>, scope: &str) -> Vec<NamespaceState> {
-    let restored = source.backup;
-    let earlier = source.catalog.finished().rev().filter(|other| {
-        other.began < restored.began
-            && other.is_past_of(&restored.lineage)
-            && other.namespace().is_none_or(|own| own == scope)
-            && other.find(CLUSTER_FILE).is_some()
+    let earlier = source.catalog.before(source.backup).filter(|other| {
+        other.namespace().is_none_or(|own| own == scope) && other.find(CLUSTER_FILE).is_some()
     });
 
     let states = earlier.take(EARLIER_BACKUPS_MAX).filter_map(|backup| {

@@ -85,6 +85,8 @@ pub enum Purpose {
 /// The update or undo that a restore is a part of.
 #[derive(Clone)]
 pub struct Caller {
+    /// The cluster's name in plans.
+    pub cluster: String,
     /// The arguments of the `isopod` command that continues the work.
     pub command: Vec<String>,
     /// The ID of its open entry in the journal. The restore's step is a step of that entry.
