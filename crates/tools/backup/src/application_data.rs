@@ -44,7 +44,7 @@ impl ApplicationData {
         all
     }
 
-    /// What the `members` write to, and what can be rolled back without harm to the other applications in `listing`.
+    /// What the `members` write to, and what can be restored without harm to the other applications in `listing`.
     /// Also returns a sentence for each place that is left out for their sake.
     pub fn own(listing: &Listing, members: &[&Application]) -> (ApplicationData, Vec<String>) {
         let mut own = ApplicationData::empty(members[0]);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_application_writes_to_is_not_rolled_back() {
+    fn what_another_application_writes_to_is_not_restored() {
         for (path, is_read_only, is_companion, returns) in [
             ("/srv/films", false, false, false),
             ("/srv/films/new", false, false, false),

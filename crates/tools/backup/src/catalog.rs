@@ -17,7 +17,7 @@ use crate::restic::{Restic, Snapshot};
 pub const LATEST: &str = "latest";
 /// How a backup's name begins.
 const NAME_FORMAT: &str = "%Y%m%d-%H%M%S";
-/// The tag with the name of an application's backup. It takes the place of the tag `backup`.
+/// The tag with the name of an application's backup. Only a backup of the whole cluster has the tag `backup`.
 const APPLICATION_BACKUP: &str = "application-backup";
 /// The tag with the name of a backup of the files that a restore has replaced.
 const REPLACED_BACKUP: &str = "replaced-backup";
@@ -33,7 +33,8 @@ pub const UNCOVERED: &str = "uncovered";
 pub const BROKEN_UPLOADS: &str = "broken-uploads";
 /// The tag of an index with the number of its host paths that are single files.
 pub const SINGLE_FILES: &str = "single-files";
-/// A rollback leaves backups that nothing descends from. Once they are this much older, they no longer compete for [`LATEST`].
+/// Restoring a cluster's earlier backup leaves backups that nothing descends from. Once they are this much older, they
+/// no longer compete for [`LATEST`].
 const ABANDONED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_hours(7 * 24);
 /// A smaller volume is read in less time than the additional calls of restic take.
 const REUSE_BYTES_MIN: u64 = 64 << 20;

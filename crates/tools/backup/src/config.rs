@@ -121,7 +121,7 @@ pub struct Config {
 }
 
 impl Config {
-    pub fn server(&self) -> LocalServer<'_> {
+    pub(crate) fn server(&self) -> LocalServer<'_> {
         LocalServer { data_dir: &self.data_dir, node_name: &self.node_name }
     }
 

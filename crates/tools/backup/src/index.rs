@@ -97,7 +97,7 @@ pub struct Content {
     /// Whether the top directory only stands for the one file in it.
     #[serde(default)]
     pub is_single_file: bool,
-    /// What its owners had excluded. A rollback spares that.
+    /// What its owners had excluded. A restore in place spares that.
     #[serde(default, skip_serializing_if = "Exclusions::is_empty")]
     pub excluded: Exclusions,
     /// Of a CSI or NFS volume: what distinguishes its file system from any other.

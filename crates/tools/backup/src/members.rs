@@ -16,7 +16,7 @@ pub struct Members<'a> {
     /// The application comes first, and then those that the user has named.
     pub all: Vec<&'a Application>,
     named: usize,
-    /// What they use and others use too, so that a rollback could take away the work of those.
+    /// What they use and others use too, so that a restore could take away the work of those.
     shared: Vec<&'a Application>,
 }
 

@@ -152,7 +152,7 @@ pub struct Status {
     /// The number of scheduled backups of each earlier cluster that this cluster was restored from, by that cluster's
     /// ID. These backups never expire. See `retention::inherited`.
     pub(crate) inherited: BTreeMap<String, usize>,
-    /// Unfinished restores, which must not be lost before `migrations` has moved them into the journal.
+    /// The unfinished restores that the journal's migration has yet to take over. Saving the status must not drop them.
     #[serde(skip_serializing_if = "Map::is_empty")]
     rewrites: Map<String, Value>,
     /// The location of the repository that has failed `isopod backup verify`, if one has. It has a key of its own in
@@ -422,7 +422,7 @@ impl Status {
             return Some(shortened(format!("latest backup lacks a sound copy of {}", places.join("; "))));
         }
 
-        // Backups of index format 1 have no inventory.
+        // A backup with index format 1 has no inventory.
         (!self.inconsistent.is_empty())
             .then(|| format!("latest backup is not consistent: {}", terminal::names(&self.inconsistent)))
     }

@@ -2,7 +2,7 @@
 //!
 //! The files are uploaded while the pods run, so that the outage lasts only as long as it takes to save the remainder.
 //! That first copy of the files goes into a _draft_: a backup without an index, which is not listed and is deleted
-//! afterwards. Places that a rollback leaves alone, such as a shared media folder, are saved only once.
+//! afterwards. Places that an undo leaves alone, such as a shared media folder, are saved only once.
 //!
 //! Hooks need running pods, so they run for the draft. If a post hook deletes a dump again, only the draft has the dump.
 //! The draft then stays as a backup of its own.
@@ -248,7 +248,7 @@ impl Run<'_> {
     }
 }
 
-/// Whether a rollback of `data` writes to the root. `static_volumes` lead from claims to host paths.
+/// Whether a restore of `data` writes to the root. `static_volumes` lead from claims to host paths.
 fn returns(root: &Root, data: &ApplicationData, static_volumes: &[Volume]) -> bool {
     let has_claim = |volume: &Volume| {
         let (namespace, claim) = volume.claim();

@@ -494,7 +494,7 @@ fn describe(content: &mut Content, shape: &Shape, excluded: Exclusions) {
     }
 }
 
-/// The problem of a volume with a disk mounted inside it. Nodes of all releases report that in the same note.
+/// The problem of a volume with a disk mounted inside it. Its node reports that only in a note.
 fn missed_mount(notes: &[String]) -> Option<String> {
     let note = notes.iter().find(|note| note.starts_with("the mount point "))?;
     Some(format!("{note}. Give that disk a volume of its own"))

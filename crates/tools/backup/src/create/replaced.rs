@@ -1,4 +1,4 @@
-//! The backup of the files that a restore is about to replace. Restoring it is the way back.
+//! The backup of the files that a restore is about to replace. Restoring it undoes that restore.
 //!
 //! It has the form of an application's backup, but is never `latest`, and stands in for no other backup.
 

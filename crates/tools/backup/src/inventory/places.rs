@@ -20,7 +20,7 @@ use super::{EXCLUDE, Entry, InventoryItem, Objects, PodRefusal, Rule, State, is_
 
 pub(super) const EXCLUDED: &str = "its owner excludes it";
 const SYSTEM: &str = "it is in a system directory";
-/// Begins the problem of a path that only a refused template names. A stored inventory may have it with a host.
+/// Begins the problem of a path that only a refused template names. A stored entry with it may have a host.
 const REFUSED: &str = "the cluster refuses the pods";
 
 pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<InventoryItem> {

@@ -267,7 +267,7 @@ mod tests {
     use recovery::typed::Node;
 
     #[test]
-    fn each_volume_that_was_not_rolled_back_is_named_with_its_command() {
+    fn each_volume_that_was_not_restored_is_named_with_its_command() {
         let volumes = [("shop", "db"), ("shop", "photos"), ("wiki", "db")].map(|(scope, claim)| {
             Volume(typed(json!({"metadata": {"name": format!("{scope}-{claim}")},
                 "spec": {"local": {"path": "/v"}, "claimRef": {"namespace": scope, "name": claim}}})))

@@ -408,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeping_a_path_ends_its_displacement_but_no_rollback_or_other_restore() {
+    fn keeping_a_path_ends_its_displacement_but_no_restore_in_place_or_other_restore() {
         let host = HostPath { node: "a".into(), path: "/srv/data".into() };
         for (key, was_empty, released_and_left) in
             [(host.key(), true, [2, 0]), (host.key(), false, [0, 1]), ("other".into(), true, [0, 1])]

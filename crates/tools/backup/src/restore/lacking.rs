@@ -225,8 +225,8 @@ fn is_vacant(source: &Source<'_>, journal: &Journal, host: &HostPath, found: &Ho
 #[derive(Default)]
 pub struct SavedPaths {
     /// The host paths that get the saved files in place, while their pods are stopped.
-    pub rolled_back: Vec<HostPath>,
-    /// The paths among `rolled_back` that are not the application's data, and are written only because they are
+    pub in_place: Vec<HostPath>,
+    /// The paths among `in_place` that are not the application's data, and are written only because they are
     /// missing: mounted files, and the files of a Compose project.
     pub missing: BTreeSet<String>,
 }
@@ -298,7 +298,7 @@ impl SavedPaths {
         let is_within_data =
             |path: &String| storage.own.host_paths.iter().any(|outer| Path::new(path).starts_with(outer));
         paths.missing.retain(|path| !is_within_data(path));
-        share.paths.retain(|path| !paths.rolled_back.iter().any(|host| host.path == *path));
+        share.paths.retain(|path| !paths.in_place.iter().any(|host| host.path == *path));
         share.settled_paths.retain(|path| !share.paths.contains(path));
         Ok(paths)
     }
@@ -309,8 +309,8 @@ impl SavedPaths {
         let list = if treatment == Treatment::Create { &mut share.paths } else { &mut share.settled_paths };
         list.insert(host.path.clone());
 
-        if treatment == Treatment::RestoreInPlace && !self.rolled_back.contains(host) {
-            self.rolled_back.push(host.clone());
+        if treatment == Treatment::RestoreInPlace && !self.in_place.contains(host) {
+            self.in_place.push(host.clone());
             self.missing.extend((!is_own_data).then(|| host.path.clone()));
         }
     }
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_is_rolled_back_but_any_other_path_is_written_only_if_it_is_missing() {
+    fn data_is_restored_in_place_but_any_other_path_is_written_only_if_it_is_missing() {
         let writable = PathFacts { is_writable: true, ..PathFacts::default() };
         let live = PathFacts { is_in_use: true, ..writable };
         let deleted_data = PathFacts { is_own_data: true, ..writable };

@@ -9,8 +9,7 @@ use super::source::Restore;
 use super::{execute, latest, mounted, plan, proposal, sequence, survey};
 use crate::lineage::Lineage;
 
-/// Plans the restore of all lost volumes and host paths in the running cluster, asks the user, and carries the plan
-/// out.
+/// Plans the restore of all lost volumes and host paths in the running cluster, asks the user, and carries it out.
 pub fn restore_all(restore: &Restore<'_>) -> Result<()> {
     let Restore { api, source, request, .. } = *restore;
     let contents = survey::contents(source);

@@ -98,21 +98,13 @@ pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
             let source = latest::open(restic, catalog, &known, request, has_all)?;
             extraction::run(&source, directory, request, files)
         }
-        Subject::Files(files) => with_chosen_backup(
-            config,
-            || machine.connect(),
-            request,
-            |restore| chosen_files::run(restore, files, Purpose::Restore),
-        ),
+        Subject::Files(files) => with_chosen_backup(config, machine, request, |restore| {
+            chosen_files::run(restore, files, Purpose::Restore)
+        }),
         Subject::Values(_) | Subject::Namespace => {
-            with_chosen_backup(config, || machine.connect(), request, |restore| namespace::restore(restore))
+            with_chosen_backup(config, machine, request, namespace::restore)
         }
-        Subject::LostVolumes => with_chosen_backup(
-            config,
-            || machine.connect(),
-            request,
-            |restore| lost_volumes::restore_all(restore),
-        ),
+        Subject::LostVolumes => with_chosen_backup(config, machine, request, lost_volumes::restore_all),
         Subject::WholeCluster { .. } => cluster::run(config, machine, request),
     }
 }

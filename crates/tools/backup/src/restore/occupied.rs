@@ -17,8 +17,8 @@ use super::survey;
 use crate::config::Config;
 use crate::files::{Destination, Keeping, Selection};
 
-/// The name of a ConfigMap in `kube-system` that maps the keys of host paths to their receipts (notes of the saved
-/// directory whose files a path has got). A cluster may have one, with receipts that its nodes lack.
+/// A ConfigMap in `kube-system` with the receipts that are on no node, by the keys of their host paths. Nothing adds to
+/// it.
 const RECEIPTS: &str = "isopod-restored-paths";
 
 /// Has the node store a receipt: a note that the directory at `host` has got the files of `copy`. Later restores then

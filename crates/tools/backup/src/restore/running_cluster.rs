@@ -16,6 +16,7 @@ use recovery::typed::PersistentVolume;
 use recovery::volumes::Volume;
 use recovery::wait::Wait;
 
+use super::machine::Machine;
 use super::request::{Request, Subject};
 use super::source::{Repository, Restore, Source};
 use super::{images, latest};
@@ -29,12 +30,12 @@ const PLANS_MAX: usize = 5;
 /// and the request names no namespace. Then runs `act`, the restore itself, through [`with_health_check`].
 pub fn with_chosen_backup(
     config: &Config,
-    connect: impl FnOnce() -> Result<Connection>,
+    machine: &dyn Machine,
     request: &Request,
     act: impl Fn(&Restore<'_>) -> Result<()>,
 ) -> Result<()> {
     let Repository { restic, catalog, .. } = &Repository::open(config)?;
-    let api = connect()?;
+    let api = machine.connect()?;
     let known = latest::Known::load(&api)?;
     let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
     let source = latest::open(restic, catalog, &known, request, has_all)?;

@@ -27,7 +27,8 @@ pub struct Counts {
     pub replaced: usize,
 }
 
-/// Carries out a plan that the user has approved, or that has nothing to do. The `holders` keep the places of [`Plan::in_place`] mounted.
+/// Carries out a plan that the user has approved, or that has nothing to do. The `holders` keep the places of
+/// [`Plan::in_place`] mounted.
 ///
 /// The caller opens the journal's entry if it has more work for it, and must do so if the plan both restores in place
 /// and creates.
@@ -96,8 +97,8 @@ fn create(restore: &Restore<'_>, plan: &Plan, refills: &[Target<'_>]) -> Result<
     before.recreated = refilled;
     restored.extend(mending::run(restore, plan, pods)?);
 
-    // A whole cluster has its objects already. Its `objects` are only the pods of lost nodes, and `--partial` can
-    // do without those.
+    // A whole cluster has its objects already. Its `objects` are only the pods of lost nodes, and `--partial` can do
+    // without those.
     let recreated = match rebind::recreate(api, objects) {
         outcome if request.is_whole_cluster() => request.tolerate(outcome).map(Option::unwrap_or_default),
         outcome => outcome,
@@ -117,8 +118,8 @@ fn create(restore: &Restore<'_>, plan: &Plan, refills: &[Target<'_>]) -> Result<
 }
 
 /// Plans and restores the values of the Secrets that go with the CSI and NFS volumes among `written`, the volumes whose
-/// other files the restore has just replaced. They need a separate plan, because
-/// only a mount shows whether such a volume gets the saved files. Returns how many objects have got other values.
+/// other files the restore has just replaced. They need a separate plan, because only a mount shows whether such a
+/// volume gets the saved files. Returns how many objects have got other values.
 fn restore_values_of_mounts(restore: &Restore<'_>, plan: &Plan, written: &[Volume]) -> Result<usize> {
     let claims =
         Vec::from_iter(written.iter().filter(|volume| volume.needs_mount()).map(|volume| volume.claim()));

@@ -173,7 +173,7 @@ impl Work {
             application: Some(own.application.clone()),
             own_secrets: secrets_of(&members),
             is_whole_application: true,
-            bind_mounts: paths.rolled_back.iter().map(ToString::to_string).collect(),
+            bind_mounts: paths.in_place.iter().map(ToString::to_string).collect(),
             ..select_saved(source, &existing)
         };
         let lacks_nothing = objects.returning.is_empty() && share.claims.is_empty() && share.paths.is_empty();
@@ -253,8 +253,8 @@ impl Work {
         let mut contents = survey::contents(source);
         contents.narrow(namespace, &saved, request)?;
         contents.keep_only(Share {
-            rolled_back_claims: self.files.claims.clone(),
-            rolled_back_paths: self.paths.rolled_back.clone(),
+            claims_in_place: self.files.claims.clone(),
+            paths_in_place: self.paths.in_place.clone(),
             ..share.clone()
         });
 
@@ -390,7 +390,7 @@ impl Work {
 
         let created = plan.paths.iter().map(|(_, host)| host);
         let local =
-            self.paths.rolled_back.iter().chain(created).filter(|host| host.node == restore.config.node_name);
+            self.paths.in_place.iter().chain(created).filter(|host| host.node == restore.config.node_name);
         MissingFolders::find(&compose_files, &local.map(|host| Path::new(&host.path)).collect::<Vec<_>>())
     }
 }

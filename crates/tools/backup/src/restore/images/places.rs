@@ -182,9 +182,8 @@ impl<'a> Survey<'a> {
     /// images its workloads get, as when it is neither written nor kept, or an earlier attempt has filled it.
     fn state_of_path(&self, saved: &Saved<HostPath>) -> Option<State> {
         let Survey { restore, contents, facts, plan } = *self;
-        let is_rolled_back =
-            contents.share.iter().any(|share| share.rolled_back_paths.contains(&saved.place));
-        if is_rolled_back || plan.paths.iter().any(|(written, _)| written.place == saved.place) {
+        let is_in_place = contents.share.iter().any(|share| share.paths_in_place.contains(&saved.place));
+        if is_in_place || plan.paths.iter().any(|(written, _)| written.place == saved.place) {
             return Some(State::Saved);
         }
         if facts.silent.contains_key(&saved.place.node) {
@@ -214,7 +213,7 @@ impl<'a> Survey<'a> {
     /// images its workloads get.
     fn state_of_claim(&self, claim: (&str, &str), volume: &str) -> Option<(&'a Saved<Volume>, State)> {
         let Survey { restore, contents, facts, plan } = *self;
-        if contents.share.iter().flat_map(|share| &share.rolled_back_claims).any(|name| name == claim.1) {
+        if contents.share.iter().flat_map(|share| &share.claims_in_place).any(|name| name == claim.1) {
             let saved = contents.volumes.iter().find(|saved| saved.place.claim() == claim)?;
             return Some((saved, State::Saved));
         }

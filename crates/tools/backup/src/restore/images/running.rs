@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_whose_database_is_rolled_back_gets_the_command_for_the_image_of_the_backup() {
+    fn a_site_whose_database_is_restored_in_place_gets_the_command_for_the_image_of_the_backup() {
         let saved = blog("site:3", "new");
 
         for image in ["site:3", "site:3@sha256:old", "site:1"] {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_came_before_the_backups_image_refuses_the_rollback() {
+    fn an_image_that_came_before_the_backups_image_refuses_the_restore() {
         let mismatches = compare(&blog("site:3", "b"), &blog("site:3", "a"), &["home/db-0".into()]);
         let update = |old: &str, new: &str| ImageChange {
             old: format!("site:3@sha256:{old}"),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_image_that_was_undone_before_the_backup_does_not_refuse_the_rollback() {
+    fn a_newer_image_that_was_undone_before_the_backup_does_not_refuse_the_restore() {
         let (old, new) = (|| blog("site:3", "a"), || blog("site:3", "b"));
         let mismatches = compare(&old(), &new(), &["home/db-0".into()]);
         let update = ImageChange {

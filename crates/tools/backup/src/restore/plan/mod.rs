@@ -88,9 +88,9 @@ pub struct Share {
     pub settled_paths: BTreeSet<String>,
     /// The names of the application's existing claims that are restored in place, before the plan creates its missing
     /// objects.
-    pub rolled_back_claims: Vec<String>,
+    pub claims_in_place: Vec<String>,
     /// The application's host paths that are restored in place, before the plan creates its missing objects.
-    pub rolled_back_paths: Vec<HostPath>,
+    pub paths_in_place: Vec<HostPath>,
 }
 
 impl Contents {
@@ -429,8 +429,7 @@ impl<'a> Planner<'a> {
     /// Adds a message to the plan that `node` does not answer, so that it is unknown whether the node has the volume or
     /// host path `what`.
     fn add_unknown(&mut self, what: &str, node: &str) {
-        let why =
-            self.facts.silent.get(node).map_or("it did not answer; it may need an upgrade", String::as_str);
+        let why = self.facts.silent.get(node).map_or("it did not answer", String::as_str);
         if self.facts.kept_nodes.iter().any(|kept| kept == node) {
             self.plan.notes.push(format!(
                 "node {node} keeps {what}. Once it is Ready, or you have deleted it as lost, run the restore again \

@@ -374,7 +374,7 @@ mod tests {
             ("2", "@+a", Some("@+c from @+b"), "c", Action::Compare),
             ("2", "old+a", Some("@+c from old+a+b"), "c", Action::Keep),
             ("2", "old+a", None, "c", Action::Displace),
-            // In a backup without witnesses, only a unique inode lets the files stay uncompared.
+            // If a backup has no witnesses, only a unique inode lets the files stay uncompared.
             ("999", "@", None, "c", Action::Keep),
             ("999", "@+a", None, "", Action::Keep),
             ("2", "@", None, "c", Action::Compare),
