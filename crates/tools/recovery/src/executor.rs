@@ -146,8 +146,17 @@ impl<'a> Executor<'a> {
 
         let interruptible =
             Interruptible::new(api, Running::Step(step.clone()), share.is_some(), self.server_lock())?;
-        let mut stopped =
-            Stopped { step, found, executor: self, scopes, share, interruptible, journal, stop };
+        let mut stopped = Stopped {
+            step,
+            found,
+            executor: self,
+            scopes,
+            share,
+            interruptible,
+            journal,
+            stop,
+            has_released_undone: false,
+        };
         stopped.record(Journal::hand_over)?;
 
         match stopped.stop_pods(&roots, &spared_pods) {
@@ -216,6 +225,8 @@ pub struct Stopped<'a> {
     /// The journal as of the step's last write.
     journal: Journal,
     stop: Stop,
+    /// Whether the places of the step that this one undoes are released, so that the next write must end that step.
+    has_released_undone: bool,
 }
 
 impl Stopped<'_> {
@@ -243,7 +254,11 @@ impl Stopped<'_> {
     /// what has become of the pods.
     pub fn fail(mut self, error: anyhow::Error) -> anyhow::Error {
         if self.step.has_changed() {
-            if let Err(also) = self.record(|_, _| ()) {
+            let recorded = match self.has_released_undone {
+                true => self.record(Journal::end_undone),
+                false => self.record(|_, _| ()),
+            };
+            if let Err(also) = recorded {
                 terminal::note!("warning: failed to record how far the restore has come: {also:#}");
             }
             self.offer_undo();
@@ -327,6 +342,7 @@ impl Stopped<'_> {
         if let Some(undone) = self.step.undoes.as_ref().and_then(|id| self.journal.step(id)) {
             cancel::release_places(api, undone, &self.journal)?;
         }
+        self.has_released_undone = true;
         self.record(Journal::end_undone)?;
 
         // Claims are released last, because a repeated restore would write an unfinished volume again, whatever pods
