@@ -212,10 +212,10 @@ pub fn a_colleagues_kubeconfig_is_limited_and_can_be_revoked(cluster: &Cluster) 
     let server = Server::new(cluster, 2);
     server.up("");
     for (line, why) in [
-        ("--user ada --role nonesuch", "no cluster role"),
-        ("--user ada --role view --namespace nowhere", "no namespace"),
-        ("--user system:kube-scheduler --role view", "reserved"),
-        ("--revoke ada", "has no kubeconfig"),
+        ("create ada --role nonesuch", "no cluster role"),
+        ("create ada --role view --namespace nowhere", "no namespace"),
+        ("create system:kube-scheduler --role view", "reserved"),
+        ("revoke ada", "has no kubeconfig"),
     ] {
         assert!(server.try_isopod(&format!("kubeconfig {line}")).unwrap_err().contains(why), "{line}");
     }
