@@ -10,7 +10,7 @@ type Table = &'static [(&'static str, &'static [&'static str])];
 pub const COMPONENTS: Table = &[
     ("access", &["access"]),
     ("apiserver", &["kube_apiserver", "api", "apimachinery", "expression"]),
-    ("backup", &["backup", "recovery", "isopod::server::backups"]),
+    ("backup", &["backup", "journal", "recovery", "isopod::server::backups"]),
     (CONTROLLER_MANAGER, &["kube_controller_manager", "client::workers"]),
     ("client", &["client", "outbound", "reqwest", "retry"]),
     ("dns", &["cluster_dns"]),
@@ -78,6 +78,7 @@ pub const COMPONENTS: Table = &[
             "machine",
             "manifests",
             "metrics",
+            "migrations",
             "mounts",
             "netlink",
             "netwatch",
