@@ -122,5 +122,10 @@ pub fn complete(config: &Config, api: &Connection) -> Result<()> {
             volume.node()
         );
     }
+
+    // The objects that complete a rebinding belong to the change of the command that planned it.
+    if let Some(entry) = Journal::load(api)?.entry_of_rebinding() {
+        recovery::stamp::set_id(&entry.id);
+    }
     executor::clean_up(api, &lock)
 }

@@ -64,6 +64,10 @@ impl Journal {
         self.entries().flat_map(|entry| &entry.steps).find_map(Step::rebinding)
     }
 
+    pub fn entry_of_rebinding(&self) -> Option<&Entry> {
+        self.entries().find(|entry| entry.steps.iter().any(|step| step.rebinding().is_some()))
+    }
+
     /// Whether a successful undo has reversed `step`, alone or with its entry.
     pub fn is_undone(&self, step: &Step) -> bool {
         let entries = self.entries().filter(|entry| entry.state() == State::Done).filter_map(Entry::undoes);

@@ -19,7 +19,7 @@ fn current() -> MutexGuard<'static, Option<Stamp>> {
 }
 
 /// Stamps all further requests with the ID of a journal entry.
-pub(crate) fn set_id(id: &str) {
+pub fn set_id(id: &str) {
     id.clone_into(&mut current().get_or_insert_default().id);
 }
 
