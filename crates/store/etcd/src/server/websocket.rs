@@ -131,6 +131,8 @@ fn message(mut line: Vec<u8>) -> Message {
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use super::*;
 
     #[test]
