@@ -69,7 +69,9 @@ impl Changes {
     pub(super) fn shown(&self) -> Vec<Change> {
         let with_undo_command = |(index, item): (usize, &Item)| {
             let has_undo_command = match self.choice_at(index) {
-                Choice::Files { steps, .. } => steps.iter().any(|step| step.trash_command().is_some()),
+                Choice::Files { steps, .. } => {
+                    steps.iter().any(|step| step.trash_command().is_some() || !step.values.is_empty())
+                }
                 Choice::Objects(_) => !item.is_creation,
                 Choice::UnfinishedUpdate => true,
                 Choice::Nothing(_) | Choice::Refuse(_) => false,

@@ -37,6 +37,7 @@ struct Record {
     update: Option<serde_json::Value>,
     places: Vec<Place>,
     backup: Option<ReplacedBackup>,
+    values: Vec<journal::ReplacedValues>,
     is_open: bool,
     is_cancelled: bool,
     has_changed: bool,
@@ -219,6 +220,23 @@ fn the_list_has_each_command_once_and_an_entry_owns_its_writes() {
 
     let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("update") else { panic!() };
     assert_eq!(reversal.backup.as_deref(), Some("b1"));
+}
+
+#[test]
+fn a_restore_of_only_values_has_an_undo_command() {
+    let mut project = Project::new();
+    let replaced = journal::ReplacedValues {
+        kind: "Secret".into(),
+        namespace: "shop".into(),
+        name: "web".into(),
+        copy: "web-replaced-1".into(),
+    };
+    let restore =
+        Record { kind: Kind::Restore, values: vec![replaced], has_changed: true, ..Record::default() };
+    project.entry("restore", restore, |stage| stage.write(UNDO_MANAGER, &variables("b")));
+
+    let undo_command = project.changes().shown().pop().unwrap().undo_command;
+    assert_eq!(undo_command.as_deref(), Some("isopod undo -n shop shop --change restore"));
 }
 
 #[test]
