@@ -13,7 +13,7 @@ const DEPUTY: &str = r#"---
   {apiGroups: [""], resources: [pods], verbs: ["impersonate-on:user-info:list"]},
   {nonResourceURLs: ["*"], verbs: ["impersonate-on:user-info:get"]}]}"#;
 
-fn history(machine: &Machine, kubeconfig: &Path, line: &str) -> Result<String, String> {
+pub fn history(machine: &Machine, kubeconfig: &Path, line: &str) -> Result<String, String> {
     let mut isopod = machine.command(crate::sandbox::isopod());
     try_output(isopod.arg("history").arg("--kubeconfig").arg(kubeconfig).args(line.split_whitespace()))
 }

@@ -79,7 +79,8 @@ fn undo_of_the_site_brings_back_the_database(lab: &Lab<'_>) {
     assert!(printed.contains("Restore web with db") && printed.ends_with("Done.\n"), "{printed}");
     assert_eq!(lab.page(PORT), FIRST_PAGE, "{printed}");
 
-    let history = lab.succeed("history -n shop deployment/web -o json");
+    let line = "-n shop deployment/web -o json";
+    let history = crate::history::history(&lab.cluster.machine, &lab.cluster.kubeconfig(), line).unwrap();
     assert!(history.contains("\"undoesSince\""), "the undo's writes have its stamp: {history}");
 }
 
