@@ -36,7 +36,7 @@ impl IpFamily {
         }
     }
 
-    /// The protocol's version, which tells the families' sets apart in one nftables table.
+    /// The protocol's version, which distinguishes the families' sets in one nftables table.
     pub fn digit(self) -> char {
         match self {
             IpFamily::V4 => '4',

@@ -19,7 +19,7 @@ pub struct Api {
 impl Api {
     /// Connects, and sends all requests through the client that `wrap` makes of the plain one.
     pub fn new(config: kube::Config, wrap: fn(kube::Client) -> kube::Client) -> Result<Api> {
-        // By this user agent, `isopod history` tells a move or a restore from the changes that a user may want to undo.
+        // By this user agent, `isopod history` separates moves and restores from the changes that a user may undo.
         let mut named = config.clone();
         named.headers.push((header::USER_AGENT, header::HeaderValue::from_static("isopod-backup")));
         Ok(Api { client: JsonApi::new(wrap(client::connect(named)?)), config })

@@ -11,7 +11,8 @@
 //! # Invariants
 //!
 //! - The journal says that an entry or a step has changed something before it does.
-//! - An interrupted entry or step is recognized by its subject. Its command line is only shown to the user.
+//! - An interrupted entry or step is recognized by its subject. Only `stored` reads its command line, for the facts
+//!   that the records of 0.7.0 have nowhere else.
 //! - A record that cannot be read counts as unfinished work that has changed something.
 
 #![forbid(unsafe_code)]

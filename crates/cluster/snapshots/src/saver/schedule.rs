@@ -29,7 +29,7 @@ impl ScheduledSnapshots {
             marker.snapshots.scheduled_until.and_then(|seconds| Timestamp::from_second(seconds).ok());
 
         let at = recorded.unwrap_or_else(|| {
-            // Without a record, the newest snapshot tells when the schedule last ran.
+            // Without a record, the newest snapshot shows when the schedule last ran.
             let at = time_of_newest(&saver).unwrap_or_else(Timestamp::now);
             record(&saver, at);
             at

@@ -153,7 +153,7 @@ impl Restore<'_> {
 }
 
 /// Closes the journal `entry` of a failed restore if the restore has changed nothing. Otherwise leaves the entry open,
-/// and tells the user how to continue or abandon it.
+/// and prints how to continue or abandon it.
 fn close_if_unchanged(entry: OpenEntry) -> Result<()> {
     let stored = entry.load()?;
     if !stored.has_changed() {

@@ -69,7 +69,7 @@ impl<'a> Displaced<'a> {
 
     /// Saves the present files in the backup, and records that backup in `step`. Runs once the pods have stopped.
     /// `found` says whether an interrupted attempt has half written the files. If so, `step` does not record the
-    /// backup. Returns where the replaced files are kept, which tells the nodes whether they still have to keep them.
+    /// backup. Returns where the replaced files are kept, which decides whether the nodes still have to keep them.
     pub fn save(mut self, step: &mut Step, found: Found) -> Result<Keeping> {
         let Restore { source, request, .. } = *self.restore;
         // A node that has begun to keep the files goes on, so that one command undoes both attempts.

@@ -17,8 +17,8 @@ use crate::config::Config;
 ///
 /// While the API server runs, the journal records the restore. The marker has only the facts that are needed without an
 /// API server: between the snapshot and the first start, and whenever the server is stopped again before the restore
-/// has ended. The marker tells a repeated command to start the restored server instead of replacing it. It tells a
-/// command that does replace the server which host paths pods are still waiting for. So the marker is written once, and
+/// has ended. A repeated command that finds the marker starts the restored server instead of replacing it. A command
+/// that does replace the server reads from it which host paths pods still wait for. So the marker is written once, and
 /// removed just before the journal entry is closed.
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -162,7 +162,7 @@ impl<'a> Session<'a> {
         Restore { config, api, lock, entry, check, source, request }
     }
 
-    /// Postpones a backup that is due, tells the user what is left to do, and returns the restore's `outcome`.
+    /// Postpones a backup that is due, reports what is left to do, and returns the restore's `outcome`.
     pub fn end(&self, outcome: Result<()>) -> Result<()> {
         if self.lock.is_taken()
             && !self.request.consent.dry_run

@@ -179,7 +179,7 @@ fn move_missing(from: &Path, to: &Path) -> Result<()> {
 
 /// Makes pods wait for the saved workloads' host paths that are missing on this machine, or empty although the backup
 /// has files. This must precede the server's start, because the machine's pods start with the server, before a plan can
-/// tell the node to hold them back.
+/// have the node hold them back.
 fn hold_unfilled_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
     let contents = survey::contents(source);
     let mut paths = host_paths::used_by(source.workloads()?.iter().filter_map(Workload::pod_with_files));

@@ -165,7 +165,7 @@ impl Lock {
     }
 
     /// Releases a backup's lock on the whole cluster, so that other commands can run while the backup uploads. The
-    /// returned [`Loan`] can tell later whether another command has taken a lock meanwhile.
+    /// returned [`Loan`] can check later whether another command has taken a lock meanwhile.
     pub fn lend(self, api: &Api) -> Result<Loan> {
         let (held, _) = holders::read(api, CHANGES).wait()?;
         self.verify()?;

@@ -109,7 +109,7 @@ fn running() -> MutexGuard<'static, Vec<Registration>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Handles a signal: stops the command's other threads, ends its work, tells the user what is left, and releases the
+/// Handles a signal: stops the command's other threads, ends its work, reports what is left, and releases the
 /// locks. It runs in a thread of its own, and the process exits when it returns.
 fn end_command() {
     wait::freeze_other_threads();
@@ -169,7 +169,7 @@ fn settle(running: &[Registration]) -> Result<Journal> {
     Ok(journal)
 }
 
-/// The lines that tell the user the state of the interrupted `work`, and how to continue, undo or abandon it.
+/// The lines that report the state of the interrupted `work`, and how to continue, undo or abandon it.
 fn report(work: &Running, journal: &Journal) -> Vec<String> {
     let stored = journal.entry(work.entry_id());
     let Some(entry) = stored.filter(|entry| !entry.is_finished()) else {

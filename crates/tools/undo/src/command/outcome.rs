@@ -1,4 +1,4 @@
-//! Checks that an undo of objects has worked and lasts, and tells the user.
+//! Checks that an undo of objects has worked and lasts, and reports the outcome.
 
 use std::time::{Duration, Instant};
 

@@ -55,7 +55,7 @@ pub fn stop(object: &mut Value) -> bool {
     stop_field(object).map(|(field, value)| object["spec"][field] = value).is_some()
 }
 
-/// A sentence that tells the user how to start the `saved` workload, which the restore has left stopped.
+/// The advice on how to start the `saved` workload, which the restore has left stopped.
 pub fn how_to_start(saved: &Value) -> String {
     let id = Id::of(saved);
     let start = match stop_field(saved) {
