@@ -164,7 +164,7 @@ fn fail(error: &anyhow::Error) -> ExitCode {
     }
     logging::flush();
     terminal::note!("isopod: {}", logging::shorten_api_errors(&format!("{error:#}")));
-    ExitCode::FAILURE
+    ExitCode::from(terminal::exit_status(error))
 }
 
 /// Completes `PATH`, and takes `NOTIFY_SOCKET` out of the environment so that child processes do not inherit it. Must

@@ -30,7 +30,7 @@ pub async fn run(installation: Result<Installation, Outage>, flags: Flags) -> ! 
 
     let code = Box::pin(flags.arguments.run(&Cluster(installation))).await.unwrap_or_else(|error| {
         terminal::note!("isopod: {error:#}");
-        1
+        terminal::exit_status(&error).into()
     });
     std::process::exit(code)
 }

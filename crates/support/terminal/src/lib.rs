@@ -13,6 +13,7 @@
 mod command_line;
 mod dialog;
 pub mod duration;
+mod exit;
 mod format;
 mod plan;
 mod progress;
@@ -21,6 +22,7 @@ mod text;
 
 pub use command_line::{CommandLine, shell_word};
 pub use dialog::{Scripted, StandardStreams, Terminal};
+pub use exit::{Undecided, exit_status};
 pub use format::{Format, Output};
 pub use plan::{Consent, Plan, Steps, WithoutTerminal};
 pub use progress::Progress;
