@@ -17,6 +17,8 @@ const ADDRESSES_MAX = 3;
 const HEADS = ["Application", "Health", "Links", "Usage", "Last change", "Last backup"];
 /** The order of the rows. Those that need no attention are not told apart. */
 const URGENT = ["broken", "waiting", "warning"];
+const ROUTES = ["Ingress", "HTTPRoute"];
+const BACKENDS = ["Service", "Deployment", "StatefulSet", "DaemonSet", "Pod"];
 
 /** The worst problem that concerns each object. The worst come first in the overview. @param {Cluster} cluster */
 export function problemsByKey({ overview }) {
@@ -28,6 +30,17 @@ export function problemsByKey({ overview }) {
 }
 
 /**
+ * Applications may share a route. So a problem behind a route counts only through the objects behind it.
+ * @param {string} key One of an application's objects.
+ * @param {{object: import("./cluster.js").Name} | undefined} problem
+ */
+function isOwnProblem(key, problem) {
+  if (!problem) return false;
+  const { kind, namespace } = nameOf(key);
+  return !(ROUTES.includes(kind) && BACKENDS.includes(problem.object.kind) && problem.object.namespace === namespace);
+}
+
+/**
  * The word is the server's verdict. The problems add a cause, and keep it from being green.
  * @param {Application} application @param {Cluster} cluster @param {ReturnType<typeof problemsByKey>} problems
  * @returns {Health}
@@ -35,15 +48,16 @@ export function problemsByKey({ overview }) {
 export function healthOf({ key: own, workloads, pods, parts, deployer, readiness }, cluster, problems) {
   // Verdicts arrive less often than the list. One with another readiness is out of date.
   const verdict = cluster.verdicts?.find((one) => one.application === own && one.readiness === readiness);
-  const { word, state, faults } = verdict ?? { word: "Checking…", state: "idle", faults: [] };
+  const { word = "Checking…", state = "idle", faults = [], uncheckedPages = [] } = verdict ?? {};
 
-  const keys = [...workloads, ...pods, ...parts].filter((key) => problems.has(key));
+  const keys = [...workloads, ...pods, ...parts].filter((key) => isOwnProblem(key, problems.get(key)));
   const broken = keys.find((key) => problems.get(key)?.verdict === "broken");
   const key = broken ?? keys[0];
   const crash = pods.some((pod) => crashedWithin(cluster.items.get(pod), 1))
     ? "A container crashed in the last hour."
     : undefined;
-  const detail = problems.get(key)?.text ?? deployer?.error ?? faults[0]?.text ?? crash;
+  const unchecked = uncheckedPages.length > 0 ? `Could not be requested: ${uncheckedPages.join(", ")}` : undefined;
+  const detail = problems.get(key)?.text ?? deployer?.error ?? faults[0]?.text ?? crash ?? unchecked;
 
   if (broken) return { state: "broken", word, detail, key };
   if (state !== "ok") return { state, word, detail, key };

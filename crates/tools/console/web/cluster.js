@@ -58,7 +58,15 @@ import { ask, explain, lines, repeat } from "./api.js";
  */
 /** @typedef {{time: string | null, remark: string | null}} Backup */
 /** @typedef {{object: string, text: string, pod: string | null}} Fault `pod` is the ready one that does not answer. */
-/** @typedef {{application: string, readiness: string, word: string, state: string, faults: Fault[]}} Judgement */
+/**
+ * @typedef {object} Judgement
+ * @property {string} application
+ * @property {string} readiness
+ * @property {string} word
+ * @property {string} state
+ * @property {Fault[]} faults
+ * @property {string[]} uncheckedPages The URLs that could not be requested.
+ */
 /** @typedef {{holds: string, capacity: number, available: number}} Disk */
 /** @typedef {Record<string, string>} Labels */
 /** @typedef {{kind: string, namespace?: string, name: string}} Name */

@@ -19,6 +19,7 @@ import { ago } from "./storage.js";
  * @property {string} program Such as `ghost`.
  * @property {string | null} version
  * @property {string[]} waiting The newer versions.
+ * @property {string | null} undone The newer version whose update was undone.
  * @property {string[]} whereToChange
  * @property {string | null} problem Why the last check may have missed something.
  */
@@ -33,9 +34,12 @@ const title = ({ program, version }) => (version ? `${program} ${version}` : pro
 const hasWaiting = ({ images }) => images.some(({ waiting }) => waiting.length > 0);
 
 /** @param {Versions} versions */
-const mark = (versions) =>
-  hasWaiting(versions) &&
-  h("span", { class: "badge changed" }, versions.updateCommand ? "Update waits" : "Newer version");
+function mark(versions) {
+  if (hasWaiting(versions)) {
+    return h("span", { class: "badge changed" }, versions.updateCommand ? "Update waits" : "Newer version");
+  }
+  return versions.images.some(({ undone }) => undone) && h("span", { class: "badge warning" }, "Update undone");
+}
 
 /** For the application's row in the list. @param {Application} application @returns {Child[]} */
 export function versionsCell({ versions }) {
@@ -53,6 +57,7 @@ export function versionDetails({ versions }) {
   /** @param {Image} image */
   const describe = (image) => [
     h("p", {}, h("b", {}, title(image)), image.waiting.length > 0 && ` → ${image.waiting.join(", ")}`),
+    image.undone && h("p", { class: "caution" }, `Newer, but its update was undone: ${image.undone}`),
     image.problem && h("p", { class: "caution" }, `The last check is incomplete: ${image.problem}`),
     ...image.whereToChange.map(advice),
   ];

@@ -92,7 +92,8 @@ export function showProblems(root, view) {
     (item) => crashedWithin(item, 24) && !cluster.broken.has(item.key),
   );
   crashed.sort((a, b) => (b.crash?.time ?? "").localeCompare(a.crash?.time ?? ""));
-  refill(root, [overview, crashed.map(({ key, crash }) => [key, crash])], () => {
+  const unchecked = cluster.verdicts?.flatMap(({ uncheckedPages }) => uncheckedPages).length;
+  refill(root, [overview, unchecked, crashed.map(({ key, crash }) => [key, crash])], () => {
     if (!overview) return [h("h2", {}, "Problems"), note("Checking…")];
     const { problems, unread, unobserved = [] } = overview;
     const broken = problems.filter(({ verdict }) => verdict === "broken" || verdict === "unknown").length;
@@ -110,8 +111,9 @@ export function showProblems(root, view) {
       return step(shown, view, h("div", { class: "chips" }, ...links, rest));
     });
     const isFine = problems.length === 0;
+    const allClear = unchecked ? `${plural(unchecked, "page")} could not be checked` : "Nothing is known to be broken";
     return [
-      h("h2", {}, broken ? plural(broken, "problem") : "Nothing is known to be broken"),
+      h("h2", {}, broken ? plural(broken, "problem") : allClear),
       isFine && note("Select an application, or anything on the map, for its checks, history, logs and usage."),
       h("ul", { class: "steps problems" }, ...items),
       problems.length > PROBLEMS_MAX &&
