@@ -17,7 +17,7 @@
 //!
 //! A *target* writes files to a node by a `plan` (pure). `awaited` shows the kubelet which paths wait for a restore.
 //! `occupant` decides whether the files already in a place (a volume or host path) may stay, and `aside` keeps the
-//! files that are replaced.
+//! files that are replaced, and the copies from before updates.
 //!
 //! [`background`] makes workers and other programs yield their memory to applications.
 //!

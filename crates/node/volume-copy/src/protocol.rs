@@ -23,7 +23,7 @@ use crate::wire::printable;
 /// The value of the `Upgrade` header that opens a connection.
 pub const PROTOCOL: &str = "isopod-volume-copy/1";
 /// Rises with each release that adds a request. The last release's requests are always served, so [`PROTOCOL`] stays.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 const MESSAGE: u8 = b'm';
 const DATA: u8 = b'd';
@@ -95,6 +95,13 @@ pub enum Message {
         name: String,
     },
     Replaced(Vec<Replaced>),
+    /// Begins to copy a place within its node. `CatchUp`, `Capture`, and `Commit` or `Release` may follow, which
+    /// [`crate::aside::update_copy::UpdateCopy`] explains. Each answer is `End`.
+    CopyForUpdate {
+        place: DataLocation,
+        excluded: Exclusions,
+        update: String,
+    },
     /// Records where a place has got its files. The answer is `End`.
     SetReceipt {
         place: DataLocation,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::exclusions::Exclusions;
 use crate::place::DataLocation;
 
 /// Holds the replaced files of host paths. No walk enters a directory of this name, so backups leave it out.
@@ -19,7 +20,7 @@ pub struct Site {
     pub is_file: bool,
 }
 
-/// The files that one command has displaced from one place.
+/// The files that one command has displaced from one place, or that an update has copied there.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Replaced {
@@ -42,6 +43,13 @@ pub struct Replaced {
     #[serde(default)]
     pub(crate) is_retained: bool,
     pub stage: Stage,
+    /// If the files are a copy from before an update, the name of all that update's saved data, such as
+    /// `20270109-155106-1f3a.copy2`. Such a copy expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub update: Option<String>,
+    /// The parts of the place that these files lack, and that stay as they are when the files return.
+    #[serde(default, skip_serializing_if = "Exclusions::is_empty")]
+    pub(crate) excluded: Exclusions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -46,8 +46,13 @@ impl Room {
 
     /// Fails with [`io::ErrorKind::StorageFull`] unless a file of this size fits now.
     pub fn require(&self, bytes: u64) -> io::Result<()> {
+        self.require_after_freeing(bytes, 0)
+    }
+
+    /// Like [`Room::require`], as if `freed` more bytes were free.
+    pub fn require_after_freeing(&self, bytes: u64, freed: u64) -> io::Result<()> {
         let disk = Space::of_open(&self.directory)?;
-        let lack = if disk.free_bytes < bytes.saturating_add(self.reserve.bytes) {
+        let lack = if disk.free_bytes.saturating_add(freed) < bytes.saturating_add(self.reserve.bytes) {
             let [needed, free, kept] =
                 [bytes, disk.free_bytes, self.reserve.bytes].map(|bytes| bytes.div_ceil(1_000_000));
             format!("{needed} MB are needed, {free} MB are free, and {kept} MB must stay free")

@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 
+use crate::aside::update_copy::Draft;
 use crate::aside::{Records, Site, bring_back};
 use crate::capture::Root;
 use crate::client::copy;
@@ -49,6 +50,7 @@ pub fn serve(stream: UnixStream, node: &dyn Node) -> io::Result<()> {
         node,
         work_dirs: Vec::new(),
         read_sites: Vec::new(),
+        _draft: None,
         _reading: None,
         _writing: None,
     };
@@ -64,6 +66,7 @@ struct Session<'a> {
     /// Deleted here, so that a worker that is killed leaves nothing.
     work_dirs: Vec<TempDir>,
     read_sites: Vec<Site>,
+    _draft: Option<Draft<'a>>,
     _reading: Option<MutexGuard<'static, ()>>,
     _writing: Option<fs::File>,
 }
@@ -103,6 +106,14 @@ impl Session<'_> {
                 return Ok(Some(Job::WriteFiles(job)));
             }
             Message::Update { place, is_file } => return self.prepare_update(&place, is_file).map(Some),
+            Message::CopyForUpdate { place, excluded, update } => {
+                let site = self.site(&place)?;
+                self.refuse_own_directories(&site.path)?;
+                let draft = self._draft.insert(Draft::begin(self.node, &site, excluded, update, proceed)?);
+                let job = Job::CopyForUpdate(draft.job()?);
+                self.read_sites.push(site);
+                return Ok(Some(job));
+            }
             Message::FindHostPath { path } => {
                 let mut state = host_paths::examine(&path)?;
                 state.is_held = awaited::check_holds(&self.node.awaited_path_records(), &path).is_err();
@@ -209,12 +220,17 @@ impl Session<'_> {
     }
 
     fn check_move_aside(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        self.refuse_own_directories(path)?;
+        aside::check(path, bytes, |bytes, inodes| self.node.reserve(bytes, inodes))
+    }
+
+    fn refuse_own_directories(&self, path: &Path) -> io::Result<()> {
         for own in [self.node.root(), &self.node.host_path_records()] {
             if host_paths::resolve(own)?.starts_with(path) {
                 return Err(io::Error::other("it contains the node's volumes or its data directory"));
             }
         }
-        aside::check(path, bytes, |bytes, inodes| self.node.reserve(bytes, inodes))
+        Ok(())
     }
 
     /// Without a volume, it is in the node's usual directory of volumes: nothing is put among a user's own files.
@@ -316,8 +332,8 @@ impl Session<'_> {
             let worker = scope.spawn(move || node.run_worker(server, theirs));
             let mut control = Control::new(ours);
             let sent = control.send(job);
-            if let (Ok(()), Job::ReadFiles { roots, .. } | Job::ReadArchives { roots, .. }) = (&sent, job) {
-                let paths: Vec<PathBuf> = roots.iter().map(|root| root.path.clone()).collect();
+            if sent.is_ok() && !self.read_sites.is_empty() {
+                let paths: Vec<PathBuf> = self.read_sites.iter().map(|site| site.path.clone()).collect();
                 let thaw =
                     || self.work_dirs.iter().for_each(|directory| freezer::thaw_recorded(directory.path()));
                 answer_calls(control, &mut *node.users(&paths), || self.check_read_sites(), thaw);

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::aside::update_copy::copier;
 use crate::background::{self, MemoryWatch};
 use crate::capture::{Capture, Root};
 use crate::protocol::{Connection, Message, Placed, Proceed};
@@ -39,6 +40,7 @@ pub(crate) enum Job {
         known: Vec<u64>,
     },
     WriteFiles(writing::Job),
+    CopyForUpdate(copier::Job),
     /// Fills the directory `unfinished`, and renames it to `path`.
     WriteArchive {
         unfinished: WorkDir,
@@ -121,6 +123,7 @@ fn do_job(job: Job, connection: &Connection, control: Control, proceed: Proceed<
             reading::send_archives(Capture::new(connection, RemoteUsers(control), proceed, &roots)?, &known)
         }
         Job::WriteFiles(job) => writing::serve(connection, job, proceed),
+        Job::CopyForUpdate(job) => copier::serve(connection, RemoteUsers(control), job, proceed),
         Job::WriteArchive { unfinished, path } => write(connection, &unfinished, &path, proceed),
     }
 }

@@ -109,8 +109,10 @@ impl ApplicationData {
     pub fn keep_covered(&mut self, api: &Connection) -> Result<Vec<String>> {
         let mut objects = Objects::read(api)?;
         objects.try_templates(api);
-        let inventory = Inventory::of(&objects, &Status::load(api)?.inventory);
+        Ok(self.keep_covered_by(&Inventory::of(&objects, &Status::load(api)?.inventory)))
+    }
 
+    pub(crate) fn keep_covered_by(&mut self, inventory: &Inventory) -> Vec<String> {
         let mut covered =
             ApplicationData { claims: BTreeSet::new(), host_paths: BTreeSet::new(), ..self.clone() };
         let mut left_out = Vec::new();
@@ -130,7 +132,7 @@ impl ApplicationData {
         left_out.extend(unknown.map(|path| format!("{path}: backups do not save it")));
 
         *self = covered;
-        Ok(left_out)
+        left_out
     }
 
     pub(crate) fn includes(&self, place: &InventoryItem) -> bool {

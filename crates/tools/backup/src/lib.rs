@@ -9,7 +9,8 @@
 //! saved files back to compare their checksums. `catalog` groups restic's snapshots into backups, `lineage`
 //! distinguishes a restored cluster from its original, and `retention` picks the expired backups (pure). `inventory`
 //! lists the _places_ (the volumes and host paths in which pods keep files), for all code that reports on backups.
-//! `members` finds the applications whose data belongs together.
+//! `members` finds the applications whose data belongs together. `update_data` saves and restores an update's data, and
+//! also works on other machines, where the nodes copy that data.
 //!
 //! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `sequence`. Files that pods use are
 //! changed through the crate `recovery`. If the command is killed, the next command or `interrupted` cleans up.
@@ -49,15 +50,17 @@ mod scratch;
 pub mod settings;
 pub mod status;
 mod summary;
+mod update_data;
 
 pub use abandon::{AbandonOptions, abandon};
 pub use application_data::{ApplicationData, find_application};
 pub use catalog::time_in_name;
 pub use config::{Config, Flags};
-pub use create::{CreateOptions, Server, UpdateBackup, Upload, create};
+pub use create::{CreateOptions, Server, create};
 pub use delete::{DeleteOptions, delete};
 pub use inspect::{ListOptions, check, list, verify};
 pub use inventory::Objects;
 pub use members::Members;
 pub use move_volume::{MoveOptions, approve_move, move_volumes};
 pub use node_volumes::{NodeVolume, node_volumes};
+pub use update_data::{UnsavedData, UpdateBackup, Upload};

@@ -131,7 +131,7 @@ impl Changes {
                 && target.is_none_or(|target| reversal.is_some_and(|reversal| reversal.id == target))
         });
         let mut fills = undos.flat_map(Item::steps).filter(|step| matches!(step.action, Action::Fill(_)));
-        fills.find(|step| step.is_half_written())?.source_backup().map(str::to_owned)
+        recovery::update_copy::restored_by(fills.find(|step| step.is_half_written())?).map(str::to_owned)
     }
 
     /// For `undo --to TIME`: finds the first update that wrote objects after `time`, and that is still in effect or was

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use application::compose::FAILED_IMAGES;
 use recovery::object::{annotation, copy, remove};
+use recovery::update_copy::CopyName;
 use serde_json::Value;
 use terminal::command;
 
@@ -28,9 +29,12 @@ const CONTAINER_LISTS: [&str; 4] = [
     "/spec/jobTemplate/spec/template/spec/initContainers",
 ];
 
-/// The command that restores an application's data from the backup of its update.
+/// The command that restores an application's data from the backup or the copy that its update has made.
 pub fn restore_command(backup: &str, namespace: &str, application: &str) -> String {
-    application::advice::isopod(command!("backup restore", backup, "-n", namespace, application))
+    application::advice::isopod(match CopyName::parse(backup) {
+        Some(_) => command!("trash restore", backup),
+        None => command!("backup restore", backup, "-n", namespace, application),
+    })
 }
 
 /// Returns the state to which an undo returns `live`: `earlier`, with its tags pinned to the digests that an update has

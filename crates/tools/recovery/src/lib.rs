@@ -13,7 +13,8 @@
 //! Objects are read through [`typed`], which keeps all their fields. [`recreate`] creates deleted objects again, and
 //! [`values`] gives Secrets and ConfigMaps earlier values. [`pull`] gets images onto nodes.
 //!
-//! [`trash`] and [`volume_list`] carry out `isopod trash` and `isopod volume list`.
+//! [`trash`] and [`volume_list`] carry out `isopod trash` and `isopod volume list`. [`update_copy`] saves an update's
+//! data in the nodes' trash, and restores it.
 //!
 //! # Invariants
 //!
@@ -21,7 +22,8 @@
 //!   Secrets or other objects. A command with a single step needs no other entry. Only the snapshot of a whole cluster
 //!   comes earlier, because no API server runs yet.
 //! - The journal says that an entry has changed something before it does. Until then, the entry can be cancelled.
-//! - No node erases replaced files by itself, unless their record puts them among the deleted volumes.
+//! - No node erases replaced files by itself, unless their record puts them among the deleted volumes. A copy
+//!   from before an update expires.
 
 #![forbid(unsafe_code)]
 
@@ -58,6 +60,7 @@ pub mod system_paths;
 pub mod testing;
 pub mod trash;
 pub mod typed;
+pub mod update_copy;
 pub mod values;
 pub mod volume_list;
 pub mod volumes;

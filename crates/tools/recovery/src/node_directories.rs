@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The timeout of a request for a node's volume directories. It is long, because the node may have to count the files
 /// of its volumes first.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-const PARALLEL_REQUESTS: usize = 64;
+pub const PARALLEL_REQUESTS: usize = 64;
 
 /// Finds the names of the nodes that are known to be down. The crate `health` decides that, and depends on this crate.
 pub type FindDownNodes = fn(&kube::Client) -> BoxFuture<'_, BTreeSet<String>>;
@@ -24,7 +24,7 @@ pub type FindDownNodes = fn(&kube::Client) -> BoxFuture<'_, BTreeSet<String>>;
 pub struct Listing {
     pub volumes: Vec<Directory>,
     pub trash: Vec<DeletedDirectory>,
-    /// The sets of files that restores have replaced, and that the node keeps without an expiry.
+    /// The sets of files that restores have replaced, and the copies from before updates.
     #[serde(default)]
     pub replaced: Vec<DeletedDirectory>,
 }
@@ -50,6 +50,17 @@ pub struct DeletedDirectory {
     #[serde(rename = "persistentVolume", skip_serializing_if = "Option::is_none")]
     pub persistent_volume: Option<String>,
     pub bytes: u64,
+    /// `None` unless the files are a copy from before an update.
+    #[serde(rename = "updateCopy", skip_serializing_if = "Option::is_none")]
+    pub update_copy: Option<ListedCopy>,
+}
+
+/// What a node says about its part of an update's copy.
+#[derive(Clone, Deserialize, Serialize)]
+pub struct ListedCopy {
+    /// The [`crate::update_copy::CopyName`], which all parts share.
+    pub name: String,
+    pub expires: Timestamp,
 }
 
 /// The names of all nodes, or only the given one, which must exist.

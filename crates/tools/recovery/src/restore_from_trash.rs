@@ -129,6 +129,10 @@ impl Return {
         check_fit(api, &self.root, &self.request).map(drop)
     }
 
+    pub(crate) fn root(&self) -> &Root {
+        &self.root
+    }
+
     /// Whether pods already wait for the target volume or host path, as an interrupted command leaves them.
     pub fn is_awaited(&self, api: &Connection) -> Result<bool> {
         holds::is_held(api, &self.root.in_journal())
@@ -198,7 +202,7 @@ fn find_volume(api: &Connection, node: &str, volume: &str) -> Result<Option<Volu
 
 /// Mounts each CSI or NFS volume on its [`Volume::node`], which is the node that lists its replaced files. The mounts
 /// last until the returned holders are dropped.
-fn mount_all<'a, 'v>(
+pub(crate) fn mount_all<'a, 'v>(
     api: &'a Connection,
     volumes: impl IntoIterator<Item = &'v Volume>,
 ) -> Result<Vec<Holder<'a>>> {
@@ -321,7 +325,7 @@ pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Resu
 
 /// Has the nodes move the files from the trash into their volumes and host paths, and records the displaced files in
 /// `step`. Each node itself lets pods use the paths that it has filled, so that a lost response leaves no pod waiting.
-fn move_files(api: &Connection, returns: &[Return], step: &mut Step) -> Result<()> {
+pub(crate) fn move_files(api: &Connection, returns: &[Return], step: &mut Step) -> Result<()> {
     for (position, Return { root, request, files }) in returns.iter().enumerate() {
         let later = step.places[position + 1..].iter().filter(|later| later.node == root.node());
         let held_for_later: BTreeSet<&String> = later.flat_map(|later| &later.held).collect();
@@ -336,7 +340,7 @@ fn move_files(api: &Connection, returns: &[Return], step: &mut Step) -> Result<(
 
         holds::release_claim(api, &step.places[position])?;
         note_displaced(&mut step.places[position], &displaced);
-        say!("restored {root} from {}", files.short_name());
+        say!("restored {root} from {}", files.update.as_deref().unwrap_or(files.short_name()));
     }
     Ok(())
 }

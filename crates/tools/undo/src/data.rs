@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use application::check::Check;
 use application::{Application, ObjectRef};
-use backup::restore::{Caller, Repository, UndoRestore, UpdateRestore};
+use backup::restore::{Caller, UndoRestore, UpdateRestore};
 use client::JsonApi;
 use journal::{Entry, Step};
 use k8s_openapi::api::core::v1::PodSpec;
@@ -120,19 +120,14 @@ pub fn roll_back_update(
     entry: Option<&Entry>,
     revert: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
-    let backups = config.backups.as_ref().context("only root on a server can restore the data")?;
     let entry = entry.context("only a user who may write the journal can restore the data")?;
     let caller =
         Caller { cluster: config.cluster.clone(), command: entry.command.clone(), entry: entry.id.clone() };
 
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
-        let repository = &Repository::open(backups)?;
-        let restore =
-            UpdateRestore::of_application(backups, api, check, repository, backup, application, caller)?;
-
-        let Some(stopped) = restore.stop_pods(false)? else { return Ok(()) };
-        stopped.restore_files(revert())
+        UpdateRestore { config: config.backups.as_ref(), api, check, name: backup, caller }
+            .of_application(application, revert)
     })
 }
 

@@ -50,7 +50,7 @@ pub struct Arguments {
     /// Back up and restore the data of this application of the namespace too, such as a shared database; may be repeated
     #[arg(long, value_name = "APPLICATION", requires = "application")]
     with: Vec<String>,
-    /// Make no backup, so that only the images can return
+    /// Make no backup and no copy of the data, so that only the images can return
     #[arg(long, requires = "target", conflicts_with = "with")]
     no_backup: bool,
     /// If the update fails, restore only the images
@@ -320,10 +320,14 @@ impl Arguments {
         let (mut data, mut left_out) = backup::ApplicationData::own(&survey.listing, &members.all);
         let backups = block_in_place(|| {
             let api = Connection::new(context.config.kube.clone())?;
-            anyhow::Ok(if self.no_backup {
-                Backups::Declined
-            } else if context.config.backups.is_some() {
-                left_out.extend(data.keep_covered(&api)?);
+            if self.no_backup {
+                return Ok(Backups::Declined);
+            }
+
+            let unsaved = backup::UnsavedData::take_from(&mut data, context.config.backups.as_ref(), &api)?;
+            plan.refuse_unsaveable(&unsaved.unsaveable);
+            left_out.extend(unsaved.left_out);
+            anyhow::Ok(if context.config.backups.is_some() {
                 Backups::Here
             } else if Status::load(&api)?.is_on() {
                 Backups::OutOfReach
@@ -333,7 +337,7 @@ impl Arguments {
         })?;
 
         plan.add_data(backups, data, left_out);
-        if backups == Backups::Here {
+        if backups != Backups::Declined {
             plan.add_dependencies(members);
         }
         if application.deployer.is_none() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use application::advice;
 use application::check::{Check, Promise, STEADY_FOR};
-use backup::restore::{Caller, Repository, UpdateRestore};
+use backup::restore::{Caller, UpdateRestore};
 use client::JsonApi;
 use journal::updates::UpdateOutcome;
 use recovery::connection::Connection;
@@ -182,9 +182,7 @@ impl Update<'_> {
             self.entry.release_pods()?;
         } else {
             print_line!("restoring the old images and the data");
-            let config =
-                self.config.backups.as_ref().context("only root on a server can restore the data")?;
-            block_in_place(|| self.restore(config, check, record))
+            block_in_place(|| self.restore(check, record))
                 .context("cannot restore the data (unless that has begun, --keep-data does without)")?;
         }
         self.check_old_images(record, is_data_unused).await
@@ -301,23 +299,20 @@ impl Update<'_> {
 
     /// Undoes an update together with its data: stops the pods, sets the old images, and restores the update's backup.
     /// It blocks.
-    fn restore(&self, config: &backup::Config, check: &Check, record: &mut Record) -> Result<()> {
-        let backup = record.backup.as_deref().context("the record names no backup")?;
+    fn restore(&self, check: &Check, record: &mut Record) -> Result<()> {
+        let name = &record.backup.clone().context("the record names no backup")?;
         let caller = Caller {
             cluster: self.config.cluster.clone(),
             command: record.command(),
             entry: self.entry.id(),
         };
         let api = &self.connection()?;
-        let repository = &Repository::open(config)?;
-        let restore = UpdateRestore::of_data(config, api, check, repository, backup, &record.data, caller)?;
+        let restore = UpdateRestore { config: self.config.backups.as_ref(), api, check, name, caller };
 
-        let has_begun = record.phase == Phase::Restoring;
-        let Some(stopped) = restore.stop_pods(has_begun)? else { return Ok(()) };
-        let exchanged = self
-            .enter(record, Phase::Restoring)
-            .and_then(|()| self.set_old_images(record, Ending::NewAndUnpinned).wait());
-        stopped.restore_files(exchanged)
+        restore.of_data(&record.data.clone(), record.phase == Phase::Restoring, || {
+            self.enter(record, Phase::Restoring)?;
+            self.set_old_images(record, Ending::NewAndUnpinned).wait()
+        })
     }
 
     async fn check_old_images(&self, record: &Record, is_data_unused: bool) -> Result<Ended> {
@@ -374,22 +369,22 @@ fn asks_for_data(
     backup: &str,
     age: Option<&str>,
 ) -> Result<bool> {
+    let backup = recovery::update_copy::describe(backup);
     let loss = match age {
         None if consent.yes => return Ok(true),
         None => "What was written since goes to the trash.".to_owned(),
         Some(age) => {
             ensure!(
                 !consent.yes && terminal.is_interactive(),
-                "the data was not restored, because backup {backup} is {age} and all that was written since would \
+                "the data was not restored, because {backup} is {age} and all that was written since would \
                  leave the application. To be asked, leave out --yes. To restore only the images, add --keep-data"
             );
-            format!("That backup is {age}, and ALL that was written since goes to the trash.")
+            format!("That data is {age}, and ALL that was written since goes to the trash.")
         }
     };
 
-    let question = format!(
-        "The new version may have changed the data. Restore the data too, from backup {backup}? {loss}"
-    );
+    let question =
+        format!("The new version may have changed the data. Restore the data too, from {backup}? {loss}");
     terminal.confirm(&question).context("read the answer")
 }
 

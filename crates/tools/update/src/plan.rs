@@ -7,6 +7,7 @@ use application::image_names::{digest_in, pinned, short, without_digest};
 use application::image_version::Labels;
 use application::{Application, Readiness, Workload};
 use backup::{ApplicationData, Members};
+use recovery::update_copy;
 use serde::Serialize;
 use terminal::{WithoutTerminal, command};
 
@@ -16,7 +17,7 @@ use crate::registry::Answers;
 use crate::services;
 use crate::survey::{ImageUse, State, Survey, has_ended, pull_policy};
 
-/// Whether an update can back up the application's data.
+/// Whether an update can back up the application's data. If it cannot, the nodes copy that data.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Backups {
     /// This user on this machine can reach the backup repository.
@@ -49,6 +50,9 @@ pub struct Plan {
     pub changes: Vec<Change>,
     /// The claims and host paths that the update backs up, and can restore if it fails.
     pub data: ApplicationData,
+    /// Where `data` is saved. `None` for an interrupted update.
+    #[serde(skip)]
+    backups: Option<Backups>,
     /// The phase in which an interrupted update has stopped. `None` for a new update.
     interrupted: Option<Phase>,
     /// True if the interrupted update is to be undone instead of continued.
@@ -177,27 +181,30 @@ impl Plan {
         !self.changes.is_empty() && self.refusal.is_none()
     }
 
-    /// Adds `data`, the claims and host paths to back up, to the plan if the backup repository is within reach.
-    /// Otherwise, unless `data` is empty, refuses the plan if the repository is out of reach, and warns if there is
-    /// none or the user has declined the backup. `left_out` has a sentence for each volume or host path of the
-    /// application that is not in `data`, which becomes a warning.
+    /// Adds `data`, the claims and host paths to save, to the plan, unless the user has declined that. `left_out` has a
+    /// sentence for each volume or host path of the application that is not in `data`, which becomes a warning.
     pub fn add_data(&mut self, backups: Backups, data: ApplicationData, left_out: Vec<String>) {
         self.warnings.extend(left_out.into_iter().map(|place| format!("this data cannot return: {place}")));
-        let reason = match backups {
-            _ if data.is_empty() => return,
-            Backups::Here => {
-                self.data = data;
-                return;
-            }
-            Backups::OutOfReach => {
-                let advice = "run the command as root on a server, or do without a backup: add --no-backup";
-                self.refusal = Some(format!("nothing was changed. To back up the data first, {advice}"));
-                return;
-            }
-            Backups::Off => "the cluster has no backup repository",
-            Backups::Declined => "no backup is made",
-        };
-        self.warnings.push(format!("the data cannot return, because {reason}. If the new version changes it, the old one may not read it"));
+        if backups != Backups::Declined {
+            self.data = data;
+            self.backups = Some(backups);
+        } else if !data.is_empty() {
+            self.warnings.push(
+                "the data cannot return, because no backup is made. If the new version changes it, the old one may not read it".into(),
+            );
+        }
+    }
+
+    /// Refuses the plan if the application writes to places that can be neither backed up nor copied, and whose owner
+    /// has not agreed to that. `unsaveable` has a sentence for each.
+    pub fn refuse_unsaveable(&mut self, unsaveable: &[String]) {
+        if !unsaveable.is_empty() {
+            self.refusal = Some(format!(
+                "nothing was changed, because the new version could change data that cannot return. {}. To update \
+                 without saving any data, add --no-backup",
+                unsaveable.join(". ")
+            ));
+        }
     }
 
     /// Adds notes and warnings that say why the data of other applications is, or is not, backed up with the update.
@@ -253,9 +260,23 @@ impl Plan {
         Plan { is_given_up: true, ..Plan::continuing(record, age) }
     }
 
+    fn saving_step(&self) -> String {
+        let places = self.data.places();
+        let reason = match self.backups {
+            Some(Backups::Off) => "the cluster has no backup repository",
+            Some(Backups::OutOfReach) => "only root on a server can reach the backup repository",
+            _ => return format!("Back up {places}."),
+        };
+        format!("Copy {places} into the trash of its nodes, because {reason}.")
+    }
+
     fn steps(&self) -> Vec<String> {
         let places = self.data.places();
-        let backup = self.backup.as_deref().map(|name| format!(" from backup {name}")).unwrap_or_default();
+        let backup = self
+            .backup
+            .as_deref()
+            .map(|name| format!(" from {}", update_copy::describe(name)))
+            .unwrap_or_default();
 
         let data = if self.data.is_empty() {
             String::new()
@@ -273,7 +294,7 @@ impl Plan {
             None | Some(Phase::Preparing) if self.backup.is_none() => {
                 steps.push("Pull the new images, and keep the old ones on the nodes.".to_owned());
                 if !self.data.is_empty() {
-                    steps.push(format!("Back up {places}."));
+                    steps.push(self.saving_step());
                     steps.push("Stop the pods that use this data, and save their last changes.".into());
                 }
             }
@@ -552,23 +573,33 @@ mod tests {
     }
 
     #[test]
-    fn without_a_backup_the_plan_says_that_the_data_cannot_return() {
-        for (backups, warns, acts) in [
-            (Backups::Here, false, true),
-            (Backups::Off, true, true),
-            (Backups::Declined, true, true),
-            (Backups::OutOfReach, false, false),
+    fn the_plan_says_where_the_data_goes_and_only_no_backup_leaves_it_unsaved() {
+        for (backups, expected) in [
+            (Backups::Here, "Back up db."),
+            (Backups::Off, "Copy db into the trash of its nodes, because the cluster has no"),
+            (Backups::OutOfReach, "Copy db into the trash of its nodes, because only root on a server"),
+            (Backups::Declined, "the data cannot return"),
         ] {
             let mut plan = plan(&outdated(), true);
             let data = ApplicationData { claims: ["db".to_owned()].into(), ..ApplicationData::default() };
             plan.add_data(backups, data, Vec::new());
 
+            let text = plan.lines().concat();
+            assert!(plan.acts() && text.contains(expected), "{text}");
             assert_eq!(
-                [plan.lines().concat().contains("cannot return"), plan.acts()],
-                [warns, acts],
-                "{backups:?}"
+                [plan.data.is_empty(), text.contains("cannot return")],
+                [backups == Backups::Declined; 2]
             );
-            assert_eq!(plan.data.is_empty(), backups != Backups::Here);
         }
+    }
+
+    #[test]
+    fn data_that_cannot_be_saved_needs_no_backup() {
+        let mut plan = plan(&outdated(), true);
+        plan.refuse_unsaveable(&[]);
+        assert!(plan.acts());
+
+        plan.refuse_unsaveable(&["home/db: it is a raw block device".into()]);
+        assert!(plan.refusal().is_some_and(|why| why.contains("home/db") && why.ends_with("--no-backup")));
     }
 }

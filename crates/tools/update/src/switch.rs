@@ -1,6 +1,6 @@
 //! Takes an update from the user's consent to the moment at which the new images may start.
 //!
-//! With a backup, the pods that use the data are stopped for the backup's last part. They stay stopped until every
+//! The backup is in the repository, or else a copy on the nodes. With a backup, the pods that use the data are stopped for the backup's last part. They stay stopped until every
 //! workload has its new image and no old pod is left, so the backup has every write that the old version has
 //! acknowledged. Without a backup, nothing is stopped, and each workload rolls by its own strategy.
 
@@ -11,8 +11,7 @@ use application::Application;
 use application::check::Check;
 use backup::UpdateBackup;
 use journal::Action;
-use journal::lock::Lock;
-use recovery::executor::{Executor, PlannedStep, Stop};
+use recovery::executor::{PlannedStep, Stop};
 use recovery::wait::Wait;
 use terminal::print_line;
 use tokio::task::block_in_place;
@@ -75,13 +74,10 @@ impl Update<'_> {
         } else if record.data.is_empty() {
             self.entry.store(&Record { phase: Phase::Updating, ..record.clone() })?;
         } else {
-            let config = self.config.backups.as_ref().context(
-                "only root on a server can back up the data. To do without a backup, add --no-backup",
-            )?;
             let survey = self.survey_unchanged(record).await?;
             let members = self.members(&survey, record)?;
 
-            let switched = block_in_place(|| self.save_and_exchange_images(config, check, &members, record));
+            let switched = block_in_place(|| self.save_and_exchange_images(check, &members, record));
             match record.backup {
                 Some(_) => switched?,
                 None => switched.context("back up its data (--no-backup does without)")?,
@@ -95,13 +91,12 @@ impl Update<'_> {
     /// Backs up the `members`, and exchanges the images before any pod has used the saved data again. It blocks.
     fn save_and_exchange_images(
         &self,
-        config: &backup::Config,
         check: &Check,
         members: &[&Application],
         record: &mut Record,
     ) -> Result<()> {
         let api = &self.connection()?;
-        let backup = UpdateBackup::new(config, api, members, record.data.clone())?;
+        let backup = UpdateBackup::new(self.config.backups.as_ref(), api, members, record.data.clone())?;
         let mut upload = backup.upload()?;
 
         let spared_pods = self.prepare_stop(record).wait()?;
@@ -110,8 +105,7 @@ impl Update<'_> {
             ..PlannedStep::new(Action::ExchangeImages, record.command(), upload.roots(), Stop::AllPods)
         };
         work.step.part_of = Some(self.entry.id());
-        let lock = Lock::reserve(api, &config.data_dir)?;
-        let mut stopped = Executor::on_server(api, check, &lock).stop(work)?;
+        let mut stopped = backup.executor(check)?.stop(work)?;
 
         let exchanged = upload.complete().and_then(|name| {
             record.backup = Some(name);

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use client::JsonApi;
 use journal::{Entry, Journal};
 use recovery::connection::Connection;
+use recovery::update_copy::CopyName;
 use terminal::{StandardStreams, Terminal as _};
 
 use crate::Config;
@@ -59,13 +60,16 @@ async fn undo_update(
     // The undo starts the pods in their order, so it has to wait even if the user wants no check.
     let wait_timeout = request.wait_timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(WAIT_TIMEOUT);
     let cannot_ask = consent.yes || !StandardStreams.is_interactive();
+    let is_backup = |name: &String| CopyName::parse(name).is_none();
+    let is_out_of_reach =
+        config.backups.is_none() && interrupted.record.backup.as_ref().is_some_and(is_backup);
     let update = Update {
         config,
         api,
         entry: UpdateEntry::resume(Connection::new(config.kube.clone())?, &interrupted).await?,
         consent,
         patience: Patience { wait_timeout, watch: Duration::ZERO },
-        keeps_data: config.backups.is_none() || outdated_backup.is_some() && cannot_ask,
+        keeps_data: is_out_of_reach || outdated_backup.is_some() && cannot_ask,
         outdated_backup,
         is_given_up: true,
     };

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use mounts::Space;
 use serde_json::{Value, json};
 use volume_copy::DataLocation;
-use volume_copy::aside::{Records, Replaced};
+use volume_copy::aside::{Records, Replaced, update_copy};
 
 use super::{Answer, Body, Dependencies, as_json, refuse};
 use crate::host::files::blocking;
@@ -82,16 +82,21 @@ fn listing(roots: &Roots, records: &Records) -> io::Result<Value> {
     Ok(json!({"volumes": volumes, "trash": deleted, "replaced": replaced, "disk": disk}))
 }
 
-/// Like a deleted volume, but these files do not expire.
+/// Like a deleted volume, but these files do not expire, unless they are a copy from before an update.
 fn describe_replaced(files: &Replaced) -> Value {
     let host_path = if let DataLocation::Host(path) = &files.site.place { Some(path) } else { None };
     let volume = if let DataLocation::Mounted(volume) = &files.site.place { Some(volume) } else { None };
+    let began = Timestamp::from_millisecond(files.began).unwrap_or_default();
+    let expires = began.checked_add(update_copy::KEPT_FOR).unwrap_or(Timestamp::MAX);
+    // A copy whose erasure was interrupted is no longer exact.
+    let update = files.update.as_ref().filter(|_| files.is_exact);
     json!({
         "name": files.name,
         "persistentVolume": volume,
         "hostPath": host_path,
-        "deleted": format!("{:.0}", Timestamp::from_millisecond(files.began).unwrap_or_default()),
+        "deleted": format!("{began:.0}"),
         "bytes": files.bytes,
+        "updateCopy": update.map(|name| json!({"name": name, "expires": format!("{expires:.0}")})),
     })
 }
 

@@ -85,6 +85,7 @@ const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 /// Starts the listeners of the kubelet API that are enabled: the authenticated TLS port, and the read-only HTTP port.
 pub fn start(deps: &Arc<Dependencies>) -> Result<()> {
     volume_copies::clean_up(deps);
+    deps.tasks.spawn(volume_copies::expire_update_copies(deps.clone()));
     past_usage::start(deps);
 
     let listen = |port: u16| listen_on((deps.config.address, port).into());

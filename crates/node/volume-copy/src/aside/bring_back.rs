@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use super::transfer::{Method, Transfer, find};
 use super::{BringBack, Records, Replaced, Site, Stage, VOLUME_PREFIX, finish, host_path, keep, now};
 use crate::awaited::{self, Hold};
+use crate::exclusions::Exclusions;
 use crate::listing::{ROOT, ancestors, shown};
 use crate::node::Node;
 use crate::protocol::Proceed;
@@ -136,7 +137,7 @@ fn reverse(
     abandoned.follow_mount(&site.path);
 
     if abandoned.stage == Stage::Returning {
-        let mut transfer = Transfer::new(site.tree()?, abandoned.tree()?);
+        let mut transfer = Transfer::new(abandoned.place_tree()?, abandoned.tree()?);
         let top = find(&transfer.to, ROOT)?.ok_or(io::ErrorKind::NotFound)?;
         for path in records.paths(&displaced.name)? {
             transfer.tree(&path, Method::Move, proceed)?;
@@ -173,6 +174,8 @@ fn deleted_volume(name: &str, site: &Site) -> Replaced {
         expires: true,
         is_retained: false,
         stage: Stage::Kept,
+        update: None,
+        excluded: Exclusions::default(),
     }
 }
 
@@ -265,7 +268,8 @@ fn vacate(records: &Records, source: &Replaced, proceed: Proceed<'_>) -> io::Res
             Some(begun) => begun,
             None => Replaced::begin(records, site, source.is_whole)?,
         };
-    let mut transfer = Transfer::new(site.tree()?, successor.tree()?);
+    successor.excluded.clone_from(&source.excluded);
+    let mut transfer = Transfer::new(source.place_tree()?, successor.tree()?);
 
     let mut paths = records.paths(&source.name)?;
     if source.is_whole && source.is_exact {

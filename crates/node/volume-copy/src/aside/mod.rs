@@ -3,13 +3,14 @@
 //! What one command displaces from one place is a [`Replaced`]: a directory with those files under their own paths, on
 //! the same disk. That of a volume is beside the volumes, and that of a host path in [`DIRECTORY`] beside it. Neither
 //! expires, because it may be the only copy. `keeper` fills such a directory file by file, `host_path` by one rename,
-//! and `bring_back` empties it.
+//! and `bring_back` empties it. [`update_copy`] fills one with a copy of the whole place, which does expire.
 
 pub(crate) mod bring_back;
 pub(crate) mod host_path;
 pub(crate) mod keeper;
 mod records;
 mod transfer;
+pub mod update_copy;
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -23,6 +24,7 @@ pub use records::Records;
 use rustix::fs::Mode;
 use rustix::io::Errno;
 
+use crate::exclusions::Exclusions;
 use crate::host_paths::{mounts_below, resolve};
 use crate::listing::ROOT;
 use crate::node::Node;
@@ -72,6 +74,14 @@ impl Site {
 impl Replaced {
     /// Records a new, empty one.
     fn begin(records: &Records, site: &Site, is_whole: bool) -> io::Result<Replaced> {
+        let replaced = Replaced::new(records, site, is_whole)?;
+        replaced.create_directory()?;
+        records.save(&replaced)?;
+        Ok(replaced)
+    }
+
+    /// Chooses a name and a directory, and creates nothing.
+    fn new(records: &Records, site: &Site, is_whole: bool) -> io::Result<Replaced> {
         let number = format!("{:010x}", crate::stamp::random() >> 24);
         let name = if site.is_volume() {
             let directory = site.key().to_string_lossy();
@@ -83,7 +93,7 @@ impl Replaced {
 
         // The order of unfinished ones matters, whatever the clock does.
         let earliest = records.unfinished(site)?.last().map_or(0, |last| last.began + 1);
-        let replaced = Replaced {
+        Ok(Replaced {
             name,
             site: site.clone(),
             holder: site.holder()?.to_owned(),
@@ -95,10 +105,14 @@ impl Replaced {
             expires: false,
             is_retained: false,
             stage: Stage::Filling,
-        };
-        replaced.create_directory()?;
-        records.save(&replaced)?;
-        Ok(replaced)
+            update: None,
+            excluded: Exclusions::default(),
+        })
+    }
+
+    /// The files that the place has now, without the excluded parts.
+    fn place_tree(&self) -> io::Result<Tree> {
+        Ok(self.site.tree()?.excluding(self.excluded.clone()))
     }
 
     /// A mounted volume keeps its replaced files itself, and has another path with each pod.
@@ -199,6 +213,13 @@ impl Replaced {
         }
     }
 
+    fn remove_directory_if_present(&self) -> io::Result<()> {
+        match self.remove_directory() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            outcome => outcome,
+        }
+    }
+
     fn remove_directory(&self) -> io::Result<()> {
         if let Some(mount) = mounts_below(&self.directory(), &mounts::MountTable::read()?).first() {
             return Err(io::Error::other(format!(
@@ -291,8 +312,6 @@ pub(crate) fn erase(node: &dyn Node, name: &str) -> io::Result<()> {
 
     // What an interruption leaves must not pass for a whole state. A full disk can only remove the record.
     records.save(&Replaced { is_exact: false, ..replaced.clone() }).or_else(|_| records.remove(name))?;
-    match replaced.remove_directory() {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => records.remove(name),
-    }
+    replaced.remove_directory_if_present()?;
+    records.remove(name)
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! HASH.json      a `Replaced`, by its name
+//! HASH.draft     a `Replaced` whose files are an unfinished copy; see `update_copy`
 //! HASH.paths     the further paths that must make way for its files, each as a zero byte, the path and "//"
 //! HASH.receipt   where a place has got its files; see `occupant`
 //! HASH.lock      locked while a place's files are changed
@@ -61,10 +62,18 @@ impl Records {
 
     /// Oldest first.
     pub fn list(&self) -> io::Result<Vec<Replaced>> {
+        self.read_all("json")
+    }
+
+    pub(super) fn drafts(&self) -> io::Result<Vec<Replaced>> {
+        self.read_all("draft")
+    }
+
+    fn read_all(&self, wanted_extension: &str) -> io::Result<Vec<Replaced>> {
         let mut all = Vec::new();
         for entry in unless_absent(fs::read_dir(&self.0))?.into_iter().flatten() {
             let file = entry?.path();
-            if file.extension().is_some_and(|extension| extension == "json") {
+            if file.extension().is_some_and(|extension| extension == wanted_extension) {
                 all.extend(read(&file)?);
             }
         }
@@ -124,6 +133,15 @@ impl Records {
     pub(super) fn save(&self, replaced: &Replaced) -> io::Result<()> {
         self.create_directory()?;
         atomic_file::write(&self.file(&replaced.name, "json")?, serde_json::to_vec(replaced)?, 0o600)
+    }
+
+    pub(super) fn save_draft(&self, draft: &Replaced) -> io::Result<()> {
+        self.create_directory()?;
+        atomic_file::write(&self.file(&draft.name, "draft")?, serde_json::to_vec(draft)?, 0o600)
+    }
+
+    pub(super) fn remove_draft(&self, name: &str) -> io::Result<()> {
+        unless_absent(fs::remove_file(self.file(name, "draft")?)).map(drop)
     }
 
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {

@@ -146,9 +146,14 @@ fn copy_content(original: &File, copy: &File, length: u64) -> io::Result<()> {
     if rustix::fs::ioctl_ficlone(copy, original).is_ok() {
         return Ok(());
     }
+    copy_blocks(original, copy, length, &|| Ok(()))
+}
 
+/// Copies a file's content without a reflink, and keeps its holes.
+pub fn copy_blocks(original: &File, copy: &File, length: u64, proceed: Proceed<'_>) -> io::Result<()> {
     let mut buffer = vec![0; length.min(CHUNK_BYTES as u64) as usize];
     for (offset, bytes) in tree::chunks(&tree::extents(original, length)?) {
+        proceed()?;
         tree::read_padded(original, &mut buffer[..bytes], offset)?;
         copy.write_all_at(&buffer[..bytes], offset)?;
     }

@@ -4,6 +4,7 @@ mod exclusions;
 mod files;
 mod model;
 mod share;
+mod update_copy;
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -31,6 +31,7 @@ use volume_copy::exclusions::Exclusions;
 
 pub use exclusions::is_excluded;
 pub use path_lists::{EXCLUDE, INCLUDE};
+pub use places::NOT_REQUESTED;
 pub use recovery::latest_backup::{Entry, State};
 
 /// The objects from which an inventory is made.

@@ -19,6 +19,7 @@ use super::inclusions::is_included;
 use super::{EXCLUDE, Entry, InventoryItem, Objects, PodRefusal, Rule, State, is_excluded};
 
 pub(super) const EXCLUDED: &str = "its owner excludes it";
+pub const NOT_REQUESTED: &str = "a pod writes to this host path";
 const SYSTEM: &str = "it is in a system directory";
 /// Begins the problem of a path that only a refused template names. A stored entry with it may have a host.
 const REFUSED: &str = "the cluster refuses the pods";
@@ -330,6 +331,6 @@ fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Pr
     } else if project.is_some() || is_node_agent(pod) {
         Some(Rule::Save)
     } else {
-        Some(Rule::Uncovered("a pod writes to this host path".into()))
+        Some(Rule::Uncovered(NOT_REQUESTED.into()))
     }
 }

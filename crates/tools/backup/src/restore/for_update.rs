@@ -1,4 +1,4 @@
-//! The restore with which an update is undone. Its caller exchanges the images between [`UpdateRestore::stop_pods`] and
+//! The restore of the backup of an update. Its caller exchanges the images between [`BackupRestore::stop_pods`] and
 //! [`StoppedPods::restore_files`], so that neither version sees the other's data.
 
 use anyhow::Result;
@@ -26,13 +26,13 @@ use crate::members::Members;
 
 /// A restore in place of one application's data, as a part of an update or undo. That command has asked the user, and
 /// checks the outcome. All methods block.
-pub struct UpdateRestore<'a> {
+pub struct BackupRestore<'a> {
     session: Session<'a>,
     files: ChosenFiles,
     caller: Caller,
 }
 
-impl<'a> UpdateRestore<'a> {
+impl<'a> BackupRestore<'a> {
     /// Selects the places of `data` in the `backup` that a [`crate::UpdateBackup`] has made.
     pub fn of_data(
         config: &'a Config,
@@ -42,11 +42,11 @@ impl<'a> UpdateRestore<'a> {
         backup: &str,
         data: &ApplicationData,
         caller: Caller,
-    ) -> Result<UpdateRestore<'a>> {
+    ) -> Result<BackupRestore<'a>> {
         let (source, request) = open(config, api, repository, backup, data, &caller)?;
         let files = select(&source, data)?;
         let request = for_files(request, &source, &files);
-        Ok(UpdateRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
+        Ok(BackupRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
     }
 
     /// Selects the places that `application` has now, as far as `backup` has them, and its Secrets.
@@ -58,7 +58,7 @@ impl<'a> UpdateRestore<'a> {
         backup: &str,
         application: &Application,
         caller: Caller,
-    ) -> Result<UpdateRestore<'a>> {
+    ) -> Result<BackupRestore<'a>> {
         let listing = read_applications(api)?;
         let application = find_application(&listing, Some(&application.namespace), &application.name)?;
         let found = Members::read(api, &listing, application, &[]).wait()?;
@@ -71,7 +71,7 @@ impl<'a> UpdateRestore<'a> {
 
         let files = ChosenFiles { own_secrets: secrets_of(&members), ..select(&source, &data)? };
         let request = for_files(request, &source, &files);
-        Ok(UpdateRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
+        Ok(BackupRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
     }
 
     /// Shows the plan, stops the pods that use the data, and saves the present files.
@@ -110,7 +110,7 @@ impl<'a> UpdateRestore<'a> {
     }
 }
 
-/// An [`UpdateRestore`] whose pods have ended. No pod starts on the data until it is restored.
+/// A [`BackupRestore`] whose pods have ended. No pod starts on the data until it is restored.
 #[must_use]
 pub struct StoppedPods<'a> {
     session: &'a Session<'a>,

@@ -26,7 +26,7 @@ use super::source::Restore;
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 
 /// The warning for a user who later restores the files that the undo of an update has replaced.
-const UPDATED_FILES: &str = "those files are as the update's images left them. If the update has migrated them, they \
+pub(crate) const UPDATED_FILES: &str = "those files are as the update's images left them. If the update has migrated them, they \
     work only after isopod update has installed it again, with --retry";
 
 /// A volume or host path that a restore writes to, together with the saved files that it gets.

@@ -57,7 +57,8 @@ mod whole_application;
 
 use anyhow::Result;
 pub use flags::Flags;
-pub use for_update::{StoppedPods, UpdateRestore};
+pub(crate) use for_update::BackupRestore;
+pub(crate) use in_place::UPDATED_FILES;
 use latest::Known;
 pub use machine::Machine;
 pub use original::find_original;
@@ -65,14 +66,16 @@ pub use plan::in_place::Caller;
 use plan::in_place::Purpose;
 use request::{ChosenFiles, Subject};
 pub(crate) use source::RESTORED_FROM;
-pub use source::Repository;
+pub(crate) use source::Repository;
 pub use undo::UndoRestore;
 
 use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::lineage::Lineage;
 use crate::restic::Restic;
+pub use crate::update_data::{UpdateRestore, saved_data_state};
 use recovery::connection::Connection;
+pub use recovery::update_copy::SavedDataState;
 use running_cluster::with_chosen_backup;
 use source::Source;
 

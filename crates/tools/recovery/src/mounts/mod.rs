@@ -144,7 +144,7 @@ impl Mount {
     }
 }
 
-fn is_for_one_pod(access_modes: &[String]) -> bool {
+pub(crate) fn is_for_one_pod(access_modes: &[String]) -> bool {
     access_modes.iter().any(|mode| mode == "ReadWriteOncePod")
 }
 

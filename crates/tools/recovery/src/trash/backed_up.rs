@@ -28,6 +28,7 @@ pub fn directory(step: &Step) -> DeletedDirectory {
         host_path: step.places.iter().find(|place| place.claim.is_none()).map(|place| place.path.clone()),
         persistent_volume: None,
         bytes: step.backup.as_ref().map_or(0, |backup| backup.bytes),
+        update_copy: None,
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use client::JsonApi;
 use http::Method;
+use journal::Journal;
 use serde::Serialize;
 use terminal::{Consent, Plan, WithoutTerminal, note, print_line};
 
@@ -12,6 +13,7 @@ use super::backed_up;
 use super::item::{DeletedVolume, table, total};
 use super::request::Cluster;
 use crate::connection::Connection;
+use crate::update_copy::{self, CopyName};
 use crate::{node_directories, restore_from_trash};
 
 /// Returns the items among `volumes`, the contents of the trash, that have one of these names. Fails if a name matches
@@ -101,6 +103,14 @@ impl DeletedVolume {
         }
         if self.directory.expires.is_some() {
             return Ok(self.change(api, Method::DELETE, "trash").await.map(drop)?);
+        }
+
+        if let Some(copy) = self.copy_name().and_then(CopyName::parse) {
+            let journal = Journal::read_if_allowed(api).await?;
+            ensure!(
+                update_copy::interrupted_restore(&journal, &copy).is_none(),
+                "an unfinished restore needs these files. Repeat its command first"
+            );
         }
 
         let api = Connection::new(cluster.kube_config().await?)?;

@@ -18,7 +18,7 @@ use crate::node_directories::{self, DeletedDirectory};
 /// How long a node may take to erase or restore one directory. Erasing millions of files takes long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// One item in the trash: a deleted volume, or the files that a restore has replaced.
+/// One item in the trash: a deleted volume, the files that a restore has replaced, or one place of an update's copy.
 #[derive(Clone, Serialize)]
 pub struct DeletedVolume {
     pub volume: String,
@@ -63,7 +63,12 @@ impl DeletedVolume {
     }
 
     pub fn is_called(&self, name: &str) -> bool {
-        self.directory.name == name || self.volume == name
+        self.directory.name == name || self.volume == name || self.copy_name() == Some(name)
+    }
+
+    /// The name of the update's copy of which the item is a part, if it is one.
+    pub fn copy_name(&self) -> Option<&str> {
+        self.directory.update_copy.as_ref().map(|copy| copy.name.as_str())
     }
 
     /// The host path, or the name of the CSI or NFS volume, that keeps these replaced files. `None` if the item is from
@@ -95,13 +100,14 @@ impl DeletedVolume {
         let between = |from, to: Timestamp| human(to.duration_since(from).try_into().unwrap_or_default());
         let places = std::iter::once(&self.claim).chain(&self.host_paths);
         let places = Vec::from_iter(places.filter(|place| !place.is_empty()).map(String::as_str)).join(",");
+        let expires = self.directory.expires.or(self.directory.update_copy.as_ref().map(|copy| copy.expires));
         [
             self.place().filter(|_| places.is_empty()).cloned().unwrap_or(places),
             self.node.clone(),
             megabytes(self.directory.bytes),
             format!("{} ago", between(self.directory.deleted, now)),
-            self.directory.expires.map_or("never".into(), |expires| format!("in {}", between(now, expires))),
-            self.volume.clone(),
+            expires.map_or("never".into(), |expires| format!("in {}", between(now, expires))),
+            self.copy_name().unwrap_or(&self.volume).to_owned(),
         ]
     }
 

@@ -1,9 +1,9 @@
 //! Lists, restores and erases the trash, for `isopod trash`. The trash has the deleted `local-path` volumes that the
-//! nodes still keep, and the files that restores have replaced.
+//! nodes still keep, the files that restores have replaced, and the copies from before updates.
 
 mod backed_up;
 mod erase;
-mod item;
+pub(crate) mod item;
 mod request;
 mod restore;
 

@@ -7,6 +7,7 @@ use application::check::{Check, Promise};
 use client::JsonApi;
 use http::Method;
 use jiff::Timestamp;
+use journal::{Journal, Source};
 use terminal::{Steps, WithoutTerminal, print_line};
 
 use super::backed_up;
@@ -15,6 +16,7 @@ use super::request::{Cluster, RestoreOptions};
 use crate::connection::Connection;
 use crate::node_directories::{self, DeletedDirectory, FindDownNodes, LIST_TIMEOUT};
 use crate::restore_from_trash::{self, Return};
+use crate::update_copy::CopyName;
 
 /// Restores the items that `options` name. `volumes` is the trash of all nodes or of the node `only`, and `is_complete`
 /// says whether each of those nodes has answered.
@@ -32,6 +34,8 @@ pub async fn run(
         return Ok(());
     }
 
+    options.volumes = with_parts_of_copies(api, &volumes, &options).await?;
+
     let mut missing = options.volumes.clone();
     missing.retain(|name| !volumes.iter().any(|volume| volume.is_called(name)));
     if !missing.is_empty() && !options.directory_only {
@@ -46,6 +50,41 @@ pub async fn run(
     // A node that has not answered may have any of the names.
     let done = if is_complete { count_gone(&volumes, &options.volumes) } else { 0 };
     restore(cluster, api, latest(&volumes, &options.volumes[done..])?, options).await
+}
+
+/// The names in `options.volumes`, with the name of an update's copy replaced by the names of its parts in the trash.
+/// Fails if a part is missing, because the other places would then no longer fit to it.
+async fn with_parts_of_copies(
+    api: &JsonApi,
+    volumes: &[DeletedVolume],
+    options: &RestoreOptions,
+) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for name in &options.volumes {
+        let parts = volumes.iter().filter(|volume| volume.copy_name() == Some(name));
+        let parts: Vec<String> = parts.map(|part| part.volume.clone()).collect();
+        let Some(copy) = CopyName::parse(name).filter(|_| !parts.is_empty()) else {
+            names.push(name.clone());
+            continue;
+        };
+
+        let is_whole = parts.len() >= copy.places();
+        ensure!(
+            is_whole || options.allow_mixed || is_restoring(&Journal::read_if_allowed(api).await?, &parts[0]),
+            "the trash has only {} of the {} places of the copy {name}. To restore only these, add --allow-mixed",
+            parts.len(),
+            copy.places()
+        );
+        names.extend(parts);
+    }
+    Ok(names)
+}
+
+/// Whether an interrupted `isopod trash restore` has yet to restore the item `name`.
+fn is_restoring(journal: &Journal, name: &str) -> bool {
+    let mut unfinished = journal.steps().filter(|step| !step.is_finished());
+    unfinished
+        .any(|step| matches!(step.source(), Source::Trash(names) if names.iter().any(|own| own == name)))
 }
 
 /// Undoes the restores whose IDs are among `options.volumes`, and removes these IDs from that list.
@@ -88,6 +127,7 @@ async fn unused(
                 host_path: None,
                 persistent_volume: None,
                 bytes: 0,
+                update_copy: None,
             };
             found.push(DeletedVolume::new(&node, directory));
         }
@@ -245,7 +285,7 @@ async fn restore(
 
 impl DeletedVolume {
     /// Plans how the files are restored into their claim or host path. `None` if they have neither to go to.
-    fn plan_return(&self, api: &Connection) -> Result<Option<Return>> {
+    pub(crate) fn plan_return(&self, api: &Connection) -> Result<Option<Return>> {
         let name = &self.directory.name;
         if let Some(volume) = &self.directory.persistent_volume {
             return Return::to_mounted(api, &self.node, name, volume).map(Some);

@@ -3,11 +3,10 @@
 //! A restore discards what was written since the backup. So it is advised only if another image provably ran, and the
 //! program itself complains of the version of its data.
 
-use ::changes::images::{REPLACED_IMAGES, UPDATE_BACKUP};
+use ::changes::images::{REPLACED_IMAGES, UPDATE_BACKUP, restore_command};
 use history::{Entry, FieldChange};
 use jiff::Timestamp;
 use serde_json::Value;
-use terminal::command;
 
 use crate::answer::Step;
 use crate::checks::pod;
@@ -91,14 +90,13 @@ pub fn remark(step: &Step, update: &Entry, now: Timestamp) -> String {
         Some(backup) => {
             let named = step.deployer.as_ref().and_then(|deployer| deployer.application.as_ref());
             let application = named.unwrap_or(&step.object.name);
-            command!("backup restore", backup, "-n", update.namespace, application)
+            restore_command(backup, &update.namespace, application)
         }
-        None => command!("backup list"),
+        None => application::advice::isopod("backup list"),
     };
     format!(
         "Its old image was restored, but not its files. If the update of {age} ago has migrated them, restore a \
-         backup from before it, which discards what was written since: {}",
-        application::advice::isopod(command)
+         backup from before it, which discards what was written since: {command}"
     )
 }
 
@@ -147,11 +145,13 @@ mod tests {
     fn a_restore_is_advised_only_if_the_program_complains_of_its_data() {
         let by_hand = Entry::default();
         let with_backup = entry(1, "metadata.annotations[isopod.io/update-backup]", "", "b7");
+        let with_copy = entry(1, "metadata.annotations[isopod.io/update-backup]", "", "b7.copy1");
 
         for (log, update, expected) in [
             ("| ERROR: access denied", &with_backup, Some("backup list")),
             ("| FATAL: the schema is newer", &by_hand, Some("backup list")),
             ("| Downgrading is not supported", &with_backup, Some("backup restore b7 -n shop web")),
+            ("| Downgrading is not supported", &with_copy, Some("trash restore b7.copy1")),
         ] {
             let step = Step::broken("crash", Object::new("Deployment", Some("shop"), "web"), "").with([log]);
             let remark = remark(&step, update, Timestamp::UNIX_EPOCH);

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ::mounts::{is_same_file, remove_tree};
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -16,10 +17,12 @@ use hyper_util::rt::TokioIo;
 use image_name::ImageName;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use volume_copy::aside::update_copy;
 use volume_copy::{HookOutcome, Images, PROTOCOL, Reserve};
 
 use self::mounts::LentMount;
 use super::{Answer, Dependencies, failed, full, refuse};
+use crate::host::files::blocking;
 use crate::model::pods::PodHandle;
 use crate::model::thresholds::Signal;
 use crate::volumes::claims::is_holder;
@@ -28,6 +31,10 @@ use crate::volumes::{local_path, project_quota};
 /// Copies leave this share of a disk free beyond the eviction threshold, for what pods write meanwhile.
 const MARGIN_PERCENT: u64 = 2;
 const RELAY_BUFFER_BYTES: usize = 256 << 10;
+/// How soon a node with copies from before updates notices that their disk is nearly full.
+const EXPIRY_INTERVAL: Duration = Duration::from_mins(1);
+/// The same for a node that had none. No copy is erased in its first day.
+const IDLE_EXPIRY_INTERVAL: Duration = Duration::from_hours(6);
 
 /// Thaws the pods, and deletes the copies, that a killed kubelet has left.
 pub fn clean_up(deps: &Dependencies) {
@@ -53,6 +60,25 @@ fn clean_up_in(root: &Path) {
     }
 }
 
+/// Erases the copies from before updates that are no longer kept, until the kubelet stops.
+pub async fn expire_update_copies(deps: Arc<Dependencies>) {
+    let expire = async {
+        loop {
+            let node = ThisNode::new(deps.clone());
+            let delay = match blocking(move || update_copy::clean_up(&node)).await {
+                Ok(true) => EXPIRY_INTERVAL,
+                Ok(false) => IDLE_EXPIRY_INTERVAL,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to erase expired copies from before updates; will retry");
+                    EXPIRY_INTERVAL
+                }
+            };
+            tokio::time::sleep(delay).await;
+        }
+    };
+    deps.tasks.shutdown.run_until_cancelled(expire).await;
+}
+
 pub fn serve(deps: &Arc<Dependencies>, request: Request<Incoming>) -> Answer {
     if request.headers().get(header::UPGRADE).is_none_or(|protocol| protocol != PROTOCOL) {
         return Err(refuse(StatusCode::BAD_REQUEST, format!("this path needs an upgrade to {PROTOCOL}")));
@@ -72,7 +98,7 @@ pub fn serve(deps: &Arc<Dependencies>, request: Request<Incoming>) -> Answer {
         )
         .await
     }));
-    let node = ThisNode { deps: deps.clone(), runtime: Handle::current(), lent: Mutex::default() };
+    let node = ThisNode::new(deps.clone());
     deps.tasks.spawn(erased::spawn_blocking(move || {
         if let Err(error) = volume_copy::serve(blocking, &node) {
             tracing::warn!(%error, directory = %node.deps.config.local_volumes_dir.display(), "failed to copy volumes or images to or from this node; see the output of the backup, restore or volume move");
@@ -91,6 +117,12 @@ struct ThisNode {
     runtime: Handle,
     /// The mounts that this connection uses.
     lent: Mutex<Vec<LentMount>>,
+}
+
+impl ThisNode {
+    fn new(deps: Arc<Dependencies>) -> ThisNode {
+        ThisNode { deps, runtime: Handle::current(), lent: Mutex::default() }
+    }
 }
 
 impl volume_copy::Node for ThisNode {

@@ -1,0 +1,61 @@
+//! The name of an update's copy on the nodes. Pure.
+
+use std::fmt;
+
+use jiff::Timestamp;
+
+use crate::volumes::short_hash;
+
+const MARK: &str = ".copy";
+
+/// The name of an update's copy on the nodes, such as `20270109-155106-1f3a.copy2`.
+///
+/// It begins like a backup's name, with the time, so the names of both kinds sort together. It ends with the number of
+/// the copy's places, which shows whether the nodes still have them all.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CopyName {
+    text: String,
+    places: usize,
+}
+
+impl CopyName {
+    /// `owner` tells apart the copies that begin in the same second.
+    pub(super) fn new(began: Timestamp, owner: &str, places: usize) -> CopyName {
+        let unique = short_hash(&[owner, &began.to_string()]);
+        CopyName { text: format!("{}-{unique:.4}{MARK}{places}", began.strftime("%Y%m%d-%H%M%S")), places }
+    }
+
+    /// `None` for any other name, such as a backup's.
+    pub fn parse(name: &str) -> Option<CopyName> {
+        Some(CopyName { text: name.to_owned(), places: name.rsplit_once(MARK)?.1.parse().ok()? })
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    pub fn places(&self) -> usize {
+        self.places
+    }
+}
+
+impl fmt::Display for CopyName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_name_of_a_copy_differs_from_that_of_a_backup() {
+        assert_eq!(CopyName::parse("20270109-155106-1f3a.copy12").map(|name| name.places()), Some(12));
+        assert_eq!(CopyName::parse("20270109-155106-1f3a"), None);
+
+        let new = CopyName::new(Timestamp::UNIX_EPOCH, "shop/web", 2);
+        assert!(new.as_str().starts_with("19700101-000000-"), "{new}");
+        assert_eq!(CopyName::parse(new.as_str()), Some(new));
+    }
+}
