@@ -35,6 +35,13 @@ pub fn settings_among<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Setti
 /// Secrets name a Service of `server` that `client` does not share. `settings` has the values of the ConfigMaps and
 /// Secrets.
 pub fn uses(client: &Application, server: &Application, settings: &Settings) -> bool {
+    let services = server.parts.iter().filter(|part| part.kind == "Service" && !client.parts.contains(*part));
+    hosts_of(client, settings)
+        .any(|host| services.clone().any(|service| leads_to(host, &client.namespace, service)))
+}
+
+/// Returns the words in the client's environment variables, arguments, ConfigMaps and Secrets that may be host names.
+pub(crate) fn hosts_of<'a>(client: &'a Application, settings: &'a Settings) -> impl Iterator<Item = &'a str> {
     let specs = client.workloads.iter().filter_map(|workload| workload.template.spec.as_ref());
     let containers =
         specs.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
@@ -42,12 +49,9 @@ pub fn uses(client: &Application, server: &Application, settings: &Settings) -> 
         let values = container.env.iter().flatten().filter_map(|variable| variable.value.as_ref());
         values.chain(container.command.iter().chain(&container.args).flatten())
     });
-    let mut texts = written.chain(client.parts.iter().filter_map(|part| settings.get(part)).flatten());
 
-    let services = server.parts.iter().filter(|part| part.kind == "Service" && !client.parts.contains(*part));
-    texts.any(|text| {
-        hosts_in(text).any(|host| services.clone().any(|service| leads_to(host, &client.namespace, service)))
-    })
+    let texts = written.chain(client.parts.iter().filter_map(|part| settings.get(part)).flatten());
+    texts.flat_map(|text| hosts_in(text))
 }
 
 /// Returns the words in `text` that may be host names. The parts of a path and the scheme of a URL are left out.
@@ -67,7 +71,7 @@ fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
 
 /// Whether `host`, when a pod in `namespace` resolves it, is the name of the Service, or of a StatefulSet's pod behind
 /// the Service.
-fn leads_to(host: &str, namespace: &str, service: &ObjectRef) -> bool {
+pub(crate) fn leads_to(host: &str, namespace: &str, service: &ObjectRef) -> bool {
     let is_service = |labels: &[&str]| match *labels {
         [name] => name == service.name && namespace == service.namespace,
         [name, scope] | [name, scope, "svc", ..] => name == service.name && scope == service.namespace,

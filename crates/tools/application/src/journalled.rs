@@ -30,7 +30,7 @@ impl Application {
         }
 
         let mut written = self.data.iter().filter(|data| data.is_written());
-        written.any(|data| step.places.iter().any(|place| contains(place, data)))
+        written.any(|data| step.places.iter().any(|place| data.is_in(place)))
             || step.places.iter().all(|place| self.has_data_in(place))
     }
 
@@ -39,7 +39,7 @@ impl Application {
     }
 
     pub fn has_data_in(&self, place: &Place) -> bool {
-        self.data.iter().any(|data| contains(place, data))
+        self.data.iter().any(|data| data.is_in(place))
     }
 }
 
@@ -57,14 +57,16 @@ impl Storage {
     }
 }
 
-/// Whether `data` is the place's claim, or a path within its host path.
-fn contains(place: &Place, data: &Data) -> bool {
-    match &data.storage {
-        Storage::Claim { namespace, name } => {
-            *place.static_claim.as_ref().unwrap_or(&place.label) == format!("{namespace}/{name}")
-        }
-        Storage::HostPath { path } => {
-            place.label.split_once(':').is_some_and(|(_, restored)| Path::new(path).starts_with(restored))
+impl Data {
+    /// Whether this is the place's claim, or a path within its host path.
+    pub fn is_in(&self, place: &Place) -> bool {
+        match &self.storage {
+            Storage::Claim { namespace, name } => {
+                *place.static_claim.as_ref().unwrap_or(&place.label) == format!("{namespace}/{name}")
+            }
+            Storage::HostPath { path } => {
+                place.label.split_once(':').is_some_and(|(_, restored)| Path::new(path).starts_with(restored))
+            }
         }
     }
 }

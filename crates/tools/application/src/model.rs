@@ -61,6 +61,11 @@ impl Application {
         self.deployer.as_ref().is_some_and(|deployer| deployer.kind != DeployerKind::Compose)
     }
 
+    /// Whether the application has a claim or host path that it may write to.
+    pub fn writes_data(&self) -> bool {
+        self.data.iter().any(Data::is_written)
+    }
+
     /// Returns the readiness of the application's worst workload. Stopped and completed workloads count only if there
     /// are no others. Without workloads, it is `NotReady` for a Compose project after `up`, and else `Stopped`.
     pub fn readiness(&self) -> Readiness {

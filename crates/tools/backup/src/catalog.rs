@@ -6,6 +6,8 @@ use std::io::{self, Read};
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use jiff::Timestamp;
+use recovery::latest_backup::NAME_FORMAT;
+pub use recovery::latest_backup::time_in_name;
 use recovery::roots::Root;
 use recovery::volumes::short_hash;
 use terminal::Progress;
@@ -15,8 +17,6 @@ use crate::lineage::Lineage;
 use crate::restic::{Restic, Snapshot};
 
 pub const LATEST: &str = "latest";
-/// How a backup's name begins.
-const NAME_FORMAT: &str = "%Y%m%d-%H%M%S";
 /// The tag with the name of an application's backup. Only a backup of the whole cluster has the tag `backup`.
 const APPLICATION_BACKUP: &str = "application-backup";
 /// The tag with the name of a backup of the files that a restore has replaced.
@@ -66,12 +66,6 @@ pub struct Backup {
     /// Whether it holds what a restore has replaced. Such a backup is used only by its name.
     pub has_replaced_files: bool,
     pub snapshots: Vec<Snapshot>,
-}
-
-/// When the backup of this name began, to the second.
-pub fn time_in_name(name: &str) -> Option<Timestamp> {
-    let time = jiff::civil::DateTime::strptime(NAME_FORMAT, name.rsplit_once('-')?.0).ok()?;
-    jiff::tz::Offset::UTC.to_timestamp(time).ok()
 }
 
 impl Backup {

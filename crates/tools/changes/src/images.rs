@@ -66,8 +66,18 @@ pub fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
 }
 
 pub fn images(workload: &Value) -> BTreeSet<String> {
-    let containers = CONTAINER_LISTS.iter().filter_map(|list| workload.pointer(list)?.as_array()).flatten();
-    containers.filter_map(|container| container["image"].as_str().map(str::to_owned)).collect()
+    containers(workload).filter_map(|container| container["image"].as_str().map(str::to_owned)).collect()
+}
+
+/// The image of each container of a workload, by the container's name.
+pub(crate) fn by_container(workload: &Value) -> BTreeMap<&str, &str> {
+    containers(workload)
+        .filter_map(|container| container["name"].as_str().zip(container["image"].as_str()))
+        .collect()
+}
+
+fn containers(workload: &Value) -> impl Iterator<Item = &Value> {
+    CONTAINER_LISTS.iter().filter_map(|list| workload.pointer(list)?.as_array()).flatten()
 }
 
 /// The part of an image reference before its digest, such as `app:1`. `None` if the reference has no digest.
@@ -77,7 +87,7 @@ fn tag(image: &str) -> Option<&str> {
 
 /// Returns `earlier` with each tag pinned to the digest that it meant then, if `live` records a later update that has
 /// replaced that image.
-fn pinned(earlier: &Value, live: &Value) -> Value {
+pub(crate) fn pinned(earlier: &Value, live: &Value) -> Value {
     let mut pinned = earlier.clone();
     let record =
         annotation(live, REPLACED_IMAGES).filter(|own| annotation(earlier, REPLACED_IMAGES) != Some(own));

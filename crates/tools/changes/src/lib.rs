@@ -15,6 +15,7 @@
 #![forbid(unsafe_code)]
 
 mod choice;
+pub mod downgrade;
 mod error;
 pub mod images;
 mod item;

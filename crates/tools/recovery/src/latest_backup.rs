@@ -14,6 +14,15 @@ use crate::volumes;
 /// The name of the ConfigMap in `kube-system` that has the status of the backups.
 pub const CONFIG_MAP: &str = "isopod-backup";
 
+/// The format of the time, in UTC, with which the name of a backup begins.
+pub const NAME_FORMAT: &str = "%Y%m%d-%H%M%S";
+
+/// When the backup of this name began, to the second.
+pub fn time_in_name(name: &str) -> Option<Timestamp> {
+    let time = jiff::civil::DateTime::strptime(NAME_FORMAT, name.rsplit_once('-')?.0).ok()?;
+    jiff::tz::Offset::UTC.to_timestamp(time).ok()
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LatestBackup {

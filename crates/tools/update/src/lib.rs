@@ -1,7 +1,7 @@
 //! `isopod update`: finds newer images, and installs them in a way that can be undone.
 //!
 //! `survey` finds the images that applications run, and `registry` asks where their tags point now, and which other
-//! tags there are. `newer_tags` chooses the newer versions among these tags, `check` stores the result, and `listing`
+//! tags there are. [`application::newer_tags`] chooses the newer versions among these tags, `check` stores the result, and `listing`
 //! prints it.
 //!
 //! For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, `switch` saves
@@ -33,7 +33,6 @@ mod jobs;
 mod labels;
 mod listing;
 mod logins;
-mod newer_tags;
 mod notices;
 mod plan;
 mod pull;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
 use application::image_names::digest_in;
+use application::newer_tags::is_version;
 use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Readiness, Workload};
 use client::JsonApi;
 use erased::Sort;
@@ -12,7 +13,6 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec}
 use recovery::typed::annotation;
 use serde::Serialize;
 
-use crate::newer_tags::is_version;
 use crate::reference::{Reference, Tag};
 use crate::registry::{Answers, Running};
 use crate::services;

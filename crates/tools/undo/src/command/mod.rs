@@ -21,7 +21,7 @@ use crate::error::Error;
 use crate::target::Target;
 use crate::{Config, data, entry};
 
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct Arguments {
     /// What was deleted or changed: an application such as blog, or an object such as namespace/shop or configmap/settings
     #[arg(value_name = "APPLICATION|KIND/NAME", required_unless_present = "change")]
@@ -45,9 +45,21 @@ pub struct Arguments {
     /// Go on although something cannot be restored; claims whose files are gone get new, empty volumes
     #[arg(long)]
     partial: bool,
+    /// Start older images on the present data, although newer images have used it
+    #[arg(long, conflicts_with_all = ["with", "data_from", "values_from"])]
+    pub keep_data: bool,
+    /// Restore the data of this application too, such as a database that others use; may be repeated
+    #[arg(long, value_name = "APPLICATION", conflicts_with = "values_from")]
+    with: Vec<String>,
+    /// Restore the data from this backup with the older images [default: the data that the undone change has saved]
+    #[arg(long, value_name = "BACKUP", conflicts_with = "values_from")]
+    data_from: Option<String>,
+    /// True if the databases that other applications use too return without being named in `with`.
+    #[arg(skip)]
+    pub with_shared_databases: bool,
     /// How long to wait for the applications to answer; 0 skips that check [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = terminal::duration::parse)]
-    wait_timeout: Option<Duration>,
+    pub wait_timeout: Option<Duration>,
     #[command(flatten)]
     consent: Consent,
 }
@@ -58,9 +70,17 @@ pub struct OfApplication<'a> {
     pub name: &'a str,
     pub consent: Consent,
     pub wait_timeout: Option<Duration>,
+    /// True if only the images return, as with `--keep-data`.
+    pub keep_data: bool,
 }
 
 impl Arguments {
+    /// The arguments of `isopod undo -n NAMESPACE APPLICATION --change ID`.
+    pub fn of_change(namespace: &str, application: &str, id: &str, consent: Consent) -> Arguments {
+        let [namespace, object, change] = [namespace, application, id].map(|text| Some(text.to_owned()));
+        Arguments { namespace, object, change, consent, ..Arguments::default() }
+    }
+
     async fn target(&self, kube: &kube::Client, object: &str) -> Result<Target, Error> {
         let namespace = self.namespace.as_deref().unwrap_or(kube.default_namespace());
 
@@ -93,7 +113,7 @@ impl Arguments {
         config: &Config,
         roll_back_update: impl AsyncFnOnce(&OfApplication<'_>) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        let Arguments { consent, wait_timeout, .. } = *self;
+        let Arguments { consent, wait_timeout, keep_data, .. } = *self;
         let kube = recovery::stamp::client(kube);
         let api = JsonApi::new(kube.clone());
         let journal = changes::read_journal(&api).await?;
@@ -141,7 +161,8 @@ impl Arguments {
             }
             Choice::Files { steps, notes } => self.restore_replaced(config, &steps, &notes),
             Choice::UnfinishedUpdate => {
-                let request = OfApplication { namespace: Some(namespace), name, consent, wait_timeout };
+                let request =
+                    OfApplication { namespace: Some(namespace), name, consent, wait_timeout, keep_data };
                 ensure!(
                     roll_back_update(&request).await?,
                     "nothing was changed: the update of {name} has just ended"

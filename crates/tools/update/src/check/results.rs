@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use application::Application;
 use application::image_names::{digest_in, without_digest};
 use application::image_version::Label;
+use application::newer_tags::{merge_newer_tags, newer_tags};
 use application::versions::{Checks, ImageVersion, MovedTag, NewerTag, StoredCheck};
 use image_name::ImageName;
 use jiff::Timestamp;
 
-use crate::newer_tags::{merge_newer_tags, newer_tags};
 use crate::registry::{Answers, ListKey, TagLists};
 use crate::survey::{ImageUse, Survey};
 

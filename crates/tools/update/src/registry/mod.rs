@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use application::image_version::Label;
+use application::newer_tags::is_version;
 use bytes::Bytes;
 pub use cri::api::AuthConfig as Login;
 use futures::{StreamExt, stream};
@@ -29,7 +30,6 @@ use sha2::{Digest as _, Sha256};
 use self::session::{FailingHosts, Session, header};
 pub use self::tags::TagList;
 use crate::labels::version_in;
-use crate::newer_tags::is_version;
 use crate::reference::Tag;
 
 /// How many tags of one registry are asked about at once.

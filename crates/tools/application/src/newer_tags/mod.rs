@@ -7,10 +7,11 @@
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use application::versions::NewerTag;
+use crate::versions::NewerTag;
 
 /// The largest jump from one major version to the next that counts as plausible when newer image tags are chosen.
 /// MariaDB went from 5 to 10, whereas a tag 14.3.9 beside 5.1.2 is an accident of packaging. Large numbers, which count
@@ -49,6 +50,21 @@ struct Version<'a> {
 /// Whether a tag names a version, so that a repository's other tags are worth listing.
 pub fn is_version(tag: &str) -> bool {
     Version::parse(tag).is_some()
+}
+
+/// Orders two tags by their versions. `None` unless both are versions with the same text around their numbers. Of tags
+/// with more and fewer numbers, such as `16` and `16.4`, only the numbers that both have count.
+pub fn compare(one: &str, other: &str) -> Option<Ordering> {
+    let (one, other) = (Version::parse(one)?, Version::parse(other)?);
+    if one.prefix != other.prefix || one.suffix != other.suffix {
+        return None;
+    }
+
+    let shared = one.numbers.len().min(other.numbers.len());
+    Some(match one.numbers.len() == other.numbers.len() {
+        true => one.rank().cmp(&other.rank()),
+        false => one.numbers[..shared].cmp(&other.numbers[..shared]),
+    })
 }
 
 /// Returns the `tags` that are worth offering in place of the tag `running`, the nearest first: the newest of its minor

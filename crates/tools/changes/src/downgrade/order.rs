@@ -1,0 +1,58 @@
+//! What the names of two images say about which is the older. Pure.
+
+use std::cmp::Ordering;
+
+use application::compose::LOCAL_PREFIX;
+use application::newer_tags;
+use image_name::ImageName;
+
+/// Whether the tag of `image` is a lower version than the tag of `other`, in the same repository.
+pub fn is_lower_version(image: &str, other: &str) -> bool {
+    by_version(image, other) == Some(Ordering::Less)
+}
+
+/// Whether two references may mean one image. A tag without a digest may mean any image that had this tag.
+pub(super) fn is_same(one: &str, other: &str) -> bool {
+    let (one, other) = (ImageName::new(one), ImageName::new(other));
+    match one.digest().zip(other.digest()) {
+        Some((own, theirs)) => own == theirs,
+        None => {
+            is_same_repository(one, other) && one.tag().unwrap_or("latest") == other.tag().unwrap_or("latest")
+        }
+    }
+}
+
+/// Orders two images by the versions in their tags. `None` unless these are different versions of the same form, in the
+/// same repository.
+pub(super) fn by_version(one: &str, other: &str) -> Option<Ordering> {
+    let (one, other) = (ImageName::new(one), ImageName::new(other));
+    let order = match one
+        .repository()
+        .strip_prefix(LOCAL_PREFIX)
+        .zip(other.repository().strip_prefix(LOCAL_PREFIX))
+    {
+        Some((own, theirs)) => by_numbers(own, theirs)?,
+        None if is_same_repository(one, other) => newer_tags::compare(one.tag()?, other.tag()?)?,
+        None => return None,
+    };
+    order.is_ne().then_some(order)
+}
+
+fn is_same_repository(one: ImageName<'_>, other: ImageName<'_>) -> bool {
+    one.registry() == other.registry() && one.path() == other.path()
+}
+
+/// Orders the repositories of two images that Compose has pinned on the node. Such a name, like `blog/site-1-4-0`, is
+/// made from the name and tag in the Compose file. `None` unless the names differ only in numbers.
+fn by_numbers(one: &str, other: &str) -> Option<Ordering> {
+    if one.split('-').count() != other.split('-').count() {
+        return None;
+    }
+
+    let mut order = Ordering::Equal;
+    for (own, theirs) in one.split('-').zip(other.split('-')).filter(|(own, theirs)| own != theirs) {
+        let [own, theirs] = [own, theirs].map(|part| part.trim_start_matches('v').parse::<u64>().ok());
+        order = order.then(own?.cmp(&theirs?));
+    }
+    Some(order)
+}

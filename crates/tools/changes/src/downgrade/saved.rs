@@ -1,0 +1,92 @@
+//! The earlier states of an application's data that the journal names. Pure.
+
+use application::{Application, advice};
+use jiff::{SignedDuration, Timestamp};
+use journal::updates::ImageChange;
+use journal::{Action, Entry, Journal, Step, Work};
+use terminal::command;
+
+use super::{Usage, order};
+
+/// An application's data as it was before an update, or before an undo replaced it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SavedData {
+    /// The name of the backup, or of the copy on the nodes.
+    pub name: String,
+    /// The ID of the update or undo that has saved the data.
+    pub change: String,
+    /// When that change began. No image that it installed has used the saved data.
+    pub time: Timestamp,
+    /// When that change ended.
+    pub ended: Timestamp,
+}
+
+impl SavedData {
+    /// The data that the updates and undos of `application` have saved, the oldest first.
+    pub fn of(journal: &Journal, application: &Application) -> Vec<SavedData> {
+        let saved_by = |entry: &Entry| {
+            let name = match &entry.work {
+                Work::Update { backup, .. } => {
+                    let update = entry.update().filter(|_| entry.has_changed())?;
+                    let is_own =
+                        update.namespace == application.namespace && update.application == application.name;
+                    backup.clone().filter(|_| is_own)?
+                }
+                Work::Undo { .. } if entry.scopes.contains(&application.scope()) => {
+                    let fill = entry.steps().find(|step| matches!(step.action, Action::Fill(_)))?;
+                    fill.backup.as_ref()?.name.clone()
+                }
+                _ => return None,
+            };
+            Some(SavedData { name, change: entry.id.clone(), time: entry.began, ended: entry.last_written() })
+        };
+        journal.entries().filter_map(saved_by).collect()
+    }
+}
+
+/// Returns the time from which the files called `name` are. That is the name of a backup, of an update's copy, or of
+/// replaced files in the trash. `None` if neither the journal nor the name says so.
+pub fn saved_at(journal: &Journal, name: &str) -> Option<Timestamp> {
+    let has_replaced = |step: &Step| {
+        step.backup.as_ref().is_some_and(|backup| backup.name == name)
+            || step.names_in_trash().contains(&name)
+    };
+    let has_saved =
+        |entry: &&Entry| matches!(entry.work, Work::Update { .. }) && entry.backup() == Some(name);
+    if let Some(update) = journal.entries().find(has_saved) {
+        return Some(update.began);
+    }
+
+    let Some(entry) = journal.entries().find(|entry| entry.steps().any(has_replaced)) else {
+        return recovery::latest_backup::time_in_name(name);
+    };
+    // A failed update replaces the files that its new images have used, and an undo those from before its own images.
+    let step = entry.steps().find(|step| has_replaced(step))?;
+    Some(if matches!(entry.work, Work::Update { .. }) { step.time } else { entry.began })
+}
+
+impl Usage {
+    /// The saved data that no image newer than the `planned` ones has used, the newest first.
+    pub fn saved_data_for(&self, planned: &[ImageChange]) -> impl Iterator<Item = &SavedData> {
+        self.saved.iter().rev().filter(move |saved| self.downgrade_at(planned, saved.time).is_none())
+    }
+
+    /// The command that undoes the change which has replaced the `planned` images, if that change has saved the data.
+    pub(super) fn undo_command(&self, application: &Application, planned: &[ImageChange]) -> Option<String> {
+        let saved = self.saved_data_for(planned).next()?;
+        let ran_then = |change: &ImageChange| {
+            let last = self.users(change, saved.time).max_by_key(|run| run.period.start);
+            last.is_some_and(|run| order::is_same(&run.image, &change.new))
+        };
+        let is_restored_since = self.places.iter().flatten().any(|reset| reset.time > saved.ended);
+        if !planned.iter().any(ran_then) {
+            return None;
+        }
+
+        let state = match self.saved.last() == Some(saved) && !is_restored_since {
+            true => command!("--change", saved.change),
+            false => command!("--to", crate::timeline::local(saved.time - SignedDuration::from_millis(1))),
+        };
+        Some(advice::isopod(command!("undo -n", application.namespace, application.name, ..state)))
+    }
+}

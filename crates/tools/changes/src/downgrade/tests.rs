@@ -1,0 +1,147 @@
+use history::Action;
+use serde_json::{Value, json};
+
+use super::read::{Pods, templates_of};
+use super::*;
+use crate::images::REPLACED_IMAGES;
+use crate::testing::{at, entry};
+
+fn planned(image: &str) -> [ImageChange; 1] {
+    [ImageChange {
+        name: "web".into(),
+        container: "main".into(),
+        new: image.into(),
+        ..ImageChange::default()
+    }]
+}
+
+/// The usage after `events`, of which the nth happens at the second 10n. An event is an image that starts, `<N` for a
+/// restore of the files of the second N, `<?` for files from the trash, or `<` for a new volume.
+fn usage(events: &str) -> Usage {
+    let (mut runs, mut resets): (Vec<Run>, Vec<Reset>) = Default::default();
+    for (number, event) in (1..).zip(events.split(' ')) {
+        let time = at(10 * number);
+        if let Some(last) = runs.last_mut() {
+            last.period.end = last.period.end.min(time);
+        }
+
+        match event.strip_prefix('<') {
+            Some("") => resets.push(Reset { time, origin: Origin::Nothing }),
+            Some("?") => resets.push(Reset { time, origin: Origin::Unknown }),
+            Some(saved) => resets.push(Reset { time, origin: Origin::SavedAt(at(saved.parse().unwrap())) }),
+            None => {
+                let [workload, container, image] = ["web", "main", event].map(String::from);
+                runs.push(Run { workload, container, image, period: time..Timestamp::MAX });
+            }
+        }
+    }
+    Usage { runs, places: vec![resets], saved: Vec::new() }
+}
+
+#[test]
+fn an_image_is_refused_only_on_data_that_a_newer_one_has_used() {
+    for (case, events, image, newer) in [
+        ("a return", "a:x a:y", "a:x", Some("a:y")),
+        ("a return of a moved tag", "a@sha256:1 a@sha256:2", "a@sha256:1", Some("a@sha256:2")),
+        ("a bare tag after its update", "a:x@sha256:1 a:x@sha256:2", "a:x", None),
+        ("a lower tag that never ran", "a:1.10", "a:1.9", Some("a:1.10")),
+        ("a lower tag of another form", "a:2-alpine", "a:1", None),
+        ("a lower tag of another repository", "a:16", "b:11", None),
+        ("a new image", "a:x a:y", "a:z", None),
+        ("a higher tag that ran first", "a:2 a:1", "a:2", None),
+        ("a return with the data", "a:1 a:2 <19", "a:1", None),
+        ("a return with data of the newer image", "a:1 a:2 <25", "a:1", Some("a:2")),
+        ("a restore under the newer image", "a:1 a:2 <19 a:2", "a:1", Some("a:2")),
+        ("forward after an undo", "a:x a:y <19 a:x", "a:y", None),
+        ("forward after an undo without data", "a:x a:y a:x", "a:y", None),
+        ("a middle version after an undo", "a:1 a:3 <19 a:1", "a:2", None),
+        ("the undo of a restore", "a:1 a:2 <19 a:1 <29", "a:1", Some("a:2")),
+        ("a new volume", "a:2 <", "a:1", None),
+        ("a new volume with files from the trash", "a:2 < <?", "a:1", Some("a:2")),
+        ("a rebuild", "isopod.local/compose/p/a:9f", "isopod.local/compose/p/a:1c", None),
+        (
+            "a lower tag of an imported image",
+            "isopod.local/compose/p/a-1-10:1c",
+            "isopod.local/compose/p/a-1-9:9f",
+            Some("isopod.local/compose/p/a-1-10:1c"),
+        ),
+    ] {
+        let found = usage(events).downgrade(&planned(image));
+        assert_eq!(found.as_ref().map(|found| found.newer.as_str()), newer, "{case}");
+    }
+}
+
+#[test]
+fn an_application_without_data_has_no_downgrade() {
+    assert_eq!(Usage { places: Vec::new(), ..usage("a:1 a:2") }.downgrade(&planned("a:1")), None);
+}
+
+#[test]
+fn the_newest_data_that_suits_the_image_returns() {
+    let saved = |second: i64| SavedData {
+        name: second.to_string(),
+        change: format!("change-{second}"),
+        time: at(second),
+        ended: at(second + 2),
+    };
+    let usage = Usage { saved: vec![saved(19), saved(29)], ..usage("a:1 a:2 a:3") };
+
+    for (image, name, flag) in [
+        ("a:2", Some("29"), Some("--change change-29")),
+        ("a:1", Some("19"), Some("--to")),
+        ("a:0", None, None),
+    ] {
+        let planned = planned(image);
+        assert_eq!(usage.saved_data_for(&planned).next().map(|saved| saved.name.as_str()), name, "{image}");
+
+        let command = usage.undo_command(&Application::default(), &planned);
+        assert_eq!(command.is_some(), flag.is_some(), "{image}");
+        assert!(command.zip(flag).is_none_or(|(command, flag)| command.contains(flag)), "{image}");
+    }
+}
+
+fn workload(image: &str, replaced: Option<&str>) -> Value {
+    json!({"apiVersion": "apps/v1", "kind": "Deployment",
+        "metadata": {"name": "web", "annotations": {REPLACED_IMAGES: replaced}},
+        "spec": {"template": {"spec": {"containers": [{"name": "main", "image": image}]}}}})
+}
+
+#[test]
+fn a_tag_from_before_an_update_has_the_digest_that_the_update_recorded() {
+    let bare = workload("a:x", None);
+    let writes = [
+        entry(10, Action::Created, &bare),
+        entry(15, Action::Changed, &bare),
+        entry(20, Action::Changed, &bare),
+    ];
+    let live = workload("a:x@sha256:2", Some(r#"{"a:x": "a:x@sha256:1"}"#));
+
+    let templates = templates_of(&writes, Some(live), at(0));
+
+    let found: Vec<_> =
+        templates.iter().map(|own| (own.run.image.as_str(), own.run.period.clone())).collect();
+    assert_eq!(found, [("a:x@sha256:2", at(20)..Timestamp::MAX), ("a:x@sha256:1", at(10)..at(20))]);
+}
+
+#[test]
+fn an_image_has_used_nothing_unless_a_pod_has_started_it_or_pods_are_unknown() {
+    let pod = |id: &str| {
+        json!({"metadata": {"name": "web-1", "creationTimestamp": at(20)},
+            "spec": {"containers": [{"name": "main", "image": "a:2"}]},
+            "status": {"containerStatuses": [{"name": "main", "containerID": id}]}})
+    };
+    let writes = [entry(20, Action::Changed, &workload("a:1", None))];
+    let templates = templates_of(&writes, Some(workload("a:2", None)), at(0));
+
+    for (case, container_id, known_since, has_run) in [
+        ("a failed pull", Some(""), 19, false),
+        ("a failed pull, with a short history", Some(""), 30, false),
+        ("a started container", Some("containerd://1"), 19, true),
+        ("no pod", None, 19, false),
+        ("no pod, with a short history", None, 30, true),
+    ] {
+        let all = container_id.map(|id| (pod(id), Timestamp::MAX)).into_iter().collect();
+        let runs = Pods { all, known_since: at(known_since) }.runs_of(&templates[0]);
+        assert_eq!(!runs.is_empty(), has_run, "{case}");
+    }
+}
