@@ -1,13 +1,14 @@
 //! `isopod compose`: gives the crate `compose` its cluster, and the images and containers of this machine's node.
 
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use compose::{Container, Login, Runtime};
 use cri::Cri;
 use cri::api::AuthConfig;
 use image_name::ImageName;
+use image_transfer::NodeImages;
 use node::{compose_init, images};
 use serde_json::Value;
 
@@ -83,61 +84,17 @@ fn full_name(image: &str) -> Result<String> {
     ImageName::new(image).full().with_context(|| format!("{image:?} is not an image's name"))
 }
 
-/// Empty if the image lacks the file. A link out of the image would lead to this machine's.
-fn read_inside(root: &Path, file: &str) -> Result<String> {
-    let path = match root.join(file).canonicalize() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(String::new()),
-        path => path?,
-    };
-    ensure!(
-        path.starts_with(root) && path.is_file(),
-        "/{file} is not a plain file of the image. Use numbers"
-    );
-    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
-}
-
 impl Containerd {
     async fn ctr(&self, arguments: &[&str]) -> Result<Vec<u8>> {
         let output = images::ctr(&self.socket)?.args(arguments).output().await.context("run ctr")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(output.stdout)
     }
-
-    /// The CRI learns of a new name a moment later. Returns whether it did.
-    async fn wait_for_name(&self, image: &str, id: &str) -> Result<bool> {
-        for _ in 0..50 {
-            if self.id(image).await?.is_some_and(|known| known.ends_with(id)) {
-                return Ok(true);
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
-        Ok(false)
-    }
 }
 
 impl Runtime for Containerd {
-    async fn id(&self, image: &str) -> Result<Option<String>> {
-        Ok(self.cri.image_status(&full_name(image)?).await?.map(|image| image.id))
-    }
-
-    async fn inspect(&self, image: &str) -> Result<Option<(String, Value)>> {
-        let Some(id) = self.id(image).await? else { return Ok(None) };
-        // The CRI's description of an image leaves out its health check.
-        let config = serde_json::from_slice(&self.ctr(&["content", "get", &id]).await?)?;
-        Ok(Some((id, config)))
-    }
-
-    async fn accounts(&self, image: &str) -> Result<[String; 2]> {
-        let id = self.id(image).await?.context("the image is gone")?;
-        let root = self.run_dir.canonicalize()?.join(format!("image-{}", std::process::id()));
-        let target = root.to_string_lossy();
-        std::fs::create_dir_all(&root)?;
-
-        self.ctr(&["images", "mount", &id, &target]).await?;
-        let [users, groups] = ["etc/passwd", "etc/group"].map(|file| read_inside(&root, file));
-        self.ctr(&["images", "unmount", "--rm", &target]).await?;
-        std::fs::remove_dir(&root)?;
-        Ok([users?, groups?])
+    fn images(&self) -> NodeImages {
+        NodeImages::at_socket(&self.socket)
     }
 
     async fn provide_helper(&self) -> Result<()> {
@@ -166,20 +123,6 @@ impl Runtime for Containerd {
         // Podman would save an image that it built under a short name as localhost/NAME.
         image_transfer::import_here(&self.socket, &found.save(Some(image))?).await?;
         Ok(true)
-    }
-
-    async fn registry_digest(&self, image: &str) -> Result<Option<String>> {
-        let name = full_name(image)?;
-        let repository = ImageName::new(&name).repository();
-        let names = self.cri.image_status(&name).await?.context("the image is gone")?.repo_digests;
-        let digests = names.iter().filter_map(|name| name.strip_prefix(repository)?.strip_prefix('@'));
-        Ok(digests.min().map(str::to_owned))
-    }
-
-    async fn tag(&self, id: &str, name: &str) -> Result<()> {
-        self.ctr(&["images", "tag", "--force", id, &full_name(name)?]).await?;
-        ensure!(self.wait_for_name(name, id).await?, "the runtime does not list the new name {name}");
-        Ok(())
     }
 
     async fn release(&self, id: &str, tags: &[&str]) -> Result<bool> {

@@ -71,12 +71,12 @@ impl update::UserLogins for DockerLogins {
 
     async fn image_id(&self, node: &str, image: &str) -> Result<Option<String>> {
         let Some(runtime) = self.0.runtime(node) else { return Ok(None) };
-        runtime.id(image).await
+        runtime.images().id(image).await
     }
 
     async fn tag(&self, node: &str, image: &str, name: &str) -> Result<()> {
         let Some(runtime) = self.0.runtime(node) else { return Ok(()) };
-        let id = runtime.id(image).await?.ok_or_else(|| anyhow::anyhow!("the node lacks {image}"))?;
-        runtime.tag(&id, name).await
+        let id = runtime.images().id(image).await?.ok_or_else(|| anyhow::anyhow!("the node lacks {image}"))?;
+        runtime.images().tag(&id, name).await
     }
 }

@@ -12,6 +12,7 @@ use crate::sandbox::path_with;
 const COMPOSE: &str = r#"#!/bin/sh
 case "$*" in
   *version*) echo 2.40.0 ;;
+  volume*) ;;
   *--services) echo "$SERVICES" ;;
   *) printf %s "$PROJECT" ;;
 esac

@@ -14,6 +14,7 @@
 
 #![forbid(unsafe_code)]
 
+mod accounts;
 mod archive;
 mod catalog;
 mod commands;
@@ -25,10 +26,11 @@ mod runtime;
 #[cfg(test)]
 mod tests;
 
+pub use accounts::Accounts;
 pub use archive::Archive;
 pub use archive::compression::unpacked;
 pub use catalog::Catalog;
 pub use commands::{Cluster, Sockets, import_here};
-pub use inspection::read_configuration;
+pub use inspection::{NodeImages, read_configuration};
 pub use node::{Config, Node};
 pub use protocol::CATALOG_PATH;

@@ -67,6 +67,13 @@ pub enum Call {
     /// Does for a name what the start of a container does. Answered with the [`Stored`] image.
     Confirm(String),
     Remove(String),
+    /// Answered with the [`Accounts`](crate::Accounts) of the image with this ID.
+    Accounts(Digest),
+    /// Gives the image with this ID a further full name, on this node alone.
+    Tag {
+        id: Digest,
+        name: String,
+    },
 }
 
 #[derive(Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! The images in one container runtime.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{ChildStdin, Command};
 
+use crate::accounts;
 use crate::image::{Blob, Digest, Variant, full_name};
 use crate::protocol::{Call, Inventory, PART_BYTES, STALL_LIMIT, Stored, UNPACK_LIMIT, Upload, within};
 
@@ -40,6 +42,11 @@ impl Runtime {
                 json!(self.find(name).await?.context("the runtime does not list the image")?)
             }
             Call::Remove(name) => self.remove(name).await.map(|()| json!(null))?,
+            // In a task of its own, so that the image is unmounted even if the caller hangs up.
+            Call::Accounts(id) => {
+                json!(erased::spawn(accounts::read(self.cri.socket().to_owned(), id.clone())).await??)
+            }
+            Call::Tag { id, name } => self.tag(id, name).await.map(|()| json!(null))?,
         };
         Ok(answer.to_string().into())
     }
@@ -57,7 +64,7 @@ impl Runtime {
         Ok(self.cri.version().await?.runtime_name)
     }
 
-    async fn find(&self, name: &str) -> Result<Option<Stored>> {
+    pub async fn find(&self, name: &str) -> Result<Option<Stored>> {
         Ok(self.cri.image_status(name).await?.map(stored))
     }
 
@@ -114,6 +121,12 @@ impl Runtime {
         Ok(())
     }
 
+    async fn tag(&self, id: &Digest, name: &str) -> Result<()> {
+        ensure!(full_name(name)? == name, "{name} is not a full name");
+        run_ctr(self.cri.socket(), &["images", "tag", "--force", id.as_str(), name]).await?;
+        self.wait_for(name, Some(id.as_str())).await
+    }
+
     /// Removes a name, and an image with its last tag.
     async fn remove(&self, name: &str) -> Result<()> {
         ensure!(name != self.sandbox_image, "no pod can start without {name}");
@@ -154,6 +167,15 @@ impl Runtime {
         }
         bail!("the runtime does not show the change of {name}")
     }
+}
+
+/// Runs `ctr` on the runtime at `socket`, and fails with its message.
+pub async fn run_ctr(socket: &Path, arguments: &[&str]) -> Result<()> {
+    let mut command = Command::from(ctr::command(socket));
+    let output = within(STALL_LIMIT, command.args(arguments).kill_on_drop(true).output()).await;
+    let output = output.context("run ctr, which comes with containerd")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 fn stored(image: cri::api::Image) -> Stored {

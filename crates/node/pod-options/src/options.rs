@@ -49,6 +49,9 @@ pub struct Options {
     /// whose [`NAMESERVERS`](crate::NAMESERVERS) to ask.
     #[serde(skip_serializing_if = "Not::not")]
     pub await_address: bool,
+    /// As `allowPrivilegeEscalation: false`, which the API refuses for a privileged container.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub no_new_privileges: bool,
 }
 
 impl Options {
@@ -79,6 +82,7 @@ impl Options {
             ulimits: lowered,
             quick_restarts: self.quick_restarts,
             await_address: self.await_address,
+            no_new_privileges: self.no_new_privileges,
             ..Options::default()
         };
         *self != harmless

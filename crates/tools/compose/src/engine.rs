@@ -1,24 +1,43 @@
-//! Builds images and finds volumes, through the commands of Docker or Podman.
+//! Runs the commands of Docker or Podman, and builds images with them.
 
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read;
-use serde_json::Value;
 
 use crate::child_input::allow_unread;
 use crate::file::{Build, FileDefinition, Project};
 use crate::source::Source;
+use crate::time_limit::output_within;
 
+/// How long an engine may take to answer a question. Docker may have to start first.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const NO_ANSWER: &str = "no answer";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Engine(&'static str);
 
+impl std::fmt::Display for Engine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(if *self == Engine::DOCKER { "Docker" } else { "Podman" })
+    }
+}
+
 impl Engine {
+    pub const DOCKER: Engine = Engine("docker");
+    pub const PODMAN: Engine = Engine("podman");
+    pub const ALL: [Engine; 2] = [Engine::DOCKER, Engine::PODMAN];
+
+    pub fn program(self) -> &'static str {
+        self.0
+    }
+
     /// The first that answers.
     pub fn find() -> Result<Engine> {
         let mut failures = String::new();
-        for engine in [Engine("docker"), Engine("podman")] {
+        for engine in Engine::ALL {
             match engine.output(&["version"]) {
                 Ok(_) => return Ok(engine),
                 Err(error) => failures += &format!("\n  {error:#}"),
@@ -27,8 +46,24 @@ impl Engine {
         anyhow::bail!("neither Docker nor Podman answers (apt-get install podman):{failures}")
     }
 
-    fn output(&self, arguments: &[&str]) -> Result<String> {
-        let output = Command::new(self.0).args(arguments).output().context(self.0)?;
+    /// Whether the engine runs although a question has failed with `error`. Docker's command may be installed alone.
+    pub fn seems_to_run(&self, error: &anyhow::Error) -> bool {
+        // A directory in `PATH` that is closed to this user also denies the permission.
+        if error.is::<std::io::Error>() {
+            return false;
+        }
+
+        let text = format!("{error:#}").to_lowercase();
+        text.contains("permission denied") || text.contains(NO_ANSWER) || self.output(&["version"]).is_ok()
+    }
+
+    /// Runs one of the engine's commands, and returns what it has printed.
+    pub fn output(&self, arguments: &[&str]) -> Result<String> {
+        let mut command = Command::new(self.0);
+        command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let output = output_within(command.spawn().context(self.0)?, String::new(), ANSWER_TIMEOUT)?;
+        let output = output.with_context(|| format!("{}: {NO_ANSWER} within {ANSWER_TIMEOUT:?}", self.0))?;
+
         ensure!(output.status.success(), "{}: {}", self.0, String::from_utf8_lossy(&output.stderr).trim());
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
@@ -56,28 +91,6 @@ impl Engine {
         }
         ensure!(child.wait()?.success(), "{} build failed", self.0);
         Ok(())
-    }
-
-    pub fn volumes(&self) -> Result<Vec<String>> {
-        Ok(self.output(&["volume", "ls", "--quiet"])?.lines().map(str::to_owned).collect())
-    }
-
-    /// The directory of a volume that no running container uses.
-    pub fn idle_volume(&self, name: &str) -> Result<String> {
-        let users = self.output(&["ps", "--quiet", "--filter", &format!("volume={name}")])?;
-        ensure!(
-            users.is_empty(),
-            "a running container uses the volume {name}. Stop it first: {} compose stop",
-            self.0
-        );
-
-        let volumes: Value = serde_json::from_str(&self.output(&["volume", "inspect", "--", name])?)?;
-        let volume = &volumes[0];
-        ensure!(
-            volume["Driver"] == "local" && !volume.has("Options.device"),
-            "the volume {name} is not a plain directory, so it cannot be copied"
-        );
-        Ok(volume.text("Mountpoint").to_owned())
     }
 }
 

@@ -64,7 +64,6 @@ pub struct Service {
     pub labels: BTreeMap<String, String>,
     pub links: Vec<String>,
     pub mem_limit: Scalar,
-    pub mem_reservation: Scalar,
     pub network_mode: String,
     pub networks: BTreeMap<String, Option<Membership>>,
     pub pid: String,
@@ -185,8 +184,6 @@ pub struct Limits {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Reservations {
-    pub cpus: Scalar,
-    pub memory: Scalar,
     pub devices: Vec<GpuRequest>,
 }
 

@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result, ensure};
 use api::value::Read;
 use erased::Sort;
+use image_transfer::NodeImages;
 use serde_json::{Value, json};
 
 use crate::engine::Engine;
 use crate::file::{Build, Project, Service};
-use crate::login;
-use crate::machine::Runtime;
+use crate::machine::{NEEDS_NODE, Runtime};
 use crate::model::{Image, Launch, Settings};
+use crate::node_images::Images;
+use crate::pins;
 use crate::selection::Services;
 use crate::source::Source;
 
@@ -93,32 +95,39 @@ pub async fn build(
     Ok(())
 }
 
-pub async fn pull(runtime: &impl Runtime, image: &str) -> Result<()> {
-    // A locked key store must not keep public images away.
-    let login = login::find(image).await.unwrap_or_else(|error| {
-        terminal::note!("note: {image} is pulled without a login: {error:#}");
-        None
-    });
-    runtime.pull(image, login).await
-}
-
 /// After a restore or a move, a node has an image only under its pin, if at all. Without its first name, `up` would
 /// fetch or build another version for the same data.
-async fn restore_name(runtime: &impl Runtime, image: &str, pinned: &str, may_pull: bool) -> Result<()> {
-    if may_pull && pinned.contains('@') && runtime.id(pinned).await?.is_none() {
-        terminal::note!("pulling {pinned}");
-        pull(runtime, pinned)
+async fn restore_name(
+    images: &Images<'_, impl Runtime>,
+    image: &str,
+    pinned: &str,
+    may_pull: bool,
+) -> Result<()> {
+    if may_pull && pinned.contains('@') && !images.has(pinned).await? {
+        images
+            .pull(pinned)
             .await
             .context("pull the version that the service ran; --pull takes the newest")?;
     }
-    match runtime.id(pinned).await? {
-        Some(id) => runtime.tag(&id, image).await,
+    match images.on_node.id(pinned).await? {
+        Some(id) => images.on_node.tag(&id, image).await,
         None => Ok(()),
     }
 }
 
+/// Whether `settings` describe and pin each image of `part`, and no new image is demanded.
+pub fn need_no_node(part: &Project, refresh: &Refresh, settings: &Settings) -> bool {
+    part.services.iter().all(|(name, service)| {
+        let image = part.image_of(name);
+        let is_pinned = settings.pins.contains_key(&image) || pins::is_pin(&image);
+        let is_renewed =
+            refresh.is_asked_for(service) || matches!(refresh.policy(service), "always" | "build");
+        settings.images.contains_key(&image) && is_pinned && !is_renewed
+    })
+}
+
 /// For a dry run: a sentence for each image that [`provide`] would fetch or build.
-pub async fn pending(runtime: &impl Runtime, part: &Project, refresh: &Refresh) -> Result<Vec<String>> {
+pub async fn pending(on_node: &NodeImages, part: &Project, refresh: &Refresh) -> Result<Vec<String>> {
     let mut steps = Vec::new();
     for (name, service) in &part.services {
         let image = part.image_of(name);
@@ -127,7 +136,7 @@ pub async fn pending(runtime: &impl Runtime, part: &Project, refresh: &Refresh) 
             false => ("Fetch", refresh.policy(service) == "always"),
         };
 
-        if runtime.id(&image).await?.is_none() {
+        if on_node.id(&image).await?.is_none() {
             steps.push(format!("{verb} the image {image} for {name}."));
         } else if is_renewed {
             steps.push(format!("{verb} the image {image} again, and update {name} if the image is new."));
@@ -136,15 +145,19 @@ pub async fn pending(runtime: &impl Runtime, part: &Project, refresh: &Refresh) 
     Ok(steps)
 }
 
+/// Gets the images of the `chosen` services onto the node.
 pub async fn provide(
-    runtime: &impl Runtime,
+    images: &Images<'_, impl Runtime>,
     source: &Source,
     project: &Project,
     chosen: &Services,
     refresh: &Refresh,
     settings: &Settings,
 ) -> Result<()> {
-    runtime.provide_helper().await?;
+    if let Some(runtime) = images.runtime {
+        runtime.provide_helper().await?;
+    }
+
     let mut done = Vec::new();
     for (name, service) in in_build_order(project, chosen) {
         let image = project.image_of(name);
@@ -155,29 +168,29 @@ pub async fn provide(
         let policy = refresh.policy(service);
         let providing = async {
             if let Some(pinned) = settings.pins.get(&image)
-                && runtime.id(&image).await?.is_none()
+                && !images.has(&image).await?
             {
-                restore_name(runtime, &image, pinned, !matches!(policy, "always" | "never")).await?;
+                restore_name(images, &image, pinned, !matches!(policy, "always" | "never")).await?;
             }
 
-            let is_present = runtime.id(&image).await?.is_some();
+            let is_present = images.has(&image).await?;
             if let Some(recipe) = service.build.as_ref().filter(|_| refresh.builds(service)) {
                 if !is_present || refresh.build || policy == "build" {
+                    let runtime = images.runtime.with_context(|| format!("builds {NEEDS_NODE}"))?;
                     build(runtime, source, project, recipe, &image).await?;
                 }
                 return Ok(());
             }
 
             // Docker's copy comes before the registry's: it is the version that wrote the project's data.
-            if policy != "always"
-                && (is_present || runtime.load(&image).await? && runtime.inspect(&image).await?.is_some())
-            {
+            if policy != "always" && (is_present || load(images, &image).await?) {
                 return Ok(());
             }
             ensure!(!service.image.is_empty(), "the node lacks it, and --no-build is set");
             ensure!(policy != "never", "the node lacks it, and the pull policy is never");
-            terminal::note!("pulling {image}");
-            pull(runtime, &image).await
+            images.pull(&image).await?;
+            ensure!(images.has(&image).await?, "the node does not list it after the pull");
+            Ok(())
         };
         providing.await.with_context(|| format!("service {name}: image {image}"))?;
         done.extend([image, service.image.clone()]);
@@ -185,15 +198,24 @@ pub async fn provide(
     Ok(())
 }
 
+/// Copies an image from this machine's Docker or Podman, if the node is here too. Returns whether the node has it then.
+async fn load(images: &Images<'_, impl Runtime>, image: &str) -> Result<bool> {
+    let Some(runtime) = images.runtime else { return Ok(false) };
+    Ok(runtime.load(image).await? && images.has(image).await?)
+}
+
 /// Updates `images` with those of the project's images that the node has.
 pub async fn inspect(
-    runtime: &impl Runtime,
+    on_node: &NodeImages,
     project: &Project,
     images: &mut BTreeMap<String, Image>,
 ) -> Result<()> {
     for (name, service) in &project.services {
         let reference = project.image_of(name);
-        let Some((id, config)) = runtime.inspect(&reference).await? else { continue };
+        let Some(id) = on_node.id(&reference).await? else { continue };
+        let config = on_node.configuration(&id).await;
+        let config = config.with_context(|| format!("read the configuration of {reference}"))?;
+
         let image = images.entry(reference.clone()).or_default();
         let earlier = std::mem::replace(image, describe(id, &config));
         // Other services may run the same image as other users.
@@ -202,18 +224,21 @@ pub async fn inspect(
             image.groups = earlier.groups;
         }
 
-        let accounts =
-            service.user.split_terminator(':').chain(service.group_add.iter().map(|group| &*group.0));
-        let names: Vec<&str> =
-            accounts.filter(|name| *name != "root" && name.parse::<u32>().is_err()).collect();
-        if !names.is_empty() {
-            let [users, groups] =
-                runtime.accounts(&reference).await.with_context(|| format!("service {name}: user"))?;
-            image.users.extend(numbers(&users, &names));
-            image.groups.extend(numbers(&groups, &names));
+        let (user, group) = service.user.split_once(':').unwrap_or((&service.user, ""));
+        let groups: Vec<&str> = service.group_add.iter().map(|group| &*group.0).chain([group]).collect();
+        if needs_lookup(user, &image.users) || groups.iter().any(|group| needs_lookup(group, &image.groups)) {
+            let accounts =
+                on_node.accounts(&image.id).await.with_context(|| format!("service {name}: user"))?;
+            image.users.extend(numbers(&accounts.users, &[user]));
+            image.groups.extend(numbers(&accounts.groups, &groups));
         }
     }
     Ok(())
+}
+
+/// Whether the number of a user or group is neither obvious nor `known`.
+fn needs_lookup(name: &str, known: &BTreeMap<String, u32>) -> bool {
+    !matches!(name, "" | "root") && name.parse::<u32>().is_err() && !known.contains_key(name)
 }
 
 /// The first entry of a name counts, so it comes last.
@@ -279,6 +304,23 @@ mod tests {
         service["image"] = json!("app");
         let project = testing::project(json!({"name": "shop", "services": {"a": service}}));
         crate::convert::convert(&project, &facts).units.remove(0).manifest
+    }
+
+    #[test]
+    fn only_images_that_an_earlier_up_has_pinned_need_no_node() {
+        let settings =
+            testing::typed(json!({"images": {"pinned": {}, "loose": {}}, "pins": {"pinned": "pinned@a"}}));
+        let refresh = Refresh { build: false, no_build: false, pull: PullPolicy::Policy };
+
+        for (service, is_enough) in [
+            (json!({"image": "pinned"}), true),
+            (json!({"image": "pinned", "pull_policy": "always"}), false),
+            (json!({"image": "loose"}), false),
+            (json!({"image": "new"}), false),
+        ] {
+            let project = testing::project(json!({"services": {"db": service}}));
+            assert_eq!(need_no_node(&project, &refresh, &settings), is_enough, "{service}");
+        }
     }
 
     #[test]

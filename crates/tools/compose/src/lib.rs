@@ -15,6 +15,7 @@
 //! - The same file gives the same revision in every release, so an upgrade restarts nothing.
 //! - Only objects with the project's label are deleted. Services' claims are deleted only by `down --volumes`, `rm -v`
 //!   and `up -V`.
+//! - No service starts without its image's volumes, or on an empty volume beside Docker's (`cluster/copies.rs`).
 //! - A site whose Ingress a user has deleted is published again only by a `--host`.
 
 #![forbid(unsafe_code)]
@@ -26,6 +27,7 @@ mod container;
 mod convert;
 mod encoding;
 mod engine;
+mod engine_volumes;
 mod entry_points;
 mod file;
 mod images;
@@ -35,6 +37,7 @@ mod login;
 mod machine;
 mod model;
 mod names;
+mod node_images;
 mod object;
 mod pins;
 mod selection;

@@ -1,7 +1,7 @@
 //! What the command needs of the program around it.
 
 use anyhow::Result;
-use serde_json::Value;
+use image_transfer::NodeImages;
 
 use crate::container::Container;
 use crate::login::Login;
@@ -31,14 +31,7 @@ pub trait Machine {
 
 /// A node's images and containers. Names are as a Compose file has them.
 pub trait Runtime {
-    /// An image's ID; `None` if the node lacks it.
-    fn id(&self, image: &str) -> impl Future<Output = Result<Option<String>>>;
-
-    /// An image's ID and its configuration in OCI's format; `None` if the node lacks it.
-    fn inspect(&self, image: &str) -> impl Future<Output = Result<Option<(String, Value)>>>;
-
-    /// An image's `/etc/passwd` and `/etc/group`.
-    fn accounts(&self, image: &str) -> impl Future<Output = Result<[String; 2]>>;
+    fn images(&self) -> NodeImages;
 
     /// Imports the image of `compose-init`. A node does so only once a pod waits for it, and not into an external runtime.
     fn provide_helper(&self) -> impl Future<Output = Result<()>>;
@@ -47,12 +40,6 @@ pub trait Runtime {
 
     /// Copies an image from Docker or Podman, and returns whether either has it.
     fn load(&self, image: &str) -> impl Future<Output = Result<bool>>;
-
-    /// The digest by which the image's registry knows it; `None` unless it was pulled from there.
-    fn registry_digest(&self, image: &str) -> impl Future<Output = Result<Option<String>>>;
-
-    /// Gives the image with this ID a further full name.
-    fn tag(&self, id: &str, name: &str) -> impl Future<Output = Result<()>>;
 
     /// Takes these tags from the image with this ID, unless a container uses it. An image without other tags is removed.
     /// Returns whether it was.

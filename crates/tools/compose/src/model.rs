@@ -57,6 +57,8 @@ pub struct Facts {
     /// The address at which pods reach their node.
     pub host_gateway: Option<String>,
     pub node_architecture: Option<String>,
+    /// The node's memory in bytes.
+    pub node_memory: Option<u64>,
     /// The internal addresses of all nodes.
     pub node_addresses: Vec<String>,
     pub service_ranges: Vec<ipnet::IpNet>,
@@ -74,6 +76,8 @@ pub struct Facts {
     pub bound_files: BTreeSet<String>,
     /// By service: the pinned image that it keeps in place of its tag's.
     pub kept_images: BTreeMap<String, String>,
+    /// The services that run the present image of their tag, without a pin.
+    pub running_by_tag: BTreeSet<String>,
     /// The workloads that the project's services have now.
     pub workloads: Vec<Workload>,
     /// The IDs of the images that earlier commands have pinned, by their pins.
@@ -84,6 +88,11 @@ impl Facts {
     /// The container runtime of the project's node, if that is on this machine and this user can reach it.
     pub fn runtime<M: Machine>(&self, machine: &M) -> Option<M::Runtime> {
         machine.runtime(self.settings.node.as_deref().filter(|_| self.is_local)?)
+    }
+
+    /// Whether the project in `namespace` has this claim now.
+    pub fn has_claim(&self, namespace: &str, claim: &str) -> bool {
+        self.volumes.iter().any(|volume| volume.namespace == namespace && volume.claim == claim)
     }
 
     /// Whether this Ingress of a Traefik label is missing although an earlier `up` may have created it. It may have had
@@ -157,6 +166,8 @@ pub struct Anonymous {
     pub target: String,
     /// The ID of the service's image, or its name if it was not inspected.
     pub image: String,
+    /// Whether each replica has a directory of its own in the claim.
+    pub is_per_replica: bool,
 }
 
 #[derive(Debug, Default)]

@@ -16,6 +16,8 @@ pub const CONDITIONS: &str = "compose.isopod.io/conditions";
 pub const ADDRESS_PREFIX: &str = "address.compose.isopod.io/";
 /// On the namespace, before the name of a workload: its image and its [`TAGGED_IMAGE`] at `down`, with a space between.
 pub const IMAGE_PREFIX: &str = "image.compose.isopod.io/";
+/// On the namespace, before the name of a claim: when the user last removed that volume, as an RFC 3339 time.
+pub const REMOVED_PREFIX: &str = "removed.compose.isopod.io/";
 /// On the claim of an anonymous volume: the image of its service at the last `up`.
 pub const LAST_IMAGE: &str = "compose.isopod.io/last-image";
 /// On a claim that `down --volumes` keeps.
@@ -43,6 +45,16 @@ pub fn object_name(text: &str) -> String {
         name if name.len() > NAME_BYTES_MAX => format!("{}-{}", &name[..NAME_BYTES_MAX - 11], digest(text)),
         name => name.to_owned(),
     }
+}
+
+/// The claim of the anonymous volume that a service has at `target`.
+pub fn anonymous_claim(service: &str, target: &str) -> String {
+    format!("{}-{}", object_name(service), digest(target))
+}
+
+/// The claim of that volume if the service has several replicas. Each has a directory there, named by its number from 0.
+pub fn replicas_claim(service: &str, target: &str) -> String {
+    anonymous_claim(service, &format!("replicas {target}"))
 }
 
 /// The service of an anonymous volume, whose claim is named after that service and a [`digest`].

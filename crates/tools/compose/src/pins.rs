@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
 use api::value::Write;
+use image_transfer::NodeImages;
 use serde_json::Value;
 
-use crate::machine::Runtime;
 use crate::model::Settings;
 use crate::names::object_name;
 
@@ -41,13 +41,13 @@ pub fn retire_others(settings: &mut Settings, references: &BTreeSet<String>) {
 
 /// Pins these images of `settings`. A dry run gives the node's images no new tags.
 pub async fn update(
-    runtime: &impl Runtime,
+    on_node: &NodeImages,
     settings: &mut Settings,
     references: &BTreeSet<String>,
     is_dry_run: bool,
 ) -> Result<()> {
     for (pinned, id) in std::mem::take(&mut settings.replaced) {
-        if runtime.id(&pinned).await?.is_some() {
+        if on_node.id(&pinned).await?.is_some() {
             settings.replaced.insert(pinned, id);
         }
     }
@@ -55,7 +55,7 @@ pub async fn update(
     for reference in references.iter().filter(|reference| !reference.contains('@')) {
         let Some(image) = settings.images.get(reference) else { continue };
         if let Some(earlier) = settings.pins.get(reference)
-            && let Some(id) = runtime.id(earlier).await?
+            && let Some(id) = on_node.id(earlier).await?
         {
             // Another name for the same image would restart the service.
             if id == image.id {
@@ -64,7 +64,7 @@ pub async fn update(
             settings.replaced.insert(earlier.clone(), id);
         }
 
-        let pinned = pin(runtime, &settings.project, reference, &image.id, is_dry_run).await;
+        let pinned = pin(on_node, &settings.project, reference, &image.id, is_dry_run).await;
         let pinned = pinned.with_context(|| format!("pin the image {reference}"))?;
         tracing::debug!(reference, pinned, "pinned an image");
         settings.replaced.remove(&pinned);
@@ -74,19 +74,19 @@ pub async fn update(
 }
 
 async fn pin(
-    runtime: &impl Runtime,
+    on_node: &NodeImages,
     project: &str,
     reference: &str,
     id: &str,
     is_dry_run: bool,
 ) -> Result<String> {
-    if let Some(digest) = runtime.registry_digest(reference).await? {
+    if let Some(digest) = on_node.registry_digest(reference).await? {
         return Ok(format!("{reference}@{digest}"));
     }
 
     let tag = format!("{}:{:.12}", local_repository(project, reference), id.trim_start_matches("sha256:"));
     if !is_dry_run {
-        runtime.tag(id, &tag).await?;
+        on_node.tag(id, &tag).await?;
     }
     Ok(tag)
 }

@@ -1,11 +1,11 @@
-//! Bounds the wait for Compose. A few nested YAML aliases keep its parser busy until the machine's memory is full.
+//! Bounds the wait for Compose and the engines. A few nested YAML aliases keep Compose's parser busy until the machine's memory is full.
 
 use std::io::Write;
 use std::process::{Child, Output};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -15,24 +15,31 @@ use crate::child_input::allow_unread;
 pub const PARSER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Writes `input` to Compose, if its standard input is a pipe, and waits for its end. It is killed after `limit`.
-pub fn finish(mut compose: Child, input: String, limit: Duration) -> Result<Output> {
-    let pid = i32::try_from(compose.id())?;
+pub fn finish(compose: Child, input: String, limit: Duration) -> Result<Output> {
+    output_within(compose, input, limit).context("run Compose")?.with_context(|| {
+        format!(
+            "Compose has not read the project within {} seconds. Look for YAML aliases that nest deeply, and for an \
+             include that does not answer",
+            limit.as_secs()
+        )
+    })
+}
+
+/// As [`finish`], for any program. `None` if it was killed after `limit`.
+pub fn output_within(mut child: Child, input: String, limit: Duration) -> Result<Option<Output>> {
+    let pid = i32::try_from(child.id())?;
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
-        let written = compose.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
-        let output = compose.wait_with_output();
+        let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
+        let output = child.wait_with_output();
         sender.send(allow_unread(written).and(output)).ok();
     });
 
     let Ok(output) = receiver.recv_timeout(limit) else {
         kill_with_descendants(pid);
-        bail!(
-            "Compose has not read the project within {} seconds. Look for YAML aliases that nest deeply, and for an \
-             include that does not answer",
-            limit.as_secs()
-        );
+        return Ok(None);
     };
-    output.context("run Compose")
+    Ok(Some(output?))
 }
 
 /// `docker compose` parses in a child process. A process group of its own would keep Ctrl-C from both.

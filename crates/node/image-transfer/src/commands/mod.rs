@@ -1,7 +1,7 @@
 //! What `isopod images` does.
 
 mod delete;
-mod link;
+pub mod link;
 mod list;
 mod load;
 mod temporary;
@@ -209,7 +209,7 @@ fn shorten(mut lines: Vec<String>, last: impl FnOnce(String) -> String) -> Vec<S
     lines
 }
 
-fn socket_link(node: String, socket: &Path, sandbox_image: &str) -> Link {
+pub fn socket_link(node: String, socket: &Path, sandbox_image: &str) -> Link {
     Link { node, way: Way::Socket(Box::new(Runtime::new(&socket.to_string_lossy(), sandbox_image))) }
 }
 

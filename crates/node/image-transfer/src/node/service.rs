@@ -97,7 +97,7 @@ impl Node {
                 self.forget(name).await;
                 self.release_replaced(name).await;
             }
-            Call::List | Call::Missing(_) | Call::Read { .. } => {}
+            Call::List | Call::Missing(_) | Call::Read { .. } | Call::Accounts(_) | Call::Tag { .. } => {}
         }
         self.runtime.answer(call).await
     }

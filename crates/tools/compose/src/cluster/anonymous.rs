@@ -6,11 +6,12 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use terminal::{command, print_line};
 
 use super::project::Namespace;
-use super::{changes, power, sharing};
+use super::{changes, copies, power, sharing, state};
 use crate::file::Project;
-use crate::model::Anonymous;
+use crate::model::{Anonymous, Plan, Settings};
 use crate::names::{EXTERNAL, VOLUME_NAME, object_name, owner_of_anonymous};
-use crate::object::{Meta, mounts_claim, service_of};
+use crate::object::{Meta, image_in, mounts_claim, mounts_in, service_of, volumes_in};
+use crate::pins;
 use crate::selection::Services;
 
 /// The workload that a claim is an anonymous volume of. `file` rules out named volumes that look like one.
@@ -24,8 +25,8 @@ pub fn owner<'a>(claim: &'a PersistentVolumeClaim, file: Option<&Project>) -> Op
 /// The note for the user if the volume was `last_used` by another image. `last_used` is empty if the claim
 /// records no image.
 pub fn note_of_new_image(volume: &Anonymous, last_used: &str) -> Option<String> {
-    let Anonymous { service, target, image } = volume;
-    // Only root on the node learns an image's ID, and an ID cannot be compared with a name.
+    let Anonymous { service, target, image, .. } = volume;
+    // A claim may record only the image's name, which cannot be compared with an ID.
     let is_comparable =
         !last_used.is_empty() && last_used.starts_with("sha256:") == image.starts_with("sha256:");
 
@@ -36,6 +37,32 @@ pub fn note_of_new_image(volume: &Anonymous, last_used: &str) -> Option<String> 
             command!("isopod compose up -V", service)
         )
     })
+}
+
+/// A sentence for each running service that loses files when it gets its anonymous volume. 0.7.0 gave no such volume to
+/// several replicas, or to a service whose image it had not inspected. `stored` are the settings before this `up`.
+pub fn lost_files(plan: &Plan, workloads: &[Workload], stored: &Settings) -> Vec<String> {
+    let mut steps = Vec::new();
+    for Anonymous { service, target, .. } in plan.claims.iter().filter_map(|claim| claim.anonymous.as_ref()) {
+        let live = workloads.iter().find(|live| service_of(live) == service && !state::is_idle(live));
+        let Some(spec) = live.map(|live| &live.template.spec) else { continue };
+
+        let is_lost = match mounts_in(spec).find(|mount| mount.mount_path == *target) {
+            Some(mount) => volumes_in(spec).any(|volume| {
+                volume.name == mount.name && volume.empty_dir.as_ref().is_some_and(|dir| dir.medium.is_none())
+            }),
+            None => !stored.images.keys().any(|reference| {
+                reference == image_in(spec) || pins::is_pin_of(image_in(spec), &stored.project, reference)
+            }),
+        };
+        if is_lost {
+            steps.push(format!(
+                "Give {service} a volume at {target}, and lose the files that it has there now. Save them first, \
+                 with isopod compose cp or exec."
+            ));
+        }
+    }
+    steps
 }
 
 /// The claims that `up -V` deletes, so that it creates them again.
@@ -111,6 +138,7 @@ impl Renewal {
         ended.retain(|pod| self.users.iter().any(|user| user.name() == pod.member()));
         changes::delete(&namespace.api, &ended).await?;
 
+        namespace.remember(copies::removal_records(&self.claims)).await?;
         self.claims.iter().for_each(|claim| print_line!("removing the volume {}", claim.name()));
         changes::delete(&namespace.api, &self.claims).await
     }
@@ -148,6 +176,33 @@ mod tests {
     }
 
     #[test]
+    fn files_are_lost_only_where_a_running_service_had_no_lasting_volume() {
+        let file = project(json!({"name": "shop", "services": {"db": {"image": "app",
+            "volumes": [{"type": "volume", "target": "/data"}]}}}));
+        let plan = crate::convert::convert(&file, &Default::default());
+
+        for (case, source, inspected, is_lost) in [
+            ("the image was unknown", None, "other", true),
+            ("the volume is new", None, "app", false),
+            ("replicas", Some(json!({"name": "v", "emptyDir": {}})), "app", true),
+            (
+                "a claim",
+                Some(json!({"name": "v", "persistentVolumeClaim": {"claimName": "db"}})),
+                "other",
+                false,
+            ),
+        ] {
+            let mounts = source.as_ref().map(|_| json!([{"name": "v", "mountPath": "/data"}]));
+            let spec = json!({"containers": [{"image": "app", "volumeMounts": mounts}], "volumes": source.as_slice()});
+            let template = json!({"metadata": {"annotations": {SERVICE_LABEL: "db"}}, "spec": spec});
+            let live = workload(json!({"spec": {"template": template}}));
+
+            let lost = lost_files(&plan, &[live], &typed(json!({"images": {inspected: {}}})));
+            assert_eq!(!lost.is_empty(), is_lost, "{case}");
+        }
+    }
+
+    #[test]
     fn a_kept_volume_is_mentioned_only_if_its_image_is_known_to_be_new() {
         for (last_used, image, is_mentioned) in [
             ("sha256:a", "sha256:b", true),
@@ -156,7 +211,12 @@ mod tests {
             ("app:1", "sha256:a", false),
             ("", "app:1", false),
         ] {
-            let volume = Anonymous { service: "web".into(), target: "/data".into(), image: image.into() };
+            let volume = Anonymous {
+                service: "web".into(),
+                target: "/data".into(),
+                image: image.into(),
+                is_per_replica: false,
+            };
             assert_eq!(note_of_new_image(&volume, last_used).is_some(), is_mentioned, "{last_used} {image}");
         }
     }

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use client::{JsonApi, Selection};
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::{self, Pod};
 use serde_json::{Value, json};
 
 use super::changes::{self, POLL_INTERVAL, explain, find_live};
-use super::project::Namespace;
+use super::project::{HELPER_NAMESPACE, Namespace};
 use crate::convert::{helper_container, helper_pod};
 use crate::file::{Project, Service};
 use crate::model::Facts;
@@ -17,6 +18,8 @@ use crate::names::digest;
 use crate::object::{Meta, Object};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// Each probe is a pod, which counts towards the node's limit.
+const PROBES_AT_ONCE: usize = 8;
 
 pub async fn check(namespace: &Namespace, project: &Project, facts: &Facts) -> Result<()> {
     let sources = sources(project);
@@ -25,14 +28,48 @@ pub async fn check(namespace: &Namespace, project: &Project, facts: &Facts) -> R
     }
 
     let node = facts.settings.node.as_deref().unwrap_or_default();
-    let pod = probe(&namespace.name, node, &sources);
+    let checking = async {
+        match mount_failure(namespace, node, &sources).await? {
+            Some(message) => bail!("{message}. Create it on the node, or copy it there"),
+            None => Ok(()),
+        }
+    };
+    checking.await.with_context(|| format!("nothing was changed: check the bind mounts on the node {node}"))
+}
+
+/// Those of `paths` that are directories on `node`.
+pub async fn existing_directories(
+    namespace: &Namespace,
+    node: &str,
+    paths: Vec<String>,
+) -> Result<Vec<String>> {
+    let mut existing = Vec::new();
+    for some in paths.chunks(PROBES_AT_ONCE) {
+        let probes = some
+            .iter()
+            .map(async |path| mount_failure(namespace, node, &[(path.as_str(), "Directory")].into()).await);
+        // All are awaited, so that each deletes its pod.
+        for (path, failure) in some.iter().zip(join_all(probes).await) {
+            existing.extend(failure?.is_none().then(|| path.clone()));
+        }
+    }
+    Ok(existing)
+}
+
+/// The kubelet's message if `node` cannot mount one of the `sources`, which are paths with their `hostPath` types.
+async fn mount_failure(
+    namespace: &Namespace,
+    node: &str,
+    sources: &BTreeMap<&str, &str>,
+) -> Result<Option<String>> {
+    let pod = probe(&namespace.name, node, sources);
     let api = &namespace.api;
     changes::delete(api, find_live::<Pod>(api, &pod).await?.as_slice()).await?;
     let pod = changes::apply(api, &pod).await?;
 
     let outcome = wait_for_mounts(api, &pod).await;
     changes::delete(api, &[pod]).await?;
-    outcome.with_context(|| format!("nothing was changed: check the bind mounts on the node {node}"))
+    outcome
 }
 
 /// The `hostPath` type of each source that is a file or a directory, as far as this machine shows that.
@@ -63,25 +100,22 @@ fn probe(project: &str, node: &str, sources: &BTreeMap<&str, &str>) -> Object {
         .collect();
 
     let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 0, "volumes": volumes});
-    // The project's own namespace may not exist yet.
-    helper_pod("kube-system", &format!("isopod-binds-{project}"), container, spec)
+    let name = format!("isopod-binds-{project}-{}", digest(&json!(sources).to_string()));
+    helper_pod(HELPER_NAMESPACE, &name, container, spec)
 }
 
-async fn wait_for_mounts(api: &JsonApi, pod: &Object) -> Result<()> {
+async fn wait_for_mounts(api: &JsonApi, pod: &Object) -> Result<Option<String>> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let about_pod = Selection::namespace(pod.namespace()).with_fields(format!("involvedObject.uid={uid}"));
     let begun = Instant::now();
     loop {
         let events = api.list_objects::<v1::Event>(&about_pod).await?;
         if let Some(event) = events.iter().find(|event| event.reason.as_deref() == Some("FailedMount")) {
-            bail!(
-                "{}. Create it on the node, or copy it there",
-                event.message.as_deref().unwrap_or_default()
-            );
+            return Ok(Some(event.message.clone().unwrap_or_default()));
         }
         // The kubelet turns to the container only when all volumes are set up.
         if events.iter().any(|event| event.involved_object.field_path.is_some()) {
-            return Ok(());
+            return Ok(None);
         }
 
         ensure!(begun.elapsed() < TIMEOUT, "it did not answer:\n{}", explain(api, pod).await);

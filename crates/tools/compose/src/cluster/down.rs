@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use terminal::{Consent, print_line};
 
 use super::project::Namespace;
-use super::{addresses, anonymous, changes, kept_images, power, sites, state};
+use super::{addresses, anonymous, changes, copies, kept_images, power, sites, state};
 use crate::file::{Project, Service};
 use crate::model::Settings;
 use crate::names::{
@@ -350,6 +350,7 @@ pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: C
 
 async fn remove(namespace: &Namespace, plan: &Removal, grace_seconds: Option<u32>) -> Result<()> {
     let mut annotations = kept_images::remembered(&plan.workloads);
+    annotations.extend(copies::removal_records(&plan.claims));
     annotations.insert(LAST_COMMAND.into(), format!("down {}", jiff::Timestamp::now()).into());
     // Whoever may not annotate the namespace can still remove services.
     if let Err(error) = namespace.remember(annotations).await {

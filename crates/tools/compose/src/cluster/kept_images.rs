@@ -8,16 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result};
 use application::Workload;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
+use image_name::ImageName;
+use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
 
 use super::project::Namespace;
+use super::state::container_status;
 use crate::file::{Project, Service};
 use crate::images::{self, Refresh};
 use crate::machine::Runtime;
 use crate::model::{Facts, Plan, Settings};
 use crate::names::{IMAGE_PREFIX, TAGGED_IMAGE, object_name};
+use crate::node_images::Images;
 use crate::object::{Meta, Object, image_in};
 use crate::pins;
+use crate::selection::Services;
 
 /// The image that a service runs, or ran before `down`.
 #[derive(Debug, PartialEq)]
@@ -71,13 +76,14 @@ impl CurrentImages {
         one_off: Option<&str>,
         settings: &Settings,
         refresh: &Refresh,
-        has_runtime: bool,
+        has_asked_node: bool,
     ) -> BTreeMap<String, String> {
         let mut kept = BTreeMap::new();
         for (name, service) in &project.services {
             let Some(current) = self.0.get(&object_name(name)) else { continue };
             let reference = project.image_of(name);
-            let tagged_now = settings.images.get(&reference).filter(|_| has_runtime).map(|image| &*image.id);
+            let tagged_now =
+                settings.images.get(&reference).filter(|_| has_asked_node).map(|image| &*image.id);
 
             if current.stays(&settings.project, &reference, tagged_now)
                 && !refresh.is_asked_for(service)
@@ -97,13 +103,13 @@ impl CurrentImages {
     }
 
     /// Writes into the planned workloads what their tags mean now.
-    pub fn record_tags(&self, project: &Project, settings: &Settings, has_runtime: bool, plan: &mut Plan) {
+    pub fn record_tags(&self, project: &Project, settings: &Settings, has_asked_node: bool, plan: &mut Plan) {
         for unit in &mut plan.units {
             let reference = project.image_of(&unit.service);
             let known = settings.images.get(&reference).map(|image| &image.id);
             let recorded = self.0.get(unit.workload.name()).and_then(|current| current.tagged.as_ref());
 
-            if let Some(id) = if has_runtime { known } else { recorded.or(known) } {
+            if let Some(id) = if has_asked_node { known } else { recorded.or(known) } {
                 unit.manifest.set_annotation(TAGGED_IMAGE, id);
             }
         }
@@ -117,7 +123,7 @@ fn of_workload(workload: &Workload) -> (&str, &str) {
 
 /// Reads what the images declare that the services of `part` keep. Only with `may_pull` does it fetch a missing one.
 pub async fn inspect(
-    runtime: &impl Runtime,
+    images: &Images<'_, impl Runtime>,
     part: &Project,
     may_pull: bool,
     facts: &mut Facts,
@@ -126,21 +132,20 @@ pub async fn inspect(
         let Some(image) = facts.kept_images.get(name).cloned() else { continue };
         let reference = part.image_of(name);
 
-        let is_missing = runtime.id(&image).await?.is_none();
+        let is_missing = !images.has(&image).await?;
         if is_missing && !image.contains('@') {
             terminal::note!("note: service {name}: the node lacks {image}, so the service gets {reference}");
             facts.kept_images.remove(name);
             continue;
         }
         if is_missing && may_pull {
-            terminal::note!("pulling {image}");
-            let pulled = images::pull(runtime, &image).await;
+            let pulled = images.pull(&image).await;
             pulled.with_context(|| format!("service {name}: pull {image}; --pull takes the newest"))?;
         }
 
         let services = [(name.clone(), Service { image: image.clone(), ..service.clone() })].into();
         let pinned = Project { services, ..Project::default() };
-        images::inspect(runtime, &pinned, &mut facts.settings.images).await?;
+        images::inspect(&images.on_node, &pinned, &mut facts.settings.images).await?;
 
         let id = |name: &str| facts.settings.images.get(name).map(|image| &image.id);
         if id(&image) != id(&reference) {
@@ -150,6 +155,27 @@ pub async fn inspect(
         }
     }
     Ok(())
+}
+
+/// The services whose `pods` name their image only by its tag, and run the image that the tag means in `settings`.
+pub fn running_by_tag(part: &Project, settings: &Settings, pods: &[Pod]) -> Services {
+    let mut services = Services::new();
+    for name in part.services.keys() {
+        let reference = part.image_of(name);
+        let Some(image) = settings.images.get(&reference) else { continue };
+        let digest = settings.pins.get(&reference).and_then(|pin| ImageName::new(pin).digest());
+
+        let mut own = pods.iter().filter(|pod| pod.member() == object_name(name)).peekable();
+        let runs_it = |pod: &Pod| {
+            let running = container_status(pod).map_or("", |status| &status.image_id);
+            image_in(&pod.spec) == reference
+                && (running == image.id || digest.is_some_and(|digest| running.ends_with(digest)))
+        };
+        if own.peek().is_some() && own.all(runs_it) {
+            services.insert(name.clone());
+        }
+    }
+    services
 }
 
 /// The annotations of the namespace by which these workloads' images outlast `down`, and those that were taken back.
@@ -211,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_service_keeps_its_image_until_its_tag_moves_or_the_user_asks() {
-        for (image, tagged_then, tagged_now, flags, has_runtime, is_kept) in [
+        for (image, tagged_then, tagged_now, flags, has_asked_node, is_kept) in [
             ("app@good", "bad", "bad", "", true, true),
             ("isopod.local/compose/blog/app:good", "bad", "bad", "", true, true),
             ("app@good", "bad", "bad", "--build", true, true),
@@ -229,13 +255,31 @@ mod tests {
             for (record, workloads) in [(&Default::default(), &workloads[..]), (&after_down, &[][..])] {
                 let current = CurrentImages::new(&project(), record, workloads);
                 let kept =
-                    current.kept(&project(), None, &settings(tagged_now), &refresh(flags), has_runtime);
+                    current.kept(&project(), None, &settings(tagged_now), &refresh(flags), has_asked_node);
                 assert_eq!(
                     kept.get("web").map(String::as_str),
                     is_kept.then_some(image),
                     "{image} {tagged_then} {tagged_now} {flags} {record:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_service_without_a_pin_is_current_only_while_it_runs_the_image_of_its_tag() {
+        for (named, running, is_current) in [
+            ("app", "sha256:new", true),
+            ("app", "docker.io/library/app@sha256:new", true),
+            ("app", "sha256:old", false),
+            ("app", "", false),
+            ("app@sha256:new", "sha256:new", false),
+        ] {
+            let pod = typed(json!({"metadata": {"labels": {crate::names::SERVICE_LABEL: "web"}},
+                "spec": {"containers": [{"image": named}]},
+                "status": {"containerStatuses": [{"name": "web", "imageID": running}]}}));
+
+            let current = running_by_tag(&project(), &settings("sha256:new"), &[pod]);
+            assert_eq!(current.contains("web"), is_current, "{named} {running}");
         }
     }
 

@@ -173,9 +173,7 @@ fn add_gate(pod: &mut PodSpec, image: Option<&Image>, preload: Option<&String>) 
     let mut entrypoint = container.command.take().unwrap_or_default();
     let mut arguments = container.args.take().unwrap_or_default();
     if entrypoint.is_empty() {
-        let launch = launch.context(
-            "the image's entrypoint is unknown. Pass --entrypoint, or run this as root on the node",
-        )?;
+        let launch = launch.context("the image's entrypoint is unknown. Pass --entrypoint")?;
         entrypoint.extend(launch.entrypoint.iter().map(|word| literal(word)));
         if arguments.is_empty() {
             arguments.extend(launch.command.iter().map(|word| literal(word)));

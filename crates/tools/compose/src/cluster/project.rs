@@ -20,6 +20,9 @@ use crate::model::Settings;
 use crate::names::{PROJECT_LABEL, SETTINGS, object_name};
 use crate::object::{Meta, Object};
 
+/// Where pods run that help a command while the project's own namespace may not exist yet.
+pub const HELPER_NAMESPACE: &str = "kube-system";
+
 /// The namespace of a project. It need not exist yet.
 pub struct Namespace {
     pub api: JsonApi,

@@ -36,7 +36,13 @@ pub fn pod(workload: &Workload, path: &str) -> Result<Object> {
     })?;
     let mut mounts = Vec::from_iter(mounts_in(original).cloned());
     mounts.retain(|mount| mount == nearest || Path::new(&mount.mount_path).starts_with(&path));
-    mounts.iter_mut().for_each(|mount| mount.read_only = Some(true));
+    for mount in &mut mounts {
+        mount.read_only = Some(true);
+        // The expression is a replica's number, and the first replica is meant.
+        if mount.sub_path_expr.take().is_some() {
+            mount.sub_path = Some("0".into());
+        }
+    }
 
     let mut volumes = Vec::from_iter(volumes_in(original).cloned());
     volumes.retain(|volume| mounts.iter().any(|mount| mount.name == volume.name));

@@ -3,6 +3,7 @@
 use std::net::UdpSocket;
 
 use anyhow::{Context, Result};
+use apimachinery::quantity::Quantity;
 use client::Selection;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{self, Node};
@@ -25,6 +26,11 @@ fn conditions(node: &Node) -> impl Iterator<Item = &v1::NodeCondition> {
 
 fn system(node: &Node) -> Option<&v1::NodeSystemInfo> {
     node.status.as_ref()?.node_info.as_ref()
+}
+
+fn memory(node: &Node) -> Option<u64> {
+    let capacity = node.status.as_ref()?.capacity.as_ref()?.get("memory")?;
+    Quantity::parse(&capacity.0).ok()?.value().try_into().ok()
 }
 
 /// The address of the node's pod bridge, which outlasts a change of the machine's address. Other networks than flannel's
@@ -79,6 +85,7 @@ pub async fn survey(
         host_gateway: node.and_then(bridge_address).or(node_address.clone()),
         node_address,
         node_architecture: node.and_then(system).map(|system| system.architecture.clone()),
+        node_memory: node.and_then(memory),
         node_addresses: nodes.iter().flat_map(addresses).collect(),
         service_ranges: ranges.filter_map(|range| range.parse().ok()).collect(),
         is_local: node.is_some_and(is_local),

@@ -14,6 +14,7 @@ use terminal::print_line;
 
 use super::anonymous::Renewal;
 use super::changes::{self, find_live};
+use super::copies::Copies;
 use super::inheritance::Inheritance;
 use super::project::Namespace;
 use super::rollout::{Change, Member, Rollout};
@@ -35,7 +36,7 @@ pub struct Up<'a> {
     pub served_sites: &'a [Site],
     /// Also those that are not in the plan, and stay as they are.
     pub all_services: &'a [String],
-    pub copies: &'a volumes::Copies,
+    pub copies: &'a Copies,
     pub renewal: &'a Renewal,
     pub manner: Manner,
     /// Prints a line of progress.

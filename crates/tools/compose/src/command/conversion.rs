@@ -10,8 +10,9 @@ use crate::convert::convert;
 use crate::entry_points;
 use crate::file::Project;
 use crate::images;
-use crate::machine::{Machine, Runtime};
+use crate::machine::Machine;
 use crate::model::{Facts, Finding, Plan, Site};
+use crate::node_images::Images;
 use crate::selection::{self, Services};
 use crate::source::Source;
 
@@ -40,32 +41,6 @@ pub fn refuse<'a>(findings: impl Iterator<Item = &'a Finding>) -> Result<()> {
         refusals.join("\n  ")
     );
     Ok(())
-}
-
-/// Updates the facts with what the node knows of the images.
-pub async fn inspect_images(
-    project: &Project,
-    facts: &mut Facts,
-    runtime: Option<&impl Runtime>,
-) -> Result<()> {
-    if let Some(runtime) = runtime {
-        images::inspect(runtime, project, &mut facts.settings.images).await?;
-    }
-
-    let unknown = with_unknown_images(project, facts);
-    if !unknown.is_empty() {
-        terminal::note!(
-            "note: VOLUME and HEALTHCHECK in the images of {} are ignored until `isopod compose up` has run as root on the node, which replaces their containers",
-            unknown.join(", ")
-        );
-    }
-    Ok(())
-}
-
-/// The services whose images no `up` has inspected.
-pub fn with_unknown_images<'a>(project: &'a Project, facts: &Facts) -> Vec<&'a str> {
-    let names = project.services.keys().map(String::as_str);
-    names.filter(|name| !facts.settings.images.contains_key(&project.image_of(name))).collect()
 }
 
 /// Converts, and reports the findings.
@@ -126,7 +101,16 @@ impl Conversion {
         let project = source.project()?;
         let mut facts = match Namespace::connect(machine, &project.name).await {
             Ok(namespace) => {
-                self.survey(machine, &namespace, &Stored::load(&namespace, &project).await?).await?
+                let stored = Stored::load(&namespace, &project).await?;
+                let mut facts = self.survey(machine, &namespace, &stored).await?;
+                let runtime = facts.runtime(machine);
+                match Images::open(&namespace, &facts, runtime.as_ref()).await {
+                    Ok(images) => {
+                        images::inspect(&images.on_node, &project, &mut facts.settings.images).await?
+                    }
+                    Err(error) => terminal::note!("note: {error:#}"),
+                }
+                facts
             }
             Err(_) => {
                 terminal::note!("note: no cluster is reachable, so the default service CIDR is assumed");
@@ -139,8 +123,15 @@ impl Conversion {
         self.add_facts(&project, &mut facts)?;
         source.read_files(&project, &mut facts)?;
 
-        let runtime = facts.runtime(machine);
-        inspect_images(&project, &mut facts, runtime.as_ref()).await?;
+        let mut unknown = images::references(&project);
+        unknown.retain(|image| !facts.settings.images.contains_key(image));
+        if !unknown.is_empty() {
+            terminal::note!(
+                "note: the objects lack the VOLUME and HEALTHCHECK of {}, because convert pulls no image",
+                terminal::names(unknown)
+            );
+        }
+
         // The objects may be meant for another cluster.
         facts.settings.pins.clear();
         facts.settings.replaced.clear();

@@ -96,7 +96,7 @@ impl Pull {
     }
 
     async fn pull(&self, runtime: &impl Runtime, service: &Service, image: &str) -> Result<&'static str> {
-        let before = runtime.id(image).await?;
+        let before = runtime.images().id(image).await?;
         let is_latest =
             image.ends_with(":latest") || image.rsplit('/').next().is_some_and(|end| !end.contains(':'));
         let is_skipped = match self.policy.as_deref().unwrap_or(&service.pull_policy) {
@@ -108,8 +108,8 @@ impl Pull {
             return Ok("skipped");
         }
 
-        images::pull(runtime, image).await?;
-        Ok(if runtime.id(image).await? == before { "up to date" } else { "pulled" })
+        pull_as_user(runtime, image).await?;
+        Ok(if runtime.images().id(image).await? == before { "up to date" } else { "pulled" })
     }
 }
 

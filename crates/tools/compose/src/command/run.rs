@@ -8,6 +8,7 @@ use terminal::Consent;
 use super::Patience;
 use super::conversion::Conversion;
 use super::up::Request;
+use crate::cluster::copies::Filling;
 use crate::cluster::one_off::OneOff;
 use crate::cluster::streams;
 use crate::cluster::up::Manner;
@@ -71,6 +72,8 @@ pub struct Run {
     #[command(flatten)]
     refresh: Refresh,
     #[command(flatten)]
+    filling: Filling,
+    #[command(flatten)]
     patience: Patience,
     /// The service, then a command in place of its own
     #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 1.., trailing_var_arg = true)]
@@ -102,7 +105,7 @@ impl Run {
             one_off: Some(&name),
             conversion: &Conversion::default(),
             refresh: &self.refresh,
-            copy_volumes: false,
+            filling: self.filling,
             remove_orphans: false,
             consent: Consent::YES,
         };

@@ -7,23 +7,25 @@ use anyhow::{Context, Result, anyhow, ensure};
 use application::Workload;
 use application::check::{Check, Promise};
 use futures::future::BoxFuture;
-use terminal::{Consent, Steps, print_line, printable};
+use terminal::{Consent, Steps, WithoutTerminal, print_line, printable};
 
 use super::Patience;
-use super::conversion::{Conversion, inspect_images, plan, refuse, with_unknown_images};
-use crate::cluster::anonymous::Renewal;
+use super::conversion::{Conversion, plan, refuse};
+use crate::cluster::anonymous::{self, Renewal};
+use crate::cluster::copies::{self, Copies, Filling, Finder};
 use crate::cluster::inheritance::Inheritance;
 use crate::cluster::kept_images::{self, CurrentImages};
 use crate::cluster::migration::Stored;
 use crate::cluster::project::Namespace;
 use crate::cluster::up::{Manner, Up};
-use crate::cluster::{bind_sources, collection, preflight, volumes};
+use crate::cluster::{bind_sources, collection, preflight, relocation};
 use crate::convert::convert;
 use crate::file::Project;
-use crate::images::{self, PullPolicy, Refresh};
-use crate::machine::{Machine, NEEDS_NODE, Runtime};
+use crate::images::{self, Refresh};
+use crate::machine::{Machine, Runtime};
 use crate::model::{Facts, Finding, Plan, Settings};
 use crate::names::object_name;
+use crate::node_images::Images;
 use crate::object::{Meta, image_in, service_of};
 use crate::pins;
 use crate::selection::{self, Services};
@@ -62,9 +64,8 @@ pub struct UpFlags {
     /// Run this many replicas of a service, until its next up
     #[arg(long, value_name = "SERVICE=NUMBER", value_parser = replicas)]
     scale: Vec<(String, u16)>,
-    /// Fill new volumes from the project's volumes in Docker or Podman
-    #[arg(long)]
-    copy_volumes: bool,
+    #[command(flatten)]
+    filling: Filling,
     #[command(flatten)]
     patience: Patience,
     /// Remove the services that the file does not name, even if they came from another file
@@ -116,7 +117,7 @@ impl UpFlags {
             one_off: None,
             conversion: &self.conversion,
             refresh: &self.refresh,
-            copy_volumes: self.copy_volumes,
+            filling: self.filling,
             remove_orphans: self.remove_orphans,
             consent: self.consent,
         };
@@ -165,17 +166,6 @@ fn images_of_all_profiles(
     Ok(is_complete(&whole).then_some(references))
 }
 
-/// The step of the plan for a user on the project's node who has probably forgotten sudo.
-fn warning_without_root(project: &Project, facts: &Facts, has_runtime: bool) -> Option<String> {
-    let unknown = with_unknown_images(project, facts);
-    (facts.is_local && !has_runtime && !unknown.is_empty()).then(|| {
-        format!(
-            "Keep no data of {} outside the volumes that the file names. To keep the images' own volumes too, use sudo.",
-            unknown.join(", ")
-        )
-    })
-}
-
 /// What to bring up.
 pub struct Request<'a> {
     pub source: &'a Source,
@@ -187,7 +177,7 @@ pub struct Request<'a> {
     pub one_off: Option<&'a str>,
     pub conversion: &'a Conversion,
     pub refresh: &'a Refresh,
-    pub copy_volumes: bool,
+    pub filling: Filling,
     pub remove_orphans: bool,
     pub consent: Consent,
 }
@@ -200,7 +190,7 @@ pub struct Prepared<R> {
     runtime: Option<R>,
     /// Those that are not removed.
     all_services: Vec<String>,
-    copies: volumes::Copies,
+    copies: Copies,
     renewal: Renewal,
     /// What the services ran until now.
     earlier_images: Vec<String>,
@@ -260,7 +250,7 @@ impl Request<'_> {
         let mut facts = self.conversion.survey(machine, &namespace, &stored).await?;
         let is_local = facts.is_local;
         ensure!(facts.settings.node.is_some(), "the cluster has no node");
-        ensure!(is_local || !self.copy_volumes, "--copy-volumes must run on the project's node");
+        relocation::check(&namespace, &part, &stored.settings, &facts).await?;
         let served_labels = facts.settings.traefik_labels;
         self.conversion.add_facts(project, &mut facts)?;
         source.read_files(&part, &mut facts)?;
@@ -289,23 +279,24 @@ impl Request<'_> {
         refuse(draft.findings.iter())?;
 
         let renewal = Renewal::find(&namespace, project, &self.renewed, &self.chosen).await?;
-        let warning = warning_without_root(&part, &facts, runtime.is_some());
-        let mut warnings: Vec<String> = renewal.steps().chain(warning).collect();
+        facts.workloads.clone_from(&workloads);
+        let images = self.open_images(&namespace, &part, &facts, runtime.as_ref()).await?;
+        let mut warnings: Vec<String> = renewal.steps().collect();
         if facts.settings.traefik_labels && !served_labels && facts.entry_points().is_empty() {
             warnings.push(UNKNOWN_TRAEFIK.to_owned());
         }
         let is_dry_run = self.consent.dry_run;
         let mut pending = Vec::new();
-        if is_dry_run && let Some(runtime) = &runtime {
-            pending = images::pending(runtime, &part, self.refresh).await?;
+        if is_dry_run && let Some(images) = &images {
+            pending = images::pending(&images.on_node, &part, self.refresh).await?;
         } else if !is_dry_run && self.one_off.is_none() {
             self.approve(&machine.cluster_name(), &part, &all_services, &workloads, &warnings)?;
         }
 
         let current = CurrentImages::new(project, &stored.record, &workloads);
-        facts.workloads.clone_from(&workloads);
         facts.earlier_pins = pins::known(&facts.settings);
-        self.provide_images(runtime.as_ref(), &part, &all_services, &current, &mut facts).await?;
+        self.provide_images(images.as_ref(), &part, &all_services, &current, &mut facts).await?;
+        facts.running_by_tag = kept_images::running_by_tag(&part, &facts.settings, &namespace.pods().await?);
 
         let mut plan = if pending.is_empty() {
             plan(project, &self.chosen, &facts)?
@@ -316,7 +307,23 @@ impl Request<'_> {
             plan
         };
         pending.extend(warnings.into_iter().filter(|_| is_dry_run));
-        current.record_tags(project, &facts.settings, runtime.is_some(), &mut plan);
+        current.record_tags(project, &facts.settings, images.is_some(), &mut plan);
+
+        let renewed = self.renewed.iter().cloned().chain(self.one_off.map(str::to_owned)).collect();
+        let (record, filling) = (&stored.record, self.filling);
+        let finder = Finder { namespace: &namespace, record, facts: &facts, filling, renewed, is_dry_run };
+        let copies = finder.find(&plan).await?;
+        let losses = anonymous::lost_files(&plan, &workloads, &stored.settings);
+        if is_dry_run {
+            pending.extend(copies::steps(&copies).chain(losses));
+        } else if !losses.is_empty() {
+            ensure!(
+                self.one_off.is_none(),
+                "nothing was changed: run up first, which gives services new volumes"
+            );
+            let steps = Steps::new("Go ahead?", losses).with_rule(WithoutTerminal::Refuse);
+            self.consent.approve(&machine.cluster_name(), &steps)?;
+        }
 
         preflight::check(&namespace, &plan, &facts).await?;
         if !is_local && !is_dry_run {
@@ -332,7 +339,6 @@ impl Request<'_> {
             );
         }
 
-        let copies = volumes::find_copies(&namespace, &plan, self.copy_volumes).await?;
         if !is_dry_run {
             stored.save_conversion(&namespace).await?;
         }
@@ -371,9 +377,29 @@ impl Request<'_> {
         Ok(())
     }
 
+    /// `None` if the node cannot be asked, and need not be: an earlier `up` has inspected and pinned all images.
+    async fn open_images<'a, R: Runtime>(
+        &self,
+        namespace: &'a Namespace,
+        part: &Project,
+        facts: &Facts,
+        runtime: Option<&'a R>,
+    ) -> Result<Option<Images<'a, R>>> {
+        match Images::open(namespace, facts, runtime).await {
+            Ok(images) => Ok(Some(images)),
+            Err(error) if images::need_no_node(part, self.refresh, &facts.settings) => {
+                terminal::note!("note: the services keep the images of the last up: {error:#}");
+                Ok(None)
+            }
+            Err(error) => Err(error.context(
+                "nothing was changed, because only the node can tell where the images keep their data",
+            )),
+        }
+    }
+
     async fn provide_images(
         &self,
-        runtime: Option<&impl Runtime>,
+        images: Option<&Images<'_, impl Runtime>>,
         part: &Project,
         all_services: &[String],
         current: &CurrentImages,
@@ -386,27 +412,22 @@ impl Request<'_> {
             pins::retire_others(&mut facts.settings, &(&in_file | &current.names()));
         }
 
-        let Some(runtime) = runtime else {
-            let is_plain =
-                !self.refresh.build && matches!(self.refresh.pull, PullPolicy::Policy | PullPolicy::Missing);
-            ensure!(is_plain, "--build and --pull {NEEDS_NODE}");
+        let Some(images) = images else {
             facts.kept_images =
                 current.kept(self.project, self.one_off, &facts.settings, self.refresh, false);
-            return inspect_images(part, facts, runtime).await;
+            return Ok(());
         };
 
         let is_dry_run = self.consent.dry_run;
-        if is_dry_run {
-            images::inspect(runtime, part, &mut facts.settings.images).await?;
-        } else {
-            images::provide(runtime, self.source, self.project, &self.chosen, self.refresh, &facts.settings)
+        if !is_dry_run {
+            images::provide(images, self.source, self.project, &self.chosen, self.refresh, &facts.settings)
                 .await?;
-            inspect_images(part, facts, Some(runtime)).await?;
         }
-        pins::update(runtime, &mut facts.settings, &images::references(part), is_dry_run).await?;
+        images::inspect(&images.on_node, part, &mut facts.settings.images).await?;
+        pins::update(&images.on_node, &mut facts.settings, &images::references(part), is_dry_run).await?;
 
         facts.kept_images = current.kept(self.project, self.one_off, &facts.settings, self.refresh, true);
-        kept_images::inspect(runtime, part, !is_dry_run, facts).await
+        kept_images::inspect(images, part, !is_dry_run, facts).await
     }
 
     /// Shows the plan before any image is replaced. It asks only if a service would be removed, or with `warnings`.
@@ -439,7 +460,7 @@ impl Request<'_> {
             let mut refuse =
                 |key: &str, text: &str| findings.push(Finding::refusal(format!("service {name}"), key, text));
             let is_built = facts.settings.images.contains_key(&project.image_of(name));
-            let refreshes = matches!(service.pull_policy.as_str(), "always" | "build");
+            let refreshes = service.build.is_some() && service.pull_policy == "build";
             for (key, needs_runtime) in
                 [("build", service.build.is_some() && !is_built), ("pull_policy", refreshes)]
             {
@@ -495,16 +516,5 @@ mod tests {
 
         assert_eq!(used(&whole), Some(["a", "b"].map(String::from).into()));
         assert_eq!(used(&active), None);
-    }
-
-    #[test]
-    fn a_user_without_root_is_warned_until_root_has_inspected_the_images() {
-        let project = project(json!({"services": {"db": {"image": "a"}}}));
-        let mut facts = Facts { is_local: true, ..Facts::default() };
-        assert!(warning_without_root(&project, &facts, false).is_some());
-        assert_eq!(warning_without_root(&project, &facts, true), None);
-
-        facts.settings.images.insert("a".into(), Default::default());
-        assert_eq!(warning_without_root(&project, &facts, false), None);
     }
 }

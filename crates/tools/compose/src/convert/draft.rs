@@ -14,6 +14,8 @@ use crate::object::Object;
 
 /// Where containers of the user's image find `compose-init`.
 pub const HELPER: &str = "/.isopod";
+/// The variable that has a replica's number, from 0, if [`Draft::numbers_replicas`] is set.
+pub const REPLICA_VARIABLE: &str = "ISOPOD_REPLICA";
 
 pub struct Draft<'a> {
     pub project: &'a Project,
@@ -33,6 +35,8 @@ pub struct Draft<'a> {
     pub setup: Value,
     pub secrets: Vec<Object>,
     pub writes_data: bool,
+    /// Whether its mounts need [`REPLICA_VARIABLE`].
+    pub numbers_replicas: bool,
     pub has_health_check: bool,
     /// When Docker would call a container unhealthy whose check has never passed.
     pub health_timeout: Duration,
@@ -100,6 +104,7 @@ impl<'a> Draft<'a> {
             setup: helper_container("isopod-setup", &[]),
             secrets: Vec::new(),
             writes_data: false,
+            numbers_replicas: false,
             has_health_check: false,
             health_timeout: Duration::ZERO,
             extras: Options::default(),

@@ -14,6 +14,7 @@ const ACCEPTED: &[(&str, &str, &str)] = &[
     ("project", "version", SILENT),
     ("service", "attach env_file extends label_file profiles", SILENT),
     ("service", "ports.app_protocol ports.mode ports.name volumes.consistency", SILENT),
+    ("service", "deploy.resources.reservations.cpus deploy.resources.reservations.generic_resources", SILENT),
     ("network", "attachable external", SILENT),
     ("secret config", "name", SILENT),
     ("service", "logging", "the node keeps and rotates the logs"),
@@ -24,10 +25,11 @@ const ACCEPTED: &[(&str, &str, &str)] = &[
     ("service", "build.platforms", "the image is built for this machine alone"),
     ("service", "build.provenance build.sbom volumes.volume.labels", "it is not recorded"),
     ("service", "networks.priority networks.gw_priority", "a pod has one interface for all its networks"),
+    ("service", "cpu_shares mem_swappiness memswap_limit oom_score_adj", "the kubelet chooses this value"),
     (
         "service",
-        "cpu_shares mem_swappiness memswap_limit oom_score_adj",
-        "the kubelet derives this from the reservations and limits",
+        "mem_reservation deploy.resources.reservations.memory",
+        "no memory is set aside for the service",
     ),
     (
         "service",

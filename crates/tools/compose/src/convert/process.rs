@@ -6,7 +6,7 @@ use pod_options::ulimits::Ulimit;
 use serde_json::{Map, Value, json};
 
 use super::draft::{Draft, HELPER, literal, push};
-use crate::file::{Healthcheck, Resources, Scalar, Service, Syntax};
+use crate::file::{Healthcheck, Scalar, Service, Syntax};
 use crate::model::parse_signal;
 use crate::names::object_name;
 
@@ -106,9 +106,10 @@ fn add_environment(draft: &mut Draft<'_>) {
     }
 }
 
+/// A service requests nothing, because Docker starts a container however much the others have reserved.
 fn add_resources(draft: &mut Draft<'_>) {
     let service = draft.service;
-    let Resources { limits, reservations } = &service.deploy.resources;
+    let limits = &service.deploy.resources.limits;
     let number = |value: &Scalar| value.0.parse::<f64>().ok().filter(|number| *number > 0.0);
     let cores = |cores: f64| format!("{:.0}m", (cores * 1000.0).max(1.0));
     let bytes = |bytes: f64| format!("{bytes:.0}");
@@ -116,25 +117,14 @@ fn add_resources(draft: &mut Draft<'_>) {
         number(&service.cpu_quota).map(|quota| quota / number(&service.cpu_period).unwrap_or(100_000.0));
     draft.extras.pids_limit = number(&limits.pids).or(number(&service.pids_limit)).map(|limit| limit as u32);
 
-    for (resource, limit, request) in [
-        (
-            "cpu",
-            number(&limits.cpus).or(number(&service.cpus)).or(quota).map(cores),
-            number(&reservations.cpus).map(cores),
-        ),
-        (
-            "memory",
-            number(&limits.memory).or(number(&service.mem_limit)).map(bytes),
-            number(&reservations.memory).or(number(&service.mem_reservation)).map(bytes),
-        ),
+    for (resource, limit) in [
+        ("cpu", number(&limits.cpus).or(number(&service.cpus)).or(quota).map(cores)),
+        ("memory", number(&limits.memory).or(number(&service.mem_limit)).map(bytes)),
     ] {
         if let Some(limit) = limit {
             draft.container["resources"]["limits"][resource] = json!(limit);
             // Kubernetes would otherwise reserve the whole limit.
             draft.container["resources"]["requests"][resource] = json!("0");
-        }
-        if let Some(request) = request {
-            draft.container["resources"]["requests"][resource] = json!(request);
         }
     }
 }

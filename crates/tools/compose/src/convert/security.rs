@@ -30,6 +30,8 @@ fn add_privileges(draft: &mut Draft<'_>) {
 
     for option in &service.security_opt {
         match option.split_once([':', '=']).unwrap_or((option, "true")) {
+            // The API refuses its own field for a privileged container.
+            ("no-new-privileges", "true") if service.privileged => draft.extras.no_new_privileges = true,
             ("no-new-privileges", "true") => context["allowPrivilegeEscalation"] = json!(false),
             ("no-new-privileges", "false") | ("apparmor", "docker-default") => {}
             ("seccomp", "unconfined") => context["seccompProfile"] = json!({"type": "Unconfined"}),
@@ -71,7 +73,7 @@ fn account(draft: &mut Draft<'_>, key: &str, name: &str, is_group: bool) -> Opti
         (None, Some(_)) => draft.refuse(key, format!("{name} was not found in the image")),
         (None, None) => draft.refuse(
             key,
-            format!("{name} must be looked up in the image. Write its number, or run up as root on the node"),
+            format!("{name} must be looked up in the image, which the node lacks. Write its number"),
         ),
     }
     number

@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use api::value::Read;
+use api::value::{Read, Write};
+use apimachinery::quantity::Quantity;
 use base64::prelude::*;
 use serde_json::{Value, json};
 
-use super::draft::{Draft, HELPER, add_step, push};
+use super::draft::{Draft, HELPER, REPLICA_VARIABLE, add_step, push};
 use super::{devices, engine_socket, volume_sources};
 use crate::file::{FileReference, Mount, Scalar, Syntax, TmpfsOptions};
 use crate::names::{SOURCE_FILE, digest, file_secret};
+
+/// A node's memory is rounded up to this. It differs a little with each kernel, which must not replace containers.
+const MEMORY_STEP: u64 = 256 << 20;
 
 pub fn add(draft: &mut Draft<'_>) {
     let mut seeder = json!({"name": "isopod-seed", "image": draft.container["image"], "command": compose_init::command(HELPER, &[]),
@@ -129,13 +133,54 @@ fn add_volume(draft: &mut Draft<'_>, target: &str, owner: &str, mount: &Mount, s
     // To fill a share that the service only reads, the pod would have to write to it.
     let stays_unwritten =
         volume_sources::has_option(&definition, "ro") || source.has("flexVolume") && mount.read_only;
-    let mount = Mount { read_only: stays_unwritten || mount.read_only, ..mount.clone() };
+    let mut mount = Mount { read_only: stays_unwritten || mount.read_only, ..mount.clone() };
+
+    let is_per_replica = mount.source.is_empty() && volume_sources::is_per_replica(draft, owner, target);
+    if is_per_replica && mount.volume.subpath.is_some() {
+        draft.refuse("volumes", format!("{target} has a subpath, so its volume needs a name"));
+    } else if is_per_replica && owner != draft.name {
+        // As in Docker, `volumes_from` takes the volumes of the first replica.
+        mount.volume.subpath = Some("0".into());
+    }
 
     let name = attach(draft, source, target, &mount);
-    if !stays_unwritten && !mount.volume.nocopy && mount.volume.subpath.is_none() {
-        let path = format!("/.isopod-volumes/{}", digest(target));
-        push(&mut seeder["volumeMounts"], json!({"name": name, "mountPath": path}));
+    let is_seeded = !stays_unwritten && !mount.volume.nocopy && mount.volume.subpath.is_none();
+    let path = format!("/.isopod-volumes/{}", digest(target));
+    let mut seeded = json!({"name": name, "mountPath": path});
+
+    if is_per_replica && owner == draft.name {
+        use_replicas_directory(draft, target, &mut seeded, seeder);
+    }
+    if is_seeded {
         add_step(seeder, &["seed", target, &path]);
+    }
+    if is_seeded || seeded.has("subPathExpr") {
+        push(&mut seeder["volumeMounts"], seeded);
+    }
+}
+
+/// Gives each replica its own directory of the volume that was attached last. `seeded` is the `seeder`'s mount of it.
+fn use_replicas_directory(draft: &mut Draft<'_>, target: &str, seeded: &mut Value, seeder: &mut Value) {
+    let replica = format!("$({REPLICA_VARIABLE})");
+    seeded["subPathExpr"] = json!(replica);
+    if let Some(mount) = draft.container.list_mut("volumeMounts").last() {
+        mount["subPathExpr"] = json!(replica);
+    }
+    draft.numbers_replicas = true;
+    // Only a StatefulSet or a Job numbers its pods.
+    draft.writes_data = true;
+
+    // Only the first replica finds the earlier files under its number, and `seed` skips a source that is missing.
+    if let Some(source) = volume_sources::before_scaling(draft, target) {
+        let name = format!("earlier-{}", digest(target));
+        draft.add_volume(&name, source);
+        push(
+            &mut seeder["volumeMounts"],
+            json!({"name": name, "mountPath": format!("/.{name}/0"), "readOnly": true}),
+        );
+        for word in ["seed", &format!("/.{name}/{replica}"), seeded.text("mountPath")] {
+            push(&mut seeder["args"], json!(word));
+        }
     }
 }
 
@@ -158,12 +203,27 @@ fn add_tmpfs(draft: &mut Draft<'_>, target: &str, mount: &Mount) {
     }
 
     let mut source = json!({"emptyDir": {"medium": "Memory"}});
-    let size = mount.tmpfs.size.as_ref().map(|size| size.0.to_uppercase()).unwrap_or_default();
-    if !size.is_empty() {
-        let suffix = if size.ends_with(['K', 'M', 'G']) { "i" } else { "" };
-        source["emptyDir"]["sizeLimit"] = json!(format!("{size}{suffix}"));
+    let size = mount.tmpfs.size.as_ref().map_or("", |size| &size.0);
+    if size.ends_with('%') && draft.facts.node_memory.is_none() {
+        draft.note("tmpfs", format!("{target} has no size, because the node's memory is unknown"));
+    } else if let Some(limit) = size_limit(size, draft.facts.node_memory.unwrap_or_default()) {
+        source["emptyDir"]["sizeLimit"] = json!(limit);
+    } else if !size.is_empty() {
+        draft.refuse("tmpfs", format!("the size of {target} must be like 64m or 10%, and not {size}"));
     }
     attach(draft, source, target, mount);
+}
+
+/// Converts the size of a tmpfs, such as `64m` or `10%` of the node's `memory`, to a quantity of Kubernetes'.
+fn size_limit(size: &str, memory: u64) -> Option<String> {
+    if let Some(percent) = size.strip_suffix('%') {
+        let bytes = memory.next_multiple_of(MEMORY_STEP).checked_mul(percent.parse().ok()?)? / 100;
+        return Some(bytes.to_string());
+    }
+
+    let size = size.to_uppercase();
+    let limit = if size.ends_with(['K', 'M', 'G', 'T', 'P', 'E']) { format!("{size}i") } else { size };
+    Quantity::parse(&limit).is_ok().then_some(limit)
 }
 
 fn add_file(draft: &mut Draft<'_>, section: &str, reference: &FileReference) {

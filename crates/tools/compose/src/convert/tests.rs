@@ -107,6 +107,93 @@ fn what_cannot_be_honoured_is_named_with_its_service() {
     }
 }
 
+#[test]
+fn no_reservation_or_limit_decides_whether_a_service_runs() {
+    let reserving =
+        |reservations: Value| json!({"cpus": 1, "deploy": {"resources": {"reservations": reservations}}});
+    for (service, is_noted) in [
+        (reserving(json!({"cpus": "64"})), false),
+        (reserving(json!({"memory": "1099511627776"})), true),
+        (json!({"mem_reservation": "1099511627776", "mem_limit": "2199023255552"}), true),
+        (json!({"cpu_shares": 262144}), true),
+    ] {
+        let plan = plan(json!({"a": service}));
+
+        let mut requests = pod(&plan)["containers"][0].entries("resources.requests");
+        assert!(requests.all(|(_, amount)| amount == "0"), "{service}");
+        assert!(refusals(&plan).is_empty(), "{service}");
+        assert_eq!(!plan.findings.is_empty(), is_noted, "{service}");
+    }
+}
+
+#[test]
+fn the_size_of_a_tmpfs_may_be_a_share_of_the_nodes_memory() {
+    let facts = Facts { node_memory: Some((1 << 30) - 4096), ..Facts::default() };
+    for (size, want) in
+        [("25%", Some("268435456")), ("64m", Some("64Mi")), ("4096", Some("4096")), ("big", None)]
+    {
+        let plan = plan_with(json!({"a": {"tmpfs": [format!("/tmp:size={size}")]}}), &facts);
+
+        assert_eq!(pod(&plan)["volumes"][0].at("emptyDir.sizeLimit").as_str(), want, "{size}");
+        assert_eq!(refusals(&plan).is_empty(), want.is_some(), "{size}");
+    }
+}
+
+#[test]
+fn a_privileged_container_gains_no_new_privileges_on_request() {
+    let plan = plan(json!({"a": {"privileged": true, "security_opt": ["no-new-privileges:true"]}}));
+
+    assert_eq!(pod(&plan)["containers"][0]["securityContext"], json!({"privileged": true}));
+    assert_eq!(extras(&plan), json!({"noNewPrivileges": true}));
+}
+
+#[test]
+fn a_service_is_not_replaced_only_to_pin_the_image_that_it_runs() {
+    let services = json!({"a": {"restart": "always"}});
+    let live = plan(services.clone()).units.remove(0);
+
+    for (volumes, runs_tagged_image, is_kept) in
+        [(vec![], true, true), (vec![], false, false), (vec!["/data".to_owned()], true, false)]
+    {
+        let mut facts = Facts { workloads: vec![live.workload.clone()], ..Facts::default() };
+        facts.settings.images.insert("app".into(), Image { id: "1".into(), volumes, ..Image::default() });
+        facts.settings.pins.insert("app".into(), "app@1".into());
+        facts.running_by_tag.extend(runs_tagged_image.then(|| "a".to_owned()));
+
+        assert_eq!(plan_with(services.clone(), &facts).units[0].manifest == live.manifest, is_kept);
+    }
+}
+
+#[test]
+fn each_replica_keeps_its_anonymous_volume_through_scaling() {
+    let (single, of_replicas) = (crate::names::anonymous_claim("a", "/data"), "a-36be23ec8e");
+    for (case, scale, restart, existing, claims) in [
+        ("several", 2, "always", None, vec![of_replicas]),
+        ("several scripts", 2, "no", None, vec![of_replicas]),
+        ("scaled up", 2, "always", Some(&*single), vec![of_replicas, &single]),
+        ("scaled down", 1, "always", Some(of_replicas), vec![of_replicas]),
+    ] {
+        let known = existing.map(|claim| KnownVolume {
+            project: "shop".into(),
+            namespace: "shop".into(),
+            claim: claim.into(),
+            docker_name: None,
+            is_usable: true,
+        });
+        let facts = Facts { volumes: known.into_iter().collect(), ..Facts::default() };
+        let service = json!({"scale": scale, "restart": restart, "volumes": [volume("", "/data")]});
+        let plan = plan_with(json!({"a": service, "b": {"volumes_from": ["a"]}}), &facts);
+
+        assert_eq!(plan.claims.iter().map(|claim| claim.object.name()).collect::<Vec<_>>(), claims, "{case}");
+        let container = &pod(&plan)["containers"][0];
+        assert_eq!(container["volumeMounts"][0]["subPathExpr"], "$(ISOPOD_REPLICA)", "{case}");
+        assert_eq!(container["env"][0]["name"], "ISOPOD_REPLICA", "{case}");
+
+        let borrower = &plan.units[1].manifest.body.at("spec.template.spec.containers")[0];
+        assert_eq!(borrower["volumeMounts"][0]["subPath"], "0", "{case}");
+    }
+}
+
 fn extras(plan: &Plan) -> Value {
     let text = plan.units[0].manifest.body.at("spec.template.metadata.annotations")
         [pod_options::EARLIER_ANNOTATION]

@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 use super::draft::Draft;
 use crate::file::{Service, Volume};
 use crate::model::{Anonymous, Claim, KnownVolume};
-use crate::names::{EXTERNAL, PROJECT_LABEL, VOLUME_NAME, digest, object_name};
+use crate::names::{
+    EXTERNAL, PROJECT_LABEL, VOLUME_NAME, anonymous_claim, digest, object_name, replicas_claim,
+};
 use crate::object::Object;
 
 /// Compose's volumes have no size, and `local-path` enforces this one on disks with project quotas. Listings
@@ -24,14 +26,26 @@ pub fn of(draft: &mut Draft<'_>, key: &str, definition: &Volume, owner: &str, ta
         json!({})
     } else if !definition.driver_opts.is_empty() {
         mounted(draft, key, definition)
-    } else if key.is_empty() && draft.service.replicas() > 1 {
-        draft.note("volumes", format!("each replica's files in {target} last only as long as its pod"));
-        json!({"emptyDir": {}})
     } else if let Some(other) = lender(draft, definition) {
         json!({"hostPath": {"path": pod_options::claim_path(&other.namespace, &other.claim), "type": "Directory"}})
     } else {
-        json!({"persistentVolumeClaim": {"claimName": add_claim(draft, definition, owner, target)}})
+        let is_per_replica = key.is_empty() && is_per_replica(draft, owner, target);
+        claim(draft, definition, owner, target, is_per_replica)
     }
+}
+
+/// Whether each replica of `owner` has its own directory in the anonymous volume at `target`. That lasts when the
+/// service is scaled back to one replica, which so keeps its files.
+pub fn is_per_replica(draft: &Draft<'_>, owner: &str, target: &str) -> bool {
+    draft.project.services.get(owner).is_some_and(|service| service.replicas() > 1)
+        || draft.facts.has_claim(&draft.labels[PROJECT_LABEL], &replicas_claim(owner, target))
+}
+
+/// The source of the anonymous volume that the service had at `target` before it got several replicas, if any.
+pub fn before_scaling(draft: &mut Draft<'_>, target: &str) -> Option<Value> {
+    let name = draft.name;
+    let exists = draft.facts.has_claim(&draft.labels[PROJECT_LABEL], &anonymous_claim(name, target));
+    exists.then(|| claim(draft, &Volume::default(), name, target, false))
 }
 
 fn driver_option<'a>(definition: &'a Volume, name: &str) -> &'a str {
@@ -131,11 +145,19 @@ fn lender<'a>(draft: &mut Draft<'a>, definition: &Volume) -> Option<&'a KnownVol
     None
 }
 
-fn add_claim(draft: &mut Draft<'_>, definition: &Volume, owner: &str, target: &str) -> String {
+/// Adds the volume's claim to the plan, and returns the source that mounts it.
+fn claim(
+    draft: &mut Draft<'_>,
+    definition: &Volume,
+    owner: &str,
+    target: &str,
+    is_per_replica: bool,
+) -> Value {
     let docker_name = Some(definition.name.clone()).filter(|name| !name.is_empty());
     let name = match &docker_name {
         Some(name) => draft.project.claim_name(name),
-        None => format!("{}-{}", object_name(owner), digest(target)),
+        None if is_per_replica => replicas_claim(owner, target),
+        None => anonymous_claim(owner, target),
     };
 
     let namespace = &draft.labels[PROJECT_LABEL];
@@ -153,9 +175,9 @@ fn add_claim(draft: &mut Draft<'_>, definition: &Volume, owner: &str, target: &s
         let anonymous = docker_name.is_none().then(|| {
             let reference = draft.project.image_of(owner);
             let image = draft.facts.image(owner, &reference).map_or(reference, |image| image.id.clone());
-            Anonymous { service: owner.to_owned(), target: target.to_owned(), image }
+            Anonymous { service: owner.to_owned(), target: target.to_owned(), image, is_per_replica }
         });
         draft.plan.claims.push(Claim { object, docker_name, anonymous });
     }
-    name
+    json!({"persistentVolumeClaim": {"claimName": name}})
 }

@@ -1,11 +1,12 @@
 //! Chooses the controller of a service's pods, and completes their template.
 
-use api::value::Read;
+use api::value::{Read, Write};
 use apimachinery::validation::qualified_name;
+use application::Workload;
 use pod_options::{EARLIER_ANNOTATION, HOST_ACCESS, Options};
 use serde_json::{Value, json};
 
-use super::draft::{Draft, push};
+use super::draft::{Draft, REPLICA_VARIABLE, push};
 use super::secret_labels::may_hold_secret;
 use crate::file::Service;
 use crate::model::Unit;
@@ -51,6 +52,10 @@ pub fn finish(mut draft: Draft<'_>) {
         ),
     };
 
+    if draft.numbers_replicas {
+        number_replicas(&mut draft, kind, &mut spec);
+    }
+
     let mut template = template(&mut draft);
     let reference = draft.project.image_of(draft.name);
     let image = draft.facts.pin(draft.name, &reference).unwrap_or(&reference);
@@ -68,11 +73,18 @@ pub fn finish(mut draft: Draft<'_>) {
         digest(&json!([counted, secrets, id, retries.map(|_| &spec)]).to_string())
     };
     let earlier = image_of_revision(&draft, image, revision_with).filter(|_| retries.is_none());
+
+    // An `up` of 0.7.0 from another machine knew no image. A pin alone is no reason to replace its containers.
+    let unpinned = revision_with(&reference, None);
+    let stays_unpinned = draft.facts.running_by_tag.contains(draft.name)
+        && live_workload(&draft).is_some_and(|live| revision(live) == unpinned);
+
     let revision = match earlier {
         Some((pin, id)) => revision_with(pin, Some(id)),
+        None if stays_unpinned => unpinned,
         None => revision_with(image, draft.image.map(|image| image.id.as_str())),
     };
-    pins::set_image(&mut template, image);
+    pins::set_image(&mut template, if stays_unpinned { &reference } else { image });
     template["metadata"]["annotations"][REVISION] = json!(revision);
     spec["template"] = template;
 
@@ -95,6 +107,24 @@ pub fn finish(mut draft: Draft<'_>) {
     plan.units.push(Unit { service: name.into(), secrets, manifest, workload, dependencies, health_timeout });
 }
 
+/// Sets [`REPLICA_VARIABLE`] in the containers. `spec` is that of the StatefulSet or Job.
+fn number_replicas(draft: &mut Draft<'_>, kind: &str, spec: &mut Value) {
+    let mut label = "apps.kubernetes.io/pod-index";
+    if kind == "Job" {
+        spec["completionMode"] = json!("Indexed");
+        label = "batch.kubernetes.io/job-completion-index";
+    }
+
+    let source = json!({"fieldRef": {"fieldPath": format!("metadata.labels['{label}']")}});
+    for container in draft.pod.list_mut("initContainers").chain([&mut draft.container]) {
+        push(&mut container["env"], json!({"name": REPLICA_VARIABLE, "valueFrom": source}));
+    }
+}
+
+fn live_workload<'a>(draft: &Draft<'a>) -> Option<&'a Workload> {
+    draft.facts.workloads.iter().find(|workload| workload.name() == object_name(draft.name))
+}
+
 /// The pin and ID of the image that gives the live revision, if the service runs `image` already.
 ///
 /// `isopod update` replaces a workload's image and leaves its revision. That revision stays until something else
@@ -104,7 +134,7 @@ fn image_of_revision<'a>(
     image: &str,
     revision_with: impl Fn(&str, Option<&str>) -> String,
 ) -> Option<(&'a str, &'a str)> {
-    let live = draft.facts.workloads.iter().find(|workload| workload.name() == object_name(draft.name))?;
+    let live = live_workload(draft)?;
     if image_in(&live.template.spec) != image || !pins::is_pin(image) {
         return None;
     }

@@ -63,12 +63,15 @@ impl PodContext {
 
         let has_limits =
             options.pids_limit.is_some() || !options.device_rules.is_empty() || !options.ulimits.is_empty();
-        if has_limits || options.network_of.is_some() {
+        if has_limits || options.no_new_privileges || options.network_of.is_some() {
             let cri = &self.deps.cri;
             let stored = cri.oci_spec(id).await.context("read the container's spec from containerd")?;
-            let mut spec = serde_json::from_slice(&stored.value)?;
+            let mut spec: serde_json::Value = serde_json::from_slice(&stored.value)?;
 
             oci::add_limits(&mut spec, &options);
+            if options.no_new_privileges {
+                spec["process"]["noNewPrivileges"] = true.into();
+            }
             if let Some(wanted) = &options.network_of {
                 shared_network::join(self, wanted, &mut spec).await?;
             }
