@@ -1,7 +1,7 @@
 //! Several Compose projects on one machine. A script prints each resolved project in the place of Compose.
 
 use std::os::unix::fs::PermissionsExt;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ use crate::sandbox::path_with;
 const COMPOSE: &str = r#"#!/bin/sh
 case "$*" in
   *version*) echo 2.40.0 ;;
-  volume*) ;;
+  volume*|ps*|inspect*) eval "$ENGINE" ;;
   *--services) echo "$SERVICES" ;;
   *) printf %s "$PROJECT" ;;
 esac
@@ -29,17 +29,71 @@ fn project(name: &str, mut services: Value) -> Value {
 
 /// Runs `isopod compose` on a resolved project.
 pub fn run(cluster: &Cluster, project: &Value, arguments: &[&str]) -> Result<String, String> {
+    try_output(&mut command(cluster, project, arguments))
+}
+
+/// The command of [`run`]. Docker has no volumes, unless the variable `ENGINE` has a script that answers for it.
+fn command(cluster: &Cluster, project: &Value, arguments: &[&str]) -> Command {
     let directory = cluster.directory.join("compose-lab");
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(directory.join("docker"), COMPOSE).unwrap();
     std::fs::set_permissions(directory.join("docker"), std::fs::Permissions::from_mode(0o755)).unwrap();
+    // The machine's own Podman stays out of the test. The link may exist already.
+    std::os::unix::fs::symlink("/bin/false", directory.join("podman")).ok();
 
     let services: Vec<&str> = project["services"].as_object().unwrap().keys().map(String::as_str).collect();
     let mut command = cluster.machine.command(crate::sandbox::isopod());
     command.env("PATH", path_with(&[&directory]));
     command.env("KUBECONFIG", cluster.kubeconfig()).env("ISOPOD_RUN_DIR", cluster.run_dir());
     command.env("PROJECT", project.to_string()).env("SERVICES", services.join("\n"));
-    try_output(command.current_dir(&directory).arg("compose").args(arguments).stdin(Stdio::null()))
+    command.current_dir(&directory).arg("compose").args(arguments).stdin(Stdio::null());
+    command
+}
+
+/// A Docker in which the project has a named volume, and a container with an anonymous one. Their files are in `$OLD`.
+const DOCKER_WITH_VOLUMES: &str = r#"case "$*" in
+  "volume ls"*) printf 'moved\nnameless\n' ;;
+  "volume inspect"*) echo '[{"Driver": "local", "Mountpoint": "'"$OLD/$4"'"}]' ;;
+  "ps --all"*) echo c1 ;;
+  ps*) echo "$RUNNING" ;;
+  inspect*) echo '[{"Mounts": [{"Name": "nameless", "Destination": "/own"}], "Config": {"Labels":
+    {"com.docker.compose.project": "lab-moved", "com.docker.compose.service": "db"}}}]' ;;
+esac"#;
+
+pub fn dockers_volumes_are_copied_once_and_replicas_keep_theirs(cluster: &Cluster) {
+    let old = cluster.directory.join("dockers-volumes");
+    for volume in ["moved", "nameless"] {
+        std::fs::create_dir_all(old.join(volume)).unwrap();
+        std::fs::write(old.join(volume).join(volume), "").unwrap();
+    }
+    let volumes = json!([{"type": "volume", "source": "data", "target": "/data"}, {"type": "volume", "target": "/own"}]);
+    let mut moved = project("lab-moved", json!({"db": {"command": ["sleep", "999"], "volumes": volumes}}));
+    moved["volumes"] = json!({"data": {"name": "moved"}});
+
+    let compose = |running: &str, line: &str| {
+        let mut command = command(cluster, &moved, &line.split(' ').collect::<Vec<_>>());
+        command.env("ENGINE", DOCKER_WITH_VOLUMES).env("OLD", &old).env("RUNNING", running);
+        // Without the node's runtime, the command asks the node through the API, as from another machine.
+        try_output(command.env("ISOPOD_RUN_DIR", old.join("no-node")))
+    };
+    let files = |pod: &str, path: &str| cluster.kubectl(&format!("exec -n lab-moved {pod} -- ls {path}"));
+
+    assert!(compose("c1", "up").unwrap_err().contains("a running container uses Docker's volume"));
+    compose("", "up").unwrap();
+    assert_eq!([files("db-0", "/data").trim(), files("db-0", "/own").trim()], ["moved", "nameless"]);
+    assert!(cluster.kubectl("get -n lab-moved statefulset db -o wide").contains("isopod.local/compose/"));
+
+    compose("", "up --scale db=2").unwrap();
+    cluster.kubectl("exec -n lab-moved db-1 -- touch /own/second");
+    compose("", "restart").unwrap();
+    assert_eq!([files("db-0", "/own").trim(), files("db-1", "/own").trim()], ["nameless", "second"]);
+
+    compose("", "down --volumes").unwrap();
+    compose("", "up").unwrap();
+    assert_eq!([files("db-0", "/data").trim(), files("db-0", "/own").trim()], ["", ""]);
+
+    compose("", "down --volumes").unwrap();
+    cluster.kubectl("delete namespace lab-moved --wait=false");
 }
 
 pub fn projects_share_names_volumes_and_a_vpn(cluster: &Cluster) {

@@ -320,6 +320,10 @@ const WITH_NGINX: &[Scenario] = &[
     ("network_policies_are_enforced", network::network_policies_are_enforced),
     ("why_probes_pods_and_reads_the_kubelets_messages", why::why_probes_pods_and_reads_the_kubelets_messages),
     ("second_node_of_single_components_joins", nodes::second_node_of_single_components_joins),
+    (
+        "compose_copies_dockers_volumes_once_and_replicas_keep_theirs",
+        compose_lab::dockers_volumes_are_copied_once_and_replicas_keep_theirs,
+    ),
     ("compose_projects_share_names_volumes_and_a_vpn", compose_lab::projects_share_names_volumes_and_a_vpn),
     (
         "compose_project_answers_over_https_and_keeps_its_files",
