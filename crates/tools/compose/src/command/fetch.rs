@@ -7,6 +7,7 @@ use crate::cluster::project::Namespace;
 use crate::cluster::survey::survey;
 use crate::file::{self, Project, Service};
 use crate::machine::{Machine, NEEDS_NODE, Runtime};
+use crate::node_images::pull_as_user;
 use crate::source::{Source, assignment};
 use crate::{images, selection};
 
