@@ -31,6 +31,8 @@ struct Item<'a> {
     status: String,
     /// A sentence for each reason why it does not answer.
     faults: Vec<&'a str>,
+    /// The URLs of the pages that could not be requested.
+    unchecked_pages: &'a [String],
     front_pages: Vec<FrontPage<'a>>,
     versions: Versions,
 }
@@ -72,6 +74,7 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
         application,
         status: verdict.state.to_string(),
         faults: verdict.faults.iter().map(|fault| fault.text.as_str()).collect(),
+        unchecked_pages: &verdict.unchecked_pages,
         front_pages: verdict.ports.iter().filter_map(front_page).collect(),
         versions: checks.versions_of(application),
     }));
@@ -89,6 +92,11 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
         let time = time.to_zoned(history::command::local_zone()).strftime("%Y-%m-%d %H:%M");
         let command = application::advice::isopod("update");
         note!("isopod: the versions after -> were waiting at {time}. To see what to do, run: {command}");
+    }
+
+    let unchecked: Vec<String> = items.iter().flat_map(|item| item.unchecked_pages).cloned().collect();
+    if !unchecked.is_empty() {
+        note!("isopod: these pages could not be requested, and may be failing: {}", abridged(unchecked));
     }
 
     for deployer in listing.applications.iter().filter_map(|application| application.deployer.as_ref()) {

@@ -84,6 +84,11 @@ impl ForCluster {
             admin.clone(),
         );
 
+        let client = admin.clone();
+        components.keep_running("links", move |shutdown| {
+            application::links::recorder::run(client.clone(), shutdown)
+        });
+
         if self.config.has_helm_controller {
             helm_chart::start(components, &self.config.api, self.reloader.signers(), admin.clone());
         }

@@ -233,6 +233,17 @@ pub(crate) fn inside(service: &Service, workload: &Workload) -> Vec<Address> {
     addresses.collect()
 }
 
+/// Whether the Service is only another name for a host.
+pub(crate) fn is_external_name(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| spec.type_.as_deref() == Some("ExternalName"))
+}
+
+/// Whether the Service gets its endpoints from the pods that it selects.
+pub(crate) fn has_selector(service: &Service) -> bool {
+    let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    selector.is_some_and(|selector| !selector.is_empty()) && !is_external_name(service)
+}
+
 /// Returns the number of the container port to which a Service's port leads. `None` if the target port has a name that
 /// the workload does not declare.
 pub(crate) fn target_port(port: &ServicePort, workload: Option<&Workload>) -> Option<i32> {

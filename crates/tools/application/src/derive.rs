@@ -1,19 +1,16 @@
 //! Groups objects into applications. Pure, and every lookup goes through an index.
 
 mod dead_ends;
-mod label_index;
+mod routing;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use self::label_index::LabelIndex;
+use self::routing::{OwnedService, Routing};
 use crate::compose::{LAST_COMMAND, Settings};
 use crate::data::{Claims, Inventory, Storage, is_machine_interface};
 use crate::deployer::{Deployer, DeployerKind, DeployerResources};
-use crate::gateway_api::Backend;
 use crate::listing::Listing;
 use crate::model::Application;
 use crate::object_ref::{ObjectRef, annotation, name_of, namespace_of};
@@ -37,10 +34,14 @@ pub fn derive(objects: &Objects) -> Listing {
     grouping.add_marked_claims(objects);
     grouping.add_projects(objects);
     grouping.add_failed_deployers(objects);
-    let served = grouping.add_services(&objects.services, &workloads);
+
     let paths = routes::paths(objects);
-    grouping.add_routes(objects, &paths, &served);
-    let dead_ends = dead_ends::find(objects, &paths, &served);
+    let routing = Routing::new(&grouping, objects, &workloads, &paths);
+    grouping.add_services(&routing);
+    grouping.add_routes(&routing);
+    for dead_end in dead_ends::find(objects, &routing) {
+        grouping.entry(dead_end.application).dead_ends.insert(dead_end.object, dead_end.text);
+    }
 
     for (key, workload) in workloads {
         grouping.entry(&key).workloads.push(workload);
@@ -53,9 +54,6 @@ pub fn derive(objects: &Objects) -> Listing {
 
     for application in &mut applications {
         add_workload_details(application, &claims);
-        let own =
-            application.parts.iter().filter_map(|part| Some((part.clone(), dead_ends.get(part)?.clone())));
-        application.dead_ends = own.collect();
     }
     Listing { applications, unread: objects.unread.clone(), namespace: objects.namespace.clone() }
 }
@@ -166,28 +164,10 @@ impl Grouping<'_> {
         }
     }
 
-    /// Adds each Service and its addresses to the applications whose workloads it selects, and to the application of
-    /// its deployer. Returns all Services, each with these applications.
-    fn add_services<'a>(
-        &mut self,
-        services: &'a [Service],
-        workloads: &'a [(Key, Workload)],
-    ) -> HashMap<ObjectRef, OwnedService<'a>> {
-        let index = LabelIndex::new(workloads, |(_, workload)| {
-            let labels = workload.template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
-            (&workload.object.namespace, labels)
-        });
-        let mut served = HashMap::new();
-
-        for service in services {
-            let mut owners: BTreeMap<Key, Option<&Workload>> =
-                self.key_by_marks(&service.metadata).into_iter().map(|key| (key, None)).collect();
-            for (key, workload) in index.selected_by(service) {
-                owners.entry(key.clone()).or_default().get_or_insert(workload);
-            }
-
-            let object = ObjectRef::of("Service", &service.metadata);
-            for (key, workload) in &owners {
+    /// Adds each Service and its addresses to its applications.
+    fn add_services(&mut self, routing: &Routing<'_>) {
+        for (object, OwnedService { service, owners }) in &routing.services {
+            for (key, workload) in owners {
                 let application = self.entry(key);
                 application.parts.insert(object.clone());
                 application.addresses.extend(addresses::of_service(service, *workload));
@@ -195,72 +175,38 @@ impl Grouping<'_> {
                     .inner_addresses
                     .extend(workload.iter().flat_map(|own| addresses::inside(service, own)));
             }
-            served.insert(object, OwnedService { service, owners });
         }
-        served
     }
 
-    /// Adds each Ingress and HTTPRoute, with its addresses, to the applications behind its Services in the same
-    /// namespace. The application of its deployer gets the object too, but no address. `served` has the applications of
-    /// each Service.
-    fn add_routes(
-        &mut self,
-        objects: &Objects,
-        paths: &[RoutedPath],
-        served: &HashMap<ObjectRef, OwnedService<'_>>,
-    ) {
+    /// Adds each Ingress and HTTPRoute, with its addresses, to the applications of its backends. The application of its
+    /// deployer gets the object too, but no address.
+    fn add_routes(&mut self, routing: &Routing<'_>) {
         let mut by_application: BTreeMap<&Key, Vec<(&RoutedPath, Option<Endpoint<'_>>)>> = BTreeMap::new();
-        for path in paths {
-            // A route in another namespace may name a Service without being allowed to reach it.
-            for backend in
-                path.backends.iter().filter(|backend| backend.service.namespace == path.source.namespace)
-            {
-                let Some(OwnedService { service, owners }) = served.get(&backend.service) else { continue };
-                for (key, workload) in owners {
-                    let endpoint = workload.map(|workload| endpoint_of(backend, service, workload));
-                    by_application.entry(key).or_default().push((path, endpoint));
+        for owned in &routing.backends {
+            let service = routing.services.get(&owned.backend.service);
+            let port = service.and_then(|own| owned.port_in(own.service));
+
+            for (key, workload) in &owned.owners {
+                let port = port.and_then(|port| addresses::target_port(port, *workload));
+                let endpoint = workload.map(|workload| Endpoint { workload: &workload.object, port });
+                by_application.entry(key).or_default().push((owned.path, endpoint));
+
+                // The Service counts even if it does not exist, so that its deletion is in the application's history.
+                let application = self.entry(key);
+                application.parts.insert(owned.path.source.clone());
+                application.parts.extend(owned.is_local().then(|| owned.backend.service.clone()));
+                if let Some(Endpoint { workload, port: Some(port) }) = endpoint {
+                    application.routed_ports.entry(workload.clone()).or_default().insert(port);
                 }
             }
         }
 
         for (key, paths) in by_application {
-            let application = self.entry(key);
-            application.parts.extend(paths.iter().map(|(path, _)| path.source.clone()));
-            application.addresses.extend(routes::entrances(paths));
+            self.entry(key).addresses.extend(routes::entrances(paths));
         }
-
-        let ingresses = objects.ingresses.iter().map(|ingress| ("Ingress", &ingress.metadata));
-        for (kind, metadata) in
-            ingresses.chain(objects.routes.iter().map(|route| ("HTTPRoute", &route.metadata)))
-        {
-            if let Some(key) = self.key_by_marks(metadata) {
-                self.entry(&key).parts.insert(ObjectRef::of(kind, metadata));
-            }
+        for (route, key) in &routing.deployers {
+            self.entry(key).parts.insert(route.clone());
         }
-    }
-}
-
-/// A Service, and the applications that it belongs to.
-struct OwnedService<'a> {
-    service: &'a Service,
-    /// For each of these applications, the first of its workloads that the Service selects, if there is one.
-    owners: BTreeMap<Key, Option<&'a Workload>>,
-}
-
-/// Returns the port of the Service that a route's backend names. `None` if the Service has no such port.
-fn port_of<'a>(backend: &Backend, service: &'a Service) -> Option<&'a ServicePort> {
-    let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    ports.find(|port| match &backend.port {
-        IntOrString::Int(number) => port.port == *number,
-        IntOrString::String(name) => port.name.as_ref() == Some(name),
-    })
-}
-
-fn endpoint_of<'a>(backend: &Backend, service: &Service, workload: &'a Workload) -> Endpoint<'a> {
-    let port = port_of(backend, service);
-    Endpoint {
-        workload: &workload.object,
-        port: port.and_then(|port| addresses::target_port(port, Some(workload))),
     }
 }
 

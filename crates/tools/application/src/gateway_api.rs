@@ -53,6 +53,30 @@ pub(crate) struct Text {
 pub struct HttpRoute {
     pub metadata: ObjectMeta,
     pub(crate) spec: RouteSpec,
+    status: RouteStatus,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct RouteStatus {
+    parents: Option<Vec<ParentStatus>>,
+}
+
+/// What a controller reports about one of a route's parents.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ParentStatus {
+    parent_ref: Reference,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Condition {
+    #[serde(rename = "type")]
+    name: String,
+    status: String,
+    reason: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -113,6 +137,33 @@ impl HttpRoute {
     /// Returns the Services that get the route's requests.
     pub fn services(&self) -> impl Iterator<Item = ObjectRef> {
         self.spec.rules.iter().flat_map(|rule| self.backends_of(rule)).map(|backend| backend.service)
+    }
+
+    /// Whether no Gateway has accepted the route. False for a route with another kind of parent, as a service mesh has.
+    pub(crate) fn lacks_gateway(&self) -> bool {
+        let is_accepted = |parent: &Reference| {
+            let mut conditions = self.conditions_for(parent);
+            conditions.any(|condition| condition.name == "Accepted" && condition.status == "True")
+        };
+        let mut parents = self.spec.parent_refs.iter();
+        parents.all(|parent| parent.object("Gateway", &self.metadata).is_some() && !is_accepted(parent))
+    }
+
+    /// Whether a Gateway reports that no ReferenceGrant permits a backend in another namespace.
+    pub(crate) fn has_refused_backend(&self) -> bool {
+        let mut conditions = self.spec.parent_refs.iter().flat_map(|parent| self.conditions_for(parent));
+        conditions.any(|condition| condition.name == "ResolvedRefs" && condition.reason == "RefNotPermitted")
+    }
+
+    /// Returns the conditions that are reported for one of the route's parents. The status may still have the reports
+    /// for earlier parents.
+    fn conditions_for(&self, parent: &Reference) -> impl Iterator<Item = &Condition> {
+        let reports = self.status.parents.iter().flatten().filter(move |report| {
+            let reported = &report.parent_ref;
+            reported.object("Gateway", &self.metadata) == parent.object("Gateway", &self.metadata)
+                && reported.section_name == parent.section_name
+        });
+        reports.flat_map(|report| &report.conditions)
     }
 
     pub(crate) fn backends_of(&self, rule: &Rule) -> Vec<Backend> {

@@ -1,7 +1,7 @@
 //! Groups Kubernetes objects into applications, each with its workloads, its addresses, its data and its deployer.
 //!
 //! [`Objects::read`] gets the objects with the caller's rights, and the pure function [`derive()`] turns them into
-//! [`Application`]s. [`list`] and [`find`] do both. Nothing is stored, and no Secret is read. [`Listing::unread`] names
+//! [`Application`]s. [`list`] and [`find`] do both. Only broken [`links`] are stored, and no Secret is read. [`Listing::unread`] names
 //! the resources that could not be read: their objects count as unknown, never as absent.
 //!
 //! An application is the set of objects that one [`Deployer`], such as a Helm release, has put into one namespace.
@@ -38,6 +38,8 @@ pub mod image_names;
 pub mod image_version;
 pub mod items;
 mod journalled;
+mod label_index;
+pub mod links;
 mod listing;
 mod model;
 pub mod newer_tags;
@@ -68,6 +70,10 @@ pub use object_ref::ObjectRef;
 pub use objects::{Objects, Replica, Unread};
 pub use routes::route_addresses;
 pub use workload::{ContainerImage, Readiness, Workload};
+
+/// The ConfigMaps in which Isopod keeps its findings about a namespace. Writing them is nobody's change, so the history
+/// leaves them out, and no restore recreates them.
+pub const OWN_CONFIG_MAPS: [&str; 2] = [versions::CONFIG_MAP, links::CONFIG_MAP];
 
 /// Lists the applications of one namespace, or of all namespaces for `None`. Fails if not even the Deployments can be
 /// read.

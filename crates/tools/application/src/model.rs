@@ -32,6 +32,9 @@ pub struct Application {
     /// The ports of the application's Services, as other pods reach them inside the cluster.
     #[serde(skip)]
     pub inner_addresses: Vec<Address>,
+    /// The container ports of each workload to which any path of an Ingress or HTTPRoute leads.
+    #[serde(skip)]
+    pub routed_ports: BTreeMap<ObjectRef, BTreeSet<i32>>,
     /// The application's Ingresses, routes and published Services that lead to no pod. Each value is a sentence that
     /// says why.
     #[serde(skip)]

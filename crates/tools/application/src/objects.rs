@@ -4,11 +4,14 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::gateway_api::{GATEWAY_API, Gateway, HttpRoute};
+use crate::links::{self, BrokenLinks};
+use crate::object_ref::ObjectRef;
 
 /// A kind of resource, or a single object, that could not be read from the API.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -54,6 +57,8 @@ pub struct Objects {
     pub ingresses: Vec<Ingress>,
     pub routes: Vec<HttpRoute>,
     pub gateways: Vec<Gateway>,
+    /// The workloads that the Services and routes without a workload last led to.
+    pub broken_links: BrokenLinks,
     pub claims: Vec<PersistentVolumeClaim>,
     /// The custom resources that may deploy applications: HelmCharts, the resources of Argo CD and Flux, and the
     /// resources of operators that own workloads.
@@ -85,6 +90,9 @@ impl Objects {
             ("", "Pod") => push(&mut self.pods, value),
             ("", "Service") => push(&mut self.services, value),
             ("", "PersistentVolumeClaim") => push(&mut self.claims, value),
+            ("", "ConfigMap") if value["metadata"]["name"] == links::CONFIG_MAP => {
+                return self.broken_links.add_stored(value);
+            }
             ("apps", "Deployment") => push(&mut self.deployments, value),
             ("apps", "StatefulSet") => push(&mut self.stateful_sets, value),
             ("apps", "DaemonSet") => push(&mut self.daemon_sets, value),
@@ -104,6 +112,13 @@ impl Objects {
                 &error,
             ));
         }
+    }
+
+    /// Returns each Ingress and HTTPRoute with its metadata.
+    pub(crate) fn route_metadata(&self) -> impl Iterator<Item = (ObjectRef, &ObjectMeta)> {
+        let ingresses = self.ingresses.iter().map(|ingress| ("Ingress", &ingress.metadata));
+        let all = ingresses.chain(self.routes.iter().map(|route| ("HTTPRoute", &route.metadata)));
+        all.map(|(kind, metadata)| (ObjectRef::of(kind, metadata), metadata))
     }
 }
 

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use client::{ApiError, JsonApi, Resource};
+use client::{ApiError, JsonApi, Resource, Selection};
 use futures::future::{join, join_all};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::Value;
 
 use crate::deployer::{ARGO_NAMESPACE, CONTROLLER_KINDS, Deployer};
 use crate::gateway_api::GATEWAY_API_VERSION;
 use crate::items::{self, SMALL_LIST_MAX, Thinning};
+use crate::links;
 use crate::objects::{Objects, Replica, Unread};
 
 /// A custom resource's `apiVersion` and kind.
@@ -69,6 +70,7 @@ impl Objects {
 
         objects.record("namespaces", read_namespaces(api, namespace).await);
         objects.record("httproutes", read_routes(api, namespace).await);
+        objects.read_broken_links(api).await;
 
         let wanted = objects.wanted_kinds();
         let answers = join_all(wanted.iter().map(|(kind, homes)| read_custom(api, kind, homes))).await;
@@ -126,6 +128,21 @@ impl Objects {
             Ok(())
         })
         .await
+    }
+
+    /// Reads where the broken links last led. For a user who may not list ConfigMaps, such links go by their names.
+    async fn read_broken_links(&mut self, api: &JsonApi) {
+        if self.services.is_empty() && self.route_metadata().next().is_none() {
+            return;
+        }
+
+        let scope = self.namespace.as_deref().map_or_else(Selection::all, Selection::namespace);
+        let selection = scope.with_name(links::CONFIG_MAP);
+        match api.list_selected::<Value>(&Resource::of::<ConfigMap>(), &selection).await {
+            Ok(found) => found.iter().for_each(|config_map| self.broken_links.add_stored(config_map)),
+            Err(error) if error.code() == Some(403) => {}
+            Err(error) => self.record("configmaps", Err(error)),
+        }
     }
 
     /// Adds the objects in the answer to a list request, or records the failure in `unread`.

@@ -30,6 +30,8 @@ pub(crate) struct RoutedPath {
     /// The Ingress or HTTPRoute that has this path.
     pub source: ObjectRef,
     pub backends: Vec<Backend>,
+    /// Whether the controller reports that a backend in another namespace is not permitted.
+    pub has_refused_backend: bool,
     origins: Vec<Origin>,
     path: String,
 }
@@ -90,12 +92,15 @@ pub(crate) fn entrances<'a>(
     addresses.collect()
 }
 
+/// Returns the first IP address or host name at which a controller has reported to serve the Ingress.
+pub(crate) fn published_address(ingress: &Ingress) -> Option<&str> {
+    let entry = ingress.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?.first()?;
+    entry.ip.as_deref().or(entry.hostname.as_deref())
+}
+
 fn of_ingress(ingress: &Ingress) -> Vec<RoutedPath> {
     let Some(spec) = &ingress.spec else { return Vec::new() };
-    let balancer =
-        ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref()?.first());
-    let address =
-        balancer.and_then(|entry| entry.ip.as_deref().or(entry.hostname.as_deref())).unwrap_or_default();
+    let address = published_address(ingress).unwrap_or_default();
 
     let routed = |host: &str, path: &str, backend: Option<&IngressBackend>| {
         let is_secure = spec.tls.iter().flatten().any(|tls| {
@@ -117,6 +122,7 @@ fn of_ingress(ingress: &Ingress) -> Vec<RoutedPath> {
         RoutedPath {
             source: ObjectRef::of("Ingress", &ingress.metadata),
             backends: backend.into_iter().collect(),
+            has_refused_backend: false,
             origins: vec![Origin { scheme, host: host.to_owned(), port }],
             path: path.to_owned(),
         }
@@ -155,6 +161,7 @@ fn of_route(route: &HttpRoute, gateways: &HashMap<ObjectRef, &Gateway>) -> Vec<R
         RoutedPath {
             source: ObjectRef::of("HTTPRoute", &route.metadata),
             backends: route.backends_of(rule),
+            has_refused_backend: route.has_refused_backend(),
             origins: origins.clone(),
             path: paths.min_by_key(|path| path.len()).unwrap_or("/").to_owned(),
         }

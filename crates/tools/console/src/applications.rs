@@ -1,40 +1,29 @@
 //! The list of applications, each with its versions, its last change and the backups of its data. `web/cluster.js` has the types.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use application::verdict::{Depth, Observation, Scope, State, Verdict};
 use application::versions::{Checks, Versions};
 use application::{Application, Data, ObjectRef, Storage, advice};
 use backup::status::VolumeBackup;
 use client::{ApiError, JsonApi};
-use history::{Category, Entry, Page, Query};
 use serde_json::{Value, json};
 use terminal::command;
 
+use crate::last_change::LastChanges;
 use crate::objects::{key, key_to};
 use crate::storage::Backups;
-
-/// How many of the newest changes are searched for each application's last one.
-const CHANGES_MAX: usize = 500;
-/// The list is worth showing without the history.
-const HISTORY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Health and usage are not included: the page has them from other questions.
 pub async fn list(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, ApiError> {
     let api = JsonApi::new(cluster.clone());
-    let (listing, changes, backups, checks) = tokio::join!(
+    let (listing, backups, checks) = tokio::join!(
         application::list(&api, namespace),
-        recent_changes(cluster, namespace),
         Backups::read(cluster, namespace),
         Checks::read(&api, namespace)
     );
     let (listing, backups) = (listing?, backups?);
-
-    let mut last_changes = HashMap::new();
-    for entry in changes.iter().flat_map(|page| &page.entries) {
-        last_changes.entry(ObjectRef::new(&entry.kind, &entry.namespace, &entry.name)).or_insert(entry);
-    }
+    let last_changes = LastChanges::read(&api, namespace, &listing.applications).await;
 
     let mut unread: Vec<&str> = listing.unread.iter().map(|unread| unread.resource.as_str()).collect();
     let checks = checks.unwrap_or_else(|error| {
@@ -55,7 +44,7 @@ pub async fn list(cluster: &kube::Client, namespace: Option<&str>) -> Result<Val
     Ok(json!({
         "items": Value::from_iter(rows),
         "unread": unread,
-        "hasHistory": changes.is_some(),
+        "hasHistory": last_changes.is_complete,
     }))
 }
 
@@ -84,21 +73,8 @@ fn verdict_row(application: &Application, verdict: &Verdict) -> Value {
         "word": verdict.state.to_string(),
         "state": style,
         "faults": Value::from_iter(faults),
+        "uncheckedPages": verdict.unchecked_pages,
     })
-}
-
-/// The changes by people and their tools, newest first. `None` if the server does not return them.
-async fn recent_changes(cluster: &kube::Client, namespace: Option<&str>) -> Option<Page> {
-    let query = Query {
-        namespace: namespace.unwrap_or_default().to_owned(),
-        only: vec![Category::Changes],
-        skip_system: true,
-        limit: CHANGES_MAX,
-        ..Query::default()
-    };
-    let client = history::Client::new(cluster.clone());
-    let answer = tokio::time::timeout(HISTORY_WITHIN, client.page(&query)).await.ok()?;
-    answer.inspect_err(|error| tracing::debug!(%error, "failed to read the history")).ok()
 }
 
 /// What commands call the application: its name, or one of its workloads if the namespace has another of that name.
@@ -113,18 +89,13 @@ fn row(
     application: &Application,
     argument: &str,
     versions: &Versions,
-    last_changes: &HashMap<ObjectRef, &Entry>,
+    last_changes: &LastChanges,
     backups: Option<&Backups>,
 ) -> Value {
     let namespace = &application.namespace;
     let workloads = application.workloads.iter().map(|workload| &workload.object);
-    let objects = workloads.clone().chain(&application.parts);
     let pods = application.workloads.iter().flat_map(|workload| &workload.pods);
 
-    let change = objects.filter_map(|object| Some((object, *last_changes.get(object)?)));
-    let change = change.max_by_key(|(_, entry)| entry.revision).map(
-        |(object, entry)| json!({"time": entry.time, "author": entry.author(), "object": key_to(object)}),
-    );
     let addresses =
         application.addresses.iter().map(|address| json!({"text": address.describe(), "url": address.url}));
     let data = application.data.iter().map(|data| data_row(namespace, data, backups));
@@ -141,7 +112,7 @@ fn row(
         "parts": Value::from_iter(application.parts.iter().map(key_to)),
         "addresses": Value::from_iter(addresses),
         "data": Value::from_iter(data),
-        "change": change,
+        "change": last_changes.of(application),
         "versions": versions_row(namespace, versions),
         "pulledImages": application::restart::pulled_images(application),
         "restoreCommand": advice::isopod(command!("backup restore latest -n", namespace, argument)),
@@ -155,6 +126,7 @@ fn versions_row(namespace: &str, versions: &Versions) -> Value {
             "program": image.program(),
             "version": image.version,
             "waiting": image.waiting(),
+            "undone": image.undone(),
             "whereToChange": image.where_to_change,
             "problem": image.problem,
         })

@@ -6,7 +6,7 @@
 //! queries in `api`, or carries out a restart. The browser never names a path or a method of the API server. The page
 //! itself is in `web/`.
 //!
-//! `applications`, `map`, `usage`, `storage`, `sites` and `manifest` answer the queries. The page is
+//! `applications`, `last_change`, `map`, `usage`, `storage`, `sites` and `manifest` answer the queries. The page is
 //! plain JavaScript with JSDoc types and no build step: `cluster` holds the objects, `layout` links and places them
 //! (pure), and the other files each draw one part. Only `dom.js` makes elements, and never from markup.
 //!
@@ -22,6 +22,7 @@ mod api;
 mod applications;
 mod assets;
 mod guard;
+mod last_change;
 pub mod logins;
 mod manifest;
 mod map;

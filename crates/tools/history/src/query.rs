@@ -53,6 +53,8 @@ pub struct Query {
     pub only: Vec<Category>,
     /// Leaves out the changes that the cluster's own components made.
     pub skip_system: bool,
+    /// Leaves out all but the newest entry of each object in a page.
+    pub last_of_each: bool,
     pub since: Option<Timestamp>,
     pub until: Option<Timestamp>,
     /// `Page::next` of the previous page.
@@ -85,6 +87,7 @@ impl Query {
             ("user", self.user.clone()),
             ("only", only.collect::<Vec<_>>().join(",")),
             ("skipSystem", if self.skip_system { "true".into() } else { String::new() }),
+            ("lastOfEach", if self.last_of_each { "true".into() } else { String::new() }),
             ("withObjects", if self.with_objects { "true".into() } else { String::new() }),
             ("since", time(self.since)),
             ("until", time(self.until)),
@@ -112,6 +115,7 @@ impl Query {
                     query.only = value.split(',').map(named).collect::<Option<_>>().ok_or_else(invalid)?;
                 }
                 "skipSystem" => query.skip_system = value.parse().map_err(|_| invalid())?,
+                "lastOfEach" => query.last_of_each = value.parse().map_err(|_| invalid())?,
                 "withObjects" => query.with_objects = value.parse().map_err(|_| invalid())?,
                 "since" => query.since = time()?,
                 "until" => query.until = time()?,
@@ -143,6 +147,7 @@ mod tests {
             user: "a&limit=1 #?".into(),
             only: vec![Category::Changes, Category::Restarts],
             skip_system: true,
+            last_of_each: true,
             since: Some(Timestamp::UNIX_EPOCH),
             limit: 7,
             ..Query::object("deploy", "shop", "a/b%")

@@ -145,7 +145,8 @@ impl<'a> Search<'a> {
         self.query.only.is_empty() || self.query.only.contains(&category)
     }
 
-    /// The kinds and names of what the named object has owned: their events and restarts are part of its story.
+    /// The kinds and names of what the named object has owned. Their events and restarts are part of its story, and so
+    /// is what people do to them, such as deleting a pod to restart it.
     fn owned(&mut self) -> Result<HashSet<(String, String)>, Status> {
         let mut owned = HashSet::new();
         let Some(kind) = self.kind.as_ref().filter(|kind| kind.is_namespaced) else { return Ok(owned) };
@@ -174,8 +175,8 @@ impl<'a> Search<'a> {
         let is_meant = match query.name.is_empty() {
             true => self.is_of_kind(head),
             false => {
-                is_named
-                    || !head.action.is_change() && owned.contains(&(head.kind.clone(), head.name.clone()))
+                let is_told = !head.action.is_change() || query.only.is_empty() && !is_of_system(head);
+                is_named || is_told && owned.contains(&(head.kind.clone(), head.name.clone()))
             }
         };
         is_meant
@@ -231,8 +232,12 @@ impl<'a> Search<'a> {
         let before = position(&query.before)?;
         let since = query.since.map_or(0, |time| time.as_millisecond());
         let until = query.until.map_or(Millis::MAX, |time| time.as_millisecond()).min(before.0);
-        let mut newest =
-            Newest { limit: query.limit(), with_objects: query.with_objects, ..Newest::default() };
+        let mut newest = Newest {
+            limit: query.limit(),
+            with_objects: query.with_objects,
+            last_of_each: query.last_of_each,
+            ..Newest::default()
+        };
         let mut needs_secret_access = false;
         self.scan(keys, (since, until), |search, record, since| {
             let at = (record.head.time, record.head.revision);
@@ -404,13 +409,14 @@ fn is_of_system(head: &Head) -> bool {
 struct Newest {
     limit: usize,
     with_objects: bool,
+    last_of_each: bool,
     /// Each with its size.
     entries: BTreeMap<Position, (Entry, usize)>,
     bytes: usize,
     /// The newest of those that did not fit.
     cut: Option<Position>,
-    /// The latest repetition of each event, which stands for the earlier ones.
-    events: HashMap<String, Position>,
+    /// The latest entry of each series, which stands for the earlier ones. See [`Newest::series_of`].
+    latest: HashMap<String, Position>,
 }
 
 impl Newest {
@@ -418,20 +424,32 @@ impl Newest {
         self.cut.is_none_or(|cut| at > cut)
     }
 
-    fn add(&mut self, at: Position, record: Record, view: &View) {
-        if !record.head.event.is_empty() {
-            let latest = self.events.entry(record.head.event.clone()).or_insert(at);
-            if *latest > at {
-                return;
+    /// Returns a key that the record shares with the records that it stands for: the repetitions of an event or, on
+    /// request, all records of an object.
+    fn series_of(&self, head: &Head) -> Option<String> {
+        match self.last_of_each {
+            true => {
+                Some([&head.group, &head.kind, &head.namespace, &head.name].map(String::as_str).join("/"))
             }
-            let replaced = self.entries.remove(&std::mem::replace(latest, at));
-            self.bytes -= replaced.map_or(0, |(_, bytes)| bytes);
+            false => (!head.event.is_empty()).then(|| head.event.clone()),
         }
+    }
+
+    fn add(&mut self, at: Position, record: Record, view: &View) {
+        let series = self.series_of(&record.head);
+        if series.as_ref().and_then(|series| self.latest.get(series)).is_some_and(|latest| *latest > at) {
+            return;
+        }
+
         let before = (self.with_objects && matches!(view, View::Whole)).then(|| record.before()).flatten();
         let entry = Entry { before: before.and_then(|json| parse(&json)), ..entry(record, view) };
         // Only the ownership of fields changed hands.
         if entry.action == Action::Changed && entry.changes.is_empty() {
             return;
+        }
+
+        if let Some(earlier) = series.and_then(|series| self.latest.insert(series, at)) {
+            self.bytes -= self.entries.remove(&earlier).map_or(0, |(_, bytes)| bytes);
         }
         let bytes = serde_json::to_vec(&entry).map_or(0, |json| json.len());
         self.bytes += bytes;

@@ -71,12 +71,11 @@ impl Write {
                 ENDPOINT_CONTROLLERS.contains(&&*self.user)
             }
             ("", "pods" | "nodes") => false,
-            // The result of a check for updates is nobody's change.
             ("", "configmaps") => self
                 .before
                 .iter()
                 .chain(&self.after)
-                .any(|state| state.name() == application::versions::CONFIG_MAP),
+                .any(|state| application::OWN_CONFIG_MAPS.contains(&state.name())),
             _ => self.subresource == "status" && self.after.is_some(),
         }
     }

@@ -56,11 +56,13 @@ pub async fn run_with(
         () = shutdown.cancelled() => return Ok(()),
         _ = async { tokio::join!(gateways.watched.synced(), ingresses.synced(), classes.synced(), nodes.synced(), proxies.synced(), services.synced()) } => {}
     }
+    let mut published = Published::default();
     loop {
         let slices = proxies.list_typed(None);
         let proxies = addresses(&slices, |node| ready.contains(node));
-        let (classes, mut ours) = (classes.list_typed(None), ingresses.list_typed(None));
-        ours.retain(|ingress| is_ours(ingress, &classes));
+        let classes = classes.list_typed(None);
+        let (ours, others): (Vec<Ingress>, Vec<Ingress>) =
+            ingresses.list_typed(None).into_iter().partition(|ingress| is_ours(ingress, &classes));
         let mut fine = gateways.write(&client, &proxies, claims(&ours), settings(&classes)).await;
 
         let service = services.get_typed(NAMESPACE, PROXY_SERVICE);
@@ -76,11 +78,38 @@ pub async fn run_with(
                 fine = false;
             }
         }
+
+        for ingress in published.abandoned(&others) {
+            if let Err(error) = write(&client, ingress, &BTreeSet::new()).await {
+                tracing::debug!(ingress = key(ingress), %error, "the status could not be cleared; will be retried");
+                fine = false;
+            }
+        }
+        if fine {
+            published = Published { ingresses: ours.iter().map(key).collect(), addresses };
+        }
+
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
             () = changed.notified() => tokio::time::sleep(GATHER).await,
             () = tokio::time::sleep(RETRY), if !fine => {}
         }
+    }
+}
+
+/// The Ingresses that were served in the last round, and the addresses that were written into their status.
+#[derive(Default)]
+struct Published {
+    ingresses: BTreeSet<String>,
+    addresses: BTreeSet<String>,
+}
+
+impl Published {
+    /// Returns the Ingresses that have just gone to another class, and still have these addresses. Their status would
+    /// claim that they are served, even if that class has no controller.
+    fn abandoned<'a>(&self, others: &'a [Ingress]) -> Vec<&'a Ingress> {
+        let was_ours = |ingress: &&Ingress| self.ingresses.contains(&key(ingress));
+        others.iter().filter(was_ours).filter(|ingress| addresses_now(ingress) == self.addresses).collect()
     }
 }
 
@@ -119,6 +148,26 @@ async fn write(client: &Client, ingress: &Ingress, addresses: &BTreeSet<String>)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_proxys_own_addresses_are_removed_from_an_ingress_that_leaves_its_class() {
+        let ingress = |name: &str, ip: &str| -> Ingress {
+            apimachinery::object::typed(&json!({"metadata": {"namespace": "a", "name": name},
+                "status": {"loadBalancer": {"ingress": [{"ip": ip}]}}}))
+            .unwrap()
+        };
+        let others = [
+            ingress("left", "192.0.2.2"),
+            ingress("taken-over", "192.0.2.9"),
+            ingress("never-ours", "192.0.2.2"),
+        ];
+        let published = Published {
+            ingresses: others[..2].iter().map(key).collect(),
+            addresses: ["192.0.2.2".to_owned()].into(),
+        };
+
+        assert_eq!(published.abandoned(&others), [&others[0]]);
+    }
 
     #[test]
     fn only_proxies_on_ready_nodes_count() {

@@ -55,7 +55,8 @@ pub enum State {
     FailsWith(u16),
     /// The pods are ready, but a port is closed, a page gives no answer, or a route leads to no pod.
     NoAnswer,
-    /// A port that worked before a command cannot be examined after it.
+    /// The pods are ready, but a page could not be requested, as for lack of a permission. That is a fault only for a
+    /// port that worked before a command.
     Unchecked,
     /// The application answers in HTTP. The value is the highest status code among the pages at its addresses. It can
     /// be an error, such as 404, that does not count as a failure.
@@ -111,6 +112,8 @@ pub struct Verdict {
     pub state: State,
     /// The application's observed health problems, the worst first. Empty if nothing is wrong.
     pub faults: Vec<Fault>,
+    /// The URLs of the pages that could not be requested, and so may be failing.
+    pub unchecked_pages: Vec<String>,
     pub ports: Vec<Port>,
     /// The update, restore, move or undo of the application that is unfinished, if there is one.
     pub unfinished: Option<Unfinished>,
@@ -151,18 +154,22 @@ pub fn judge(
     }
 
     faults.extend(application.workloads.iter().filter_map(workload_fault));
-    faults.extend(ports.iter().filter_map(|port| port_fault(port, &ports, before)));
+    faults.extend(ports.iter().filter_map(|port| port_fault(application, port, &ports, before)));
     if application.readiness() <= Readiness::Ready {
         let dead_ends = application.dead_ends.iter();
         faults.extend(dead_ends.map(|(route, text)| Fault::new(State::NoAnswer, route, text.clone())));
     }
     faults.sort_by_key(|fault| fault.state);
 
+    // A page inside the cluster proves nothing to a visitor, unless the application has no public address.
+    let shown = ports.iter().filter(|port| port.is_published || application.addresses.is_empty());
+    let unchecked_pages: Vec<String> =
+        shown.clone().filter(|port| port.is_unchecked()).filter_map(|port| port.url.clone()).collect();
+
     let state = match (faults.first(), application.readiness()) {
         (Some(worst), _) => worst.state,
+        (None, Readiness::Ready) if !unchecked_pages.is_empty() => State::Unchecked,
         (None, Readiness::Ready) => {
-            // A page inside the cluster proves nothing to a visitor, unless the application has no public address.
-            let shown = ports.iter().filter(|port| port.is_published || application.addresses.is_empty());
             let reachable = shown.filter(|port| !port.is_refused());
             reachable.filter_map(Port::status).max().map_or(State::Running, State::Answers)
         }
@@ -171,7 +178,7 @@ pub fn judge(
         // A Compose project whose first workloads are still to come.
         (None, _) => State::NotReady,
     };
-    Verdict { state, faults, ports, unfinished }
+    Verdict { state, faults, unchecked_pages, ports, unfinished }
 }
 
 /// Returns the health problem that a workload's Kubernetes status shows, such as pods that are not ready. `None` if
@@ -197,7 +204,7 @@ pub fn workload_fault(workload: &Workload) -> Option<Fault> {
 ///
 /// A port without an Ingress or route may be closed or silent, unless it has worked before. Manifests often publish
 /// ports that nothing uses, and only a route proves that a port speaks HTTP.
-fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault> {
+fn port_fault(application: &Application, port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault> {
     let Port { workload, number, .. } = port;
     let was_open = before.open.contains(&port.key()) || before.good_status(port).is_some();
     // A program that has opened another port instead was probably told to, and its Service merely lists both.
@@ -206,7 +213,7 @@ fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault>
     let has_moved = !port.is_published && all.iter().any(is_successor);
 
     let (state, text) = match port.reply {
-        Reply::Closed if port.is_routed || was_open && !has_moved => {
+        Reply::Closed if port.is_behind_route(application) || was_open && !has_moved => {
             (State::NoAnswer, port.describe_closed())
         }
         Reply::Unknown if was_open => {

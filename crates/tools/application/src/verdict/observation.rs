@@ -23,7 +23,7 @@ const ALL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(40);
 /// How thoroughly an observation examines applications. Each depth includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Depth {
-    /// Reads only Kubernetes objects, and sends no request to any application.
+    /// Reads only Kubernetes objects, and sends no request to any application. The verdicts then have no ports.
     Objects,
     /// Also requests the page of each port that may speak HTTP.
     #[default]
@@ -51,8 +51,9 @@ impl Scope {
         Scope { namespace: namespace.map(str::to_owned), depth, ..Scope::default() }
     }
 
-    fn includes(&self, port: &Port) -> bool {
-        let needed = if port.url.is_some() { Depth::Pages } else { Depth::Ports };
+    fn includes(&self, application: &Application, port: &Port) -> bool {
+        let is_of_site = port.url.is_some() || port.is_behind_route(application);
+        let needed = if is_of_site { Depth::Pages } else { Depth::Ports };
         self.depth >= needed && !self.absent_nodes.contains(&port.node)
     }
 }
@@ -85,13 +86,13 @@ impl Observation {
         let objects = Box::pin(Objects::read_with(api, scope.namespace.as_deref(), thinning_start)).await?;
         let unfinished = Unfinished::read(api).await?;
         let (listing, mut ports, sites) = find_ports(&objects, scope);
-        let applications: Vec<_> = listing.applications.iter().map(Application::object).collect();
+        let names: Vec<_> = listing.applications.iter().map(Application::object).collect();
 
         let mut examinations = Vec::new();
-        for (application, ports) in applications.iter().zip(&mut ports) {
-            let examiner =
-                Examiner { api, sites: &sites, application, asks_address: !crate::vantage::is_api_only() };
-            for port in ports.iter_mut().filter(|port| scope.includes(port)) {
+        for ((application, object), ports) in listing.applications.iter().zip(&names).zip(&mut ports) {
+            let asks_address = !crate::vantage::is_api_only();
+            let examiner = Examiner { api, sites: &sites, application: object, asks_address };
+            for port in ports.iter_mut().filter(|port| scope.includes(application, port)) {
                 let had_page = before.had_page(port);
                 examinations.push(examiner.examine(port, had_page));
             }
@@ -142,6 +143,10 @@ pub(super) fn find_ports(objects: &Objects, scope: &Scope) -> (Listing, Vec<Vec<
     let sites = Sites::new(&listing, &index);
 
     listing.applications.retain(|found| scope.application.as_ref().is_none_or(|name| *name == found.name));
-    let ports = listing.applications.iter().map(|application| index.ports_of(application)).collect();
+    let ports = listing.applications.iter().map(|application| match scope.depth {
+        Depth::Objects => Vec::new(),
+        Depth::Pages | Depth::Ports => index.ports_of(application),
+    });
+    let ports = ports.collect();
     (listing, ports, sites)
 }

@@ -143,6 +143,22 @@ impl Port {
         self.is_open() && self.reply_of_address == Reply::Closed
     }
 
+    /// Whether the port's page was not seen as a visitor gets it, although nothing is known to be wrong: no request was
+    /// possible, or the route's address refuses this machine.
+    pub(super) fn is_unchecked(&self) -> bool {
+        match self.reply {
+            Reply::Unknown => true,
+            Reply::Open if self.is_published && self.speaks_tls() => self.reply_of_address == Reply::Unknown,
+            _ => self.is_routed && self.is_refused(),
+        }
+    }
+
+    /// Whether any path of an Ingress or HTTPRoute leads to the port. Unlike `is_routed`, this includes the paths below
+    /// the front page of their host, and wildcard hosts.
+    pub(super) fn is_behind_route(&self, application: &Application) -> bool {
+        application.routed_ports.get(&self.workload).is_some_and(|ports| ports.contains(&self.number.into()))
+    }
+
     /// Returns a sentence about a port that was found closed. It says that the workload listens on this port only for
     /// localhost, or else that it does not listen there, and on which other ports it does.
     pub(crate) fn describe_closed(&self) -> String {

@@ -37,8 +37,8 @@ impl Site {
         let ports = json!([{"port": 80, "nodePort": 30080}]);
         let service = json!({"metadata": marks, "spec": {"type": "NodePort", "selector": {"app": "web"}, "ports": ports}});
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-        let ingress =
-            json!({"metadata": marks, "spec": {"defaultBackend": backend, "rules": [{"host": "blog.test"}]}});
+        let ingress = json!({"metadata": marks, "spec": {"defaultBackend": backend, "rules": [{"host": "blog.test"}]},
+            "status": {"loadBalancer": {"ingress": [{"hostname": "proxy.test"}]}}});
         Site {
             deployment: workload("Deployment home/web", marks, spec),
             pod,
@@ -87,7 +87,7 @@ impl Site {
 #[test]
 fn the_state_claims_no_more_than_was_seen() {
     for (reply, routed, published) in [
-        (Unknown, "Running", "Running"),
+        (Unknown, "Not checked", "Not checked"),
         (Open, "Running", "Running"),
         (Closed, "No answer", "Running"),
         (Silent, "No answer", "Running"),
@@ -176,7 +176,7 @@ fn an_address_that_has_answered_this_machine_must_still_do_so() {
         (Status(200), Silent, "No answer"),
         (Status(200), Unknown, "Answers"),
         (Silent, Silent, "Answers"),
-        (Closed, Closed, "Running"),
+        (Closed, Closed, "Not checked"),
     ] {
         assert_eq!(
             reached(after).state_after(&reached(before).working_ports()),
@@ -239,6 +239,26 @@ fn a_service_without_pods_is_a_fault_only_if_something_leads_to_it() {
         ("stopped", sound.with(|site| site.deployment["spec"]["replicas"] = 0.into()), "Stopped"),
     ] {
         assert_eq!(site.state(), expected, "{case}");
+    }
+}
+
+#[test]
+fn the_port_behind_a_second_path_must_be_open() {
+    let site = Site::replying(Status(200)).with(|site| {
+        site.service["spec"]["ports"] = json!([{"port": 80}, {"port": 81, "targetPort": 9000}]);
+    });
+    let with_path = site.clone().with(|site| {
+        let backend = json!({"service": {"name": "web", "port": {"number": 81}}});
+        site.ingress["spec"]["rules"][0]["http"] = json!({"paths": [{"path": "/api", "backend": backend}]});
+    });
+
+    for (site, expected) in [(site, State::Answers(200)), (with_path, State::NoAnswer)] {
+        let observation = site.observe(&WorkingPorts::default());
+        let mut ports: Vec<Port> = observation.ports().cloned().collect();
+        ports.iter_mut().filter(|port| port.number == 9000).for_each(|port| port.reply = Closed);
+
+        let verdict = judge(&observation.listing.applications[0], ports, &[], &WorkingPorts::default());
+        assert_eq!(verdict.state, expected);
     }
 }
 

@@ -197,16 +197,24 @@ impl ImageVersion {
     /// Lists the available updates of this image, for people. First comes the newer image behind the same tag, by its
     /// version or else by the start of its digest, unless its installation was undone before. The newer tags follow.
     pub fn waiting(&self) -> Vec<String> {
-        let newer_image = self.newer_image.as_ref().filter(|_| self.has_due_image());
-        let newer_image = newer_image.map(|newer| match &newer.version {
-            Some(version) if newer.version == self.version => format!("{version} ({})", short(&newer.digest)),
-            Some(version) => version.clone(),
-            None => short(&newer.digest),
-        });
+        let newer_image = self.describe_newer_image().filter(|_| self.has_due_image());
 
         let tags = self.newer_tags.iter().map(|newer| newer.tag.clone());
         let tags: Vec<String> = tags.filter(|tag| newer_image.as_ref() != Some(tag)).collect();
         newer_image.into_iter().chain(tags).collect()
+    }
+
+    /// Names the newer image behind the same tag as [`Self::waiting`] would, if its installation was undone.
+    pub fn undone(&self) -> Option<String> {
+        self.describe_newer_image().filter(|_| !self.has_due_image())
+    }
+
+    fn describe_newer_image(&self) -> Option<String> {
+        self.newer_image.as_ref().map(|newer| match &newer.version {
+            Some(version) if newer.version == self.version => format!("{version} ({})", short(&newer.digest)),
+            Some(version) => version.clone(),
+            None => short(&newer.digest),
+        })
     }
 
     /// Whether the tag points to a newer image that is to be installed, because no earlier installation of it was

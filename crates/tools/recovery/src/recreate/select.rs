@@ -102,7 +102,7 @@ fn reason_to_skip(object: &Value, services_with_selectors: &BTreeSet<Id>) -> Opt
     let is_generated = match kind(object) {
         ("" | "events.k8s.io", "Event") | ("coordination.k8s.io", _) => true,
         ("", "ConfigMap")
-            if ["kube-root-ca.crt", application::versions::CONFIG_MAP].contains(&name(object)) =>
+            if name(object) == "kube-root-ca.crt" || application::OWN_CONFIG_MAPS.contains(&name(object)) =>
         {
             true
         }

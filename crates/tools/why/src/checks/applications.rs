@@ -1,6 +1,6 @@
 //! A whole application: its deployer, its workloads, what leads to them, and what its addresses answer.
 
-use application::Application;
+use application::{Application, ObjectRef};
 use serde_json::Value;
 use terminal::command;
 
@@ -77,8 +77,8 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
 
     // All are checked in each round, so that what they need is asked for at once.
     let mut is_complete = true;
-    for (member, is_brief) in workloads.chain(parts.map(|part| (part, true))) {
-        let member = Object::from(member);
+    for (own, is_brief) in workloads.chain(parts.map(|part| (part, true))) {
+        let member = Object::from(own);
         let mut branch = Chain { is_brief, ..found.branch() };
         match super::find(facts, &member).and_then(|object| super::subject(&mut branch, object)) {
             Err(Stop::Wanted) => is_complete = false,
@@ -89,6 +89,7 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
         }
         // The Service of a Job has no pod most of the time, and the Job is checked by itself.
         let is_finding = |step: &Step| step.verdict > Verdict::Skipped && step.cause != Some("not-running");
+        branch.steps.retain(|step| !is_about_neighbour(application, own, step));
         found.merge(branch.steps.into_iter().filter(is_finding));
     }
 
@@ -102,4 +103,15 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
             .push(unknown(id.clone(), format!("Not checked, as you cannot read them: {}.", list(unread))));
     }
     if is_complete { Ok(()) } else { Err(Stop::Wanted) }
+}
+
+/// Whether `step`, a finding of the check of `member`, is about the Service of another application, with which this
+/// application only shares a route.
+fn is_about_neighbour(application: &Application, member: &ObjectRef, step: &Step) -> bool {
+    let Object { kind, namespace, name } = &step.object;
+    matches!(member.kind.as_str(), "Ingress" | "HTTPRoute")
+        && !application.dead_ends.contains_key(member)
+        && kind == "Service"
+        && namespace.as_ref() == Some(&application.namespace)
+        && !application.contains(&ObjectRef::new(kind, &application.namespace, name))
 }

@@ -317,7 +317,7 @@ pub fn absent(facts: &Facts, kind: Kind<'_>, pod: &Value, name: &str, cause: &'s
     let others = all
         .iter()
         .map(Json::name)
-        .filter(|name| !["kube-root-ca.crt", application::versions::CONFIG_MAP].contains(name));
+        .filter(|name| *name != "kube-root-ca.crt" && !application::OWN_CONFIG_MAPS.contains(name));
     let evidence = match others.clone().count() {
         0 => None,
         1..=6 => Some(format!("The namespace has {}.", list(others))),

@@ -10,7 +10,7 @@ type Labels = BTreeMap<String, String>;
 
 /// An index of objects by label. The key is a namespace, a label's key and the label's value. The value has the objects
 /// with that label, each with all its labels.
-pub(super) struct LabelIndex<'a, T>(HashMap<(&'a str, &'a str, &'a str), Vec<(&'a T, &'a Labels)>>);
+pub(crate) struct LabelIndex<'a, T>(HashMap<(&'a str, &'a str, &'a str), Vec<(&'a T, &'a Labels)>>);
 
 impl<'a, T> LabelIndex<'a, T> {
     /// Indexes `objects`. `describe` returns an object's namespace, and the labels that Services select the object by.
