@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_restore_of_files_is_a_change() {
-        let restore = json!({"time": Timestamp::from_second(20).unwrap(), "places": [{"label": "home/blog", "isFinished": true}]});
+        let restore = json!({"time": Timestamp::from_second(20).unwrap(), "hasChanged": true, "places": [{"label": "home/blog", "isFinished": true}]});
         let journal = journal::testing::journal(json!({"restore-1": restore}));
 
         for (name, written_at, expected) in

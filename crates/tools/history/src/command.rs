@@ -257,7 +257,7 @@ impl Arguments {
             notes.extend(hint.as_deref().map(printable));
         } else if (self.namespace.is_some() || filter.is_some())
             && self.output.is_none()
-            && let Some(last) = hint::last_action(&entries)
+            && let Some(last) = hint::last_action(&entries, &query.name)
         {
             notes.extend(how_to_undo(&client, last).await?);
         }

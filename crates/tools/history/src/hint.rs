@@ -21,9 +21,11 @@ pub fn undo_command(group: &str, kind: &str, namespace: &str, name: &str) -> Com
     command!("isopod undo", ..scope, format!("{kind}/{name}"))
 }
 
-/// The last thing that somebody did among `listed`, which are of one namespace and oldest first.
-pub fn last_action(listed: &[Entry]) -> Option<&Entry> {
-    let changes = || listed.iter().rev().filter(|entry| entry.action.is_change());
+/// The last thing that somebody did among `listed`, which are of one namespace and oldest first. Unless `name` is
+/// empty, only the object of that name counts, and not its pods.
+pub fn last_action<'a>(listed: &'a [Entry], name: &str) -> Option<&'a Entry> {
+    let is_meant = |entry: &&Entry| entry.action.is_change() && (name.is_empty() || entry.name == name);
+    let changes = || listed.iter().rev().filter(is_meant);
     changes()
         .find(|entry| is_namespace(entry))
         .filter(|entry| entry.action.is_deletion())
@@ -204,7 +206,7 @@ mod tests {
     /// The command alone, with times in milliseconds.
     fn hint(entries: &[Entry]) -> String {
         let context: Vec<Entry> = entries.iter().rev().cloned().collect();
-        let hint = undo(last_action(entries).unwrap(), &context, |time| time.as_millisecond().to_string());
+        let hint = undo(last_action(entries, "").unwrap(), &context, |time| time.as_millisecond().to_string());
         hint.map(|hint| hint.split_once(": ").unwrap().1.to_owned()).unwrap_or_default()
     }
 
