@@ -23,7 +23,7 @@ pub fn limited_user(namespace: &Namespace<'_>, name: &str) -> PathBuf {
     user_with_role(namespace, name, "edit")
 }
 
-fn user_with_role(namespace: &Namespace<'_>, name: &str, role: &str) -> PathBuf {
+pub fn user_with_role(namespace: &Namespace<'_>, name: &str, role: &str) -> PathBuf {
     let cluster = namespace.cluster;
     let mut isopod = cluster.machine.command(crate::sandbox::isopod());
     isopod.args(["kubeconfig", "create", name, "--role", role, "--namespace", namespace.name]);

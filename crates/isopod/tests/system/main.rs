@@ -41,6 +41,7 @@ mod kubectl;
 mod lab;
 mod leaving;
 mod lifecycle;
+mod links;
 mod load_balancers;
 mod machine;
 mod members;
@@ -279,6 +280,7 @@ const WITH_BUSYBOX: &[Scenario] = &[
     ),
     ("evidence_outlasts_pods_but_not_namespaces", evidence::outlasts_pods_but_not_namespaces),
     ("history_tells_each_user_what_they_may_read", history::tells_each_user_what_they_may_read),
+    ("links_stay_with_their_application_while_broken", links::stay_with_their_application_while_broken),
     ("undo_brings_back_a_namespace_with_its_files", undo::brings_back_a_namespace_with_its_files),
     ("commands_reach_the_runtime_and_the_cluster", commands::reach_the_runtime_and_the_cluster),
     (

@@ -206,7 +206,8 @@ mod tests {
     /// The command alone, with times in milliseconds.
     fn hint(entries: &[Entry]) -> String {
         let context: Vec<Entry> = entries.iter().rev().cloned().collect();
-        let hint = undo(last_action(entries, "").unwrap(), &context, |time| time.as_millisecond().to_string());
+        let hint =
+            undo(last_action(entries, "").unwrap(), &context, |time| time.as_millisecond().to_string());
         hint.map(|hint| hint.split_once(": ").unwrap().1.to_owned()).unwrap_or_default()
     }
 
