@@ -35,8 +35,8 @@ pub use flags::SnapshotFlags;
 pub use flags::s3::S3Flags;
 pub use listing::{Listing, Location};
 pub use restore::{
-    CONSOLE_LOGINS, Protections, RestoreOptions, Restored, check_restorable, check_unpacks,
-    has_other_authority, restore, verify,
+    CONSOLE_LOGINS, Edits, Protections, RestoreOptions, Restored, check_restorable, check_unpacks,
+    has_other_authority, present_objects, restore, restore_edited, saved_objects, verify,
 };
 pub use retention::{SCHEDULED, Series};
 pub use s3::Bucket;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use backup::restore::UndoRestore;
+use changes::downgrade;
 use futures::future::BoxFuture;
 use journal::Step;
 use recovery::connection::Connection;
@@ -90,6 +91,22 @@ impl trash::Cluster for Installation {
 
     fn name_for_plan(&self) -> String {
         Installation::name_for_plan(self)
+    }
+
+    async fn refuse_older_images(
+        &self,
+        place: journal::Place,
+        name: &str,
+        deleted: jiff::Timestamp,
+    ) -> Result<()> {
+        let kube = self.client().await?;
+        let journal = changes::read_journal(&client::JsonApi::new(kube.clone())).await?;
+        let saved = downgrade::saved_at(&journal, name).unwrap_or(deleted);
+
+        match downgrade::find_on_files(&kube, &[place], Some(saved)).await? {
+            Some(downgrade) => anyhow::bail!(downgrade.refuse_files()),
+            None => Ok(()),
+        }
     }
 
     async fn undo_restore(

@@ -218,11 +218,11 @@ fn of_a_project_with_a_migration(lab: &Lab<'_>) {
     );
     assert_eq!(lab.page(8082), "two one two schema");
 
-    // An undo takes back the Job together with the service, so the next up runs the old migration.
+    // An undo takes back the Job together with the service and the data, so the next up runs the old migration.
     release("three", 0);
     lab.update("shop").unwrap();
     lab.undo("shop", "shop");
-    until_true("the old page", || lab.page(8082) == "two one two three schema");
+    until_true("the old page", || lab.page(8082) == "two one two schema");
     assert!(compose(&["up"]).contains("web: unchanged"));
     assert_eq!(lab.cluster.kubectl("logs -n shop job/migrate").trim(), "migrated to two");
 }

@@ -283,6 +283,8 @@ pub struct RestoreOptions {
     pub mark_compacted: bool,
     /// Keys that are not restored, in none of their revisions.
     pub left_out: Vec<KeyRange>,
+    /// The keys that get these values in place of the snapshot's.
+    pub values: std::collections::BTreeMap<Bytes, Bytes>,
 }
 
 /// The revision of a snapshot's store. Its checksum is not verified.
@@ -364,11 +366,14 @@ pub fn restore(
 
         let is_left_out =
             |version: &Version| options.left_out.iter().any(|range| range.contains(&version.kv.key));
-        crate::restore(
-            disk,
-            &header,
-            receiver.into_iter().filter(|read| !read.as_ref().is_ok_and(is_left_out)),
-        )
+        let with_new_value = |mut version: Version| {
+            if let Some(value) = options.values.get(&version.kv.key).filter(|_| version.kv.version > 0) {
+                Arc::make_mut(&mut version.kv).value = value.clone();
+            }
+            version
+        };
+        let kept = receiver.into_iter().filter(|read| !read.as_ref().is_ok_and(is_left_out));
+        crate::restore(disk, &header, kept.map(|read| read.map(with_new_value)))
     })
     .context("write the data directory")?;
     Ok(header)

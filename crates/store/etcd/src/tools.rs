@@ -302,7 +302,7 @@ fn restored(restore: &Restore) -> Result<()> {
         skip_hash_check: restore.skip_hash_check,
         bump_revision: restore.bump_revision,
         mark_compacted: restore.mark_compacted,
-        left_out: Vec::new(),
+        ..backup::RestoreOptions::default()
     };
     let directory = Directory::open(&data_dir).with_context(|| format!("open {}", data_dir.display()))?;
     let header = backup::restore(&restore.path, &directory, &options)?;

@@ -19,12 +19,17 @@ const DATABASE_PORTS: [i32; 14] =
 /// The facts outside of workloads that show which applications use each other.
 #[derive(Default)]
 pub struct Wiring {
-    pub settings: Settings,
+    settings: Settings,
     /// The Compose networks of each Service, on which other projects can reach it by a plain name.
     networks: BTreeMap<ObjectRef, Networks>,
 }
 
 impl Wiring {
+    /// The wiring that these values of ConfigMaps and Secrets show, without Compose's networks.
+    pub fn of(settings: Settings) -> Wiring {
+        Wiring { settings, networks: BTreeMap::new() }
+    }
+
     /// Reads the ConfigMaps and Secrets of the `clients`, and the networks of all Compose projects if a client is one.
     /// Leaves out the objects that the user may not read.
     pub async fn read(&mut self, api: &JsonApi, clients: &[&Application]) -> Result<(), ApiError> {

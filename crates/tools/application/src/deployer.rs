@@ -159,7 +159,7 @@ impl Deployer {
     pub fn where_to_change(&self) -> String {
         match &self.kind {
             DeployerKind::Compose => "Change the Compose file, and run isopod compose up".into(),
-            DeployerKind::Helm => "Change the release with helm upgrade or helm rollback".into(),
+            DeployerKind::Helm => "Change the release with helm upgrade".into(),
             DeployerKind::HelmChart => format!("Change the version or the values in {self}"),
             DeployerKind::ArgoCd | DeployerKind::FluxKustomization | DeployerKind::FluxHelmRelease => {
                 "Make the change in its repository".into()

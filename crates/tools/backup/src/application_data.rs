@@ -24,6 +24,9 @@ pub struct ApplicationData {
     pub namespace: String,
     pub claims: BTreeSet<String>,
     pub host_paths: BTreeSet<String>,
+    /// The data of the application's databases in other namespaces, with one part for each namespace.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub elsewhere: Vec<ApplicationData>,
 }
 
 impl ApplicationData {
@@ -32,15 +35,33 @@ impl ApplicationData {
         ApplicationData { application: name.clone(), namespace: namespace.clone(), ..Default::default() }
     }
 
-    /// All that the `members` have in their namespace, and the files that define a Compose project. It is named after
+    /// The data in each namespace, beginning with the application's own.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = &ApplicationData> {
+        std::iter::once(self).chain(&self.elsewhere)
+    }
+
+    /// The part for the namespace of `member`.
+    fn part_of(&mut self, member: &Application) -> &mut ApplicationData {
+        if member.namespace == self.namespace {
+            return self;
+        }
+        match self.elsewhere.iter().position(|part| part.namespace == member.namespace) {
+            Some(position) => &mut self.elsewhere[position],
+            None => self.elsewhere.push_mut(ApplicationData::empty(member)),
+        }
+    }
+
+    /// All that the `members` have in their namespaces, and the files that define a Compose project. It is named after
     /// the first.
     pub(crate) fn all(members: &[&Application]) -> ApplicationData {
         let mut all = ApplicationData::empty(members[0]);
-        for data in members.iter().flat_map(|member| &member.data) {
-            all.add(&data.storage);
+        for member in members {
+            let part = all.part_of(member);
+            for data in &member.data {
+                part.add(&data.storage);
+            }
+            part.host_paths.extend(member.project.iter().flat_map(|project| project.files.clone()));
         }
-        let projects = members.iter().filter_map(|member| member.project.as_ref());
-        all.host_paths.extend(projects.flat_map(|project| project.files.clone()));
         all
     }
 
@@ -49,13 +70,14 @@ impl ApplicationData {
     pub fn own(listing: &Listing, members: &[&Application]) -> (ApplicationData, Vec<String>) {
         let mut own = ApplicationData::empty(members[0]);
         let mut left_out = Vec::new();
-        for data in members.iter().flat_map(|member| &member.data).filter(|data| data.is_written()) {
+        let all = members.iter().flat_map(|member| member.data.iter().map(move |data| (member, data)));
+        for (member, data) in all.filter(|(_, data)| data.is_written()) {
             let mut others = listing.applications.iter().filter(|other| !is_among(members, other));
             let sharer = others.find(|other| other.data.iter().any(|theirs| is_written_within(theirs, data)));
 
             if let Some(Application { namespace, name, .. }) = sharer {
                 left_out.push(format!("{}: the application {namespace}/{name} writes to it too", data.name));
-            } else if !own.add(&data.storage) {
+            } else if !own.part_of(member).add(&data.storage) {
                 left_out.push(format!("{}: it belongs to another namespace", data.name));
             }
         }
@@ -74,11 +96,12 @@ impl ApplicationData {
     /// What a backup of the data locks while it begins.
     pub(crate) fn extent(&self) -> Extent {
         let scope = Scope::Application { namespace: self.namespace.clone(), name: self.application.clone() };
-        Extent {
-            volumes: self.claims.iter().map(|claim| format!("{}/{claim}", self.namespace)).collect(),
-            paths: self.host_paths.iter().map(|path| (String::new(), path.clone())).collect(),
-            ..Extent::of_scopes([scope])
+        let mut extent = Extent::of_scopes([scope]);
+        for ApplicationData { namespace, claims, host_paths, .. } in self.parts() {
+            extent.volumes.extend(claims.iter().map(|claim| format!("{namespace}/{claim}")));
+            extent.paths.extend(host_paths.iter().map(|path| (String::new(), path.clone())));
         }
+        extent
     }
 
     /// Returns false for a claim of another namespace.
@@ -92,12 +115,29 @@ impl ApplicationData {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.claims.is_empty() && self.host_paths.is_empty()
+        self.parts().all(|part| part.claims.is_empty() && part.host_paths.is_empty())
+    }
+
+    /// Whether this has a claim or host path that `application` writes to.
+    pub(crate) fn has_any_of(&self, application: &Application) -> bool {
+        let has = |storage: &Storage| match storage {
+            Storage::Claim { namespace, name } => {
+                self.parts().any(|part| part.namespace == *namespace && part.claims.contains(name))
+            }
+            Storage::HostPath { path } => {
+                self.parts().any(|part| part.host_paths.contains(&normalized(path)))
+            }
+        };
+        application.data.iter().any(|data| data.is_written() && has(&data.storage))
     }
 
     /// The claims and host paths, for a message.
     pub fn places(&self) -> String {
-        Vec::from_iter(self.claims.iter().chain(&self.host_paths).map(String::as_str)).join(", ")
+        let mut names: Vec<String> = self.claims.iter().chain(&self.host_paths).cloned().collect();
+        for ApplicationData { namespace, claims, host_paths, .. } in &self.elsewhere {
+            names.extend(claims.iter().map(|claim| format!("{namespace}/{claim}")).chain(host_paths.clone()));
+        }
+        names.join(", ")
     }
 
     /// Names the application in a backup's tags, which restic divides at commas.
@@ -116,7 +156,13 @@ impl ApplicationData {
         let mut covered =
             ApplicationData { claims: BTreeSet::new(), host_paths: BTreeSet::new(), ..self.clone() };
         let mut left_out = Vec::new();
-        for place in inventory.0.iter().filter(|place| self.includes(place)) {
+        for part in &mut covered.elsewhere {
+            left_out.extend(part.keep_covered_by(inventory));
+        }
+
+        for place in
+            inventory.0.iter().filter(|place| self.claim_of(place).or(self.host_path_of(place)).is_some())
+        {
             if let Some(State::Excluded(why) | State::Problem(why)) = place.state_if_skipped() {
                 left_out.push(format!("{}: {why}", place.label));
             } else {
@@ -136,7 +182,7 @@ impl ApplicationData {
     }
 
     pub(crate) fn includes(&self, place: &InventoryItem) -> bool {
-        self.claim_of(place).or(self.host_path_of(place)).is_some()
+        self.parts().any(|part| part.claim_of(place).or(part.host_path_of(place)).is_some())
     }
 
     fn claim_of(&self, place: &InventoryItem) -> Option<&String> {
@@ -233,6 +279,19 @@ mod tests {
             data: vec![data],
             ..Application::default()
         }
+    }
+
+    #[test]
+    fn a_database_in_another_namespace_has_a_part_of_its_own_in_the_stored_form() {
+        let database = Application { namespace: "db".into(), ..with_path("postgres", "/srv/db", false) };
+        let applications = vec![with_path("site", "/srv/site", false), database];
+        let listing = Listing { applications, ..Listing::default() };
+        let (own, _) = ApplicationData::own(&listing, &listing.applications.iter().collect::<Vec<_>>());
+
+        let stored = r#"{"application": "site", "namespace": "home", "claims": [], "hostPaths": ["/srv/site"],
+            "elsewhere": [{"application": "postgres", "namespace": "db", "claims": [], "hostPaths": ["/srv/db"]}]}"#;
+        assert_eq!(own, serde_json::from_str(stored).unwrap());
+        assert!(own.has_any_of(&listing.applications[1]) && own.extent().paths.len() == 2);
     }
 
     #[test]

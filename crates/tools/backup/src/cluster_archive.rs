@@ -33,17 +33,17 @@ const USER_DIRECTORY_DEPTH: usize = 16;
 
 pub struct Writer<'a> {
     archive: tar::Builder<&'a mut dyn Write>,
-    only_namespace: Option<String>,
+    only_namespaces: Option<BTreeSet<String>>,
 }
 
 impl<'a> Writer<'a> {
     pub fn new(out: &'a mut dyn Write) -> Writer<'a> {
-        Writer { archive: tar::Builder::new(out), only_namespace: None }
+        Writer { archive: tar::Builder::new(out), only_namespaces: None }
     }
 
     /// Leaves out the objects of all other namespaces.
-    pub fn only_namespace(self, namespace: &str) -> Writer<'a> {
-        Writer { only_namespace: Some(namespace.to_owned()), ..self }
+    pub fn only_namespaces(self, namespaces: BTreeSet<String>) -> Writer<'a> {
+        Writer { only_namespaces: Some(namespaces), ..self }
     }
 
     /// Ends an archive that has nothing but objects.
@@ -101,7 +101,8 @@ impl<'a> Writer<'a> {
                     .or_default()
                     .push(object);
             }
-            by_namespace.retain(|name, _| self.only_namespace.as_deref().is_none_or(|only| only == *name));
+            by_namespace
+                .retain(|name, _| self.only_namespaces.as_ref().is_none_or(|only| only.contains(*name)));
             index.objects += by_namespace.values().map(|objects| objects.len() as u64).sum::<u64>();
 
             for (namespace, objects) in by_namespace {

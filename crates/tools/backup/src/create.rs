@@ -10,7 +10,7 @@ mod places;
 mod replaced;
 mod room;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -523,9 +523,17 @@ impl<'a> Run<'a> {
 
     /// Saves the objects of one namespace. In the backup of an application, they show which workloads the saved files
     /// belong to.
+    /// The namespaces of the application's databases are saved too.
     fn save_namespace(&mut self, namespace: &str) -> Result<()> {
+        let of_databases = self.application.iter().flat_map(|data| &data.elsewhere);
+        self.save_namespaces(
+            of_databases.map(|part| part.namespace.clone()).chain([namespace.to_owned()]).collect(),
+        )
+    }
+
+    fn save_namespaces(&mut self, namespaces: BTreeSet<String>) -> Result<()> {
         self.index.cluster_bytes = self.restic.save(index::CLUSTER_FILE, &self.backup.tags(), |out| {
-            let mut archive = cluster_archive::Writer::new(out).only_namespace(namespace);
+            let mut archive = cluster_archive::Writer::new(out).only_namespaces(namespaces.clone());
             archive.add_objects(self.api, &mut self.index)?;
             archive.finish_objects()
         })?;

@@ -29,6 +29,7 @@ mod catalog;
 mod cluster_archive;
 mod config;
 mod create;
+mod databases;
 mod delete;
 mod files;
 mod images;

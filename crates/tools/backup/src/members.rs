@@ -9,7 +9,8 @@ use application::{Application, Listing};
 use client::JsonApi;
 use recovery::object::core;
 
-use crate::application_data::{find_application, is_among};
+use crate::application_data::{ApplicationData, find_application, is_among};
+use crate::databases::Database;
 
 /// An application, with those that the user has named and those that only they use.
 pub struct Members<'a> {
@@ -18,6 +19,8 @@ pub struct Members<'a> {
     named: usize,
     /// What they use and others use too, so that a restore could take away the work of those.
     shared: Vec<&'a Application>,
+    /// For an update: the databases among `all`.
+    databases: Vec<Database<'a>>,
 }
 
 impl<'a> Members<'a> {
@@ -34,6 +37,53 @@ impl<'a> Members<'a> {
         }
 
         Members::read_after(api, listing, named, &[]).await
+    }
+
+    /// Like [`Members::read`], for an update or its undo. A new version may migrate any database that the application
+    /// uses, so these are members too, even if they are shared or in another namespace. `with` may name them as well.
+    pub async fn read_for_update(
+        api: &JsonApi,
+        listing: &'a Listing,
+        application: &'a Application,
+        with: &[String],
+    ) -> Result<Members<'a>> {
+        let databases = Database::read(api, listing, &[application]).await?;
+        let mut with = with.to_vec();
+        with.retain(|name| databases.iter().all(|database| database.application.name != *name));
+
+        let mut members = Members::read(api, listing, application, &with).await?;
+        for mut database in databases {
+            database.ignore_users(&members.all);
+            members.add(database.application);
+            members.databases.push(database);
+        }
+        Ok(members)
+    }
+
+    pub fn add(&mut self, application: &'a Application) {
+        if !is_among(&self.all, application) {
+            self.all.push(application);
+        }
+        self.shared.retain(|other| !std::ptr::eq(*other, application));
+    }
+
+    /// The databases that [`Members::read_for_update`] has found.
+    pub fn databases(&self) -> impl Iterator<Item = &'a Application> {
+        self.databases.iter().map(|database| database.application)
+    }
+
+    pub fn shared_databases(&self) -> impl Iterator<Item = &Database<'a>> {
+        self.databases.iter().filter(|database| database.is_shared())
+    }
+
+    /// A sentence for each database of which `saved` has no files.
+    pub fn unsaved_databases(&self, saved: &ApplicationData) -> Vec<String> {
+        let unsaved = self.databases().filter(|database| !saved.has_any_of(database));
+        unsaved
+            .map(|Application { namespace, name, .. }| {
+                format!("Its database {namespace}/{name} cannot be saved")
+            })
+            .collect()
     }
 
     /// The members once a restore has created the `returning` objects, which `listing` has already.
@@ -64,7 +114,7 @@ impl<'a> Members<'a> {
                 });
 
             if private.is_empty() {
-                return Members { all, named, shared };
+                return Members { all, named, shared, databases: Vec::new() };
             }
             all.extend(private);
         }
@@ -78,11 +128,16 @@ impl<'a> Members<'a> {
     /// A sentence for each member with data that the user has not named.
     pub fn inclusions(&self) -> impl Iterator<Item = String> {
         let found = self.all[self.named..].iter().filter(|found| !found.data.is_empty());
-        found.map(|Application { name, .. }| {
-            format!(
-                "the data of {name} is included, because only the settings of {} lead to its Service",
-                self.all[0].name
-            )
+        found.map(|found| {
+            let (own, name) = (&self.all[0].name, &found.name);
+            match self.shared_databases().find(|database| std::ptr::eq(database.application, *found)) {
+                Some(database) => {
+                    format!("the data of {name} is included, because {own} uses it. If that data returns: {database}")
+                }
+                None => {
+                    format!("the data of {name} is included, because only the settings of {own} lead to its Service")
+                }
+            }
         })
     }
 
@@ -92,6 +147,11 @@ impl<'a> Members<'a> {
         shared.map(|Application { name, .. }| {
             format!("{} seems to use {name}, but others can reach that too", self.all[0].name)
         })
+    }
+
+    /// Whether the members use `other`, and others can reach it too.
+    pub(crate) fn is_shared(&self, other: &Application) -> bool {
+        is_among(&self.shared, other)
     }
 
     /// The other applications with data that the first one uses, shared or not.
@@ -123,13 +183,13 @@ async fn read_settings(api: &JsonApi, listing: &Listing) -> Result<Settings> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use serde_json::{Value, json};
 
     use super::*;
 
     /// A Deployment in `home` with a claim and a Service, whose variable has this value.
-    fn application(name: &str, value: &str, node_port: Option<u16>) -> [Value; 2] {
+    pub fn application(name: &str, value: &str, node_port: Option<u16>) -> [Value; 2] {
         let metadata = json!({"namespace": "home", "name": name});
         let container =
             json!({"env": [{"name": "A", "value": value}], "envFrom": [{"secretRef": {"name": name}}]});

@@ -6,11 +6,12 @@ use application::advice;
 use application::verdict::Unfinished;
 use history::{Change, ChangeKind, ChangeState};
 use jiff::{SignedDuration, Timestamp};
-use journal::updates::UpdateOutcome;
-use journal::{Action, Step};
+use journal::Step;
+use journal::updates::{ImageChange, UpdateOutcome};
 use recovery::object::Id;
 use terminal::{CommandLine, command, printable};
 
+use crate::downgrade::Usage;
 use crate::item::Item;
 use crate::list::Changes;
 use crate::timeline::local;
@@ -47,21 +48,9 @@ pub struct Reversal {
     /// If false, and this undo would overwrite an undo's write, the command changes nothing and reports the change as
     /// undone already.
     pub may_overwrite_undo: bool,
-    /// The backup with the data that suits the images from before the change, if the journal names one.
-    pub backup: Option<String>,
-    /// True if the change is an `isopod update` of which the journal has no record, or an undo that has installed such
-    /// an update again. Only an annotation on the workloads then names the update's backup.
-    pub is_update_without_entry: bool,
-}
-
-/// The earliest of the updates that `undo --to TIME` undoes. Only its backup suits the images of that time: the backups
-/// of the later updates have data that a newer image has used already.
-#[derive(Debug, PartialEq)]
-pub struct FirstUpdate {
-    /// The update's ID in the application's list of changes.
-    pub id: String,
-    /// The name of the backup from before the update. `None` if the update made no backup, or has no journal entry.
-    pub backup: Option<String>,
+    pub kind: ChangeKind,
+    /// When the change began, which can be long before its first write to an object.
+    pub began: Timestamp,
 }
 
 impl Changes {
@@ -82,6 +71,47 @@ impl Changes {
             }
         };
         self.items.iter().enumerate().map(with_undo_command).collect()
+    }
+
+    /// The images that the undo of any change in effect would exchange.
+    pub(super) fn returning_images(&self) -> Vec<ImageChange> {
+        let in_effect = self.items.iter().filter(|item| item.is_in_effect());
+        in_effect.flat_map(|item| item.returning_images.clone()).collect()
+    }
+
+    /// Returns the changes as [`Changes::shown`] does, and says what the undo of each means for the data. An undo that
+    /// lacks the data for its images gets no undo command, because that would refuse.
+    pub(super) fn shown_with(&self, usage: &Usage) -> Vec<Change> {
+        let mut changes = self.shown();
+        for (change, item) in changes.iter_mut().zip(&self.items) {
+            let images = &item.returning_images;
+            let Some((downgrade, command)) = usage.downgrade(images).zip(change.undo_command.clone()) else {
+                continue;
+            };
+
+            let saved = usage.saved_data_for(images).next().filter(|saved| saved.ended >= change.time);
+            change.data_note = Some(match saved {
+                Some(saved) => format!(
+                    "The undo of the change {} also restores the data as it was at {}{}",
+                    change.id,
+                    local(saved.time),
+                    if saved.has_others {
+                        ", and needs --with for a database that others use too"
+                    } else {
+                        ""
+                    }
+                ),
+                None => {
+                    change.undo_command = None;
+                    format!(
+                        "The change {} cannot simply be undone: {downgrade}, and no data was saved before. This command \
+                         refuses, and names the choices: {command}",
+                        change.id
+                    )
+                }
+            });
+        }
+        changes
     }
 
     /// Decides what `undo --change NAME` has to do. `None` if the list has no such change.
@@ -119,36 +149,6 @@ impl Changes {
             ));
         }
         self.choice_after(index)
-    }
-
-    /// Returns the name of the backup that an interrupted undo of an update has begun to restore, if there is such an
-    /// undo. An undo that names a change counts only if `reversal`, the undo that is requested now, is of the same
-    /// change.
-    pub fn interrupted_rollback(&self, reversal: Option<&Reversal>) -> Option<String> {
-        let undos = self.items.iter().filter(|item| {
-            let target = item.entry.as_ref().and_then(journal::Entry::undoes);
-            item.change.kind == ChangeKind::Undo
-                && target.is_none_or(|target| reversal.is_some_and(|reversal| reversal.id == target))
-        });
-        let mut fills = undos.flat_map(Item::steps).filter(|step| matches!(step.action, Action::Fill(_)));
-        recovery::update_copy::restored_by(fills.find(|step| step.is_half_written())?).map(str::to_owned)
-    }
-
-    /// For `undo --to TIME`: finds the first update that wrote objects after `time`, and that is still in effect or was
-    /// the starting point of such an update. Returns `None` if there is none, or if it is also the last update and has
-    /// no journal entry: an annotation on its workloads then names its backup.
-    pub fn first_update_after(&self, time: Timestamp) -> Option<FirstUpdate> {
-        let updates = self.items.iter().filter(|item| item.change.kind == ChangeKind::Update);
-
-        let mut kept: Vec<&Item> = Vec::new();
-        for update in updates.rev().filter(|update| update.last_write > Some(time)) {
-            if update.is_in_effect() || kept.last().is_some_and(|next| next.starts_from(update)) {
-                kept.push(update);
-            }
-        }
-
-        let first = kept.pop().filter(|first| first.entry.is_some() || !kept.is_empty())?;
-        Some(FirstUpdate { id: first.change.id.clone(), backup: first.backup_before() })
     }
 
     /// Whether `name` identifies the last change, not counting the changes that an undo without `--change` skips.
@@ -286,31 +286,14 @@ impl Changes {
         };
 
         let mut undos = self.later_in_effect(index).filter(|later| overlaps(later));
-        let origin =
-            self.reinstalled_update(index).filter(|_| item.backup_before().is_none()).unwrap_or(item);
         Choice::Objects(Some(Reversal {
             id: item.change.id.clone(),
             revision: item.returns_to.unwrap_or_default(),
             only: (!later.is_empty() || has_other_undo).then(|| item.objects.clone()),
             may_overwrite_undo: undos.all(concerns_later_change),
-            backup: origin.backup_before(),
-            is_update_without_entry: origin.change.kind == ChangeKind::Update && origin.entry.is_none(),
+            kind: item.change.kind,
+            began: item.change.time,
         }))
-    }
-
-    /// If the change at `index` is the undo of an undo, returns the first update that it has thereby installed again.
-    fn reinstalled_update(&self, index: usize) -> Option<&Item> {
-        let item = &self.items[index];
-        let undo = self.target_of(item).filter(|undo| *undo < index)?;
-        let undone = self.target_of(&self.items[undo]).filter(|undone| *undone < undo)?;
-        if self.items[undone].change.kind == ChangeKind::Undo {
-            return self.reinstalled_update(undone);
-        }
-
-        // An undo with `--to` names only the earliest of the changes that it has undone.
-        self.items[undone..undo].iter().find(|other| {
-            other.change.kind == ChangeKind::Update && !other.objects.is_disjoint(&item.objects)
-        })
     }
 
     /// Returns the index in `items` of the change that `undo` undoes. `None` if `undo` names no change in the list.
@@ -388,21 +371,6 @@ impl Item {
     /// Whether all or a part of the change may still apply, that is, the change is neither cancelled nor undone.
     fn is_in_effect(&self) -> bool {
         matches!(self.change.state, ChangeState::Done | ChangeState::Unfinished | ChangeState::Failed)
-    }
-
-    /// The name of the backup whose data suits the images from before this change, if the journal has one.
-    fn backup_before(&self) -> Option<String> {
-        match self.change.kind {
-            ChangeKind::Update => self.entry.as_ref()?.backup().map(str::to_owned),
-            _ => self.steps().find_map(|step| Some(step.backup.as_ref()?.name.clone())),
-        }
-    }
-
-    /// Whether this update has replaced an image that the `earlier` update had installed. If the list shows `earlier`
-    /// as undone, true means that another command has installed its image again since.
-    fn starts_from(&self, earlier: &Item) -> bool {
-        let Some((own, earlier)) = self.update().zip(earlier.update()) else { return false };
-        own.changes.iter().any(|change| earlier.changes.iter().any(|before| before.new == change.old))
     }
 
     /// True if undoing this change could only edit objects, because it has no [`Item::reversible_steps`]. False if the

@@ -76,6 +76,18 @@ pub(crate) fn by_container(workload: &Value) -> BTreeMap<&str, &str> {
         .collect()
 }
 
+/// Gives each container of the workload `to` the image that it has in `from`.
+pub(crate) fn copy_images(from: &Value, to: &mut Value) {
+    let images = by_container(from);
+    for list in CONTAINER_LISTS {
+        for container in to.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(image) = container["name"].as_str().and_then(|name| images.get(name).copied()) {
+                container["image"] = image.into();
+            }
+        }
+    }
+}
+
 fn containers(workload: &Value) -> impl Iterator<Item = &Value> {
     CONTAINER_LISTS.iter().filter_map(|list| workload.pointer(list)?.as_array()).flatten()
 }

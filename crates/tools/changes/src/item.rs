@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use application::Application;
 use history::{Change, ChangeKind, ChangeState, Entry};
 use jiff::Timestamp;
-use journal::updates::{UpdateOutcome, UpdateSummary};
+use journal::updates::{ImageChange, UpdateOutcome, UpdateSummary};
 use journal::{Action, Scope, State, Step, Work};
 use recovery::object::Id;
 
@@ -31,6 +31,8 @@ pub(super) struct Item {
     pub is_creation: bool,
     /// The objects that the change has created, deleted or left different.
     pub objects: BTreeSet<Id>,
+    /// The images that an undo of the change would exchange.
+    pub returning_images: Vec<ImageChange>,
     /// The IDs of the change's steps whose work a later undo has reversed already.
     pub undone_steps: BTreeSet<String>,
     /// The ID of the undo that has undone this change, or the change's own ID for an update that has undone itself.

@@ -4,7 +4,7 @@
 //! [`records`] reads the history. [`timeline`] finds the earlier state of one object, and [`story`] that of a whole
 //! application. `list` gives each write to the journal entry that its [stamp](history::Stamp) names, and makes a change
 //! of each other command. `undone` marks what undos have undone, `choice` decides what the undo of each change has to
-//! do, and `summary` describes a change in a few words.
+//! do, and `summary` describes a change in a few words. [`downgrade`] finds an image that must not start on some data.
 //!
 //! # Invariants
 //!
@@ -44,7 +44,7 @@ use jiff::Timestamp;
 use journal::Journal;
 use recovery::error::cannot;
 
-pub use self::choice::{Choice, FirstUpdate, Reversal};
+pub use self::choice::{Choice, Reversal};
 pub use self::error::Error;
 pub use self::list::Changes;
 use self::records::Records;
@@ -55,7 +55,10 @@ use self::story::{Story, read, stamp_id};
 pub fn of(kube: kube::Client, application: Application) -> BoxFuture<'static, Result<Vec<Change>, Error>> {
     let reading = async move {
         let journal = read_journal(&JsonApi::new(kube.clone())).await?;
-        Ok(Changes::read(&kube, &journal, &application).await?.shown())
+        let changes = Changes::read(&kube, &journal, &application).await?;
+        let usage =
+            downgrade::Usage::read(&kube, &journal, &application, &changes.returning_images()).await?;
+        Ok(changes.shown_with(&usage))
     };
     reading.boxed()
 }

@@ -53,6 +53,9 @@ impl Changes {
         for item in &mut items {
             let writes: Vec<&Entry> = item.writes.iter().map(|position| &story.entries[*position]).collect();
             item.change.summary = summary::summarize(item, &writes, labels);
+            if let Some(position) = item.returns_to.and_then(|revision| story.position_of(revision)) {
+                item.returning_images = story.images_before(position, &item.objects);
+            }
         }
 
         let application = application.map(|own| (own.namespace.clone(), own.name.clone()));

@@ -131,15 +131,6 @@ impl Project {
         self.stage.write("kubectl", object);
     }
 
-    fn backup_at(&self, time: Timestamp) -> Option<String> {
-        self.changes().first_update_after(time).unwrap().backup
-    }
-
-    fn backup_for_undo_of(&self, id: &str) -> Option<String> {
-        let Some(Choice::Objects(Some(reversal))) = self.changes().choose_named(id) else { panic!("{id}") };
-        reversal.backup
-    }
-
     fn changes_of(&self, story: Story) -> Changes {
         Changes::new(story, at(0), &journal_of(&self.records), Some(&project_in("shop")), &Labels::default())
     }
@@ -219,7 +210,7 @@ fn the_list_has_each_command_once_and_an_entry_owns_its_writes() {
     assert_eq!(shown[1].undo_command.as_deref(), Some("isopod undo -n shop shop --change update"));
 
     let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("update") else { panic!() };
-    assert_eq!(reversal.backup.as_deref(), Some("b1"));
+    assert_eq!(reversal.kind, ChangeKind::Update);
 }
 
 #[test]
@@ -340,22 +331,6 @@ fn a_failed_undo_leaves_its_change_in_effect_and_can_be_repeated() {
         assert_eq!([shown[1].state, shown[2].state], [ChangeState::Done, ChangeState::Failed]);
         assert!(shown[1].undo_command.is_some());
         assert_eq!(project.last(), format!("revert {change}"));
-    }
-}
-
-#[test]
-fn only_an_update_without_an_entry_leaves_its_backup_to_the_annotation() {
-    let mut project = Project::new();
-    project.stage.second += 3600;
-    project.stage.update("app@2", UPDATE_BACKUP);
-    let update = project.changes().shown().pop().unwrap().id;
-    project.undo("back", &update, |stage| stage.write(UNDO_MANAGER, &web("app@1")));
-
-    for (id, expected) in [(update.as_str(), true), ("back", false)] {
-        let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named(id) else {
-            panic!("{id}")
-        };
-        assert_eq!((reversal.is_update_without_entry, reversal.backup), (expected, None), "{id}");
     }
 }
 
@@ -485,8 +460,11 @@ fn undoing_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
     step.backup.as_mut().unwrap().name = "replaced".into();
     project.records.push(step);
 
-    let Some(Choice::Objects(Some(reversal))) = project.changes().choose_named("back") else { panic!() };
-    assert_eq!(reversal.backup.as_deref(), Some("replaced"));
+    let saved = downgrade::SavedData::of(&journal_of(&project.records), &project_in("shop"));
+    assert_eq!(
+        saved.last().map(|saved| (saved.name.as_str(), saved.change.as_str())),
+        Some(("replaced", "back"))
+    );
 
     project.undo("forth", "back", |stage| stage.write(UNDO_MANAGER, &web("app@2")));
     let journal = journal_of(&project.records);
@@ -494,84 +472,18 @@ fn undoing_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
 }
 
 #[test]
-fn an_undo_to_a_time_undoes_all_changes_since_and_has_the_data_from_before_the_first_update() {
+fn an_undo_to_a_time_undoes_all_changes_since() {
     let mut project = Project::new();
     let before = at(project.stage.second);
     for (id, image) in [("first", "app@2"), ("second", "app@3")] {
         let update = Record { source: Some(format!("before-{id}")), ..held_update("shop") };
         project.entry(id, update, |stage| stage.update(image, UPDATE_BACKUP));
     }
-    assert_eq!(project.backup_at(before).as_deref(), Some("before-first"));
 
     project.undo_to("back", before.as_second(), &[web("app@1")]);
 
     let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
     assert_eq!(states, [ChangeState::Done, ChangeState::Undone, ChangeState::Undone, ChangeState::Done]);
-}
-
-#[test]
-fn an_undo_to_a_time_during_the_backup_of_an_update_has_that_backup() {
-    let mut project = Project::new();
-    project.update("first", "app@1", "app@2");
-    let after_first = project.stage.second;
-    project.update("second", "app@2", "app@3");
-
-    assert_eq!(project.backup_at(at(after_first - 30)).as_deref(), Some("before-first"));
-    assert_eq!(project.backup_at(at(after_first)).as_deref(), Some("before-second"));
-}
-
-#[test]
-fn an_undo_to_a_time_has_no_backup_if_its_first_update_made_none() {
-    let mut project = Project::new();
-    let before = at(project.stage.second);
-    project.update("first", "app@1", "app@2");
-    project.update("second", "app@2", "app@3");
-    project.records[0].source = None;
-
-    let expected = FirstUpdate { id: "first".into(), backup: None };
-    assert_eq!(project.changes().first_update_after(before), Some(expected));
-}
-
-#[test]
-fn an_undo_to_a_time_leaves_the_backup_to_the_annotation_only_after_a_single_update_without_an_entry() {
-    let mut project = Project::new();
-    let before = at(project.stage.second);
-    project.update("first", "app@1", "app@2");
-    project.records.clear();
-    assert_eq!(project.changes().first_update_after(before), None);
-
-    project.update("second", "app@2", "app@3");
-    assert_eq!(project.backup_at(before), None);
-}
-
-#[test]
-fn an_undo_to_a_time_passes_over_an_undone_update_unless_its_image_has_returned() {
-    for (image, expected) in [("app@1", "before-second"), ("app@2", "before-first")] {
-        let mut project = Project::new();
-        let before = at(project.stage.second);
-        project.update("first", "app@1", "app@2");
-        project.undo("back", "first", |stage| stage.write(UNDO_MANAGER, &web("app@1")));
-        project.edit(&web(image));
-        project.update("second", image, "app@3");
-
-        assert_eq!(project.backup_at(before).as_deref(), Some(expected), "{image}");
-    }
-}
-
-#[test]
-fn an_interrupted_undo_to_a_time_continues_with_the_backup_that_it_has_begun_to_restore() {
-    let mut project = Project::new();
-    let before = project.stage.second;
-    project.update("update", "app@1", "app@2");
-    project.undo_to("back", before, &[web("app@1")]);
-    project.records[1].is_open = true;
-
-    let mut step = Record { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
-    step.source = Some("before-update".into());
-    step.places[0].is_finished = false;
-    project.records.push(step);
-
-    assert_eq!(project.changes().interrupted_rollback(None).as_deref(), Some("before-update"));
 }
 
 #[test]
@@ -598,23 +510,6 @@ fn an_undo_to_a_time_does_not_undo_earlier_changes_that_began_in_the_same_state(
 
     let states: Vec<ChangeState> = project.changes().shown().iter().map(|change| change.state).collect();
     assert_eq!(states[1..4], [ChangeState::Done, ChangeState::Done, ChangeState::Undone]);
-}
-
-#[test]
-fn undoing_an_undo_that_has_installed_an_update_again_offers_the_backup_of_that_update() {
-    let mut project = Project::new();
-    project.update("update", "app@1", "app@2");
-
-    for (number, image, expected) in [
-        (1, "app@1", None),
-        (2, "app@2", Some("before-update")),
-        (3, "app@1", None),
-        (4, "app@2", Some("before-update")),
-    ] {
-        let (id, target) = (format!("undo-{number}"), project.records.last().unwrap().id.clone());
-        project.undo(&id, &target, |stage| stage.write(UNDO_MANAGER, &web(image)));
-        assert_eq!(project.backup_for_undo_of(&id).as_deref(), expected, "{id}");
-    }
 }
 
 #[test]

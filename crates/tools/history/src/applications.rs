@@ -135,10 +135,16 @@ impl Filter {
     pub fn hint(&self, changes: &[Change]) -> Option<String> {
         let Application { name, namespace, deployer, .. } = &self.application;
         let last = changes.last()?;
+        if let Some(advice) = last.advice_on_data() {
+            return Some(advice);
+        }
+
         match deployer.as_ref().filter(|_| last.kind == ChangeKind::Objects) {
             Some(release) if release.kind == DeployerKind::Helm => {
                 let home = release.namespace.as_ref().unwrap_or(namespace);
-                Some(format!("to undo the last upgrade: {}", command!("helm rollback -n", home, name)))
+                let rollback =
+                    format!("to undo the last upgrade: {}", command!("helm rollback -n", home, name));
+                Some(Change::last_by_helm(changes).and_then(Change::advice_on_data).unwrap_or(rollback))
             }
             Some(controller) if controller.overwrites_changes() => {
                 Some(format!("{controller} would overwrite an undo. {}", controller.advice()))

@@ -26,6 +26,10 @@ pub struct Change {
     /// The command that undoes the change. `None` if that would refuse, or do nothing.
     #[serde(rename = "wayBack", skip_serializing_if = "Option::is_none")]
     pub undo_command: Option<String>,
+    /// If the undo would return to an older image: a sentence that says which data returns with it, or why the undo
+    /// would refuse. Other tools, such as `helm rollback`, must then not be advised.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_note: Option<String>,
     /// The store's revisions of its writes to the application's objects.
     pub revisions: Vec<u64>,
 }
@@ -55,6 +59,26 @@ pub enum ChangeState {
     Failed,
     #[serde(rename = "takenBack")]
     Undone,
+}
+
+impl Change {
+    /// The last of these changes that Helm has made, alone or within an update. `helm rollback` would undo that one.
+    pub fn last_by_helm(changes: &[Change]) -> Option<&Change> {
+        changes.iter().rfind(|change| {
+            let is_by_helm =
+                change.author.as_ref().is_some_and(|author| author.to_lowercase().ends_with("(helm)"));
+            change.state == ChangeState::Done && (is_by_helm || change.kind == ChangeKind::Update)
+        })
+    }
+
+    /// The [`Change::data_note`], followed by the command that undoes the change if there is one.
+    pub fn advice_on_data(&self) -> Option<String> {
+        let command = self
+            .undo_command
+            .as_ref()
+            .map(|command| format!(". To undo the change {}, run: {command}", self.id));
+        Some(format!("{}{}", self.data_note.as_ref()?, command.unwrap_or_default()))
+    }
 }
 
 impl ChangeKind {

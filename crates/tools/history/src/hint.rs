@@ -86,12 +86,22 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
 
     // Reverting Helm's record would leave the release pending, which blocks all upgrades.
     if let Some((name, version)) = release(newest).filter(|_| newest.action == Action::Changed) {
-        let mut upgrade =
+        let upgrade =
             writes.iter().take_while(|entry| entry.name != newest.name || entry.action != Action::Created);
-        match upgrade.find(|entry| entry.kind == "PersistentVolumeClaim" && entry.action.is_deletion()) {
+        let has_new_image =
+            upgrade.clone().flat_map(|entry| &entry.changes).any(crate::FieldChange::is_of_image);
+        match upgrade
+            .clone()
+            .find(|entry| entry.kind == "PersistentVolumeClaim" && entry.action.is_deletion())
+        {
             // A rollback would put an empty claim in its place.
             Some(claim) => newest = claim,
             None if version == "1" => return None,
+            // A rollback could start the older image on migrated data. The undo knows whether it would.
+            None if has_new_image => {
+                let undo = command!("isopod undo -n", namespace, name);
+                return Some(format!("to see how the last upgrade can be undone: {undo} --dry-run"));
+            }
             None => {
                 return Some(format!(
                     "to undo the last upgrade: {}",

@@ -13,24 +13,38 @@ use crate::Config;
 use crate::target::Target;
 
 /// Builds the journal entry for the undo of an application or a namespace, without opening it. `undoes` is the ID
-/// of the change to undo, and `is_partial` stands for `--partial`. Returns `None` for the undo of a single object,
-/// which has no entry.
-pub fn plan(target: &Target, undoes: Option<&str>, is_partial: bool) -> Option<Entry> {
-    let (scope, mut command) = match &target.application {
-        Some(own) => (own.scope(), vec!["undo".into(), "-n".into(), own.namespace.clone(), own.name.clone()]),
-        None if target.is_namespace() => {
-            (Scope::Namespace(target.name.clone()), vec!["undo".into(), format!("namespace/{}", target.name)])
-        }
-        None => return None,
+/// of the change to undo, `flags` are the command's further flags, and `owners` are the applications whose data
+/// returns. Returns `None` for the undo of a single object without data, which has no entry.
+pub fn plan(target: &Target, undoes: Option<&str>, flags: Vec<String>, owners: &[Scope]) -> Option<Entry> {
+    let scope = match &target.application {
+        Some(own) => own.scope(),
+        None if target.is_namespace() => Scope::Namespace(target.name.clone()),
+        None => owners.first()?.clone(),
+    };
+
+    let scopes = owners.iter().cloned().chain([scope]).collect();
+    let command = [command(target, undoes), flags].concat();
+    Some(Entry::new(Work::Undo { change: undoes.map(str::to_owned) }, command, scopes))
+}
+
+/// The arguments of the `isopod` command that undoes `target`. `undoes` is the ID of the change to undo.
+pub fn command(target: &Target, undoes: Option<&str>) -> Vec<String> {
+    let mut command = match &target.application {
+        Some(own) => vec!["undo".into(), "-n".into(), own.namespace.clone(), own.name.clone()],
+        None if target.is_namespace() => vec!["undo".into(), format!("namespace/{}", target.name)],
+        None => vec![
+            "undo".into(),
+            "-n".into(),
+            target.namespace.clone(),
+            format!("{}/{}", target.kind, target.name),
+        ],
     };
     match (undoes, target.to) {
         (Some(id), _) => command.extend(["--change".into(), id.into()]),
         (None, Some(time)) => command.extend(["--to".into(), time.to_string()]),
         (None, None) => {}
     }
-    command.extend(is_partial.then(|| "--partial".into()));
-
-    Some(Entry::new(Work::Undo { change: undoes.map(str::to_owned) }, command, [scope].into()))
+    command
 }
 
 /// Opens the undo's journal entry, or continues that of an interrupted attempt. Returns `None` if the user may not
@@ -80,11 +94,14 @@ mod tests {
     #[test]
     fn an_undo_continues_only_the_entry_that_undoes_the_same_change() {
         let target = Target::application(project_in("blog"));
-        let first = plan(&target, Some("7"), false).unwrap();
+        let first = plan(&target, Some("7"), Vec::new(), &[]).unwrap();
         assert_eq!(first.command.join(" "), "undo -n blog blog --change 7");
 
         for (change, expected) in [("7", true), ("8", false)] {
-            assert_eq!(first.is_continued_by(&plan(&target, Some(change), true).unwrap()), expected);
+            assert_eq!(
+                first.is_continued_by(&plan(&target, Some(change), vec!["--partial".into()], &[]).unwrap()),
+                expected
+            );
         }
     }
 }

@@ -209,7 +209,7 @@ impl Arguments {
         // Applications of other namespaces may share its data and its tags.
         let survey = context.survey(None).await.map_err(for_administrators)?.complete()?;
         let application = backup::find_application(&survey.listing, Some(namespace), name)?;
-        let members = Members::read(api, &survey.listing, application, &self.with).await?;
+        let members = Members::read_for_update(api, &survey.listing, application, &self.with).await?;
 
         if let Some(Interrupted { record, .. }) = &mut interrupted
             && self.no_backup

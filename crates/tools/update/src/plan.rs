@@ -209,6 +209,7 @@ impl Plan {
 
     /// Adds notes and warnings that say why the data of other applications is, or is not, backed up with the update.
     pub fn add_dependencies(&mut self, members: &Members<'_>) {
+        self.refuse_unsaveable(&members.unsaved_databases(&self.data));
         self.notes.extend(members.inclusions());
         self.warnings.extend(
             members

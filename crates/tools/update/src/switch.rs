@@ -165,7 +165,7 @@ impl Update<'_> {
     fn members<'s>(&self, survey: &'s Survey, record: &Record) -> Result<Vec<&'s Application>> {
         let own = backup::find_application(&survey.listing, Some(&record.namespace), &record.application)?;
         let all = survey.listing.applications.iter();
-        let companions = all.filter(|other| other.name != own.name && self.entry.includes(other));
+        let companions = all.filter(|other| other.scope() != own.scope() && self.entry.includes(other));
         Ok([own].into_iter().chain(companions).collect())
     }
 

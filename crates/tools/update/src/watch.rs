@@ -48,7 +48,7 @@ pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baselin
     let mut ports = Vec::new();
 
     for (application, verdict) in
-        now.verdicts().filter(|(own, _)| members.iter().any(|member| member.name == own.name))
+        now.verdicts().filter(|(own, _)| members.iter().any(|member| member.scope() == own.scope()))
     {
         let working = application.workloads.iter().filter(|workload| {
             workload.desired_pods > 0 && workload.readiness == Readiness::Ready

@@ -1,11 +1,13 @@
 //! Restores a snapshot. It is unpacked and verified beside the present state, which is replaced only then.
 
 mod checks;
+mod objects;
 mod protections;
 mod saved_flags;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use storage::{KeyRange, RangeResponse, Revision};
 use crate::archive::{self, ENCRYPTION};
 use crate::config::Config;
 use crate::directory::Scratch;
+pub use objects::{Edits, present_objects, saved_objects};
 pub use protections::Protections;
 use saved_flags::Names;
 
@@ -49,6 +52,16 @@ pub struct Restored {
 
 /// Makes a snapshot the state of a stopped server. A snapshot that fails its checks changes nothing.
 pub fn restore(path: &Path, config: &Config, options: RestoreOptions) -> Result<Restored> {
+    restore_edited(path, config, options, &Edits::new())
+}
+
+/// Like [`restore`], with `edits` to the snapshot's objects.
+pub fn restore_edited(
+    path: &Path,
+    config: &Config,
+    options: RestoreOptions,
+    edits: &Edits,
+) -> Result<Restored> {
     let data_dir = &config.data_dir;
     // A marker that cannot be read is part of what is being replaced.
     let mut machine = Marker::read(data_dir).ok().flatten().unwrap_or_default();
@@ -59,7 +72,7 @@ pub fn restore(path: &Path, config: &Config, options: RestoreOptions) -> Result<
 
     let is_new_machine = machine.rehearsal || !life::has_cluster(data_dir);
     let staged = data_dir.join(data_dir::RESTORING);
-    let Staged { marker: saved, protections, .. } = stage_beside_store(path, &staged, config)?;
+    let Staged { marker: saved, protections, .. } = stage_beside_store(path, &staged, config, edits)?;
 
     if machine.rehearsal {
         machine
@@ -165,10 +178,11 @@ struct Staged {
 struct Replaced {
     /// The revision of that store, and the Secrets of its join tokens. `None` if it is missing or unreadable.
     join_tokens: Option<RangeResponse>,
+    edits: Edits,
 }
 
 /// Stages a snapshot within the data directory, and cleans up if that fails.
-fn stage_beside_store(path: &Path, staged: &Path, config: &Config) -> Result<Staged> {
+fn stage_beside_store(path: &Path, staged: &Path, config: &Config, edits: &Edits) -> Result<Staged> {
     let data_dir = &config.data_dir;
 
     // The lock fails if a server with another run directory uses the store.
@@ -179,12 +193,13 @@ fn stage_beside_store(path: &Path, staged: &Path, config: &Config) -> Result<Sta
 
     let existed = data_dir.exists();
     std::fs::create_dir_all(data_dir).with_context(|| format!("create {}", data_dir.display()))?;
-    let outcome = stage(path, staged, Some(&Replaced { join_tokens }), config).inspect_err(|_| {
-        let _ = std::fs::remove_dir_all(staged);
-        if !existed {
-            let _ = std::fs::remove_dir(data_dir);
-        }
-    })?;
+    let outcome = stage(path, staged, Some(&Replaced { join_tokens, edits: edits.clone() }), config)
+        .inspect_err(|_| {
+            let _ = std::fs::remove_dir_all(staged);
+            if !existed {
+                let _ = std::fs::remove_dir(data_dir);
+            }
+        })?;
 
     keep_token(data_dir, staged)?;
     keep_shared_settings(data_dir, staged)?;
@@ -240,11 +255,20 @@ fn stage(path: &Path, staged: &Path, replaced: Option<&Replaced>, config: &Confi
     let mut left_out = protections.ended_join_tokens(join_tokens, revision);
     left_out.push(KeyRange::prefix(CONSOLE_LOGINS));
 
+    let mut values = BTreeMap::new();
+    for (key, object) in replaced.iter().flat_map(|replaced| &replaced.edits) {
+        match object {
+            Some(object) => drop(values.insert(key.clone().into(), serde_json::to_vec(object)?.into())),
+            None => left_out.push(KeyRange::key(key.clone())),
+        }
+    }
+
     let options = etcd::backup::RestoreOptions {
         bump_revision: (etcd::leap::revision_after(revision.max(used_revision)) - revision) as u64,
         // Forces clients to list again.
         mark_compacted: true,
         left_out,
+        values,
         ..etcd::backup::RestoreOptions::default()
     };
     let directory = staged.join(life::STORE);

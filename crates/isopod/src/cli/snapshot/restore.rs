@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use changes::downgrade::snapshot::{KeptImages, RESOURCES, keep_newer_images};
 use host::run_dir;
 use membership::life;
 use snapshots::{Bucket, Config, Protections, RestoreOptions, Restored, Scratch};
@@ -40,6 +41,13 @@ pub async fn run(
     let protections = Protections::foresee(&path, &config);
     let is_foreign = !protections.keeps_ca() && snapshots::has_other_authority(&path, data_dir);
     let mut steps = steps(file, data_dir, life::has_cluster(data_dir), is_foreign, options);
+    let kept =
+        if is_foreign || options.rehearse { KeptImages::default() } else { kept_images(&path, &config)? };
+    steps.extend(
+        kept.downgrades.iter().map(|downgrade| {
+            format!("Keep a present image in place of the snapshot's, because {downgrade}.")
+        }),
+    );
     steps.extend(protections.describe_credentials());
     steps.extend(protections.describe_destinations().filter(|_| !options.rehearse));
     // Missing keys do not stop a restore: the rest of a cluster is better than none.
@@ -54,7 +62,7 @@ pub async fn run(
     let act = || {
         // The user may have taken long to answer.
         check_stopped(installation, &paths.run_dir, data_dir, options)?;
-        snapshots::restore(&path, &config, options)
+        snapshots::restore_edited(&path, &config, options, &kept.edits)
     };
     let check = |_: &Restored| {
         ensure!(life::has_cluster(data_dir), "{} holds no cluster", data_dir.display());
@@ -81,6 +89,15 @@ pub async fn run(
     };
     print_line!("restored {} into {}. {next}", file.display(), data_dir.display());
     Ok(())
+}
+
+/// Finds the workloads that keep their present images, because the snapshot's must not start on the present files.
+fn kept_images(snapshot: &Path, config: &Config) -> Result<KeptImages> {
+    let present = snapshots::present_objects(config, &RESOURCES);
+    if present.is_empty() {
+        return Ok(KeptImages::default());
+    }
+    Ok(keep_newer_images(&snapshots::saved_objects(snapshot, config, &RESOURCES)?, &present))
 }
 
 fn steps(

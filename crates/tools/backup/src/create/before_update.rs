@@ -252,7 +252,7 @@ impl Run<'_> {
 fn returns(root: &Root, data: &ApplicationData, static_volumes: &[Volume]) -> bool {
     let has_claim = |volume: &Volume| {
         let (namespace, claim) = volume.claim();
-        namespace == data.namespace && data.claims.contains(claim)
+        data.parts().any(|part| namespace == part.namespace && part.claims.contains(claim))
     };
 
     match root {
@@ -260,7 +260,8 @@ fn returns(root: &Root, data: &ApplicationData, static_volumes: &[Volume]) -> bo
         Root::Host(host) => {
             let of_claims =
                 static_volumes.iter().filter(|volume| has_claim(volume)).map(|volume| volume.path());
-            let mut paths = data.host_paths.iter().map(String::as_str).chain(of_claims);
+            let mut paths =
+                data.parts().flat_map(|part| &part.host_paths).map(String::as_str).chain(of_claims);
             paths.any(|path| Path::new(&host.path).starts_with(path))
         }
     }
@@ -311,6 +312,7 @@ mod tests {
             namespace: "home".into(),
             claims: ["db".into(), "photos".into()].into(),
             host_paths: ["/srv/blog".into()].into(),
+            elsewhere: Vec::new(),
         };
         let volumes = ["db", "shared"]
             .map(|claim| SavedVolume { volume: volume(claim, "/v"), content: Content::default() });

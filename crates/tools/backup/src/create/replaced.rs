@@ -35,6 +35,7 @@ impl<'a> ReplacedFiles<'a> {
         restic: &'a Restic,
         namespace: &str,
         name: &str,
+        roots: &[&Root],
     ) -> Result<ReplacedFiles<'a>> {
         let backup = Backup {
             application: Some(format!("{namespace}/{name}").replace(',', "%2C")),
@@ -45,7 +46,9 @@ impl<'a> ReplacedFiles<'a> {
 
         // Restic does not store again what its index lists, even if the file with that data is lost.
         restic.check_structure()?;
-        run.save_namespace(namespace)?;
+        let of_volumes =
+            roots.iter().filter_map(|root| root.in_journal().claim).map(|(namespace, _)| namespace);
+        run.save_namespaces(of_volumes.chain([namespace.to_owned()]).collect())?;
         Ok(ReplacedFiles { run, namespace: namespace.to_owned() })
     }
 

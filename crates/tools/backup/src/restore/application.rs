@@ -7,9 +7,7 @@ use anyhow::{Result, ensure};
 use application::advice;
 use application::{Application, Listing, Storage};
 use recovery::connection::Connection;
-use recovery::rebind::find_claim;
 use recovery::roots::HostPath;
-use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use super::flags::claim_name;
@@ -19,7 +17,6 @@ use super::running_cluster::with_health_check;
 use super::source::{Repository, Source};
 use super::{chosen_files, extraction, latest, other_claims, saved_application, saved_files};
 use crate::application_data::{ApplicationData, is_among, read_applications};
-use crate::catalog::Backup;
 use crate::config::Config;
 use crate::index::Index;
 use crate::members::{Members, neighbours};
@@ -67,7 +64,7 @@ pub(super) fn own_data<'a>(
         terminal::note!("warning: not restored, unless you name it with --claim or --bind-mount: {line}");
     }
 
-    warn_of_dependencies(found, &members, source.backup);
+    warn_of_dependencies(found, &members, source);
     (members, data)
 }
 
@@ -102,7 +99,9 @@ pub(super) fn saved_together<'a>(
     if source.backup.application == Some(own.label()) {
         let is_saved =
             |other: &&Application| has_further_data(&source.index, &own, &ApplicationData::all(&[*other]));
-        members.extend(neighbours(listing, &found.all).filter(is_saved));
+        // An update saves a shared database without being asked to.
+        let is_wanted = |other: &&Application| source.backup.is_manual() || !found.is_shared(other);
+        members.extend(neighbours(listing, &found.all).filter(is_saved).filter(is_wanted));
     }
     members
 }
@@ -141,24 +140,19 @@ fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationD
 
 /// Warns of each application that the `restored` applications seem to use, and whose own data is not restored. Restored
 /// files may not fit a database that keeps its newer state.
-fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: &Backup) {
-    for Application { name, namespace, .. } in found.dependencies().filter(|other| !is_among(restored, other))
-    {
+fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], source: &Source<'_>) {
+    let backup = source.backup;
+    for other in found.dependencies().filter(|other| !is_among(restored, other)) {
+        let Application { name, namespace, .. } = other;
+        let is_saved = backup.is_of_whole_cluster() || has_data(source, &ApplicationData::all(&[other]));
         let command = backup.restore_command(namespace, name);
-        let remedy =
-            backup.is_of_whole_cluster().then(|| format!(". To restore that data too, run: {command}"));
+        let remedy = is_saved.then(|| format!(". To restore that data too, run: {command}"));
         terminal::note!(
             "warning: {} seems to use {name}, whose data stays as it is{}",
             restored[0].name,
             remedy.unwrap_or_default()
         );
     }
-}
-
-/// The command that restores an application's deleted objects with their files, by restoring its namespace.
-fn namespace_restore_command(backup: &str, saved: &ApplicationData) -> String {
-    let host_paths = if saved.host_paths.is_empty() { "" } else { "--host-paths" };
-    advice::isopod(command!("backup restore", backup, "-n", saved.namespace).words(host_paths))
 }
 
 /// Whether the backup can serve as the source for an application's `data`.
@@ -177,6 +171,14 @@ pub(super) fn has_data(source: &Source<'_>, data: &ApplicationData) -> bool {
     }
 }
 
+/// Whether the backup has every claim and host path of `data`.
+pub(super) fn has_all_data(source: &Source<'_>, data: &ApplicationData) -> bool {
+    data.parts().all(|ApplicationData { namespace, claims, host_paths, .. }| {
+        claims.iter().all(|claim| has_claim(source, namespace, claim))
+            && host_paths.iter().all(|path| !saved_within(source, namespace, path).is_empty())
+    })
+}
+
 /// Whether the backup has the claim's files, as a volume or as the host path of a static volume.
 fn has_claim(source: &Source<'_>, namespace: &str, claim: &str) -> bool {
     let copied = source.copies.iter().filter(|copy| !copy.is_origin).map(|copy| &copy.saved.volume);
@@ -191,40 +193,6 @@ pub(super) fn saved_within<'a>(source: &'a Source<'_>, namespace: &str, path: &s
     let entries = source.index.inventory.iter().filter(|entry| entry.namespaces.contains(namespace));
     let hosts = entries.filter_map(|entry| entry.host.as_ref());
     hosts.filter(|host| Path::new(&host.path).starts_with(path) && source.copy_at(host).is_ok()).collect()
-}
-
-/// Fails if a claim that the application had at the time of the backup no longer exists. An in-place restore cannot
-/// fill such a claim.
-pub(super) fn refuse_deleted_claims(
-    api: &Connection,
-    source: &Source<'_>,
-    data: &ApplicationData,
-) -> Result<()> {
-    let scope = &data.namespace;
-    let saved = saved_data(&source.objects_of(scope)?, &data.application);
-
-    let mut deleted = Vec::new();
-    for claim in saved.claims.difference(&data.claims) {
-        if find_claim(api, (scope, claim))?.is_none() {
-            deleted.push(claim.as_str());
-        }
-    }
-
-    ensure!(
-        deleted.is_empty(),
-        "nothing was changed, because these claims of {} no longer exist: {}. To restore them with their files, \
-         run: {}",
-        data.application,
-        deleted.join(", "),
-        namespace_restore_command(&source.backup.name, &saved)
-    );
-    Ok(())
-}
-
-/// The claims and host paths that the application `name` had, according to the saved `objects` of its namespace.
-fn saved_data(objects: &[Value], name: &str) -> ApplicationData {
-    let listing = saved_application::derive(objects);
-    listing.named(name).first().map(|saved| ApplicationData::all(&[*saved])).unwrap_or_default()
 }
 
 /// Selects the application's claims and host paths that the backup has, including disks that are mounted inside those
@@ -319,21 +287,6 @@ mod tests {
 
     use super::*;
     use recovery::testing::typed;
-
-    #[test]
-    fn the_saved_objects_show_which_claims_an_application_had() {
-        let objects = [
-            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"namespace": "home", "name": "db"},
-                "spec": {"selector": {}, "template": {"spec": {
-                    "containers": [{"name": "db", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
-                    "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "db-data"}}]}}}}),
-            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
-                "metadata": {"namespace": "home", "name": "db-data"}}),
-        ];
-
-        assert_eq!(saved_data(&objects, "db").claims, ["db-data".to_owned()].into());
-        assert!(saved_data(&objects, "web").is_empty());
-    }
 
     #[test]
     fn another_application_returns_too_if_its_data_is_in_the_backup_for_its_own_sake() {

@@ -128,6 +128,14 @@ pub fn with_effects(
     // An update exchanges the images itself, and the undo of a step has its own warning.
     if matches!(plan.purpose, Purpose::Restore) && !plan.stopped_pods.is_empty() {
         plan.warnings.extend(images::judge_running(restore, &plan.stopped_pods, has_all_files)?);
+        if has_all_files && !request.is_copy() {
+            let place = |rewrite: &Rewrite| journal::Place {
+                static_claim: rewrite.claim.clone(),
+                ..rewrite.root.in_journal()
+            };
+            let saved = changes::downgrade::saved_at(&Journal::load(api)?, &source.backup.name);
+            images::refuse_older(api, &plan.rewrites.iter().map(place).collect::<Vec<_>>(), saved)?;
+        }
     }
 
     if !chosen.saved_names.is_empty() && has_all_files {

@@ -2,16 +2,12 @@
 //! [`StoppedPods::restore_files`], so that neither version sees the other's data.
 
 use anyhow::Result;
-use application::Application;
 use application::check::Check;
 use recovery::connection::Connection;
 use recovery::mounts::Holder;
 use recovery::values::Returning;
-use recovery::wait::Wait;
 
-use super::application::{
-    has_data, own_data, refuse_deleted_claims, require_places, secrets_of, select_saved, warn_of_kept_data,
-};
+use super::application::{has_all_data, has_data, require_places, select_saved};
 use super::in_place::{self, Writing};
 use super::latest::{self, Known};
 use super::plan::Plan;
@@ -20,9 +16,12 @@ use super::request::{ChosenFiles, Request};
 use super::running_cluster::Session;
 use super::source::{Repository, Source};
 use super::{chosen_files, proposal};
-use crate::application_data::{ApplicationData, find_application, read_applications};
+use crate::application_data::ApplicationData;
 use crate::config::Config;
-use crate::members::Members;
+use crate::lineage::Lineage;
+
+/// The most backups that [`find_backup_of_data`] reads. Each takes a call of restic.
+const CANDIDATES_MAX: usize = 10;
 
 /// A restore in place of one application's data, as a part of an update or undo. That command has asked the user, and
 /// checks the outcome. All methods block.
@@ -45,31 +44,6 @@ impl<'a> BackupRestore<'a> {
     ) -> Result<BackupRestore<'a>> {
         let (source, request) = open(config, api, repository, backup, data, &caller)?;
         let files = select(&source, data)?;
-        let request = for_files(request, &source, &files);
-        Ok(BackupRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
-    }
-
-    /// Selects the places that `application` has now, as far as `backup` has them, and its Secrets.
-    pub fn of_application(
-        config: &'a Config,
-        api: &'a Connection,
-        check: &'a Check,
-        repository: &'a Repository,
-        backup: &str,
-        application: &Application,
-        caller: Caller,
-    ) -> Result<BackupRestore<'a>> {
-        let listing = read_applications(api)?;
-        let application = find_application(&listing, Some(&application.namespace), &application.name)?;
-        let found = Members::read(api, &listing, application, &[]).wait()?;
-        let (source, request) =
-            open(config, api, repository, backup, &ApplicationData::own(&listing, &found.all).0, &caller)?;
-
-        let (members, data) = own_data(&source, &listing, &found);
-        warn_of_kept_data(&source, &members, &data);
-        refuse_deleted_claims(api, &source, &data)?;
-
-        let files = ChosenFiles { own_secrets: secrets_of(&members), ..select(&source, &data)? };
         let request = for_files(request, &source, &files);
         Ok(BackupRestore { session: Session::begin(config, api, check, source, request)?, files, caller })
     }
@@ -128,6 +102,26 @@ impl StoppedPods<'_> {
     }
 }
 
+/// The name of the newest backup of this cluster that has all of `data`, among those whose name `is_wanted`.
+pub fn find_backup_of_data(
+    config: &Config,
+    api: &Connection,
+    data: &ApplicationData,
+    is_wanted: &dyn Fn(&str) -> bool,
+) -> Result<Option<String>> {
+    let Repository { restic, catalog, .. } = &Repository::open(config)?;
+    let lineage = Lineage::load(api)?;
+
+    let candidates =
+        catalog.candidates(Some(&lineage), &data.namespace).filter(|backup| is_wanted(&backup.name));
+    for backup in candidates.take(CANDIDATES_MAX) {
+        if has_all_data(&Source::read(restic, catalog, backup)?, data) {
+            return Ok(Some(backup.name.clone()));
+        }
+    }
+    Ok(None)
+}
+
 fn open<'a>(
     config: &Config,
     api: &Connection,
@@ -150,7 +144,11 @@ fn open<'a>(
 }
 
 fn select(source: &Source<'_>, data: &ApplicationData) -> Result<ChosenFiles> {
-    let files = require_places(select_saved(source, data), source, data)?;
+    let mut files = select_saved(source, data);
+    let parts = data.elsewhere.iter().map(|part| (part.namespace.clone(), select_saved(source, part)));
+    files.elsewhere = parts.filter(|(_, part)| part.has_places()).collect();
+
+    let files = require_places(files, source, data)?;
     Ok(ChosenFiles { application: Some(data.application.clone()), ..files })
 }
 
@@ -160,7 +158,10 @@ fn select(source: &Source<'_>, data: &ApplicationData) -> Result<ChosenFiles> {
 /// An update or undo has no `--host-paths` flag, but its user has agreed to the restore of the application's data.
 fn for_files(request: Request, source: &Source<'_>, files: &ChosenFiles) -> Request {
     let volumes = source.index.static_volumes.iter();
-    let own = volumes.filter(|volume| files.claims.iter().any(|claim| claim == volume.claim().1));
+    let own = volumes.filter(|volume| {
+        let (namespace, name) = volume.claim();
+        files.elsewhere.get(namespace).unwrap_or(files).claims.iter().any(|claim| claim == name)
+    });
     let paths = own.map(|volume| volume.path()).filter(|path| !request.controls_machine(path));
     Request { host_paths: paths.map(Into::into).collect(), ..request.with_files(files) }
 }

@@ -60,7 +60,15 @@ impl<'a> Displaced<'a> {
         };
         let first = targets.first().map(|target| target.root.to_string()).unwrap_or_default();
         let name = application.or(first.rsplit('/').next()).unwrap_or_default();
-        match ReplacedFiles::begin(config, api, source.restic, request.scope().unwrap_or_default(), name) {
+        let roots: Vec<_> = targets.iter().map(|target| &target.root).collect();
+        match ReplacedFiles::begin(
+            config,
+            api,
+            source.restic,
+            request.scope().unwrap_or_default(),
+            name,
+            &roots,
+        ) {
             Ok(backup) => displaced.backup = Some(backup),
             Err(error) => displaced.fall_back_to_nodes(&error).context("nothing was changed")?,
         }

@@ -58,6 +58,7 @@ mod whole_application;
 use anyhow::Result;
 pub use flags::Flags;
 pub(crate) use for_update::BackupRestore;
+pub use for_update::find_backup_of_data;
 pub(crate) use in_place::UPDATED_FILES;
 use latest::Known;
 pub use machine::Machine;

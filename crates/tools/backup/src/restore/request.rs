@@ -82,12 +82,14 @@ pub struct ChosenFiles {
     pub own_secrets: Vec<String>,
     /// True if `claims` and `bind_mounts` were derived from the application, and false if the user has named them.
     pub is_whole_application: bool,
+    /// The claims and bind mounts of an update's databases in other namespaces than the request's, by namespace.
+    pub elsewhere: BTreeMap<String, ChosenFiles>,
 }
 
 impl ChosenFiles {
     /// Whether at least one claim or bind mount is chosen.
     pub fn has_places(&self) -> bool {
-        !self.claims.is_empty() || !self.bind_mounts.is_empty()
+        !self.claims.is_empty() || !self.bind_mounts.is_empty() || !self.elsewhere.is_empty()
     }
 
     /// The name of the claim in the backup whose files the live `claim` gets.

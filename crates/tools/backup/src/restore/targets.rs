@@ -9,7 +9,7 @@ use terminal::{command, shell_word};
 
 use super::in_place::Target;
 use super::plan::in_place::Purpose;
-use super::request::ChosenFiles;
+use super::request::{ChosenFiles, Request};
 use super::saved_files::{files_of_claim, files_of_mount};
 use super::source::Restore;
 use super::{other_claims, provisioning};
@@ -19,7 +19,27 @@ use crate::status::Status;
 /// Finds the saved files of each `chosen` claim and bind mount, and the volume or host path where the application has
 /// those files now. The claims come first in the result.
 pub fn find<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: &Purpose) -> Result<Vec<Target<'a>>> {
-    let Restore { api, source, request, .. } = *restore;
+    let Restore { source, request, .. } = *restore;
+    let mut targets = find_in_namespace(restore, request, chosen)?;
+    for (namespace, part) in &chosen.elsewhere {
+        let request = Request { namespace: Some(namespace.clone()), ..request.clone() };
+        targets.extend(find_in_namespace(restore, &request, part)?);
+    }
+
+    if let Purpose::Undo(_) = purpose {
+        targets.extend(
+            source.paths.iter().map(|copy| Target::new(copy.files(), Root::Host(copy.saved.host.clone()))),
+        );
+    }
+    Ok(targets)
+}
+
+fn find_in_namespace<'a>(
+    restore: &Restore<'a>,
+    request: &Request,
+    chosen: &ChosenFiles,
+) -> Result<Vec<Target<'a>>> {
+    let Restore { api, source, .. } = *restore;
     let scope = request.scope().unwrap_or_default();
     for claim in &chosen.claims {
         provisioning::await_volume(api, scope, claim)?;
@@ -86,12 +106,6 @@ pub fn find<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: &Purpose) 
 
         let root = if let [only] = present[..] { only.clone() } else { Root::Host(host.clone()) };
         targets.push(Target::new(files, root));
-    }
-
-    if let Purpose::Undo(_) = purpose {
-        targets.extend(
-            source.paths.iter().map(|copy| Target::new(copy.files(), Root::Host(copy.saved.host.clone()))),
-        );
     }
     Ok(targets)
 }

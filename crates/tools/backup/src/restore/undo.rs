@@ -1,5 +1,6 @@
 //! Undoes a restore, for `isopod undo` and `isopod trash restore`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -13,11 +14,11 @@ use recovery::values::{Live, Values};
 use recovery::wait::Wait;
 use terminal::{Consent, Steps, WithoutTerminal};
 
-use super::chosen_files;
 use super::plan::in_place::Purpose;
 use super::request::{ChosenFiles, Request};
 use super::running_cluster::Session;
 use super::source::{Repository, Source};
+use super::{chosen_files, images};
 use crate::config::Config;
 
 /// The connection and options with which a step of the journal, such as a restore, is undone.
@@ -38,6 +39,11 @@ impl UndoRestore<'_> {
     /// that the step has replaced, and checks that the applications are healthy. An interrupted step that has changed
     /// nothing is cancelled instead.
     pub fn run(&self, step: &Step) -> Result<()> {
+        if step.is_finished() {
+            let saved = changes::downgrade::saved_at(&Journal::load(self.api)?, &step.id);
+            images::refuse_older(self.api, &step.places, saved)?;
+        }
+
         Check::around_blocking(self.api, Promise::Recovers, self.wait_timeout, |check| {
             if !self.consent.dry_run {
                 executor::cover(self.api, check, step)?;
@@ -93,9 +99,13 @@ impl UndoRestore<'_> {
         );
 
         let source = Source::open(restic, catalog, backup, &request)?;
-        let claims = source.copies.iter().map(|copy| copy.saved.volume.claim().1.to_owned()).collect();
+        let mut elsewhere: BTreeMap<String, ChosenFiles> = BTreeMap::new();
+        for (namespace, claim) in source.copies.iter().map(|copy| copy.saved.volume.claim()) {
+            elsewhere.entry(namespace.to_owned()).or_default().claims.push(claim.to_owned());
+        }
+        let claims = elsewhere.remove(&saved.namespace).unwrap_or_default().claims;
         let application = backup.owner().map(|(_, name)| name.to_owned());
-        let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
+        let files = &ChosenFiles { application, claims, elsewhere, ..ChosenFiles::default() };
         let session = Session::begin(config, self.api, check, source, request.with_files(files))?;
         session.end(chosen_files::run(&session.restore(), files, Purpose::Undo(step.clone().into())))
     }

@@ -1,8 +1,8 @@
 //! Restores the data that an update has saved.
 
 use anyhow::{Context, Result};
-use application::Application;
 use application::check::Check;
+use journal::Journal;
 use recovery::connection::Connection;
 use recovery::update_copy::{self, CopyName, Restoring, SavedDataState};
 
@@ -14,7 +14,7 @@ use crate::restore::{BackupRestore, Caller, Repository, UPDATED_FILES};
 
 /// Whether the data that an update has saved under `name` can be restored with this access to the repository.
 pub fn saved_data_state(config: Option<&Config>, api: &Connection, name: &str) -> Result<SavedDataState> {
-    if let Some(copy) = CopyName::parse(name) {
+    if let Some(copy) = CopyName::find(&Journal::load_if_allowed(api)?, name) {
         return update_copy::state(api, &copy);
     }
     let Some(config) = config else { return Ok(SavedDataState::OutOfReach) };
@@ -41,12 +41,6 @@ pub struct UpdateRestore<'a> {
     pub caller: Caller,
 }
 
-/// The places to take from a backup, which can have more than an update restores. A copy returns as a whole.
-enum Selection<'a> {
-    Data(&'a ApplicationData),
-    Application(&'a Application),
-}
-
 impl UpdateRestore<'_> {
     /// Stops the pods that use `data`, calls `exchange_images`, restores the files, and lets the pods start. So neither
     /// version sees the other's data. The replaced files go to the trash.
@@ -59,27 +53,8 @@ impl UpdateRestore<'_> {
         has_begun: bool,
         exchange_images: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        self.run(Selection::Data(data), has_begun, exchange_images)
-    }
-
-    /// Like [`UpdateRestore::of_data`], for the places that `application` has now, as far as they were saved. A backup
-    /// also restores its Secrets.
-    pub fn of_application(
-        self,
-        application: &Application,
-        exchange_images: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
-        self.run(Selection::Application(application), false, exchange_images)
-    }
-
-    fn run(
-        self,
-        selection: Selection<'_>,
-        has_begun: bool,
-        exchange_images: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
         let UpdateRestore { config, api, check, name, caller } = self;
-        if let Some(copy) = CopyName::parse(name) {
+        if let Some(copy) = CopyName::find(&Journal::load_if_allowed(api)?, name) {
             let restoring = Restoring::plan(api, copy)?;
             let stopped = restoring.stop_pods(check, &caller.entry, &caller.command, UPDATED_FILES)?;
             return stopped.map_or(Ok(()), |stopped| stopped.restore_files(exchange_images()));
@@ -87,14 +62,7 @@ impl UpdateRestore<'_> {
 
         let config = config.with_context(|| format!("only root on a server can restore backup {name}"))?;
         let repository = &Repository::open(config)?;
-        let restore = match selection {
-            Selection::Data(data) => {
-                BackupRestore::of_data(config, api, check, repository, name, data, caller)?
-            }
-            Selection::Application(application) => {
-                BackupRestore::of_application(config, api, check, repository, name, application, caller)?
-            }
-        };
+        let restore = BackupRestore::of_data(config, api, check, repository, name, data, caller)?;
         restore.stop_pods(has_begun)?.map_or(Ok(()), |stopped| stopped.restore_files(exchange_images()))
     }
 }

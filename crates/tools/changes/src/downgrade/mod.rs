@@ -5,9 +5,11 @@
 //! have used the data of any moment. `order` says which of two images is the older, and `read` gathers the facts from
 //! the history and the journal.
 
+mod files;
 mod order;
 mod read;
 mod saved;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -21,8 +23,9 @@ use jiff::Timestamp;
 use journal::updates::ImageChange;
 use terminal::printable;
 
+pub use self::files::find_on_files;
 pub use self::order::is_lower_version;
-pub use self::read::exchanged_images;
+pub use self::read::{exchanged_images, images_at};
 pub use self::saved::{SavedData, saved_at};
 
 /// Finds a `planned` image that is older than an image which has used the application's present data. The application's
@@ -49,7 +52,7 @@ pub struct Downgrade {
     pub newer: String,
     /// When the newer image began to use the data.
     pub since: Timestamp,
-    /// The command that brings back the older image with its data, if that data was saved. Only [`find`] sets it.
+    /// The command that brings back images and data together, if that data was saved. [`Usage`] itself leaves it out.
     pub undo_command: Option<String>,
 }
 
@@ -111,7 +114,7 @@ impl Usage {
     /// images, the result has the first.
     pub fn downgrade_at(&self, planned: &[ImageChange], time: Timestamp) -> Option<Downgrade> {
         let mut found = Vec::new();
-        for change in planned {
+        for change in planned.iter().filter(|change| !self.has_run_last(change, time)) {
             let newer = self.users(change, time).filter(|run| self.is_older(change, &run.image));
             found.extend(newer.map(|run| Downgrade {
                 workload: change.name.clone(),
@@ -136,6 +139,13 @@ impl Usage {
         self.runs_of(change).filter(move |run| {
             periods.iter().any(|period| run.period.start < period.end && period.start < run.period.end)
         })
+    }
+
+    /// Whether the new image of `change` was the last to start on the data as it was at `time`. The user has then chosen
+    /// that image for this data before, and starting it again does no new harm.
+    fn has_run_last(&self, change: &ImageChange, time: Timestamp) -> bool {
+        let last = self.users(change, time).max_by_key(|run| run.period.start);
+        last.is_some_and(|run| order::is_same(&run.image, &change.new))
     }
 
     fn runs_of(&self, change: &ImageChange) -> impl Iterator<Item = &Run> {

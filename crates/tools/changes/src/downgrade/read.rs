@@ -40,6 +40,17 @@ pub fn exchanged_images(live: Option<&Value>, planned: &Value) -> Vec<ImageChang
     changes.filter(|change| change.old != change.new && change.container != SEED_CONTAINER).collect()
 }
 
+/// Returns the containers of an application that had another image at `time`, with that image as the new one.
+pub async fn images_at(
+    kube: &kube::Client,
+    application: &Application,
+    time: Timestamp,
+) -> Result<Vec<ImageChange>, Error> {
+    let mut records = Records { accepts_outlines: true, ..Records::new(kube.clone()) };
+    let story = crate::story::read::read(&JsonApi::new(kube.clone()), &mut records, application).await?.story;
+    Ok(story.images_before(story.entries.partition_point(|write| write.time <= time), &story.ids()))
+}
+
 /// A period in which a workload's template named an image. No pod need have started it.
 #[derive(Debug)]
 pub(super) struct Template {
@@ -260,7 +271,7 @@ impl Pods {
     }
 }
 
-fn has_started(pod: &Value, container: &str) -> bool {
+pub(super) fn has_started(pod: &Value, container: &str) -> bool {
     let mut statuses =
         pod.list("status.containerStatuses").iter().chain(pod.list("status.initContainerStatuses"));
     statuses.any(|status| {

@@ -4,9 +4,10 @@ use application::{Application, advice};
 use jiff::{SignedDuration, Timestamp};
 use journal::updates::ImageChange;
 use journal::{Action, Entry, Journal, Step, Work};
+use recovery::update_copy::CopyName;
 use terminal::command;
 
-use super::{Usage, order};
+use super::Usage;
 
 /// An application's data as it was before an update, or before an undo replaced it.
 #[derive(Clone, Debug, PartialEq)]
@@ -19,6 +20,8 @@ pub struct SavedData {
     pub time: Timestamp,
     /// When that change ended.
     pub ended: Timestamp,
+    /// True if the data includes that of other applications, such as a database's.
+    pub has_others: bool,
 }
 
 impl SavedData {
@@ -34,11 +37,21 @@ impl SavedData {
                 }
                 Work::Undo { .. } if entry.scopes.contains(&application.scope()) => {
                     let fill = entry.steps().find(|step| matches!(step.action, Action::Fill(_)))?;
-                    fill.backup.as_ref()?.name.clone()
+                    match &fill.backup {
+                        Some(backup) => backup.name.clone(),
+                        None => CopyName::of_replaced(fill)?.to_string(),
+                    }
                 }
                 _ => return None,
             };
-            Some(SavedData { name, change: entry.id.clone(), time: entry.began, ended: entry.last_written() })
+            let has_others = entry.scopes.len() > 1;
+            Some(SavedData {
+                name,
+                change: entry.id.clone(),
+                time: entry.began,
+                ended: entry.last_written(),
+                has_others,
+            })
         };
         journal.entries().filter_map(saved_by).collect()
     }
@@ -48,7 +61,8 @@ impl SavedData {
 /// replaced files in the trash. `None` if neither the journal nor the name says so.
 pub fn saved_at(journal: &Journal, name: &str) -> Option<Timestamp> {
     let has_replaced = |step: &Step| {
-        step.backup.as_ref().is_some_and(|backup| backup.name == name)
+        step.id == name
+            || step.backup.as_ref().is_some_and(|backup| backup.name == name)
             || step.names_in_trash().contains(&name)
     };
     let has_saved =
@@ -66,6 +80,11 @@ pub fn saved_at(journal: &Journal, name: &str) -> Option<Timestamp> {
 }
 
 impl Usage {
+    /// The data that the update or undo with this ID has saved.
+    pub fn saved_by(&self, change: &str) -> Option<&SavedData> {
+        self.saved.iter().find(|saved| saved.change == change)
+    }
+
     /// The saved data that no image newer than the `planned` ones has used, the newest first.
     pub fn saved_data_for(&self, planned: &[ImageChange]) -> impl Iterator<Item = &SavedData> {
         self.saved.iter().rev().filter(move |saved| self.downgrade_at(planned, saved.time).is_none())
@@ -74,12 +93,8 @@ impl Usage {
     /// The command that undoes the change which has replaced the `planned` images, if that change has saved the data.
     pub(super) fn undo_command(&self, application: &Application, planned: &[ImageChange]) -> Option<String> {
         let saved = self.saved_data_for(planned).next()?;
-        let ran_then = |change: &ImageChange| {
-            let last = self.users(change, saved.time).max_by_key(|run| run.period.start);
-            last.is_some_and(|run| order::is_same(&run.image, &change.new))
-        };
         let is_restored_since = self.places.iter().flatten().any(|reset| reset.time > saved.ended);
-        if !planned.iter().any(ran_then) {
+        if !planned.iter().any(|change| self.has_run_last(change, saved.time)) {
             return None;
         }
 

@@ -47,6 +47,7 @@ fn an_image_is_refused_only_on_data_that_a_newer_one_has_used() {
         ("a lower tag that never ran", "a:1.10", "a:1.9", Some("a:1.10")),
         ("a lower tag of another form", "a:2-alpine", "a:1", None),
         ("a lower tag of another repository", "a:16", "b:11", None),
+        ("an image that the user has started on that data before", "a:1 a:2 a:1", "a:1", None),
         ("a new image", "a:x a:y", "a:z", None),
         ("a higher tag that ran first", "a:2 a:1", "a:2", None),
         ("a return with the data", "a:1 a:2 <19", "a:1", None),
@@ -83,6 +84,7 @@ fn the_newest_data_that_suits_the_image_returns() {
         change: format!("change-{second}"),
         time: at(second),
         ended: at(second + 2),
+        has_others: false,
     };
     let usage = Usage { saved: vec![saved(19), saved(29)], ..usage("a:1 a:2 a:3") };
 

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use history::{Action, Entry};
 use jiff::Timestamp;
+use journal::updates::ImageChange;
 use recovery::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
 use recovery::recreate::clean::release_allocations;
 use recovery::recreate::outcome::is_workload;
@@ -24,6 +25,7 @@ use serde_json::Value;
 
 use self::additions::Additions;
 use self::revert::Revert;
+use crate::downgrade::exchanged_images;
 use crate::images::{UPDATE_RECORDS, with_replaced_images};
 use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION};
 
@@ -267,6 +269,17 @@ impl Story {
             (None, Some(after)) => !self.is_project || kind(after) == CLAIM,
             (before, None) => before.is_none(),
         })
+    }
+
+    /// Returns the containers of the existing workloads among `ids` that had another image just before the write at
+    /// index `position`, with that image as the new one.
+    pub fn images_before(&self, position: usize, ids: &BTreeSet<Id>) -> Vec<ImageChange> {
+        let live = self.live.iter().filter(|(id, live)| ids.contains(id) && is_workload(live));
+        let exchanges = live.filter_map(|(id, live)| {
+            let earlier = self.state(id, position, Timestamp::MAX)?;
+            Some(exchanged_images(Some(live), &with_replaced_images(earlier, live)))
+        });
+        exchanges.flatten().collect()
     }
 
     pub fn position_of(&self, revision: u64) -> Option<usize> {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use journal::Step;
+use jiff::Timestamp;
+use journal::{Place, Step};
 use terminal::{Consent, Output};
 
 /// The caller's side of `isopod trash`: access to the cluster that the user has chosen, and the undo of a restore. The
@@ -14,6 +15,15 @@ pub trait Cluster {
 
     /// The cluster's name, to show above a plan that the user confirms.
     fn name_for_plan(&self) -> String;
+
+    /// Fails if an image would start on files that a newer image has used. The files are about to return to `place` from
+    /// the trash, where they have the `name` since `deleted`.
+    fn refuse_older_images(
+        &self,
+        place: Place,
+        name: &str,
+        deleted: Timestamp,
+    ) -> impl Future<Output = Result<()>>;
 
     /// Undoes the restore `step`, whose replaced files may be in a backup. `wait_timeout` is how long to wait for the
     /// applications to respond afterwards; `None` for the default.

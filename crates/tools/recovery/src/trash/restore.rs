@@ -169,6 +169,8 @@ fn latest(volumes: &[DeletedVolume], names: &[String]) -> Result<Vec<DeletedVolu
 struct Restoration {
     /// The files that are restored into their claims or host paths.
     returns: Vec<Return>,
+    /// The item of the trash for each of the `returns`.
+    returning: Vec<DeletedVolume>,
     /// The volumes whose directories are only moved out of the trash, without a claim.
     directories: Vec<DeletedVolume>,
     /// The lines of the plan that the user confirms.
@@ -182,7 +184,10 @@ impl Restoration {
         for volume in volumes {
             let planned = if options.directory_only { None } else { volume.plan_return(api)? };
             match (planned, volume.place()) {
-                (Some(planned), _) => plan.returns.push(planned),
+                (Some(planned), _) => {
+                    plan.returns.push(planned);
+                    plan.returning.push(volume);
+                }
                 (None, Some(path)) => bail!(
                     "{} is a directory already, in .isopod-replaced beside or in {path}",
                     volume.label()
@@ -239,8 +244,13 @@ async fn restore(
     let RestoreOptions { consent, wait_timeout, .. } = options;
     let blocking = Arc::new(Connection::new(cluster.kube_config().await?)?);
     let planner = blocking.clone();
-    let Restoration { returns, directories, steps } =
+    let Restoration { returns, returning, directories, steps } =
         erased::spawn_blocking(move || Restoration::plan(&planner, volumes, &options)).await??;
+
+    for (planned, item) in returns.iter().zip(&returning) {
+        let name = item.copy_name().unwrap_or(&item.volume);
+        cluster.refuse_older_images(planned.root().in_journal(), name, item.directory.deleted).await?;
+    }
 
     // Replaced files that do not expire are in their place already.
     for volume in directories.iter().filter(|volume| volume.directory.expires.is_some()) {

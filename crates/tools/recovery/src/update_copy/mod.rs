@@ -36,16 +36,20 @@ pub enum SavedDataState {
 pub fn describe(saved_data: &str) -> String {
     match CopyName::parse(saved_data) {
         Some(name) => format!("the copy {name}"),
-        None => format!("backup {saved_data}"),
+        None if is_backup(saved_data) => format!("backup {saved_data}"),
+        None => format!("the trash ({saved_data})"),
     }
+}
+
+/// Whether the saved data of this name is in the repository, and not on the nodes. See [`CopyName::find`].
+pub fn is_backup(saved_data: &str) -> bool {
+    CopyName::parse(saved_data).is_none() && !saved_data.starts_with("replaced-")
 }
 
 /// The name of the backup, or of the update's copy, whose files `step` restores.
 pub fn restored_by(step: &Step) -> Option<&str> {
     match step.source() {
-        Source::Trash(names) => {
-            names.first().map(String::as_str).filter(|name| CopyName::parse(name).is_some())
-        }
+        Source::Trash(names) => names.first().map(String::as_str).filter(|name| !is_backup(name)),
         _ => step.source_backup(),
     }
 }
@@ -87,7 +91,9 @@ impl Parts {
             match answer {
                 Ok(listing) => {
                     let items = listing.replaced.into_iter().map(|files| DeletedVolume::new(&node, files));
-                    parts.items.extend(items.filter(|item| item.is_called(name.as_str())));
+                    parts
+                        .items
+                        .extend(items.filter(|item| name.names_in_trash().any(|own| item.is_called(own))));
                 }
                 Err(_) => parts.silent_nodes.push(node),
             }

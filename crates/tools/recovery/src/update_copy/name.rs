@@ -3,6 +3,7 @@
 use std::fmt;
 
 use jiff::Timestamp;
+use journal::{Journal, Step};
 
 use crate::volumes::short_hash;
 
@@ -16,18 +17,50 @@ const MARK: &str = ".copy";
 pub struct CopyName {
     text: String,
     places: usize,
+    /// The names of the parts in the trash, if the nodes do not know them by `text`.
+    parts: Vec<String>,
 }
 
 impl CopyName {
     /// `owner` tells apart the copies that begin in the same second.
     pub(super) fn new(began: Timestamp, owner: &str, places: usize) -> CopyName {
         let unique = short_hash(&[owner, &began.to_string()]);
-        CopyName { text: format!("{}-{unique:.4}{MARK}{places}", began.strftime("%Y%m%d-%H%M%S")), places }
+        CopyName {
+            text: format!("{}-{unique:.4}{MARK}{places}", began.strftime("%Y%m%d-%H%M%S")),
+            places,
+            parts: Vec::new(),
+        }
     }
 
     /// `None` for any other name, such as a backup's.
     pub fn parse(name: &str) -> Option<CopyName> {
-        Some(CopyName { text: name.to_owned(), places: name.rsplit_once(MARK)?.1.parse().ok()? })
+        Some(CopyName {
+            text: name.to_owned(),
+            places: name.rsplit_once(MARK)?.1.parse().ok()?,
+            parts: Vec::new(),
+        })
+    }
+
+    /// The name of the files that `step` has replaced when it restored a copy. They can return as a copy does, under
+    /// the step's ID. `None` for other steps.
+    pub fn of_replaced(step: &Step) -> Option<CopyName> {
+        let parts: Vec<String> = step.places.iter().filter_map(|place| place.kept.clone()).collect();
+        let is_whole = step.is_from_trash() && super::restored_by(step).is_some() && step.is_finished();
+        (is_whole && !parts.is_empty()).then(|| CopyName {
+            text: step.id.clone(),
+            places: parts.len(),
+            parts,
+        })
+    }
+
+    /// The copy, or the files that a restore of a copy has replaced, of this name. `None` for a backup's name.
+    pub fn find(journal: &Journal, name: &str) -> Option<CopyName> {
+        CopyName::parse(name).or_else(|| CopyName::of_replaced(journal.step(name)?))
+    }
+
+    /// The names by which the nodes list the parts.
+    pub(super) fn names_in_trash(&self) -> impl Iterator<Item = &String> {
+        self.parts.iter().chain([&self.text])
     }
 
     pub fn as_str(&self) -> &str {

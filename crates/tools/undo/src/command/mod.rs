@@ -131,11 +131,7 @@ impl Arguments {
                 );
             }
 
-            let changes = match target.application.as_ref().filter(|_| target.deletion.is_none()) {
-                Some(application) => Some(Changes::read(&kube, &journal, application).await?),
-                None => None,
-            };
-            return self.revert(&kube, config, &target, &journal, changes.as_ref()).await;
+            return self.revert(&kube, config, &target, &journal).await;
         };
 
         let changes = Changes::read(&kube, &journal, &application).await?;
@@ -154,13 +150,18 @@ impl Arguments {
                     advice::isopod(command!("undo -n", namespace, name)),
                     orphans::advice(&api, Some(namespace), name).await
                 );
-                self.revert(&kube, config, &target, &journal, None).await
+                self.revert(&kube, config, &target, &journal).await
             }
             Choice::Objects(reversal) => {
-                self.revert(&kube, config, &Target { reversal, ..target }, &journal, Some(&changes)).await
+                self.revert(&kube, config, &Target { reversal, ..target }, &journal).await
             }
             Choice::Files { steps, notes } => self.restore_replaced(config, &steps, &notes),
             Choice::UnfinishedUpdate => {
+                ensure!(
+                    self.with.is_empty() && self.data_from.is_none(),
+                    "nothing was changed: an unfinished update restores the data that it has saved, so --with and \
+                     --data-from do not apply"
+                );
                 let request =
                     OfApplication { namespace: Some(namespace), name, consent, wait_timeout, keep_data };
                 ensure!(
@@ -201,6 +202,10 @@ impl Arguments {
 
     fn restore_replaced(&self, config: &Config, steps: &[Step], notes: &[String]) -> anyhow::Result<()> {
         ensure!(!self.partial, "nothing was changed: --partial does not apply to the undo of a restore");
+        ensure!(
+            !self.keep_data && self.with.is_empty() && self.data_from.is_none(),
+            "nothing was changed: --keep-data, --with and --data-from do not apply to the undo of a restore"
+        );
         notes.iter().for_each(|line| note!("{line}"));
         data::restore_replaced(config, steps, self.consent, self.wait_timeout)
     }
@@ -216,7 +221,7 @@ impl Arguments {
         journal: &Journal,
     ) -> anyhow::Result<()> {
         let Some(id) = self.change.as_deref().filter(|_| !self.consent.dry_run) else { return Ok(()) };
-        entry::close_interrupted(config, api, journal, entry::plan(target, Some(id), self.partial)).await
+        entry::close_interrupted(config, api, journal, entry::plan(target, Some(id), self.flags(), &[])).await
     }
 
     fn do_nothing(&self, config: &Config, reason: &str) -> anyhow::Result<()> {

@@ -5,24 +5,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use application::check::{Check, Checked, Promise};
+use changes::images;
 use changes::records::Records;
-use changes::{Changes, images};
 use client::JsonApi;
+use history::ChangeKind;
 use journal::{Entry, Journal};
 use recovery::recreate::outcome::await_binding;
 use recovery::wait::Wait;
-use terminal::{StandardStreams, note, printable};
+use terminal::{CommandLine, note, printable};
 use tokio::task::block_in_place;
 
 use super::Arguments;
 use super::outcome::{
     POLL_INTERVAL, conclude, offer_undo_command, prepare_check, print, print_report, watch_reverts,
 };
-use super::proposal::{Proposal, choose_backup};
+use super::proposal::Proposal;
+use crate::data_choice::{DataChoice, DataOptions, DataSurvey};
 use crate::error::{Error, cannot};
 use crate::execute::{check_pod_security, execute};
 use crate::plan::Plan;
-use crate::survey::survey;
+use crate::survey::{releases, survey};
 use crate::target::Target;
 use crate::{Config, data, entry};
 
@@ -31,70 +33,48 @@ use crate::{Config, data, entry};
 const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Arguments {
-    /// Plans an undo of objects, asks the user, carries the plan out, and checks the applications. `changes` is the
-    /// target's list of changes, if the target is an application that exists.
+    /// Plans an undo of objects, asks the user, carries the plan out, and checks the applications.
     pub(super) async fn revert(
         &self,
         kube: &kube::Client,
         config: &Config,
         target: &Target,
         journal: &Journal,
-        changes: Option<&Changes>,
     ) -> anyhow::Result<()> {
         let api = JsonApi::new(kube.clone());
-        let mut plan = plan_when_settled(kube, &api, target).await?;
+        let undoes = target.reversal.as_ref().map(|reversal| reversal.id.as_str());
+        let (mut plan, data) = self.plan_with_data(kube, config, target, journal).await?;
         check_pod_security(&api, &plan).await?;
         if let Some(workload) = plan.reverts.iter().find(|revert| !images::images(&revert.live).is_empty()) {
             let namespace = recovery::object::namespace(&workload.live);
             plan.labels = application::versions::read_labels(&api, namespace).await;
         }
 
-        let backup = choose_backup(&mut plan, target, changes);
-        let update = target.application.as_ref().zip(backup);
-        let restore =
-            update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
-        plan.warnings.extend(restore.iter().map(|command| {
-            format!(
-                "the data is not restored automatically. If an update has migrated it, the images that return may not \
-                 start. To get the data that they had, run: {command}"
-            )
-        }));
-
-        let proposal = Proposal::new(config, target, &plan, self.partial);
+        let proposal = Proposal::new(config, target, &plan, &data, self.partial);
         let is_approved = self.consent.approve(&config.cluster, &proposal)?;
         if self.consent.dry_run {
             return Ok(());
         }
 
-        let resumed = changes.and_then(|changes| changes.interrupted_rollback(target.reversal.as_ref()));
-        let rollback = match update
-            .filter(|_| is_approved && config.backups.is_some() && plan.refills.is_empty())
-        {
-            _ if resumed.is_some() => target.application.as_ref().zip(resumed),
-            Some((application, backup)) if data::asks_for_data(&StandardStreams, self.consent, &backup)? => {
-                Some((application, backup))
-            }
-            _ => None,
-        };
-
         // One object may be only the first of several that have to return.
         let is_whole = (target.application.is_some() || target.is_namespace()) && plan.losses.is_empty();
         let promise = if is_whole { Promise::Recovers } else { Promise::NoWorse };
-        let undoes = target.reversal.as_ref().map(|reversal| reversal.id.as_str());
-        let planned = entry::plan(target, undoes, self.partial)
-            .filter(|entry| is_approved || rollback.is_some() || journal.continued_by(entry).is_some());
+        let returning = data.returning();
+        let owners = returning.map_or(&[][..], |returning| &returning.scopes);
+        let planned = entry::plan(target, undoes, self.flags(), owners)
+            .filter(|entry| is_approved || journal.continued_by(entry).is_some());
 
         recovery::stamp::begin_undo(plan.since);
 
         // Even an empty plan is checked: an earlier run may have been interrupted while it waited.
         let work = async |check: &Check| {
-            prepare_check(check, target, &plan, restore.filter(|_| rollback.is_none())).await?;
+            prepare_check(check, target, &plan).await?;
             let mut entry = match planned {
                 Some(entry) => entry::open(config, &api, entry).await?,
                 None => None,
             };
             // The executor records a change of files itself, once the pods have stopped.
-            let begins_with_objects = is_approved && rollback.is_none() && !plan.begins_with_files();
+            let begins_with_objects = is_approved && returning.is_none() && !plan.begins_with_files();
             if let Some(entry) = entry.as_mut().filter(|_| begins_with_objects) {
                 block_in_place(|| entry.begin_changes())?;
             }
@@ -102,17 +82,15 @@ impl Arguments {
             let recorded = entry.as_ref().map(|entry| entry.entry());
             offer_undo_command(check, target, &plan, recorded);
 
-            let outcome = match &rollback {
-                Some((application, backup)) => {
+            let outcome = match returning {
+                Some(returning) => {
                     let plan = RefCell::new(&mut plan);
                     let revert = || {
                         let plan = &mut **plan.borrow_mut();
-                        if is_approved {
-                            carry_out(config, &api, check, plan, recorded).wait()?;
-                        }
+                        carry_out(config, &api, check, plan, recorded).wait()?;
                         data::end_new_pods(&api, plan)
                     };
-                    data::roll_back_update(config, check, application, backup, recorded, &revert)
+                    data::roll_back_update(config, check, returning, recorded, &revert)
                 }
                 None if is_approved => carry_out(config, &api, check, &mut plan, recorded).await,
                 None => Ok(()),
@@ -131,6 +109,51 @@ impl Arguments {
             conclude(&api, &plan, self.to.is_some(), all_answer).await?;
         }
         Ok(())
+    }
+
+    /// Makes the plan for the objects, and decides about the data. Leaves a Helm release to Helm, unless Isopod has made
+    /// the change, or Helm would start an older image on newer data.
+    async fn plan_with_data(
+        &self,
+        kube: &kube::Client,
+        config: &Config,
+        target: &Target,
+        journal: &Journal,
+    ) -> anyhow::Result<(Plan, DataChoice)> {
+        let api = &JsonApi::new(kube.clone());
+        let undoes = target.reversal.as_ref().map(|reversal| reversal.id.as_str());
+        let options = DataOptions {
+            keep_data: self.keep_data,
+            with: &self.with,
+            with_shared_databases: self.with_shared_databases,
+            data_from: self.data_from.as_deref(),
+            command: CommandLine::arguments(entry::command(target, undoes)),
+        };
+
+        let plan = plan_when_settled(kube, api, target).await;
+        let data = match &plan {
+            Ok(plan) => DataSurvey { kube, api, config, journal, target, plan, options }.choose().await?,
+            Err(_) => DataChoice::Suits,
+        };
+
+        let is_by_isopod =
+            target.reversal.as_ref().is_some_and(|reversal| reversal.kind != ChangeKind::Objects);
+        if let Some(application) = target.application.as_ref().filter(|_| target.deletion.is_none())
+            && !(releases::can_rewind(application) && (is_by_isopod || !matches!(data, DataChoice::Suits)))
+        {
+            releases::refuse(kube, application).await?;
+        }
+        Ok((plan?, data))
+    }
+
+    /// The flags that a command needs to continue this undo.
+    pub(super) fn flags(&self) -> Vec<String> {
+        let mut flags = Vec::new();
+        flags.extend(self.partial.then(|| "--partial".to_owned()));
+        flags.extend(self.keep_data.then(|| "--keep-data".to_owned()));
+        flags.extend(self.with.iter().map(|name| format!("--with={name}")));
+        flags.extend(self.data_from.iter().map(|name| format!("--data-from={name}")));
+        flags
     }
 }
 

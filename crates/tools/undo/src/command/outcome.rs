@@ -23,13 +23,8 @@ const DEPLOYER_WATCH: Duration = Duration::from_secs(10);
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Extends the health `check` to the namespaces, applications and resources that the undo concerns, and gives it the
-/// advice to print if they fail. `restore` is the command that restores the data from before an update.
-pub async fn prepare_check(
-    check: &Check,
-    target: &Target,
-    plan: &Plan,
-    restore: Option<String>,
-) -> anyhow::Result<()> {
+/// advice to print if they fail.
+pub async fn prepare_check(check: &Check, target: &Target, plan: &Plan) -> anyhow::Result<()> {
     let objects = plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live));
     for namespace in objects.map(recovery::object::namespace).chain([target.scope()]) {
         check.cover(namespace).await?;
@@ -44,12 +39,6 @@ pub async fn prepare_check(
             .require_users(Storage::Claim { namespace: claim.namespace().into(), name: claim.name().into() });
     }
 
-    if let Some(command) = restore {
-        check.advise(format!(
-            "The update may have migrated the data. To restore it as it was before, which moves what was written since \
-             to the trash, run: {command}"
-        ));
-    }
     for (id, command) in &plan.values.differing {
         check.advise(format!("{id} has changed since. If the data needs its earlier values, run: {command}"));
     }

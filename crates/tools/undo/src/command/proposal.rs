@@ -1,9 +1,9 @@
-//! What the user is shown before an undo of objects: the plan, and the backups that have its data.
+//! What the user is shown before an undo of objects: the plan, and the data that returns with it.
 
 use application::advice;
-use changes::{Changes, FirstUpdate};
 use terminal::{WithoutTerminal, command};
 
+use crate::data_choice::DataChoice;
 use crate::plan::Plan;
 use crate::target::Target;
 use crate::{Config, data};
@@ -21,6 +21,9 @@ pub struct Proposal<'a> {
     /// if no files are lost, or with `--partial`.
     #[serde(skip)]
     restore: Option<String>,
+    /// Why the images must not return without their data, and the choices.
+    #[serde(skip)]
+    data_refusal: Option<String>,
     #[serde(skip)]
     is_empty: bool,
     #[serde(skip)]
@@ -29,13 +32,20 @@ pub struct Proposal<'a> {
 
 impl<'a> Proposal<'a> {
     /// `accepts_losses` stands for `--partial`.
-    pub fn new(config: &Config, target: &Target, plan: &'a Plan, accepts_losses: bool) -> Proposal<'a> {
+    pub fn new(
+        config: &Config,
+        target: &Target,
+        plan: &'a Plan,
+        data: &DataChoice,
+        accepts_losses: bool,
+    ) -> Proposal<'a> {
         Proposal {
-            steps: plan.lines_with(history::FieldChange::lines),
-            lines: plan.lines(),
+            steps: [plan.lines_with(history::FieldChange::lines), data.lines()].concat(),
+            lines: [plan.lines(), data.lines()].concat(),
+            data_refusal: if let DataChoice::Refused(text) = data { Some(text.clone()) } else { None },
             losses: &plan.losses,
             restore: advise_on_lost_files(config, target.scope(), plan).filter(|_| !accepts_losses),
-            is_empty: plan.is_empty(),
+            is_empty: plan.is_empty() && data.returning().is_none(),
             accepts_losses,
         }
     }
@@ -51,6 +61,10 @@ impl terminal::Plan for Proposal<'_> {
     }
 
     fn refusal(&self) -> Option<String> {
+        if self.data_refusal.is_some() {
+            return self.data_refusal.clone();
+        }
+
         let backups =
             self.restore.as_ref().map(|command| format!(". If a backup has the files, run: {command}"));
         let backups = backups.unwrap_or_default();
@@ -66,24 +80,6 @@ impl terminal::Plan for Proposal<'_> {
     fn without_terminal(&self) -> WithoutTerminal {
         WithoutTerminal::ReadAnswer
     }
-}
-
-/// Returns the name of the backup whose data suits the earlier images to which the plan returns, if one is known. If an
-/// undone update has no known backup, this adds a warning to the plan.
-pub fn choose_backup(plan: &mut Plan, target: &Target, changes: Option<&Changes>) -> Option<String> {
-    let first = changes.zip(target.to).and_then(|(changes, time)| changes.first_update_after(time));
-    let Some(FirstUpdate { id, backup }) = first.filter(|_| data::exchanges_images(&plan.reverts)) else {
-        return data::backup_before(&plan.reverts, target.reversal.as_ref());
-    };
-
-    if backup.is_none() && target.application.as_ref().is_some_and(|own| !own.data.is_empty()) {
-        plan.warnings.push(format!(
-            "the data is not restored, because no backup from before the update {id} is known. If an update has \
-             migrated the data, the images that return may damage it. To look for an earlier backup, run: {}",
-            advice::isopod("backup list")
-        ));
-    }
-    backup
 }
 
 /// Returns the command that restores from a backup the claims whose files the undo cannot recover. `None` if no claim

@@ -249,6 +249,11 @@ impl Plan {
         !self.refills.is_empty() && self.values.is_empty()
     }
 
+    /// Whether the plan brings back the files of a deleted claim.
+    pub fn recovers_files(&self) -> bool {
+        !self.directories.is_empty() || !self.reservations.is_empty() || !self.refills.is_empty()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.directories.is_empty()
             && self.values.is_empty()

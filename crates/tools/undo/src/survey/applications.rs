@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use api::value::Read;
 use application::advice;
 use application::{Application, Deployer, DeployerKind, ObjectRef};
-use history::{Action, Category, Entry};
-use jiff::SignedDuration;
-use recovery::object::{CLAIM, Id, NAMESPACE, controller, is_terminating, kind, namespace, uid};
+use history::{Action, Entry};
+use jiff::{SignedDuration, Timestamp};
+use recovery::object::{Id, NAMESPACE, controller, is_terminating, kind, namespace, uid};
 use recovery::recreate::outcome::is_workload;
 use recovery::writes::UNDO_MANAGER;
 use serde_json::Value;
-use terminal::{CommandLine, command};
+use terminal::command;
 
-use super::{Survey, Target, query};
+use super::{Survey, Target, releases};
 use crate::error::Error;
 use crate::plan::still_terminating;
 use crate::target::Deletion;
@@ -27,43 +27,6 @@ fn is_made_by(application: &Application, object: &Value) -> bool {
     controller(object).is_some_and(|owner| {
         application.contains(&ObjectRef::new(kind(owner).1, namespace(object), owner.text("name")))
     })
-}
-
-/// Refuses the undo of a whole application, with advice, if it is a Helm release. Helm keeps revisions of its own, and
-/// its next upgrade would start from the revision that was undone. `deletions` are the deletions of the release's
-/// claims, and `records` are Helm's records of its revisions.
-fn refuse_release(application: &Application, deletions: &[Entry], records: &[Value]) -> Result<(), Error> {
-    let Application { name, namespace, .. } = application;
-    let Some(release) = application.deployer.as_ref() else { return Ok(()) };
-
-    let remedy = match release.kind {
-        DeployerKind::Helm | DeployerKind::HelmChart if application.workloads.is_empty() => {
-            format!(
-                "To find the command that restores it, run: {}",
-                advice::isopod(command!("history -n", namespace))
-            )
-        }
-        DeployerKind::Helm => {
-            let home = release.namespace.as_ref().unwrap_or(namespace);
-            let claims = deletions.iter().map(|claim| {
-                let undo = advice::isopod(command!("undo -n", namespace, format!("pvc/{}", claim.name)));
-                format!(
-                    "Its claim was deleted at {}. To restore those files, run: {undo}\n",
-                    local(claim.time)
-                )
-            });
-            let revision = recovery::helm::revision_before_last(records).map(|number| number.to_string());
-            let rollback = command!("helm rollback -n", home, name, ..CommandLine::arguments(revision));
-            format!("{}To undo its last upgrade, run: {rollback}", String::from_iter(claims))
-        }
-        DeployerKind::HelmChart => {
-            let home = release.namespace.as_ref().unwrap_or(namespace);
-            let undo = advice::isopod(command!("undo -n", home, format!("helmchart/{name}")));
-            format!("{}, or undo the last change of that resource: {undo}", release.advice())
-        }
-        _ => return Ok(()),
-    };
-    Err(Error::Refused(format!("nothing was changed: Helm keeps the revisions of {release}. {remedy}")))
 }
 
 /// Fails if a write in `story` lacks the object's earlier state, or if one of the objects is still being deleted.
@@ -110,9 +73,6 @@ impl Survey<'_> {
         target: &Target,
     ) -> Result<Vec<Value>, Error> {
         let (to, reversal) = (target.to, target.reversal.as_ref());
-        let deletions = self.deletions_of_released_claims(application).await?;
-        refuse_release(application, &deletions, &self.records_of_release(application).await)?;
-
         let Reading { mut story, others, unlisted } =
             read::read(self.api, &mut self.records, application).await?;
         changes::upgrade_from_0_7::stamp_writes(&mut story.entries, &[]);
@@ -144,7 +104,8 @@ impl Survey<'_> {
         self.check_reach(&Target { to, ..Target::default() })?;
         self.check_story_is_known(application, &story, to)?;
 
-        let steps = story.steps(position, self.moment, reversal.and_then(|reversal| reversal.only.as_ref()));
+        let mut steps =
+            story.steps(position, self.moment, reversal.and_then(|reversal| reversal.only.as_ref()));
         let has_workload = steps.outcome.iter().any(is_workload);
         if !has_workload && (!steps.removals.is_empty() || !steps.added.is_empty()) {
             return Err(Error::Refused(format!(
@@ -187,6 +148,26 @@ impl Survey<'_> {
             )));
         }
 
+        if releases::can_rewind(application) {
+            if reversal.is_some_and(|reversal| reversal.only.is_some()) {
+                return Err(Error::Refused(format!(
+                    "nothing was changed: {what} has later changes, and a Helm release returns only as a whole. Undo \
+                     those first, or pass --to with a time from: {history}"
+                )));
+            }
+            let began =
+                reversal.map_or(Timestamp::MAX, |reversal| reversal.began - SignedDuration::from_millis(1));
+            releases::rewind(
+                self.api,
+                &mut self.records,
+                application,
+                &story,
+                self.moment.min(began),
+                &mut steps,
+            )
+            .await?;
+        }
+
         self.facts.title = match (to, story.entries.get(position)) {
             (None, Some(first)) => {
                 format!("Undo the change of {what} by {} at {}:", first.author(), local(first.time))
@@ -209,32 +190,6 @@ impl Survey<'_> {
         self.facts.removals = steps.removals;
         self.facts.application = Some(steps.outcome);
         Ok(steps.creations)
-    }
-
-    /// Reads Helm's records (Secrets) of the application's revisions. Returns an empty list if they cannot be read,
-    /// because they only improve advice.
-    async fn records_of_release(&self, application: &Application) -> Vec<Value> {
-        let release = application.deployer.as_ref().filter(|deployer| deployer.kind == DeployerKind::Helm);
-        let Some(release) = release else { return Vec::new() };
-
-        let home = release.namespace.as_ref().unwrap_or(&application.namespace);
-        let selector = client::path::query_value(&format!("owner=helm,name={}", application.name));
-        let path = format!("/api/v1/namespaces/{home}/secrets?labelSelector={selector}");
-        self.api.list(&path).await.unwrap_or_default()
-    }
-
-    /// Returns the history's last deletion of each of the application's claims that has one, as after an uninstall and
-    /// a new install. Empty unless the application is a Helm release.
-    async fn deletions_of_released_claims(&mut self, application: &Application) -> Result<Vec<Entry>, Error> {
-        let is_release =
-            application.deployer.as_ref().is_some_and(|deployer| deployer.kind == DeployerKind::Helm);
-
-        let mut deletions = Vec::new();
-        for claim in application.parts.iter().filter(|part| is_release && part.kind == CLAIM.1) {
-            let wanted = query(Category::Deletions, CLAIM.1, &claim.namespace, &claim.name);
-            deletions.extend(self.records.read_permitted(wanted).await?.pop());
-        }
-        Ok(deletions)
     }
 
     /// Returns the objects to recreate for an application that has no workload left: all that was deleted since the

@@ -3,6 +3,7 @@
 mod applications;
 mod needs;
 mod omissions;
+pub mod releases;
 mod values;
 
 use std::collections::BTreeSet;
@@ -26,8 +27,9 @@ use serde_json::Value;
 use terminal::command;
 
 use crate::error::{Error, cannot};
+use crate::plan::releases::{before_uninstall, is_uninstalling};
 use crate::plan::volumes::{self, Directory, VolumeFacts};
-use crate::plan::{Facts, Present, Revert, releases, still_terminating};
+use crate::plan::{Facts, Present, Revert, still_terminating};
 use crate::target::Target;
 use changes::images::with_replaced_images;
 use changes::project_in;
@@ -415,13 +417,11 @@ impl Survey<'_> {
     /// Replaces each of Helm's release records in `deleted` by its state before `helm uninstall`. Helm marks a release
     /// as uninstalling before it deletes anything, and refuses to upgrade a release with that mark.
     async fn rewind_releases(&mut self, deleted: &mut [Value]) -> Result<(), Error> {
-        for record in
-            deleted.iter_mut().filter(|object| releases::is_uninstalling(object) && !is_withheld(object))
-        {
+        for record in deleted.iter_mut().filter(|object| is_uninstalling(object) && !is_withheld(object)) {
             let id = Id::of(record);
             let entries =
                 self.records.read(query(Category::Changes, &id.kind, &id.namespace, &id.name)).await?;
-            if let Some(installed) = releases::before_uninstall(record, entries) {
+            if let Some(installed) = before_uninstall(record, entries) {
                 *record = installed;
             }
         }

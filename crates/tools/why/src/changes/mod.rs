@@ -212,6 +212,10 @@ fn advise(facts: &Facts, step: &mut Step) -> Flow {
     // This comes first, because it may have to wait for facts, and the whole function then runs again.
     if undone_update::backup_of(&update).is_none() {
         offer_undo(facts, step).optional()?;
+        // A second rollback leads to the release that the user has just left.
+        if step.undo_command.take_if(|command| command.starts_with("helm rollback")).is_some() {
+            step.undoes = None;
+        }
     }
 
     let remark = line(&undone_update::remark(step, &update, facts.now));
@@ -306,6 +310,7 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
 
     let writes = writes_of(facts, application, change)?;
     step.undo_command = undo_advice::command(application, change, writes.last()).as_deref().map(line);
+    step.evidence.extend(change.data_note.as_deref().map(line));
     if step.undo_command.is_some() {
         step.undoes = Some(line(&format!("{}, {} ago", change.summary, span(age))).into());
     }

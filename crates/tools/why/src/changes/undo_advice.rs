@@ -19,9 +19,8 @@ pub fn culprit<'a>(
         .filter(|change| change.state == ChangeState::Done && change.kind != ChangeKind::Move);
     let is_suspect = |change: &&Change| change.revisions.iter().any(|revision| suspects.contains(revision));
 
-    let found =
-        open.clone().filter(|change| change.undo_command.is_some()).find(is_suspect).or_else(|| open.next());
-    found.filter(|change| change.undo_command.is_some())
+    let has_advice = |change: &&Change| change.undo_command.is_some() || change.data_note.is_some();
+    open.clone().filter(has_advice).find(is_suspect).or_else(|| open.next()).filter(has_advice)
 }
 
 /// `last_write` is the newest write of the change. `None` if a controller would overwrite the outcome.
@@ -33,6 +32,10 @@ pub fn command(application: &Application, change: &Change, last_write: Option<&E
     };
 
     let last = last_write.filter(|_| deployer.kind == DeployerKind::Helm)?;
+    // Only this undo brings the data back with the images, or has saved it.
+    if change.data_note.is_some() || change.kind != ChangeKind::Objects {
+        return change.undo_command.clone();
+    }
     if last.client.eq_ignore_ascii_case("helm") {
         return Some(
             command!("helm rollback -n", deployer.namespace.as_ref().unwrap_or(namespace), name).to_string(),
@@ -83,6 +86,20 @@ mod tests {
             let time = answered.map(|second| Timestamp::from_second(second).unwrap());
             let found = culprit(&changes, &suspects, time).map(|change| change.id.as_str());
             assert_eq!(found, expected, "{suspects:?} {answered:?}");
+        }
+    }
+
+    #[test]
+    fn no_rollback_is_advised_that_starts_an_older_image_on_newer_data() {
+        let helm = Deployer { kind: DeployerKind::Helm, name: None, namespace: None, status: None };
+        let blog = Application { deployer: Some(helm), ..Application::default() };
+        let write = Entry { client: "helm".into(), ..Entry::default() };
+
+        for undo_command in [Some(UNDO.to_owned()), None] {
+            let change =
+                Change { data_note: Some("older".into()), undo_command, ..change(7, ChangeState::Done) };
+            assert_eq!(command(&blog, &change, Some(&write)), change.undo_command);
+            assert_eq!(culprit(std::slice::from_ref(&change), &[], None), Some(&change));
         }
     }
 

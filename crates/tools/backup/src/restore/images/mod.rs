@@ -26,5 +26,5 @@ pub use import::{import, import_for_pending};
 pub use live::settle_live;
 pub use outlook::look_ahead;
 pub use pins::Pins;
-pub use running::judge_running;
+pub use running::{judge_running, refuse_older};
 pub use verdict::{judge_cluster, judge_created};

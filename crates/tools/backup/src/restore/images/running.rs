@@ -5,11 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use application::image_names::{digest_in, pinned, short};
 use application::{Application, ObjectRef, advice};
+use changes::downgrade::{self, is_lower_version};
+use jiff::Timestamp;
 use journal::updates::ImageChange;
-use journal::{Entry, Journal};
+use journal::{Entry, Journal, Place};
+use recovery::connection::Connection;
 use recovery::object::namespace;
 use recovery::typed::Pod;
 use recovery::wait::Wait;
@@ -67,6 +70,9 @@ struct Mismatch {
     container: String,
     live_digest: String,
     saved_digest: String,
+    /// The images as the pods name them, such as `ghost:6.7`.
+    live_name: String,
+    saved_name: String,
     /// A clause for the user that names the workload, its live image and the backup's image.
     finding: String,
     /// The command that gives the container the backup's image.
@@ -81,12 +87,20 @@ impl Mismatch {
     /// Without such an update, the image that ran first is the older image.
     fn is_live_image_older(&self, updates: &[ImageChange], earlier: &[NamespaceState]) -> bool {
         let (live, saved) = (self.live_digest.as_str(), self.saved_digest.as_str());
-        if has_update(updates, saved, live) {
+        if is_lower_version(&self.live_name, &self.saved_name) {
+            return true;
+        }
+        if self.is_live_image_newer(updates) {
             return false;
         }
 
         let first = earlier.iter().rfind(|state| state.ran(self, live) || state.ran(self, saved));
         has_update(updates, live, saved) || first.is_some_and(|state| state.ran(self, live))
+    }
+
+    fn is_live_image_newer(&self, updates: &[ImageChange]) -> bool {
+        is_lower_version(&self.saved_name, &self.live_name)
+            || has_update(updates, &self.saved_digest, &self.live_digest)
     }
 
     fn warning(&self) -> String {
@@ -138,6 +152,16 @@ pub fn judge_running(
         earlier = earlier_states(source, from);
     }
     announce(&decide(&mismatches, &updates, &earlier))
+}
+
+/// Fails if the files of the time `saved` would return to whole `places` under an image that is older than one which
+/// had used them, as far as the cluster's history and journal know.
+pub fn refuse_older(api: &Connection, places: &[Place], saved: Option<Timestamp>) -> Result<()> {
+    let whole: Vec<Place> = places.iter().filter(|place| place.paths.is_empty()).cloned().collect();
+    match downgrade::find_on_files(api.kube(), &whole, saved).wait()? {
+        Some(downgrade) => bail!(downgrade.refuse_files()),
+        None => Ok(()),
+    }
 }
 
 /// Reads the state of the namespace `scope` from the last few backups before the restored backup, the newest first. An
@@ -217,6 +241,8 @@ fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<Mismatch
             container: name,
             live_digest: digest.to_owned(),
             saved_digest: (*saved_digest).to_owned(),
+            live_name: tag,
+            saved_name: saved_tag.clone(),
             finding,
             remedy: advice::kubectl(set),
         });
@@ -299,6 +325,14 @@ mod tests {
                 announce(&decide(&mismatches, &updates, &earlier)).err().map(|error| error.to_string());
             assert_eq!(refusal.is_some(), is_refused, "{case}");
             assert!(refusal.is_none_or(|text| text.contains("web=site:3@sha256:b")), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_lower_tag_than_the_backups_refuses_the_restore_without_any_history() {
+        for (image, is_refused) in [("site:2", true), ("site:10", false)] {
+            let mismatches = compare(&blog("site:3", "b"), &blog(image, "a"), &["home/db-0".into()]);
+            assert_eq!(announce(&decide(&mismatches, &[], &[])).is_err(), is_refused, "{image}");
         }
     }
 

@@ -95,9 +95,9 @@ fn a_workload_stays_stopped_if_another_image_has_used_its_changed_files() {
         ("the pin of an earlier restore", vec![deleted_with("site:1@sha256:a")], "started"),
         ("an update", vec![update_of("shop", "pvc-data")], "stopped"),
         ("an update that was undone", vec![deleted_with("site:1"), update_of("shop", "pvc-data")], "started"),
-        ("an update of other files", vec![update_of("shop", "pvc-rows")], "warned"),
-        ("an update of another namespace", vec![update_of("wiki", "pvc-data")], "warned"),
-        ("nothing is known", Vec::new(), "warned"),
+        ("an update of other files", vec![update_of("shop", "pvc-rows")], "stopped"),
+        ("an update of another namespace", vec![update_of("wiki", "pvc-data")], "stopped"),
+        ("nothing is known", Vec::new(), "stopped"),
     ] {
         let plan = plan_for(&workloads, &[(claim("data"), State::Changed)], evidence);
 

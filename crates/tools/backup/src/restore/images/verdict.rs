@@ -1,13 +1,13 @@
 //! Judges the workloads that a restore creates, or that a restored cluster has.
 //!
 //! A workload gets the images of its backup only on the files of that backup: files that the restore writes, or that are
-//! still exactly as they were saved. If another image is known to have run on other files, it stays stopped.
+//! still exactly as they were saved. On other files it stays stopped, unless its images are known to have run last.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 use application::advice;
-use recovery::object::{Id, POD};
+use recovery::object::{Id, POD, controller};
 use recovery::wait::Wait;
 use recovery::workloads::Workload;
 use terminal::{CommandLine, command};
@@ -59,9 +59,9 @@ pub fn judge_created(
     plan.images = decide(&workloads, &places, &later, &restore_command(restore), &plan.created);
     plan.warnings.extend(announce(plan.images.values())?);
 
-    // A bare pod cannot be stopped, so it is not created.
+    // A bare pod or a DaemonSet cannot be stopped, so it is not created.
     let is_stopped = |id: &Id| matches!(plan.images.get(id), Some(ImageVerdict::Stopped(_)));
-    plan.created.retain(|id| id.kind != POD.1 || !is_stopped(id));
+    plan.created.retain(|id| ![POD.1, "DaemonSet"].contains(&id.kind.as_str()) || !is_stopped(id));
     plan.objects.retain_mut(|object| !is_stopped(&Id::of(object)) || stop(object));
     Ok(())
 }
@@ -158,27 +158,26 @@ pub fn decide(
 
         let labels: Vec<String> = changed.iter().map(|place| place.label()).collect();
         let finding = format!("{id} in {scope} has other files than the backup in {}", labels.join(", "));
-        let verdict = match later.use_of(workload, &changed) {
-            Use::OtherImage(why) if can_stay_stopped(&workload.object) => {
-                let saved_files =
-                    advice::isopod(command!(..restore_command(scope), ..places::flags(&changed)));
-                let advice = format!(
-                    "Deploy the version that ran last, or get the backup's files with: {saved_files}. {}",
-                    how_to_start(&workload.object)
-                );
-                ImageVerdict::Stopped(Stopped {
-                    id: id.clone(),
-                    reason: format!("{finding}, and {why}"),
-                    advice,
-                })
+        let why = match later.use_of(workload, &changed) {
+            Use::OtherImage(why) => why,
+            Use::Unknown if created.contains(&id) => {
+                "it is unknown which image has used them last".to_owned()
             }
-            Use::OtherImage(why) => {
-                ImageVerdict::Warned(vec![format!("{finding}, and {why}. Stop it yourself")])
-            }
-            Use::Unknown if created.contains(&id) => ImageVerdict::Warned(vec![format!(
-                "{finding}. It starts as it was saved, so make sure that no newer image has used those files"
-            )]),
             Use::SameImages | Use::Unknown => continue,
+        };
+
+        let reason = format!("{finding}, and {why}");
+        let saved_files = advice::isopod(command!(..restore_command(scope), ..places::flags(&changed)));
+        let verdict = if can_stay_stopped(&workload.object)
+            || created.contains(&id) && controller(&workload.object).is_none()
+        {
+            let advice = format!(
+                "Deploy the version that ran last, or get the backup's files with: {saved_files}. {}",
+                how_to_start(&workload.object)
+            );
+            ImageVerdict::Stopped(Stopped { id: id.clone(), reason, advice })
+        } else {
+            ImageVerdict::Warned(vec![format!("{reason}. Stop it yourself")])
         };
         verdicts.insert(id, verdict);
     }
