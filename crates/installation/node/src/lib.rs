@@ -240,6 +240,7 @@ pub fn start(
     }
     let loaded = image_transfer::Node::new(images::transfer_config(&config), clients.kubelet.kube());
     config.image_source = Some(Arc::new(loaded));
+    config.namespace_reader = Some(clients.network_policy.clone());
     // A purge deletes the evidence with the kubelet's directory.
     let evidence = settings.components.evidence.config(settings.data_dir.join("kubelet/evidence"));
     config.evidence = Some(evidence::Recorder::new(evidence));

@@ -168,3 +168,31 @@ pub fn projects_share_names_volumes_and_a_vpn(cluster: &Cluster) {
     }
     cluster.kubectl("delete namespace lab-fetch lab-media --wait=false");
 }
+
+pub fn a_container_keeps_its_files_until_it_is_recreated_and_its_tmpfs_for_one_run(cluster: &Cluster) {
+    // Each run adds a line to all three files. It crashes when `/crash` appears.
+    let run = "for file in /runs /pids/runs /dev/shm/runs; do echo >>$file; done; until rm /crash; do sleep 0.2; done; exit 1";
+    let web = json!({"command": ["sh", "-c", run.replace('$', "$$")], "tmpfs": ["/pids:mode=750,uid=7"]});
+    let blog = project("lab-files", json!({"web": web}));
+    let compose = |line: &str| self::run(cluster, &blog, &line.split_whitespace().collect::<Vec<_>>());
+    let await_runs = |runs: usize| {
+        let lines = |file: &str| compose(&format!("exec -T web cat {file}")).map(|text| text.lines().count());
+        until("the container's runs", || (lines("/runs") == Ok(runs)).then_some(()));
+        assert_eq!([lines("/pids/runs"), lines("/dev/shm/runs")], [Ok(1), Ok(1)]);
+    };
+
+    compose("up").unwrap();
+    assert_eq!(compose("exec -T web stat -c %a:%u /pids").unwrap().trim(), "750:7");
+    // The crash may end this command too.
+    let _ = compose("exec -T web touch /crash");
+    await_runs(2);
+
+    compose("restart").unwrap();
+    await_runs(3);
+
+    compose("up --force-recreate").unwrap();
+    await_runs(1);
+
+    compose("down --volumes").unwrap();
+    cluster.kubectl("delete namespace lab-files --wait=false");
+}

@@ -328,6 +328,10 @@ const WITH_NGINX: &[Scenario] = &[
     ),
     ("compose_projects_share_names_volumes_and_a_vpn", compose_lab::projects_share_names_volumes_and_a_vpn),
     (
+        "compose_container_keeps_its_files_until_it_is_recreated",
+        compose_lab::a_container_keeps_its_files_until_it_is_recreated_and_its_tmpfs_for_one_run,
+    ),
+    (
         "compose_project_answers_over_https_and_keeps_its_files",
         compose::a_project_answers_over_https_and_keeps_its_files,
     ),

@@ -11,6 +11,7 @@ use tonic::transport::{Endpoint, Uri};
 use crate::api::*;
 use crate::cni_cache;
 use crate::labels::POD_UID_LABEL;
+use crate::writable_layers::GC_ROOT_LABEL;
 
 pub(crate) const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
 /// The snapshotter that containerd uses unless it is configured otherwise.
@@ -471,7 +472,7 @@ impl Cri {
             key: key.into(),
             parent: parent.into(),
             // Nothing else references the view, so protect it from garbage collection.
-            labels: BTreeMap::from([("containerd.io/gc.root".to_owned(), "isopod".to_owned())]),
+            labels: BTreeMap::from([(GC_ROOT_LABEL.to_owned(), "isopod".to_owned())]),
         };
         let made: Result<SnapshotMounts> = self.call(SNAPSHOTS, "View", request, Some(self.timeout)).await;
         match made {

@@ -50,7 +50,13 @@ impl Cri {
     }
 
     pub async fn snapshots(&self) -> Result<Vec<Snapshot>> {
-        let request = NameRequest { name: self.snapshotter() };
+        self.snapshots_where(None).await
+    }
+
+    /// `filter` is in containerd's syntax, such as `labels."a"=="b"`.
+    pub(crate) async fn snapshots_where(&self, filter: Option<String>) -> Result<Vec<Snapshot>> {
+        let request =
+            ListSnapshotsRequest { snapshotter: self.snapshotter(), filters: filter.into_iter().collect() };
         let pages: Vec<Snapshots> =
             self.pages("/containerd.services.snapshots.v1.Snapshots/List", request).await?;
         Ok(pages.into_iter().flat_map(|page| page.snapshots).collect())
@@ -64,12 +70,13 @@ impl Cri {
         }
     }
 
-    pub async fn label_snapshot(&self, key: &str, label: &str) -> Result<()> {
-        let labels = [(label.to_owned(), "true".to_owned())].into();
+    pub async fn label_snapshot(&self, key: &str, labels: &[(&str, &str)]) -> Result<()> {
+        let paths = labels.iter().map(|(label, _)| format!("labels.{label}")).collect();
+        let labels = labels.iter().map(|(label, value)| (label.to_string(), value.to_string())).collect();
         let request = UpdateSnapshotRequest {
             snapshotter: self.snapshotter(),
             snapshot: Some(Snapshot { name: key.into(), labels, ..Snapshot::default() }),
-            update_mask: Some(FieldMask { paths: vec![format!("labels.{label}")] }),
+            update_mask: Some(FieldMask { paths }),
         };
         self.call::<_, Empty>(SNAPSHOTS, "Update", request, Some(self.timeout)).await.map(drop)
     }

@@ -5,7 +5,8 @@
 //! annotations that a kubelet puts on its containers.
 //!
 //! For what the CRI does not offer, some methods call containerd's own API on the same socket, and fail with
-//! [`CriError::Unimplemented`] on other runtimes. [`image_store`] has those about images, blobs and snapshots.
+//! [`CriError::Unimplemented`] on other runtimes. [`image_store`] has those about images, blobs and snapshots, and
+//! [`writable_layers`] has those about containers' own files.
 //! [`events`] reports containers that exit, and [`ctr`] runs containerd's command line client, to import and export
 //! images.
 
@@ -20,6 +21,7 @@ mod exec_sync;
 pub mod image_store;
 mod labels;
 mod native;
+pub mod writable_layers;
 
 pub use client::{Channel, CniDirectories, Cri, CriError, DEFAULT_TIMEOUT, Result};
 pub use labels::*;

@@ -1,31 +1,19 @@
 //! Calls of containerd's own API, for what the CRI does not offer. Other runtimes answer `Unimplemented`.
 
-use std::time::Duration;
-
 use jiff::Timestamp;
 
 use crate::api::*;
-use crate::client::{Cri, CriError, Result, SNAPSHOTS};
+use crate::client::{Cri, CriError, Result};
 
-const CONTAINERS: &str = "containerd.services.containers.v1.Containers";
+pub(crate) const CONTAINERS: &str = "containerd.services.containers.v1.Containers";
 const CONTENT: &str = "containerd.services.content.v1.Content";
 const LEASES: &str = "containerd.services.leases.v1.Leases";
 
-/// The layer that takes longest is the likeliest cause of a full disk. Without its size, other pods would be evicted.
-const MEASURE_TIMEOUT: Duration = Duration::from_secs(600);
-
 impl Cri {
-    async fn stored_container(&self, id: &str) -> Result<StoredContainer> {
+    pub(crate) async fn stored_container(&self, id: &str) -> Result<StoredContainer> {
         let response: GetContainerResponse =
             self.call(CONTAINERS, "Get", IdRequest { id: id.into() }, Some(self.timeout)).await?;
         response.container.ok_or_else(|| CriError::NotFound(format!("container {id} is not stored")))
-    }
-
-    /// Has the container's snapshotter measure its writable layer now.
-    pub async fn measure_layer(&self, id: &str) -> Result<SnapshotUsage> {
-        let container = self.stored_container(id).await?;
-        let request = SnapshotRequest { snapshotter: container.snapshotter, key: container.snapshot_key };
-        self.call(SNAPSHOTS, "Usage", request, Some(MEASURE_TIMEOUT)).await
     }
 
     /// A container's OCI spec, as JSON.

@@ -248,6 +248,9 @@ pub struct Config {
     /// Provides images that are in no registry, such as those of `isopod images load`, and is asked before any pull.
     /// With `None`, each pod's pull policy alone applies.
     pub image_source: Option<std::sync::Arc<dyn image_sources::ImageSource>>,
+    /// A client that may list and watch namespaces, which say how long the files of Compose's containers are kept. With
+    /// `None`, the kubelet uses its own client, which needs a role for that.
+    pub namespace_reader: Option<client::Client>,
     /// The recorder that keeps failed containers' last log lines and past resource usage. With `None`, they are not
     /// kept.
     pub evidence: Option<std::sync::Arc<evidence::Recorder>>,
@@ -390,6 +393,7 @@ impl Config {
             on_runtime_ready: None,
             node_metrics: ::metrics::Families::default(),
             image_source: None,
+            namespace_reader: None,
             evidence: None,
             ready: tokio::sync::watch::Sender::new(false),
             heartbeat: Default::default(),

@@ -25,6 +25,9 @@
 //! `pod::starts` completes the runtime calls that must not be cancelled. No container starts while the pod's cgroup
 //! holds a container that the runtime has lost track of (`pod::forgotten`).
 //!
+//! The first container of a member of a group (see `pod-options`) has the opposite of the usual lifetimes: its writable
+//! layer outlasts the pod (`pod::own_files`), and its tmpfs mounts last for one run (`pod::tmpfs`).
+//!
 //! On a small machine (`config::small_machine`), `resources::memory_limits` limits each pod to the memory that the
 //! machine can spare.
 //!
@@ -181,6 +184,9 @@ async fn run_with(
         true => Some(Arc::new(runtime::layers::Layers::open(&config.containerd, &cri).await)),
         false => None,
     };
+    if version.runtime_name == "containerd" {
+        runtime::kept_files::detach_all(&cri).await;
+    }
     // Image import is specific to containerd. Other runtimes must provide their own images.
     if let Some(ready) = config.on_runtime_ready.clone().filter(|_| version.runtime_name == "containerd") {
         match ready(endpoint.clone()).await {
@@ -287,7 +293,7 @@ async fn run_with(
     let workers = dependencies!(pod::Dependencies {
         config, client, outage, events, metrics, node_informer, node, pods, cri, runtime, images, resources, volumes, tasks;
         services: client.informer::<Service>(), mirror_lost: tokio::sync::watch::Sender::new(()),
-        leftovers: Arc::default()
+        leftovers: Arc::default(), own_files: Default::default()
     });
     let status = dependencies!(node::StatusDependencies {
         config,

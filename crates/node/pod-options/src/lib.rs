@@ -6,11 +6,14 @@
 //! - A *group* is a namespace with [`GROUP_LABEL`], such as a Compose project, and a *member* is one of the group's
 //!   workloads. Members of all groups meet on named [`Networks`], and can mount each other's claims by a
 //!   [`claim_path`].
+//! - A member's first container keeps its files from one pod to the next, until a [`FilesRecord`] ends that. Its tmpfs
+//!   mounts are new at each start, and get their modes from [`TMPFS_ROOTS`].
 //!
 //! Stored objects hold these names and formats, so they must never change.
 
 #![forbid(unsafe_code)]
 
+mod files;
 mod options;
 mod stored;
 pub mod ulimits;
@@ -20,11 +23,12 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::files::{FilesRecord, TMPFS_ROOTS, TmpfsRoot};
 pub use crate::options::{Device, DeviceRule, Error, NetworkOwner, Options, Vpn};
 use crate::stored::CLAIMS;
 pub use crate::stored::{
     ADDRESSES_FILE, EARLIER_ANNOTATION, GROUP_LABEL, HOST_ACCESS, INIT_IMAGE_REPOSITORY, JOINED_SANDBOX,
-    MEMBER_LABEL, NETWORKS,
+    MEMBER_LABEL, NETWORKS, ONE_OFF, REVISION,
 };
 
 /// The pod annotation that holds the pod's [`Options`] as JSON.

@@ -11,6 +11,13 @@ pub const GROUP_LABEL: &str = "compose.isopod.io/project";
 pub const MEMBER_LABEL: &str = "compose.isopod.io/service";
 /// On a member's Service: its [`Networks`](crate::Networks) as JSON.
 pub const NETWORKS: &str = "compose.isopod.io/networks";
+/// On a member's pods: a digest of their template, their Secrets and their image, by which `compose up` sees whether a
+/// pod is out of date. A pod gets no files of another revision.
+pub const REVISION: &str = "compose.isopod.io/revision";
+/// The label of the objects that `compose run` creates. Its value is the name of the workload whose service was copied.
+pub const ONE_OFF: &str = "compose.isopod.io/one-off";
+/// On a group's namespace, before the name of a member: its [`FilesRecord`](crate::FilesRecord) as JSON.
+pub const FILES_PREFIX: &str = "files.compose.isopod.io/";
 
 /// A `hostPath` that the kubelet provides itself. Only a pod with this volume may ask for more of its machine, so every
 /// admission policy on host paths covers those requests too. Other kubelets miss the path, and do not start the pod.

@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use std::path::Path;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+pub use pod_options::{ONE_OFF, REVISION};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -22,9 +23,6 @@ pub const LAST_COMMAND: &str = "compose.isopod.io/last-command";
 pub const TAGGED_IMAGE: &str = "compose.isopod.io/tagged-image";
 /// The annotation of a stopped workload that has the number of replicas to start again.
 pub const STOPPED: &str = "compose.isopod.io/stopped";
-/// The annotation of a pod that has a digest of the pod's template, its Secrets and its image, by which `compose up`
-/// sees whether the pod is out of date.
-pub const REVISION: &str = "compose.isopod.io/revision";
 /// The annotation of a workload that names the image with which its [`REVISION`] was computed, after `isopod update`
 /// has replaced that image. The value is the image's pin (see [`Settings::pins`]), a space, and the image's ID.
 pub const REVISION_IMAGE: &str = "compose.isopod.io/revision-image";
@@ -51,8 +49,6 @@ pub const SEED_CONTAINER: &str = "isopod-seed";
 /// The annotation of a claim that has the volume's Docker name, by which all Compose projects on the node know the
 /// volume.
 pub const VOLUME_NAME: &str = "compose.isopod.io/volume";
-/// The label of the objects that `compose run` creates. Its value is the name of the workload whose service was copied.
-pub const ONE_OFF: &str = "compose.isopod.io/one-off";
 
 /// The state of a Compose project that is stored on its namespace between commands.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

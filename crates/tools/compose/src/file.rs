@@ -284,7 +284,13 @@ pub struct VolumeOptions {
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct TmpfsOptions {
     pub size: Option<Scalar>,
-    pub mode: Option<Scalar>,
+    /// A number, or a text of octal digits.
+    pub mode: Option<Syntax<u32, String>>,
+    /// Only the short syntax has an owner.
+    #[serde(skip)]
+    pub uid: Option<u32>,
+    #[serde(skip)]
+    pub gid: Option<u32>,
 }
 
 /// An entry of a service's `secrets` or `configs`.

@@ -147,6 +147,9 @@ pub struct Unit {
     pub dependencies: Dependencies,
     /// How long a container may run without passing its health check.
     pub health_timeout: Duration,
+    /// A digest of the settings for whose change Docker would recreate the containers. Unlike the revision, it leaves out
+    /// the number of replicas and the content of the files of `secrets` and `configs`.
+    pub configuration: String,
 }
 
 #[derive(Debug)]

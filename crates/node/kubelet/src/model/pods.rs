@@ -240,6 +240,12 @@ impl PodHandle {
         reason.or_else(|| self.decode()?.status?.reason).is_some_and(|reason| reason == "Evicted")
     }
 
+    /// Whether this kubelet has evicted the pod for its own limit, and not for the node's pressure.
+    pub fn has_exceeded_own_limit(&self) -> bool {
+        let state = self.state.lock();
+        state.verdict.as_ref().is_some_and(|(verdict, _)| verdict.reason == "Evicted" && !verdict.disruption)
+    }
+
     /// The resources that the pod holds.
     pub fn claims(&self) -> Option<Claims> {
         self.state.lock().active_claims()

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::api::{DeleteParams, Preconditions};
 use serde_json::{Value, json};
 
+use super::own_files::OwnFiles;
 use crate::config::Config;
 use crate::host::tasks::Tasks;
 use crate::metrics::Metrics;
@@ -43,6 +44,7 @@ pub struct Dependencies {
     pub mirror_lost: tokio::sync::watch::Sender<()>,
     /// Notified when something is left that no pod's worker will clean up.
     pub leftovers: Arc<tokio::sync::Notify>,
+    pub own_files: OwnFiles,
     pub tasks: Tasks,
 }
 

@@ -12,6 +12,7 @@ pub mod network;
 mod oci_runtime;
 pub mod operations;
 mod options;
+mod own_files;
 pub mod plan;
 #[cfg(test)]
 mod plan_tests;
@@ -29,6 +30,7 @@ pub mod status;
 #[cfg(test)]
 mod status_tests;
 mod stops;
+mod tmpfs;
 pub mod user_namespace;
 pub mod worker;
 

@@ -17,6 +17,7 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
 
 use super::container_edits::ContainerEdits;
+use super::own_files::Files;
 use super::starts::Starts;
 use super::{Dependencies, cdi, container, network, plan, sandbox, user_namespace};
 use crate::host::files::blocking;
@@ -80,6 +81,8 @@ pub enum Error {
 const RETRY: SignedDuration = SignedDuration::from_secs(10);
 /// How often a container's start is tried again while it waits for the pod whose network it shares.
 const SHARED_NETWORK_RETRY: SignedDuration = SignedDuration::from_secs(2);
+/// How often a container's start is tried again while it waits for the files of a pod that is ending.
+const OWN_FILES_RETRY: SignedDuration = SignedDuration::from_millis(500);
 /// How long the kubelet waits after starting a container with `stdinOnce` before it counts the start as done, so that a
 /// short command can finish before the pod is reported as ready. `kubectl run -i` attaches to a ready pod and misses
 /// its earlier output, but prints the whole log of a finished pod.
@@ -366,7 +369,7 @@ impl PodContext {
         let config = &self.deps.config;
         let uid = spec::uid(&self.pod);
         let volumes = self.volumes.lock().await.mounted().clone();
-        let mut mounts = Vec::new();
+        let mut mounts: Vec<Mount> = self.renew_tmpfs(container).await?.into_iter().collect();
 
         let wants_recursive = |m: &k8s_openapi::api::core::v1::VolumeMount| {
             m.recursive_read_only.as_deref().is_some_and(|mode| mode != "Disabled")
@@ -630,15 +633,28 @@ impl PodContext {
         };
         let prepare = async {
             self.uncover_volumes(&id, name).await.map_err(|failure| failure.to_string())?;
-            self.apply_options(&id, name).await.map_err(|failure| format!("{failure:#}"))
+            self.apply_options(&id, name).await.map_err(|failure| format!("{failure:#}"))?;
+            self.claim_files(&id, name, observed).await.map_err(|failure| format!("{failure:#}"))
         };
-        if let Err(failure) = Box::pin(prepare).await {
-            deps.events.warning(&reference, "Failed", format!("Error: {failure}"));
-            return Err(StartError {
-                retry_at: clock::now() + RETRY,
-                ..error("CreateContainerError", failure)
-            });
-        }
+        let layer = match Box::pin(prepare).await {
+            Ok(Files::Temporary) => None,
+            Ok(Files::Kept(layer)) => Some(layer),
+            Ok(Files::InUseBy(pod)) => {
+                let message =
+                    format!("waiting for the end of the pod {pod}, whose files this container gets");
+                return Err(StartError {
+                    retry_at: clock::now() + OWN_FILES_RETRY,
+                    ..error("ContainerCreating", message)
+                });
+            }
+            Err(failure) => {
+                deps.events.warning(&reference, "Failed", format!("Error: {failure}"));
+                return Err(StartError {
+                    retry_at: clock::now() + RETRY,
+                    ..error("CreateContainerError", failure)
+                });
+            }
+        };
 
         // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
         // shrinks, its cgroup is updated afterwards.
@@ -651,7 +667,10 @@ impl PodContext {
         let (task_deps, container_id) = (deps.clone(), id.clone());
         let start = async move {
             let _steady_volumes = steady_volumes;
-            task_deps.cri.start_container(&container_id).await
+            match layer {
+                Some(layer) => Box::pin(layer.start_user(&task_deps.cri, &task_deps.tasks.shutdown)).await,
+                None => task_deps.cri.start_container(&container_id).await,
+            }
         };
         let starting = self.handle.progress.begin(Work::Runtime(format!("start container {name}")));
         if let Err(text) = self.starts.run(start).await.map_err(|failure| failure.to_string()) {
@@ -843,6 +862,7 @@ impl PodContext {
         self.deps.resources.release(&self.handle.uid);
         // A pod that had ended before the kubelet started skips the termination, which otherwise saves this data.
         Box::pin(self.save_covered_data()).await?;
+        Box::pin(self.release_files()).await?;
 
         let _volumes = self.volumes.lock().await;
         let started_at = Instant::now();

@@ -345,6 +345,7 @@ impl Worker {
             self.handle().set_resized(pod.clone());
         }
         self.context.pod = pod.clone();
+        Box::pin(self.context.adopt_files(observed)).await;
 
         let mut state = State::new(&pod, old, observed);
         state.crash_loop_first = self.context.deps.config.crash_loop_first;

@@ -5,6 +5,7 @@ pub mod containerd;
 pub mod drain;
 pub(crate) mod exits;
 pub(crate) mod images;
+pub(crate) mod kept_files;
 pub(crate) mod layer_sizes;
 pub(crate) mod layers;
 pub(crate) mod lifecycle;
@@ -35,6 +36,8 @@ pub(crate) struct RuntimeInfo {
 /// Kills and removes the pods with the chosen UIDs. Fails if listing fails; a failure to stop one is only logged.
 pub async fn end_pods(endpoint: &str, chosen: impl Fn(&str) -> bool) -> cri::Result<()> {
     let cri = Cri::new(endpoint);
+    kept_files::detach_all(&cri).await;
+
     let mut tasks = tokio::task::JoinSet::new();
     for sandbox in cri.list_sandboxes(None).await? {
         if !sandbox.metadata.as_ref().is_some_and(|metadata| chosen(&metadata.uid)) {

@@ -2,16 +2,17 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use mounts::entries;
 use nix::mount::MsFlags;
+use pod_options::TmpfsRoot;
 
 use super::mounter::Mounter;
 use super::setup::{Outcome, Setup, VolumeType};
-use super::{Dependencies, TMPFS};
+use super::{Dependencies, TMPFS, volume_dir};
 use crate::model::mounted::Mounted;
 use crate::model::totals::pod_totals;
 use crate::model::{quantity, spec};
@@ -64,6 +65,45 @@ fn set_up(
         false => Some(file_system(pod, source, quantity::of(Some(&deps.node.allocatable), "memory"))?),
     };
     Ok(create(&deps.mounter, path, backing, group)?)
+}
+
+/// Replaces the volume in memory at `path` with an empty one. No container may be using it.
+pub fn renew(
+    deps: &Dependencies,
+    pod: &Pod,
+    source: &EmptyDirVolumeSource,
+    path: &Path,
+    root: TmpfsRoot,
+) -> Result<(), Error> {
+    let group =
+        spec::spec(pod).security_context.as_ref().and_then(|context| context.fs_group?.try_into().ok());
+    detach(&deps.mounter, path)?;
+    set_up(deps, pod, source, path, group, false)?;
+
+    std::os::unix::fs::chown(path, root.uid, root.gid)?;
+    if let Some(mode) = root.mode {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
+
+/// Mounts an empty tmpfs like the one that a runtime gives a sandbox for `/dev/shm`, and returns its path. It lies among
+/// the pod's `emptyDir` volumes and is removed with them, under a name that no volume can have.
+pub fn renew_shared_memory(deps: &Dependencies, pod: &Pod) -> std::io::Result<PathBuf> {
+    let path = volume_dir(&deps.paths.root, spec::uid(pod), "empty-dir", "dev.shm");
+    fs::create_dir_all(&path)?;
+    detach(&deps.mounter, &path)?;
+
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    deps.mounter.mount(Some(Path::new("shm")), &path, Some(TMPFS), flags, Some("mode=1777,size=65536k"))?;
+    Ok(path)
+}
+
+fn detach(mounter: &Mounter, path: &Path) -> std::io::Result<()> {
+    if mounter.is_mount_point(path)? {
+        mounter.detach(path, false)?;
+    }
+    Ok(())
 }
 
 fn create(

@@ -9,7 +9,7 @@ pub mod csi;
 mod csi_tests;
 mod dependencies;
 mod disk;
-mod empty_dir;
+pub mod empty_dir;
 pub mod failure;
 mod file_system;
 pub mod host_path;

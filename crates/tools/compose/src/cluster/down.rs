@@ -368,6 +368,10 @@ async fn remove(namespace: &Namespace, plan: &Removal, grace_seconds: Option<u32
         power::remove(namespace, &removed, grace_seconds).await?;
     }
 
+    if plan.workloads.is_empty() {
+        super::own_files::try_discard(namespace, &[]).await;
+    }
+
     // A pod needs its network policy and its Services until it has stopped.
     let (pods, others): (Vec<_>, Vec<_>) =
         plan.accessories.iter().cloned().partition(|object| object.kind == "Pod");

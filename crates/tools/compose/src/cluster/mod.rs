@@ -18,6 +18,7 @@ pub mod kept_images;
 pub mod logs;
 pub mod migration;
 pub mod one_off;
+mod own_files;
 pub mod power;
 pub mod preflight;
 pub mod project;

@@ -1,6 +1,7 @@
 //! Stops, starts and restarts workloads without changing what they run.
 //!
-//! A stopped service is a workload without replicas, or a suspended Job. So it stays stopped after a reboot.
+//! A stopped service is a workload without replicas, or a suspended Job. So it stays stopped after a reboot. Its pods are
+//! replaced, and the kubelet passes their files on: see [`own_files`].
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +13,10 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::changes::{self, POLL_INTERVAL, find_live};
-use super::inheritance;
 use super::project::Namespace;
 use super::rollout::Change;
 use super::state::{self, State, has_ended, has_finished, is_stopped};
+use super::{inheritance, own_files};
 use crate::names::{DEPENDS_ON, STOPPED};
 use crate::object::{Meta, Object};
 
@@ -125,6 +126,8 @@ pub async fn stop(namespace: &Namespace, workloads: &[Workload], grace_seconds: 
 
 /// Deletes the workloads without stopping them first, so that an undo brings them back running.
 pub async fn remove(namespace: &Namespace, workloads: &[Workload], grace_seconds: Option<u32>) -> Result<()> {
+    own_files::try_discard(namespace, workloads).await;
+
     let mut pods = Vec::new();
     for workload in workloads {
         let deletion = changes::begin_deletion(&namespace.api, workload, None);

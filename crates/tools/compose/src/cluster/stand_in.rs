@@ -21,7 +21,7 @@ const LIFETIME_SECONDS: u32 = 6 * 3600;
 /// The kubelet provides the paths below it only to a service's own pods.
 const PROVIDED: &str = "/run/isopod-compose";
 
-/// Fails unless everything at `path` outlasts the service's container.
+/// Fails unless everything at `path` is in a volume that another pod can mount.
 pub fn pod(workload: &Workload, path: &str) -> Result<Object> {
     let path = Path::new("/").join(path);
     ensure!(!path.components().any(|part| part == Component::ParentDir), "write the path without ..");
@@ -29,10 +29,7 @@ pub fn pod(workload: &Workload, path: &str) -> Result<Object> {
     let original = &workload.template.spec;
     let above = mounts_in(original).filter(|mount| path.starts_with(&mount.mount_path));
     let nearest = above.max_by_key(|mount| mount.mount_path.len()).with_context(|| {
-        format!(
-            "{} is in no volume, and a service keeps no other files while it does not run",
-            path.display()
-        )
+        format!("{} is in no volume, so it can be copied only while the service runs", path.display())
     })?;
     let mut mounts = Vec::from_iter(mounts_in(original).cloned());
     mounts.retain(|mount| mount == nearest || Path::new(&mount.mount_path).starts_with(&path));

@@ -5,7 +5,7 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 
 use crate::names::{REVISION, STOPPED};
-use crate::object::{Meta, revision};
+use crate::object::{Meta, main_container, revision};
 
 /// An application often exits once or twice while its database starts.
 const RESTARTS_MAX: i32 = 3;
@@ -101,6 +101,14 @@ fn is_early(pod: &Pod, status: &ContainerStatus) -> bool {
     begun.zip(ended).is_some_and(|(begun, ended)| ended.0.duration_since(begun.0) < CRASHING_MAX)
 }
 
+/// Whether the service's `post_start` has yet to end. Beside a startup probe, the pod's status does not show that.
+fn runs_post_start(pod: &Pod) -> bool {
+    let Some(container) = main_container(&pod.spec) else { return false };
+    container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some())
+        && container.startup_probe.is_none()
+        && container_status(pod).is_some_and(|status| status.started != Some(true))
+}
+
 pub fn of_pod(pod: &Pod) -> State {
     let lists =
         pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
@@ -114,6 +122,7 @@ pub fn of_pod(pod: &Pod) -> State {
 
     match is_running(pod) {
         true if is_ready(pod) => State::Ready,
+        true if runs_post_start(pod) => State::Starting,
         true => State::Running,
         false if is_stuck => State::Failed,
         false => State::Starting,
@@ -161,6 +170,16 @@ mod tests {
             let pod = json!({"status": {"containerStatuses": [status],
                 "conditions": [{"type": "Initialized", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
             assert_eq!(of_pod(&typed(pod)), want, "{ended}");
+        }
+    }
+
+    #[test]
+    fn a_service_has_not_started_before_its_post_start_hook_has_ended() {
+        for (started, expected) in [(false, State::Starting), (true, State::Running)] {
+            let pod = json!({"metadata": {"labels": {SERVICE_LABEL: "db"}},
+                "spec": {"containers": [{"name": "db", "lifecycle": {"postStart": {}}}]},
+                "status": {"containerStatuses": [{"name": "db", "state": {"running": {}}, "started": started}]}});
+            assert_eq!(of_pod(&typed(pod)), expected);
         }
     }
 

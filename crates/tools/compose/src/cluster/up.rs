@@ -16,6 +16,7 @@ use super::anonymous::Renewal;
 use super::changes::{self, find_live};
 use super::copies::Copies;
 use super::inheritance::Inheritance;
+use super::own_files::{self, Shrinking};
 use super::project::Namespace;
 use super::rollout::{Change, Member, Rollout};
 use super::state::{self, State, is_stopped};
@@ -132,6 +133,7 @@ impl Up<'_> {
         }
 
         let kept = if self.manner.keeps_existing { namespace.workloads().await? } else { Vec::new() };
+        own_files::discard(namespace, &self.obsolete(namespace.workloads().await?, &kept)).await?;
         // A renamed service must have left its volumes and ports before its successor starts.
         self.prune(namespace.workloads().await?, &kept).await?;
         self.renewal.run(namespace).await?;
@@ -168,7 +170,11 @@ impl Up<'_> {
                 None => self.apply(unit, restarts || self.manner.forced.contains(&unit.service)).await,
             }
         };
+        let shrinking = Shrinking::find(namespace, &self.plan.units).await?;
         Rollout { namespace, members: members.collect(), check, report: self.report }.run(act).await?;
+        if !self.manner.leaves_stopped {
+            shrinking.finish(namespace).await?;
+        }
         kept_images::forget(namespace, &record, self.plan).await?;
         self.prune(namespace.accessories().await?, &kept).await
     }
@@ -327,6 +333,9 @@ impl Up<'_> {
         let is_current = live.as_ref().is_some_and(|live| revision(live) == revision(&unit.workload));
         let restarts = restarts || is_current && files::differ(api, &unit.secrets).await?;
         let is_idle = live.as_ref().is_some_and(state::is_idle);
+
+        own_files::prepare(namespace, unit, live.as_ref(), self.manner.forced.contains(&unit.service))
+            .await?;
 
         let mut manifest = unit.manifest.clone();
         if self.manner.leaves_stopped {

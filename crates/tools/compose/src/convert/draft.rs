@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::value::Read;
-use pod_options::Options;
+use pod_options::{Options, TmpfsRoot};
 use serde_json::{Value, json};
 
 use crate::file::{Project, Service};
@@ -41,6 +41,8 @@ pub struct Draft<'a> {
     /// When Docker would call a container unhealthy whose check has never passed.
     pub health_timeout: Duration,
     pub extras: Options,
+    /// By target, for the tmpfs mounts that differ from the default.
+    pub tmpfs_roots: BTreeMap<String, TmpfsRoot>,
     /// For something other than the `extras`.
     pub needs_host_access: bool,
     /// It shares the network of a service that is on the host's.
@@ -108,6 +110,7 @@ impl<'a> Draft<'a> {
             has_health_check: false,
             health_timeout: Duration::ZERO,
             extras: Options::default(),
+            tmpfs_roots: BTreeMap::new(),
             needs_host_access: false,
             shares_host_network: false,
             has_site: false,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use api::value::{Read, Write};
 use apimachinery::quantity::Quantity;
 use base64::prelude::*;
+use pod_options::TmpfsRoot;
 use serde_json::{Value, json};
 
 use super::draft::{Draft, HELPER, REPLICA_VARIABLE, add_step, push};
@@ -76,8 +77,11 @@ fn mounts_of<'a>(draft: &mut Draft<'a>, name: &'a str) -> BTreeMap<String, (&'a 
 
 /// `tmpfs` and `shm_size`, in the long syntax of `volumes`.
 fn temporary_mounts(draft: &mut Draft<'_>) -> Vec<(String, Mount)> {
-    let tmpfs =
-        |size| Mount { kind: "tmpfs".into(), tmpfs: TmpfsOptions { size, mode: None }, ..Mount::default() };
+    let tmpfs = |size| Mount {
+        kind: "tmpfs".into(),
+        tmpfs: TmpfsOptions { size, ..TmpfsOptions::default() },
+        ..Mount::default()
+    };
     let mut mounts =
         Vec::from_iter(draft.service.shm_size.clone().map(|size| ("/dev/shm".to_owned(), tmpfs(Some(size)))));
 
@@ -89,7 +93,9 @@ fn temporary_mounts(draft: &mut Draft<'_>) -> Vec<(String, Mount)> {
                 ("rw" | "exec", _) => {}
                 ("ro", _) => mount.read_only = true,
                 ("size", size) => mount.tmpfs.size = Some(Scalar(size.into())),
-                ("mode", mode) => mount.tmpfs.mode = Some(Scalar(mode.into())),
+                ("mode", mode) => mount.tmpfs.mode = Some(Syntax::Long(mode.into())),
+                ("uid", id) if let Ok(id) = id.parse() => mount.tmpfs.uid = Some(id),
+                ("gid", id) if let Ok(id) = id.parse() => mount.tmpfs.gid = Some(id),
                 _ => draft.note("tmpfs", format!("{target} is mounted without {option}")),
             }
         }
@@ -197,10 +203,28 @@ fn add_bind(draft: &mut Draft<'_>, target: &str, mount: &Mount) {
     attach(draft, source, target, mount);
 }
 
-fn add_tmpfs(draft: &mut Draft<'_>, target: &str, mount: &Mount) {
-    if mount.tmpfs.mode.is_some() {
-        draft.note("tmpfs", format!("{target} is writable for all users, whatever its mode"));
+/// Records the mode and owner of a tmpfs only if they matter, because a changed template recreates the service.
+fn add_tmpfs_root(draft: &mut Draft<'_>, target: &str, options: &TmpfsOptions) {
+    const DEFAULT_MODE: u32 = 0o1777;
+    let mode = match &options.mode {
+        // In the long syntax, Docker takes 0 for no mode.
+        None | Some(Syntax::Short(0)) => Ok(DEFAULT_MODE),
+        Some(Syntax::Short(number)) => Ok(*number),
+        Some(Syntax::Long(octal)) => u32::from_str_radix(octal, 8),
+    };
+    let Ok(mode) = mode.map(|mode| mode & 0o7777) else {
+        return draft.refuse("tmpfs", format!("the mode of {target} must be an octal number"));
+    };
+
+    let TmpfsOptions { uid, gid, .. } = *options;
+    let root = TmpfsRoot { mode: (mode != DEFAULT_MODE).then_some(mode), uid, gid };
+    if root != TmpfsRoot::default() {
+        draft.tmpfs_roots.insert(target.to_owned(), root);
     }
+}
+
+fn add_tmpfs(draft: &mut Draft<'_>, target: &str, mount: &Mount) {
+    add_tmpfs_root(draft, target, &mount.tmpfs);
 
     let mut source = json!({"emptyDir": {"medium": "Memory"}});
     let size = mount.tmpfs.size.as_ref().map_or("", |size| &size.0);

@@ -3,14 +3,16 @@
 use api::value::{Read, Write};
 use apimachinery::validation::qualified_name;
 use application::Workload;
-use pod_options::{EARLIER_ANNOTATION, HOST_ACCESS, Options};
+use pod_options::{EARLIER_ANNOTATION, HOST_ACCESS, Options, TMPFS_ROOTS};
 use serde_json::{Value, json};
 
 use super::draft::{Draft, REPLICA_VARIABLE, push};
 use super::secret_labels::may_hold_secret;
 use crate::file::Service;
 use crate::model::Unit;
-use crate::names::{CONDITIONS, DEPENDS_ON, REVISION, REVISION_IMAGE, SERVICE_LABEL, digest, object_name};
+use crate::names::{
+    CONDITIONS, DEPENDS_ON, REVISION, REVISION_IMAGE, SERVICE_LABEL, SOURCE_FILE, digest, object_name,
+};
 use crate::object::{Meta, image_in, revision};
 use crate::pins;
 
@@ -60,6 +62,8 @@ pub fn finish(mut draft: Draft<'_>) {
     let reference = draft.project.image_of(draft.name);
     let image = draft.facts.pin(draft.name, &reference).unwrap_or(&reference);
 
+    let configuration = configuration_digest(&draft, &template);
+
     // Where a file came from is no reason to replace a container.
     let mut secrets = draft.secrets.clone();
     secrets.iter_mut().for_each(|secret| secret.metadata.annotations = None);
@@ -104,7 +108,26 @@ pub fn finish(mut draft: Draft<'_>) {
         Err(error) => return draft.refuse("values", format!("one is out of Kubernetes' range: {error}")),
     };
     let Draft { name, secrets, health_timeout, plan, .. } = draft;
-    plan.units.push(Unit { service: name.into(), secrets, manifest, workload, dependencies, health_timeout });
+    plan.units.push(Unit {
+        service: name.into(),
+        secrets,
+        manifest,
+        workload,
+        dependencies,
+        health_timeout,
+        configuration,
+    });
+}
+
+/// See [`Unit::configuration`].
+fn configuration_digest(draft: &Draft<'_>, template: &Value) -> String {
+    // The default host name depends on the number of replicas.
+    let mut template = template.clone();
+    template["spec"]["hostnameOverride"] = json!([&draft.service.hostname, &draft.service.domainname]);
+
+    let secrets: Vec<_> =
+        draft.secrets.iter().filter(|secret| secret.annotation(SOURCE_FILE).is_empty()).collect();
+    digest(&json!([template, secrets]).to_string())
 }
 
 /// Sets [`REPLICA_VARIABLE`] in the containers. `spec` is that of the StatefulSet or Job.
@@ -223,6 +246,10 @@ fn template(draft: &mut Draft<'_>) -> Value {
     }
     annotations[SERVICE_LABEL] = json!(draft.name);
     annotations["kubectl.kubernetes.io/default-container"] = json!(object_name(draft.name));
+
+    if !draft.tmpfs_roots.is_empty() {
+        annotations[TMPFS_ROOTS] = json!(json!(draft.tmpfs_roots).to_string());
+    }
 
     // Compose keeps the annotation's first spelling, because a changed template would restart the service.
     if draft.extras != Options::default() {

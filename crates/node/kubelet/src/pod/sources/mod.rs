@@ -47,6 +47,7 @@ pub async fn run(deps: Arc<Dependencies>) {
     let found = deps.leftovers.clone();
     let orphans = deps.tasks.spawn(orphans::run(deps.clone(), pods.clone(), statics_read, found.clone()));
     deps.tasks.spawn(relist::run(deps.clone(), found));
+    deps.tasks.spawn(super::own_files::sweep::run(deps.clone(), pods.clone()));
     loop {
         deps.config.heartbeat.beat();
         let news = tokio::select! {

@@ -129,7 +129,7 @@ impl Layers {
         sync_file_system(self.root.clone()).await?;
         for layer in &layers {
             self.cri
-                .label_snapshot(&layer.name, plan::SYNCED_LABEL)
+                .label_snapshot(&layer.name, &[(plan::SYNCED_LABEL, "true")])
                 .await
                 .or_else(CriError::unless_not_found)?;
         }

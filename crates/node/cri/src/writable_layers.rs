@@ -1,0 +1,73 @@
+//! Containers' writable layers in containerd, and the calls that let a layer outlast its container.
+//!
+//! containerd mounts the snapshot that a container's record names when the container starts, and deletes the snapshot
+//! that the record names when the container is removed. So a *kept* layer is named in a record only during the start.
+
+use std::time::Duration;
+
+use crate::api::*;
+use crate::client::{Cri, Result, SNAPSHOTS};
+use crate::image_store::Snapshot;
+use crate::native::CONTAINERS;
+
+/// On a kept layer: the ID of the container that uses it, or was the last to.
+pub const USER_LABEL: &str = "isopod.io/container";
+/// Protects a snapshot that no record names from containerd's garbage collector.
+pub(crate) const GC_ROOT_LABEL: &str = "containerd.io/gc.root";
+
+/// The layer that takes longest is the likeliest cause of a full disk. Without its size, other pods would be evicted.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The snapshot that a container's record names.
+#[derive(Clone, Debug, PartialEq)]
+pub enum NamedLayer {
+    Key(String),
+    /// The container has been given a kept layer.
+    Detached,
+    /// The container has another snapshotter than the one with which [`Cri`] works. This is its name.
+    Foreign(String),
+}
+
+impl Cri {
+    /// Has the container's snapshotter measure its writable layer now. A kept layer counts only for its last user.
+    pub async fn measure_layer(&self, id: &str) -> Result<SnapshotUsage> {
+        let StoredContainer { snapshotter, snapshot_key: mut key, .. } = self.stored_container(id).await?;
+        if key.is_empty() {
+            match self.snapshots_where(Some(format!("labels.{USER_LABEL:?}=={id:?}"))).await?.pop() {
+                Some(kept) => key = kept.name,
+                None => return Ok(SnapshotUsage::default()),
+            }
+        }
+        self.call(SNAPSHOTS, "Usage", SnapshotRequest { snapshotter, key }, Some(MEASURE_TIMEOUT)).await
+    }
+
+    pub async fn named_layer(&self, id: &str) -> Result<NamedLayer> {
+        let container = self.stored_container(id).await?;
+        Ok(if container.snapshotter != self.snapshotter() {
+            NamedLayer::Foreign(container.snapshotter)
+        } else if container.snapshot_key.is_empty() {
+            NamedLayer::Detached
+        } else {
+            NamedLayer::Key(container.snapshot_key)
+        })
+    }
+
+    /// Names the snapshot `key` in a container's record, or no snapshot.
+    pub async fn name_layer(&self, id: &str, key: Option<&str>) -> Result<()> {
+        let snapshot_key = key.unwrap_or_default().to_owned();
+        let request = UpdateContainerRequest {
+            container: Some(StoredContainer { id: id.into(), snapshot_key, ..Default::default() }),
+            update_mask: Some(FieldMask { paths: vec!["snapshotkey".into()] }),
+        };
+        self.call::<_, Empty>(CONTAINERS, "Update", request, Some(self.timeout)).await.map(drop)
+    }
+
+    /// Makes the snapshot `key` a kept layer of the container `user`, with one more label of the caller's.
+    pub async fn keep_layer(&self, key: &str, user: &str, label: &str, value: &str) -> Result<()> {
+        self.label_snapshot(key, &[(GC_ROOT_LABEL, "isopod"), (USER_LABEL, user), (label, value)]).await
+    }
+
+    pub async fn kept_layers(&self) -> Result<Vec<Snapshot>> {
+        self.snapshots_where(Some(format!("labels.{USER_LABEL:?}"))).await
+    }
+}
