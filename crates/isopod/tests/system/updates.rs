@@ -55,6 +55,37 @@ pub fn failed_ones_are_taken_back_with_their_data(cluster: &Cluster) {
     assert!(refusal.contains("no backup of a whole cluster"), "{refusal}");
 }
 
+pub fn undecided_ones_keep_their_release(cluster: &Cluster) {
+    let lab = Lab::start(cluster);
+    let project = json!({"name": "blog", "networks": {"default": {"name": "blog_default"}},
+        "volumes": {"data": {"name": "blog_data"}}, "services": {"web": {
+        "image": "registry.test/busybox", "command": ["/start"], "restart": "always", "stop_grace_period": "1s",
+        "networks": {"default": null}, "ports": [{"target": 80, "published": "8081"}],
+        "volumes": [{"type": "volume", "source": "data", "target": "/data"}]}}});
+    let release = |version: &str, start: &str| {
+        lab.release("latest", version, &format!("#!/bin/sh\n{start}\nexec httpd -f -h /www\n"));
+    };
+    let holds_data = "exec 3>>/data/posts";
+    release("first", holds_data);
+    compose_lab::run(cluster, &project, &["up", "--pull", "always"]).unwrap();
+
+    release("empty", "exec 3>>/tmp/posts");
+    let said = lab.update("blog").unwrap_err();
+    assert!(said.contains("exit status: 3") && said.contains("nothing uses data any more"), "{said}");
+    assert_eq!(lab.page(8081), "empty posts");
+
+    release("slow", "until [ -e /data/done ]; do date >>/data/posts; sleep 1; done");
+    let said = lab.update("blog --wait-timeout 20s").unwrap_err();
+    assert!(said.contains("exit status: 3") && said.contains("writes to /data"), "{said}");
+    cluster.kubectl("exec -n blog statefulset/web -- touch /data/done");
+    until_true("the end of the migration", || lab.page(8081) == "slow done posts");
+
+    // Without saved data, the old image does not return.
+    lab.release("latest", "bad", CRASHES);
+    let said = lab.update("blog --no-backup --wait-timeout 15s").unwrap_err();
+    assert!(said.contains("exit status: 1") && said.contains("blog keeps the new images"), "{said}");
+}
+
 pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (sender, messages) = std::sync::mpsc::channel();

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
@@ -15,7 +15,8 @@ use crate::bounded::{self, Error};
 use crate::files::{Bind, View};
 use crate::process::Process;
 use crate::query::Query;
-use crate::report::{File, Image, Mount, Origin, Report, Resolution};
+use crate::report::{File, Image, Mount, Origin, Report, Resolution, Usage};
+use crate::usage::{Processes, Watch};
 use crate::{cgroup, names, sockets, variables};
 
 /// After this time, nothing further is begun.
@@ -32,6 +33,8 @@ pub struct Sources {
     pub sandbox: Value,
     pub container_id: String,
     pub container: Value,
+    /// When the container was started, in nanoseconds since 1970.
+    pub started_at: i64,
     pub image: Value,
     pub is_image_outdated: bool,
     pub has_runtime_class: bool,
@@ -69,8 +72,39 @@ impl Sources {
             Query::Container => self.describe(report, deadline)?,
             Query::File(path) => report.file = Some(self.file(path)?),
             Query::Name(name) => report.resolution = Some(self.resolve(name, deadline)?),
+            Query::Usage(seconds) => {
+                report.usage = Some(self.usage(Duration::from_secs(*seconds))?);
+                report.sockets = Some(sockets::of(&self.in_network()?)?);
+            }
         }
         Ok(())
+    }
+
+    fn usage(&self, duration: Duration) -> Result<Usage, Error> {
+        let view = self.view()?;
+        let processes =
+            || Processes::open(self.process()?, self.memory_cgroup.as_deref(), &self.container_id);
+        let place = format!("{} usage", self.sandbox_id);
+
+        let volumes = view.binds.iter().filter(|bind| self.volumes.contains_key(Path::new(&bind.path)));
+        let paths: Vec<String> = volumes
+            .filter(|bind| !bind.source.starts_with("/dev/") && !bind.source.starts_with("/proc/"))
+            .take(MOUNTS_MAX)
+            .map(|bind| bind.path.clone())
+            .collect();
+        let started = SystemTime::UNIX_EPOCH + Duration::from_nanos(self.started_at.unsigned_abs());
+        let watched = view.clone();
+        let watch =
+            bounded::call(&place, move || Watch::begin(&watched, &paths, started, !duration.is_zero()))?;
+
+        let bytes_before = processes()?.written_bytes();
+        std::thread::sleep(duration);
+        let processes = processes()?;
+        let written_bytes =
+            processes.written_bytes().zip(bytes_before).map(|(now, before)| now.saturating_sub(before));
+
+        let mounts = bounded::call(&place, move || Ok(watch.end(&view, &processes)))?;
+        Ok(Usage { mounts, written_bytes })
     }
 
     fn process(&self) -> io::Result<Process> {

@@ -25,6 +25,7 @@ mod progress;
 mod query;
 mod report;
 mod sockets;
+mod usage;
 mod variables;
 
 pub use cgroup::oom_kills;

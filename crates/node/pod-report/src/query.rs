@@ -8,6 +8,7 @@ pub const PARAMETER: &str = "isopodReport";
 
 const PATH_MAX: usize = 1024;
 const NAME_MAX: usize = 253;
+const USAGE_SECONDS_MAX: u64 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Query {
@@ -20,13 +21,16 @@ pub enum Query {
     File(String),
     /// How a host name resolves in the pod.
     Name(String),
+    /// How the container uses its volumes during this many seconds, and its sockets.
+    Usage(u64),
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{} must be progress, sockets, container, file:/PATH (up to {} bytes) or name:HOST",
+    "{} must be progress, sockets, container, file:/PATH (up to {} bytes), name:HOST or usage:SECONDS (up to {})",
     PARAMETER,
-    PATH_MAX
+    PATH_MAX,
+    USAGE_SECONDS_MAX
 )]
 pub struct InvalidQuery;
 
@@ -49,6 +53,12 @@ impl FromStr for Query {
                 Ok(Query::File(path.into()))
             }
             Some(("name", name)) if is_host_name(name) => Ok(Query::Name(name.into())),
+            Some(("usage", seconds)) => seconds
+                .parse()
+                .ok()
+                .filter(|seconds| *seconds <= USAGE_SECONDS_MAX)
+                .map(Query::Usage)
+                .ok_or(InvalidQuery),
             _ => Err(InvalidQuery),
         }
     }
@@ -62,6 +72,7 @@ impl fmt::Display for Query {
             Query::Container => f.write_str("container"),
             Query::File(path) => write!(f, "file:{path}"),
             Query::Name(name) => write!(f, "name:{name}"),
+            Query::Usage(seconds) => write!(f, "usage:{seconds}"),
         }
     }
 }
@@ -72,12 +83,19 @@ mod tests {
 
     #[test]
     fn a_query_is_read_as_it_is_written_or_refused() {
-        for text in ["progress", "sockets", "container", "file:/a:b", "name:db.shop."] {
+        for text in ["progress", "sockets", "container", "file:/a:b", "name:db.shop.", "usage:5"] {
             assert_eq!(text.parse::<Query>().unwrap().to_string(), text);
         }
-        for text in
-            ["", "all", "file:a", "name:", "name:a..b", "name:a b", &format!("file:{}", "/a".repeat(600))]
-        {
+        for text in [
+            "",
+            "all",
+            "file:a",
+            "name:",
+            "name:a..b",
+            "name:a b",
+            "usage:6",
+            &format!("file:{}", "/a".repeat(600)),
+        ] {
             assert!(text.parse::<Query>().is_err(), "{text}");
         }
     }

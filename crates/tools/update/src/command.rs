@@ -13,7 +13,7 @@ use client::JsonApi;
 use journal::updates::UpdateSummary;
 use journal::{Entry, Journal};
 use recovery::connection::Connection;
-use terminal::{Consent, Output, command};
+use terminal::{Consent, Output, Undecided, command};
 use tokio::task::block_in_place;
 
 use crate::check::{Extent, Findings};
@@ -50,10 +50,10 @@ pub struct Arguments {
     /// Back up and restore the data of this application of the namespace too, such as a shared database; may be repeated
     #[arg(long, value_name = "APPLICATION", requires = "application")]
     with: Vec<String>,
-    /// Make no backup and no copy of the data, so that only the images can return
+    /// Save no data, so that a failed update is undone only with --keep-data
     #[arg(long, requires = "target", conflicts_with = "with")]
     no_backup: bool,
-    /// If the update fails, restore only the images
+    /// If the update fails, start the old images on the data as the new ones have left it
     #[arg(long, requires = "target")]
     keep_data: bool,
     #[command(flatten)]
@@ -121,6 +121,7 @@ impl Arguments {
         let answers = findings.answers;
 
         let mut failures = Vec::new();
+        let mut undecided = Vec::new();
         let mut unchecked = Vec::new();
         for application in own {
             let name = format!("{}/{}", application.namespace, application.name);
@@ -142,9 +143,16 @@ impl Arguments {
                     continue;
                 }
             }
-            if let Err(error) = self.update(context, application).await {
-                terminal::note!("error: {name}: {error:#}");
-                failures.push(format!("the update of {name} has failed"));
+            match self.update(context, application).await {
+                Ok(()) => {}
+                Err(error) if Undecided::is_cause_of(&error) => {
+                    terminal::note!("warning: {name}: {error:#}");
+                    undecided.push(name);
+                }
+                Err(error) => {
+                    terminal::note!("error: {name}: {error:#}");
+                    failures.push(format!("the update of {name} has failed"));
+                }
             }
         }
 
@@ -157,6 +165,13 @@ impl Arguments {
         }
         self.list(context).await?;
         ensure!(failures.is_empty(), "{}. The lines above say why", failures.join(", and "));
+        ensure!(
+            undecided.is_empty(),
+            Undecided(format!(
+                "the update of {} is undecided. The lines above say why",
+                terminal::names(&undecided)
+            ))
+        );
         Ok(())
     }
 
@@ -225,8 +240,13 @@ impl Arguments {
         };
 
         let approval = self.consent.approve(&config.cluster, &plan);
-        if approval.is_err() && self.all && self.consent.yes && !self.consent.dry_run {
-            notices::post_outcome(api, application, notices::NOT_UPDATED, &plan.changes).await;
+        if let Err(error) = &approval
+            && self.all
+            && self.consent.yes
+            && !self.consent.dry_run
+        {
+            let reason = [notices::reason(error)];
+            notices::post_outcome(api, application, notices::NOT_UPDATED, &plan.changes, &reason).await;
         }
         if !approval? {
             return Ok(());
@@ -255,16 +275,16 @@ impl Arguments {
                 };
                 context.carry_out(update, record.clone()).await
             }
-            Err(error) => Finished { result: Err(error), notice: notices::NOT_UPDATED },
+            Err(error) => Finished::not_updated(error),
         };
 
-        if finished.result.is_ok()
+        if finished.keeps_new_images
             && application.project.is_some()
             && let Err(error) = workloads::move_tags(api, context.user, &record).await
         {
             terminal::note!("warning: a service that is created anew would get the old image: {error:#}");
         }
-        notices::post_outcome(api, application, finished.notice, &record.changes).await;
+        notices::post_outcome(api, application, finished.notice, &record.changes, &finished.remarks).await;
         finished.result
     }
 

@@ -1,5 +1,6 @@
 //! Checks that a new image declares no other volumes or health check than the old one. Compose writes these
-//! declarations into the service's pods, and only `compose up` can change them.
+//! declarations into the service's pods, and only `compose up` can change them. A volume that the new image no
+//! longer declares gets a warning, because the release may keep its data elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -40,12 +41,18 @@ pub async fn check(api: &JsonApi, changes: &[Change]) -> Result<()> {
             read.with_context(|| format!("read the configuration of {image}"))
         };
 
-        if let Some(difference) =
-            difference(&read(&change.old).await?.config, &read(&change.new).await?.config)
-        {
+        let (old, new) = (read(&change.old).await?.config, read(&change.new).await?.config);
+        let image = without_digest(&change.new);
+
+        if let Some(path) = volume_only_in(&old, &new).filter(|_| !change.is_internal()) {
+            terminal::note!(
+                "warning: the new {image} no longer declares the volume {path}. If it keeps its data elsewhere, it starts \
+                 empty. See its release notes"
+            );
+        }
+        if let Some(difference) = difference(&old, &new) {
             bail!(
-                "the new {} {difference}, which only Compose can apply. Back up, and run: {}",
-                without_digest(&change.new),
+                "the new {image} {difference}, which only Compose can apply. To save the data and install it, run: {}",
                 application::advice::isopod("compose up --pull always")
             );
         }
@@ -53,10 +60,16 @@ pub async fn check(api: &JsonApi, changes: &[Change]) -> Result<()> {
     Ok(())
 }
 
+/// Returns the path of a volume that one image declares, and the `other` does not.
+fn volume_only_in<'a>(one: &'a Declarations, other: &Declarations) -> Option<&'a str> {
+    let mut paths = one.volumes.iter().flat_map(BTreeMap::keys).map(String::as_str);
+    paths.find(|path| other.volumes.as_ref().is_none_or(|volumes| !volumes.contains_key(*path)))
+}
+
 fn difference(old: &Declarations, new: &Declarations) -> Option<String> {
-    let had = |path: &String| old.volumes.as_ref().is_some_and(|volumes| volumes.contains_key(path));
-    if let Some(path) = new.volumes.iter().flat_map(BTreeMap::keys).find(|path| !had(path)) {
-        return Some(format!("keeps data in the new volume {path}"));
+    if let Some(path) = volume_only_in(new, old) {
+        let instead = volume_only_in(old, new).map(|dropped| format!(" instead of {dropped}"));
+        return Some(format!("keeps data in the new volume {path}{}", instead.unwrap_or_default()));
     }
 
     // The old check may call a program that the new image lacks.
@@ -79,5 +92,13 @@ mod tests {
             let [old, parsed] = [old, new].map(|text| serde_json::from_str(text).unwrap());
             assert_eq!(difference(&old, &parsed).is_some(), differs, "{new}");
         }
+    }
+
+    #[test]
+    fn a_volume_that_has_moved_is_named_with_both_paths() {
+        let [old, new] = [r#"{"Volumes": {"/config": {}}}"#, r#"{"Volumes": {"/data": {}}}"#]
+            .map(|text| serde_json::from_str(text).unwrap());
+
+        assert_eq!(difference(&old, &new).unwrap(), "keeps data in the new volume /data instead of /config");
     }
 }

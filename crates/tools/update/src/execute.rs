@@ -1,8 +1,9 @@
-//! Carries out an approved update, and undoes it if the application does not answer.
+//! Carries out an approved update, and undoes it if the application does not answer. An update that is undecided is
+//! kept, unless a person says otherwise.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use application::advice;
 use application::check::{Check, Promise, STEADY_FOR};
 use backup::restore::{Caller, UpdateRestore};
@@ -10,15 +11,16 @@ use client::JsonApi;
 use journal::updates::UpdateOutcome;
 use recovery::connection::Connection;
 use recovery::wait::Wait;
-use terminal::{CommandLine, Consent, StandardStreams, Terminal, command, note, print_line};
+use terminal::{CommandLine, Consent, StandardStreams, Terminal, Undecided, command, note, print_line};
 use tokio::task::block_in_place;
 
 use crate::entry::UpdateEntry;
-use crate::notices::{FAILED, NOT_UPDATED, UNDONE, UNFINISHED, UPDATED};
+use crate::notices::{FAILED, NOT_UPDATED, STILL_WORKING, UNDECIDED, UNDONE, UNFINISHED, UPDATED};
 use crate::pull::{self, Wanted};
 use crate::record::{Change, Phase, Record};
 use crate::survey::Survey;
 use crate::watch::{self, Outcome, Patience};
+use crate::way_back::{self, WayBack};
 use crate::workloads::{self, Ending, Version};
 use crate::{Config, jobs, notices};
 
@@ -47,6 +49,10 @@ pub struct Update<'a> {
 /// that stops with an error has no such value.
 enum Ended {
     Updated,
+    /// The new images stay, although only the application's owner can tell whether they are good.
+    Undecided(String),
+    /// The new images have failed, but stay, because the data that they may have changed cannot return.
+    Stuck(String),
     /// The user has given the update up before its first change.
     Cancelled,
     /// The update was undone, and the application is no worse than before it.
@@ -66,6 +72,28 @@ pub struct Finished {
     /// The outcome for a notification, such as "is updated". It continues a sentence that begins with the application's
     /// name.
     pub notice: &'static str,
+    /// Further lines for the notification, such as the reason of a failure. They quote no log.
+    pub remarks: Vec<String>,
+    /// Whether the update has ended with the new images in place, whatever its result.
+    pub keeps_new_images: bool,
+}
+
+impl Finished {
+    /// The end of an update that `error` has stopped before its first change.
+    pub fn not_updated(error: anyhow::Error) -> Finished {
+        Finished::failed(NOT_UPDATED, notices::reason(&error), error)
+    }
+
+    fn failed(notice: &'static str, reason: String, error: anyhow::Error) -> Finished {
+        Finished { result: Err(error), notice, remarks: vec![reason], keeps_new_images: false }
+    }
+}
+
+/// How far the trial of the new images has got.
+struct Trial {
+    outcome: Outcome,
+    /// False if the outcome is that of a Job or its dependencies, so that other workloads have yet to start.
+    is_complete: bool,
 }
 
 impl Update<'_> {
@@ -73,20 +101,26 @@ impl Update<'_> {
     /// if they fail or the user has asked for that. Then closes its journal entry, unless an error leaves the update
     /// unfinished.
     pub async fn finish(self, mut record: Record) -> Finished {
-        let (api, timeout) = (self.api, Some(self.patience.wait_timeout));
-        let mut notice = "";
+        let (api, timeout) = (self.api, self.patience.wait_timeout);
+        let mut finished =
+            Finished { result: Ok(()), notice: "", remarks: Vec::new(), keeps_new_images: false };
         let work = async |check: &Check| {
-            let finished = match self.advance(check, &mut record).await {
+            check.accept_release();
+            let mut remarks = Vec::new();
+            finished = match self.advance(check, &mut record, &mut remarks).await {
                 Ok(ended) => self.close(&record, ended).await,
                 Err(error) => self.give_up(&record, error).await,
             };
-            notice = finished.notice;
-            finished.result
+            finished.remarks.splice(..0, remarks);
+            std::mem::replace(&mut finished.result, Ok(()))
         };
 
         let result = Check::around(api, Promise::Answers, timeout, work).await.map(drop);
-        let fails_check = result.is_err() && notice == UPDATED;
-        Finished { result, notice: if fails_check { FAILED } else { notice } }
+        if let (Err(error), UPDATED) = (&result, finished.notice) {
+            finished.notice = if Undecided::is_cause_of(error) { UNDECIDED } else { FAILED };
+            finished.remarks.push(error.to_string());
+        }
+        Finished { result, ..finished }
     }
 
     /// Ends the command after `error`. The journal entry stays open, so that the update can be continued, unless the
@@ -99,12 +133,17 @@ impl Update<'_> {
         if let Err(also) = self.close(record, Ended::Cancelled).await.result {
             note!("warning: {also:#}");
         }
-        Finished { result: Err(error.context("the application was not changed")), notice: NOT_UPDATED }
+        Finished::failed(
+            NOT_UPDATED,
+            notices::reason(&error),
+            error.context("the application was not changed"),
+        )
     }
 
     async fn close(self, record: &Record, ended: Ended) -> Finished {
+        let keeps_new_images = matches!(ended, Ended::Updated | Ended::Undecided(_) | Ended::Stuck(_));
         let outcome = match ended {
-            Ended::Updated => Some(UpdateOutcome::Held),
+            _ if keeps_new_images => Some(UpdateOutcome::Held),
             Ended::Cancelled => None,
             Ended::Superseded(_) => Some(UpdateOutcome::Superseded),
             _ if record.phase == Phase::Restoring => Some(UpdateOutcome::ImagesAndDataUndone),
@@ -118,20 +157,34 @@ impl Update<'_> {
             note!("warning: {error:#}");
         }
 
+        let mut remarks = Vec::new();
         let (result, notice) = match ended {
             Ended::Updated => (Ok(()), UPDATED),
+            Ended::Undecided(message) => {
+                remarks.push(message.clone());
+                (Err(Undecided(message).into()), UNDECIDED)
+            }
             Ended::Cancelled => (Ok(()), NOT_UPDATED),
             Ended::Undone(message) if self.is_given_up => {
                 print_line!("{message}");
                 (Ok(()), UNDONE)
             }
-            Ended::Undone(message) | Ended::Failed(message) => (Err(anyhow!(message)), UNDONE),
-            Ended::Superseded(message) => (Err(anyhow!(message)), FAILED),
+            Ended::Undone(message) => (Err(anyhow!(message)), UNDONE),
+            Ended::Failed(message) => {
+                remarks.push(message.clone());
+                (Err(anyhow!(message)), UNDONE)
+            }
+            Ended::Stuck(message) | Ended::Superseded(message) => {
+                remarks.push(message.clone());
+                (Err(anyhow!(message)), FAILED)
+            }
         };
-        Finished { result, notice }
+        Finished { result, notice, remarks, keeps_new_images }
     }
 
-    async fn advance(&self, check: &Check, record: &mut Record) -> Result<Ended> {
+    /// Takes the update to its end. If the new images do not pass, `reasons` gets the lines that tell a notification why.
+    async fn advance(&self, check: &Check, record: &mut Record, reasons: &mut Vec<String>) -> Result<Ended> {
+        let is_continued = record.phase != Phase::Preparing;
         check.cover(&record.namespace).await?;
 
         if record.phase == Phase::Preparing && !self.is_given_up {
@@ -150,28 +203,33 @@ impl Update<'_> {
             Phase::Preparing => self.enter(record, Phase::ReturningImages)?,
             Phase::Updating => {
                 self.entry.release_pods()?;
-                match self.try_new_images(record).await? {
-                    Outcome::Holds(_) => return self.conclude(check, record).await,
-                    Outcome::Superseded(workload) => {
-                        workloads::start_waiting(self.api, record).await?;
-                        return Ok(superseded(record, &workload));
-                    }
-                    Outcome::Fails(_) if self.is_given_up => {}
-                    Outcome::Fails(problems) => {
-                        report("The application does not answer on the new images:", &problems)
-                    }
+                if let Some(ended) = self.judge_new_images(check, record, reasons).await? {
+                    return Ok(ended);
                 }
 
-                let returns_data = self.asks_for_data(record)?;
-                self.enter(record, if returns_data { Phase::ReturningData } else { Phase::ReturningImages })?;
+                match self.choose_way_back(record, is_continued).await? {
+                    WayBack::ImagesAndData => self.enter(record, Phase::ReturningData)?,
+                    WayBack::OnlyImages => self.enter(record, Phase::ReturningImages)?,
+                    WayBack::Blocked(reason) if self.is_given_up => {
+                        bail!(way_back::refusal(record, &reason, None))
+                    }
+                    WayBack::Blocked(reason) => {
+                        workloads::start_waiting(self.api, record).await?;
+                        return Ok(Ended::Stuck(way_back::refusal(record, &reason, Some(&self.entry.id()))));
+                    }
+                }
             }
-            Phase::ReturningData | Phase::Restoring
-                if self.keeps_data || self.outdated_backup.is_some() && !self.asks_for_data(record)? =>
-            {
-                // The restore stops the pods before the record's phase says so.
-                let has_begun = record.phase == Phase::Restoring || self.entry.is_restoring().await?;
-                ensure!(!has_begun, "the restore has begun, so it is too late to keep the data");
-                self.enter(record, Phase::ReturningImages)?;
+            Phase::ReturningData | Phase::Restoring if self.keeps_data || self.outdated_backup.is_some() => {
+                match self.choose_way_back(record, is_continued).await? {
+                    WayBack::ImagesAndData => {}
+                    WayBack::OnlyImages => {
+                        // The restore stops the pods before the record's phase says so.
+                        let has_begun = record.phase == Phase::Restoring || self.entry.is_restoring().await?;
+                        ensure!(!has_begun, "the restore has begun, so it is too late to keep the data");
+                        self.enter(record, Phase::ReturningImages)?;
+                    }
+                    WayBack::Blocked(reason) => bail!(way_back::refusal(record, &reason, None)),
+                }
             }
             Phase::ReturningData | Phase::Restoring | Phase::ReturningImages => {}
         }
@@ -198,14 +256,63 @@ impl Update<'_> {
         self.entry.store(record)
     }
 
-    async fn try_new_images(&self, record: &Record) -> Result<Outcome> {
+    /// Starts and watches the new images. Returns how the update ends, or `None` if it is to be undone.
+    async fn judge_new_images(
+        &self,
+        check: &Check,
+        record: &Record,
+        reasons: &mut Vec<String>,
+    ) -> Result<Option<Ended>> {
+        let Trial { outcome, is_complete } = self.try_new_images(record).await?;
+        let doubts = match outcome {
+            Outcome::Holds(_) => return self.conclude(check, record).await.map(Some),
+            Outcome::Superseded(workload) => {
+                workloads::start_waiting(self.api, record).await?;
+                return Ok(Some(superseded(record, &workload)));
+            }
+            Outcome::Fails(_) if self.is_given_up => return Ok(None),
+            Outcome::Fails(problems) => {
+                report("The application does not answer on the new images:", &problems);
+                reasons.extend(problems.into_iter().next());
+                return Ok(None);
+            }
+            Outcome::Undecided(doubts) => doubts,
+        };
+
+        report("The new images have neither passed nor failed:", &doubts);
+        let answer = asks_to_keep(&StandardStreams, self.consent)?;
+        if answer == Some(false) {
+            reasons.extend(doubts);
+            return Ok(None);
+        }
+
+        let (name, doubts) = (&record.application, doubts.join("\n"));
+        if !is_complete {
+            // Only a repeated command starts the workloads that wait for the Job, so the entry stays open.
+            let undo = advice::isopod(command!("undo -n", record.namespace, name));
+            let command = advice::isopod(CommandLine::arguments(record.command()));
+            bail!(Undecided(format!(
+                "the update of {name} is unfinished, and goes on working\n{doubts}\nTo continue it, run: {command}\n\
+                 To undo it, run: {undo}"
+            )));
+        }
+
+        let ended = self.conclude(check, record).await?;
+        let message = format!(
+            "{name} keeps the new images, but the outcome is undecided. Please check it\n{doubts}\nTo undo the update, run: {}",
+            self.undo_command(record)
+        );
+        Ok(Some(if answer.is_some() { ended } else { Ended::Undecided(message) }))
+    }
+
+    async fn try_new_images(&self, record: &Record) -> Result<Trial> {
         jobs::complete_project(self.api, record).await?;
         let survey = self.survey(record).await?;
         if let Some(change) = record.changes.iter().find(|change| workloads::is_superseded(&survey, change)) {
-            return Ok(Outcome::Superseded(change.workload()));
+            return Ok(Trial { outcome: Outcome::Superseded(change.workload()), is_complete: false });
         }
         if self.is_given_up {
-            return Ok(Outcome::Fails(Vec::new()));
+            return Ok(Trial { outcome: Outcome::Fails(Vec::new()), is_complete: false });
         }
 
         print_line!("starting the new images. If this command is interrupted, repeat it");
@@ -213,7 +320,8 @@ impl Update<'_> {
         if let Some(application) = application.filter(|_| record.backup.is_some() && !record.jobs.is_empty())
         {
             // A workload that does not start again counts against the update later.
-            let wait_timeout = self.patience.wait_timeout.min(RESTART_PATIENCE);
+            let wait_timeout =
+                Some(self.patience.wait_timeout.unwrap_or(RESTART_PATIENCE).min(RESTART_PATIENCE));
             let patience = Patience { wait_timeout, watch: STEADY_FOR };
             watch::watch(self.api, &jobs::unaffected(application, record), Version::New, patience).await?;
         }
@@ -232,7 +340,7 @@ impl Update<'_> {
             let patience = Patience { watch: Duration::ZERO, ..self.patience };
             match watch::watch(self.api, &stage, Version::New, patience).await? {
                 Outcome::Holds(_) => {}
-                outcome => return Ok(outcome),
+                outcome => return Ok(Trial { outcome, is_complete: false }),
             }
         }
 
@@ -241,7 +349,8 @@ impl Update<'_> {
         workloads::start_waiting(self.api, record).await?;
 
         print_line!("watching its pods, Services and addresses");
-        watch::watch(self.api, record, Version::New, self.patience).await
+        let outcome = watch::watch(self.api, record, Version::New, self.patience).await?;
+        Ok(Trial { outcome, is_complete: true })
     }
 
     async fn conclude(&self, check: &Check, record: &Record) -> Result<Ended> {
@@ -268,13 +377,7 @@ impl Update<'_> {
             print_line!("Write these images into your manifests, because applying those replaces them.");
         }
 
-        let undo = advice::isopod(command!(
-            "undo -n",
-            record.namespace,
-            record.application,
-            "--change",
-            self.entry.id()
-        ));
+        let undo = self.undo_command(record);
         print_line!("To undo the update, run: {undo}");
         if let Some(command) = restore_command(record) {
             print_line!("The data from before the update returns with: {command}");
@@ -283,9 +386,8 @@ impl Update<'_> {
         Ok(Ended::Updated)
     }
 
-    fn asks_for_data(&self, record: &Record) -> Result<bool> {
-        let Some(backup) = record.backup.as_ref().filter(|_| !self.keeps_data) else { return Ok(false) };
-        asks_for_data(&StandardStreams, self.consent, backup, self.outdated_backup.as_deref())
+    fn undo_command(&self, record: &Record) -> String {
+        advice::isopod(command!("undo -n", record.namespace, record.application, "--change", self.entry.id()))
     }
 
     async fn set_old_images(&self, record: &Record, ending: Ending) -> Result<()> {
@@ -339,7 +441,7 @@ impl Update<'_> {
                 Ended::Undone(format!("the update was undone. {name} answers on the old images{data}"))
             }
             Outcome::Superseded(workload) => superseded(record, &workload),
-            Outcome::Fails(problems) => {
+            Outcome::Fails(problems) | Outcome::Undecided(problems) => {
                 report("The application does not answer on the old images either:", &problems);
                 let why = advice::isopod(command!("why -n", record.namespace, name));
                 Ended::Failed(format!(
@@ -355,37 +457,24 @@ impl Update<'_> {
 }
 
 fn unfinished(record: &Record, error: &anyhow::Error) -> Finished {
+    if let Some(Undecided(message)) = error.downcast_ref() {
+        return Finished::failed(STILL_WORKING, message.clone(), Undecided(message.clone()).into());
+    }
+
     let command = advice::isopod(CommandLine::arguments(record.command()));
-    let result = Err(anyhow!("{error:#}. The update is unfinished. To continue it, run: {command}"));
-    Finished { result, notice: UNFINISHED }
+    let message = anyhow!("{error:#}\nThe update is unfinished. To continue it, run: {command}");
+    Finished::failed(UNFINISHED, notices::reason(error), message)
 }
 
-/// While an update is being undone, asks the user whether to restore the data from `backup` too, and returns true for
-/// yes. `--yes` agrees without a question. If the backup is outdated, `age` is its age: then a person must answer, and
-/// `--yes` or the lack of a terminal is an error.
-fn asks_for_data(
-    terminal: &impl Terminal,
-    consent: Consent,
-    backup: &str,
-    age: Option<&str>,
-) -> Result<bool> {
-    let backup = recovery::update_copy::describe(backup);
-    let loss = match age {
-        None if consent.yes => return Ok(true),
-        None => "What was written since goes to the trash.".to_owned(),
-        Some(age) => {
-            ensure!(
-                !consent.yes && terminal.is_interactive(),
-                "the data was not restored, because {backup} is {age} and all that was written since would \
-                 leave the application. To be asked, leave out --yes. To restore only the images, add --keep-data"
-            );
-            format!("That data is {age}, and ALL that was written since goes to the trash.")
-        }
-    };
-
-    let question =
-        format!("The new version may have changed the data. Restore the data too, from {backup}? {loss}");
-    terminal.confirm(&question).context("read the answer")
+/// Asks a person whether to keep a release that is undecided. `None` if nobody can be asked, or `--yes` forbids that.
+pub fn asks_to_keep(terminal: &impl Terminal, consent: Consent) -> Result<Option<bool>> {
+    if consent.yes || !terminal.is_interactive() {
+        return Ok(None);
+    }
+    terminal
+        .confirm("Keep the new release? Otherwise the update is undone.")
+        .map(Some)
+        .context("read the answer")
 }
 
 fn is_project(survey: &Survey, record: &Record) -> bool {
@@ -417,17 +506,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outdated_data_returns_only_if_a_person_agrees_again() {
-        for (consent, age, terminal, returns) in [
-            (Consent::YES, None, Scripted::pipe(false), Some(true)),
-            (Consent::YES, Some("3 days old"), Scripted::person(true), None),
-            (Consent::default(), Some("3 days old"), Scripted::pipe(true), None),
-            (Consent::default(), Some("3 days old"), Scripted::person(false), Some(false)),
-            (Consent::default(), Some("3 days old"), Scripted::person(true), Some(true)),
+    fn only_a_person_can_reject_an_undecided_release() {
+        for (consent, terminal, expected) in [
+            (Consent::YES, Scripted::person(false), None),
+            (Consent::default(), Scripted::pipe(false), None),
+            (Consent::default(), Scripted::person(false), Some(false)),
+            (Consent::default(), Scripted::person(true), Some(true)),
         ] {
-            let answer = asks_for_data(&terminal, consent, "b", age);
-            assert!(answer.as_ref().err().is_none_or(|error| error.to_string().contains("3 days old")));
-            assert_eq!(answer.ok(), returns);
+            assert_eq!(asks_to_keep(&terminal, consent).unwrap(), expected);
         }
     }
 }

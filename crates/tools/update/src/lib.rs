@@ -17,6 +17,7 @@
 //! # Invariants
 //!
 //! - No pod of an old image runs between the last save of the data and the new images.
+//! - No old image starts on data that a new one has used, unless the user passes `--keep-data` (`way_back`).
 //! - An old migration never runs again.
 //! - A newer tag is only reported, and never installed.
 //! - An image that could not be checked counts as unknown, never as current.
@@ -47,6 +48,7 @@ mod tag_advice;
 mod testing;
 pub mod undo_unfinished;
 mod watch;
+mod way_back;
 mod workloads;
 
 pub use command::Arguments;

@@ -1,5 +1,5 @@
-//! Tells the cluster's notifier how an update has ended, and which versions are new. A notice never quotes an error,
-//! because an error may contain lines of a log.
+//! Tells the cluster's notifier how an update has ended, and which versions are new. A notice never quotes the
+//! cause of an error or a diagnosis, because these may contain lines of a log.
 
 use std::collections::BTreeSet;
 
@@ -13,21 +13,36 @@ use crate::labels;
 use crate::record::Change;
 
 pub const UPDATED: &str = "is updated";
+pub const UNDECIDED: &str = "is updated, but needs your check";
+pub const STILL_WORKING: &str = "is still working on its update, which needs you to continue it";
 pub const NOT_UPDATED: &str = "could not be updated";
 pub const FAILED: &str = "has failed its update";
 pub const UNDONE: &str = "has failed its update, which was undone";
 pub const UNFINISHED: &str = "has failed its update, which is unfinished";
 
 /// Sends a notification that says how an application's update has ended, and lists its image changes. `outcome`
-/// continues a sentence that begins with the application's name, such as [`UPDATED`].
-pub async fn post_outcome(api: &JsonApi, application: &Application, outcome: &str, changes: &[Change]) {
+/// continues a sentence that begins with the application's name, such as [`UPDATED`]. `remarks` are further lines, such
+/// as the reason of a failure.
+pub async fn post_outcome(
+    api: &JsonApi,
+    application: &Application,
+    outcome: &str,
+    changes: &[Change],
+    remarks: &[String],
+) {
     let mut lines = BTreeSet::new();
     for change in changes.iter().filter(|change| !change.is_internal()) {
         lines.insert(describe(api, &application.namespace, change).await + "\n");
     }
 
     let subject = format!("{}/{} {outcome}", application.namespace, application.name);
-    post(api, &subject, &lines.into_iter().collect::<String>()).await;
+    let remarks = remarks.iter().map(|remark| format!("{remark}\n"));
+    post(api, &subject, &lines.into_iter().chain(remarks).collect::<String>()).await;
+}
+
+/// Returns the first line of the error's outermost message, which says what has failed.
+pub fn reason(error: &anyhow::Error) -> String {
+    error.to_string().lines().next().unwrap_or_default().to_owned()
 }
 
 pub async fn post(api: &JsonApi, subject: &str, text: &str) {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use application::Application;
+use application::check::Footprint;
 use application::verdict::{Port, WorkingPorts};
 use backup::ApplicationData;
 use jiff::Timestamp;
@@ -45,6 +46,9 @@ pub struct Baseline {
     pub workloads: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "WorkingPorts::is_empty")]
     pub ports: WorkingPorts,
+    /// Where the front pages ended, and which data was in use. If that changes, the update is undecided.
+    #[serde(default, skip_serializing_if = "Footprint::is_empty")]
+    pub footprint: Footprint,
     /// The Services that worked. Only a stored record without `ports` has these and `addresses`.
     pub services: BTreeSet<String>,
     pub addresses: BTreeSet<String>,
@@ -231,6 +235,14 @@ mod tests {
             assert_eq!(json!(record), stored);
             assert_eq!(record.id(), "d83c7874a137c8bb");
         }
+    }
+
+    #[test]
+    fn a_baseline_with_the_old_versions_footprint_is_read_without_a_loss() {
+        let stored = json!({"workloads": ["deployment/web"], "services": [], "addresses": [],
+            "footprint": {"pageEnds": {"deployment/web:80": "/notes"}, "usedData": {"blog": ["./data"]}}});
+
+        assert_eq!(json!(Baseline::deserialize(&stored).unwrap()), stored);
     }
 
     #[test]

@@ -7,16 +7,12 @@ use anyhow::{Context, Result, ensure};
 use client::JsonApi;
 use journal::{Entry, Journal};
 use recovery::connection::Connection;
-use recovery::update_copy::CopyName;
-use terminal::{StandardStreams, Terminal as _};
 
 use crate::Config;
 use crate::entry::{Interrupted, UpdateEntry};
 use crate::execute::Update;
 use crate::plan::Plan;
 use crate::watch::Patience;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Undoes the application's unfinished update, if the user agrees. Returns false, and changes nothing, if the
 /// application has no such update or the user may not read the journal.
@@ -58,18 +54,14 @@ async fn undo_update(
     }
 
     // The undo starts the pods in their order, so it has to wait even if the user wants no check.
-    let wait_timeout = request.wait_timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(WAIT_TIMEOUT);
-    let cannot_ask = consent.yes || !StandardStreams.is_interactive();
-    let is_backup = |name: &String| CopyName::parse(name).is_none();
-    let is_out_of_reach =
-        config.backups.is_none() && interrupted.record.backup.as_ref().is_some_and(is_backup);
+    let wait_timeout = request.wait_timeout.filter(|timeout| !timeout.is_zero());
     let update = Update {
         config,
         api,
         entry: UpdateEntry::resume(Connection::new(config.kube.clone())?, &interrupted).await?,
         consent,
         patience: Patience { wait_timeout, watch: Duration::ZERO },
-        keeps_data: is_out_of_reach || outdated_backup.is_some() && cannot_ask,
+        keeps_data: request.keep_data,
         outdated_backup,
         is_given_up: true,
     };

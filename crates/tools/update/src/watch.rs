@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use application::check::{Sample, Watch};
+use application::check::{Footprint, Sample, Thoroughness, Watch, is_new_login};
 use application::image_names::digest_in;
 use application::verdict::{Depth, Fault, Observation, Scope, State, WorkingPorts};
-use application::{Application, Readiness, Workload};
+use application::{Application, ObjectRef, Readiness, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -21,9 +21,9 @@ use crate::workloads::{Version, present_image};
 #[derive(Clone, Copy, Debug, clap::Args)]
 #[group(skip)]
 pub struct Patience {
-    /// How long the application may take to answer, for example to migrate its database
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = terminal::duration::positive, requires = "target")]
-    pub wait_timeout: Duration,
+    /// How long the application may take to answer [default: 5m, or up to 1h while it is working, as on a migration]
+    #[arg(long, value_name = "DURATION", value_parser = terminal::duration::positive, requires = "target")]
+    pub wait_timeout: Option<Duration>,
     /// How long it must then go on answering without a restart
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = terminal::duration::parse, requires = "target")]
     pub watch: Duration,
@@ -34,8 +34,12 @@ pub enum Outcome {
     /// The application passes: nothing is worse than before the update. The strings describe its problems that do not
     /// count, because they are in workloads or ports that did not work before either.
     Holds(Vec<String>),
-    /// The application does not work on these images. Each string is a line that describes a problem.
+    /// The application does not work on these images. Each string is a line that describes a problem. The first
+    /// quotes no log.
     Fails(Vec<String>),
+    /// The new images have neither passed nor failed: they are still working when the time is over, or behave in a way
+    /// that only the owner can judge, as with a new login. Each string is a reason, and quotes no log.
+    Undecided(Vec<String>),
     /// Somebody else has changed the image of the named workload, such as `deployment/web`.
     Superseded(String),
 }
@@ -66,7 +70,14 @@ pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baselin
     // The URLs that answered this machine are left out. An image cannot break the route to its pod, and a proxy that is
     // down must not cost the application its data.
     let ports = WorkingPorts { reached: BTreeSet::new(), ..ports.into_iter().collect() };
-    Ok(Baseline { ports, ..baseline })
+    let observed: Vec<&Application> = now
+        .listing
+        .applications
+        .iter()
+        .filter(|own| members.iter().any(|member| member.scope() == own.scope()))
+        .collect();
+    let footprint = Footprint::take(api, &now, &observed, Thoroughness::Watch).await;
+    Ok(Baseline { ports, footprint, ..baseline })
 }
 
 /// Watches the health of the application that `record` updates, on its old or new images, until it has stayed healthy
@@ -79,7 +90,7 @@ pub async fn watch(api: &JsonApi, record: &Record, version: Version, patience: P
         // A silent API server or node says nothing about the application, and must not cost its data.
         match observe(api, record, version).await {
             Err(error) => watch.retry(error)?,
-            Ok((survey, sample, earlier_faults)) => {
+            Ok(Look { now, survey, sample, earlier_faults }) => {
                 let is_foreign =
                     |change: &&Change| present_image(&survey, change) != Some(version.image(change));
                 if let Some(change) = record.changes.iter().find(is_foreign) {
@@ -87,21 +98,54 @@ pub async fn watch(api: &JsonApi, record: &Record, version: Version, patience: P
                 }
 
                 match watch.decide(sample) {
-                    Some(faults) if faults.is_empty() => return Ok(Outcome::Holds(earlier_faults)),
-                    Some(faults) => return Ok(Outcome::Fails(explain(api, faults).await)),
+                    Some(faults) if faults.is_empty() => {
+                        let doubts = doubts(api, record, version, &now).await;
+                        return Ok(match doubts.is_empty() {
+                            true => Outcome::Holds(earlier_faults),
+                            false => Outcome::Undecided(doubts),
+                        });
+                    }
+                    Some(faults) => return Ok(after_faults(api, &watch, faults).await),
                     None => {}
                 }
             }
         }
-        watch.pause().await;
+        watch.pause(api).await;
     }
 }
 
-/// Checks the health of the updated application's namespace once. Returns the namespace's applications, a sample with
-/// the faults (observed problems) that count against the images of `version`, and the texts of the application's other
-/// faults. A fault counts if its port or workload worked before the update or, on the new images, if its workload was
-/// changed.
-async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<(Survey, Sample, Vec<String>)> {
+/// Returns the differences between the new images and the old ones that only the application's owner can judge.
+async fn doubts(api: &JsonApi, record: &Record, version: Version, now: &Observation) -> Vec<String> {
+    if version == Version::Old {
+        return Vec::new();
+    }
+
+    let Baseline { footprint, ports, .. } = &record.baseline;
+    let applications: Vec<&Application> = now.listing.applications.iter().collect();
+    footprint.doubts(api, now, &applications, &changed_workloads(record), ports).await
+}
+
+fn changed_workloads(record: &Record) -> BTreeSet<ObjectRef> {
+    record
+        .changes
+        .iter()
+        .map(|change| ObjectRef::new(&change.kind, &record.namespace, &change.name))
+        .collect()
+}
+
+/// The result of one health check of the updated application's namespace.
+struct Look {
+    now: Observation,
+    survey: Survey,
+    /// The faults (observed problems) that count against the watched images.
+    sample: Sample,
+    /// The texts of the application's other faults.
+    earlier_faults: Vec<String>,
+}
+
+/// Checks the health of the updated application's namespace once. A fault counts against the images of `version` if its
+/// port or workload worked before the update or, on the new images, if its workload was changed.
+async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<Look> {
     let scope = Scope::new(Some(&record.namespace), Depth::Ports);
     let now = Observation::make_again(api, &scope, &record.baseline.ports).await?;
 
@@ -109,6 +153,10 @@ async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<(Su
     let mut earlier_faults = Vec::new();
     for (application, verdict) in now.verdicts() {
         for fault in verdict.faults.iter().filter(|fault| fault.state != State::Unfinished) {
+            if version == Version::New && is_new_login(fault, &record.baseline.ports) {
+                continue;
+            }
+
             let workload = application.workloads.iter().find(|workload| workload.object == fault.object);
             let counts = match &fault.port {
                 Some(port) => record.baseline.includes(port),
@@ -125,7 +173,8 @@ async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<(Su
 
     sample.look_for_rest(api, &record.namespace, &now).await;
 
-    let survey = Survey { objects: now.objects, listing: now.listing, ..Survey::default() }.complete()?;
+    let survey = Survey { objects: now.objects.clone(), listing: now.listing.clone(), ..Survey::default() }
+        .complete()?;
     for workload in survey.workloads().filter(|workload| is_watched(workload, record, version)) {
         let changes = Vec::from_iter(record.changes.iter().filter(|change| change.is_of(workload)));
         sample.follow(workload, !changes.is_empty());
@@ -137,7 +186,11 @@ async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<(Su
     {
         bail!("{}", fault.text);
     }
-    Ok((survey, sample, earlier_faults))
+
+    if version == Version::New {
+        sample.follow_release(&now, &changed_workloads(record), &record.baseline.ports);
+    }
+    Ok(Look { now, survey, sample, earlier_faults })
 }
 
 fn is_watched(workload: &Workload, record: &Record, version: Version) -> bool {
@@ -171,18 +224,29 @@ fn pending_change(
     Some(Fault::new(State::NotReady, &workload.object, format!("{} {text}", workload.object)))
 }
 
-/// Whether the pod's container has the change's image of `version`. Compares only the digests, because a webhook may
-/// give a pod the name of a mirror.
-fn runs(pod: &Pod, change: &Change, version: Version) -> bool {
+/// Whether the pod's container has the change's image of `version`. Compares only the digests or, without a digest, the
+/// last part of the names, because a webhook may give a pod the name of a mirror.
+pub fn runs(pod: &Pod, change: &Change, version: Version) -> bool {
     let container = pod.spec.as_ref().and_then(|spec| find_container(spec, &change.container));
-    container.and_then(|container| digest_in(container.image.as_deref()?)) == digest_in(version.image(change))
+    let Some(image) = container.and_then(|container| container.image.as_deref()) else { return false };
+
+    let wanted = version.image(change);
+    match digest_in(wanted) {
+        Some(digest) => digest_in(image) == Some(digest),
+        None => image.rsplit('/').next() == wanted.rsplit('/').next(),
+    }
 }
 
-/// Returns the lines that tell the user why the application fails on its images: the texts of `faults`, the problems
-/// that the health check has observed, followed by the diagnosis of `isopod why` for the failing workloads. It has to
-/// run while their pods still exist.
-async fn explain(api: &JsonApi, faults: Vec<Fault>) -> Vec<String> {
+/// Returns the outcome of a `watch` that has ended with `faults`, the problems that the health check has observed. Their
+/// texts are followed by the diagnosis of `isopod why`, which has to run while the failing pods still exist.
+async fn after_faults(api: &JsonApi, watch: &Watch, faults: Vec<Fault>) -> Outcome {
     let mut lines: Vec<String> = faults.iter().map(|fault| fault.text.clone()).collect();
+    if let Some(work) = watch.unfinished_work() {
+        lines.push(work);
+        return Outcome::Undecided(lines);
+    }
+
+    lines.extend(watch.timeout_note());
     lines.extend(why::explain(api.clone(), faults).await);
-    lines
+    Outcome::Fails(lines)
 }

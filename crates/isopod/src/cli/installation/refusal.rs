@@ -25,7 +25,10 @@ impl Installation {
     /// The error to show for a command that has failed with `error`.
     pub fn explain(&self, error: Error, works_on: WorksOn, user: &UserFiles) -> Error {
         tracing::debug!(?works_on, "the command has failed: {error:#}");
-        if !self.is_local() || (works_on == WorksOn::ServersKubeconfig && self.choice.is_ok()) {
+        if terminal::Undecided::is_cause_of(&error)
+            || !self.is_local()
+            || (works_on == WorksOn::ServersKubeconfig && self.choice.is_ok())
+        {
             return error;
         }
         if self.is_closed_to_user() {

@@ -64,6 +64,7 @@ async fn collect(
     if let Some(instance) = observed.newest(&container.name) {
         sources.container_id.clone_from(&instance.id);
         sources.container = document(&deps.cri.container_details(&instance.id).await?.info);
+        sources.started_at = instance.started_at;
         sources.memory_cgroup = deps.cgroups.container_dir("memory", pod, &instance.id);
         sources.cpu_cgroup = deps.cgroups.container_dir("cpu", pod, &instance.id);
         sources.logs.push(instance.log_path.clone().into());

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::release::{Footprint, Images};
 use crate::object_ref::{ObjectRef, annotation, label};
 use crate::verdict::{Fault, IGNORE, Observation, Port, Reply, State, WorkingPorts, ignores};
 use crate::workload::{Readiness, Workload};
@@ -16,7 +17,7 @@ pub enum Promise {
     Recovers,
     /// Each workload that the command starts or replaces must answer (be ready, and serve its page if it has one), and
     /// so must each workload that answered before. CronJobs are exempt, as are workloads that are restored from a
-    /// backup in which they were failing.
+    /// backup in which they were failing. If the command changes an image, the outcome may be undecided.
     Answers,
     /// Only the workloads that answered (were ready and had no fault) before the command must still answer. This suits
     /// a move, which repairs nothing, and an isolated copy, which may be unable to run.
@@ -30,6 +31,9 @@ pub enum Promise {
 #[derive(Default)]
 pub(super) struct Baseline {
     pub ports: WorkingPorts,
+    pub images: Images,
+    /// Empty unless the command promises [`Promise::Answers`].
+    pub footprint: Footprint,
     /// The names of the API resource types that could not be listed before the command.
     pub unread: BTreeSet<String>,
     workloads: BTreeMap<ObjectRef, Workload>,
@@ -47,6 +51,8 @@ impl Baseline {
 
         Baseline {
             ports: observation.ports().collect(),
+            images: Images::new(observation),
+            footprint: Footprint::default(),
             unread: observation.listing.unread.iter().map(|unread| unread.resource.clone()).collect(),
             workloads: workloads.map(|workload| (workload.object.clone(), workload.clone())).collect(),
             failing: faults.map(|fault| fault.object.clone()).collect(),

@@ -25,6 +25,8 @@ pub(super) struct Demands {
     pub is_unchanged: bool,
     /// Whether the check skips the search for the causes of a failure, and leaves it to the caller.
     pub omits_causes: bool,
+    /// Whether a new login, another front page or unused data after a change of images is no reason for doubt.
+    pub accepts_release: bool,
 }
 
 impl Demands {

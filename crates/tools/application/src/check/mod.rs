@@ -4,12 +4,14 @@
 //! Code that stops or replaces pods takes a [`Check`] as an argument, and only [`Check::around`] provides one. The
 //! check observes each namespace before its first change, and afterwards waits until the applications answer.
 //! `comparison` decides which faults fail the command, `watch` how long to wait, and `report` which lines to print.
-//! `demands` has the conditions that a command adds to its [`Promise`].
+//! `demands` has the conditions that a command adds to its [`Promise`]. `release` has the rules for a command that
+//! changes images, whose outcome may be undecided.
 
 pub mod answered;
 mod causes;
 mod comparison;
 mod demands;
+mod release;
 mod report;
 mod resources;
 mod rest;
@@ -32,16 +34,21 @@ pub use self::causes::{Explainer, explain_with};
 use self::comparison::Baseline;
 pub use self::comparison::Promise;
 use self::demands::Demands;
+pub use self::release::{Footprint, Thoroughness, is_new_login};
 use self::report::Report;
 pub use self::resources::ReadyResource;
 pub use self::watch::{Sample, Watch};
 use crate::data::Storage;
+use crate::model::Application;
 use crate::object_ref::ObjectRef;
-use crate::verdict::{Depth, Observation, Scope};
+use crate::verdict::{Depth, Fault, Observation, Scope, State};
 
 /// How long a command waits for applications to answer, unless the user gives `--wait-timeout`. It is long because a
 /// database has to stop, and may then take long to start.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a command waits in all for a release that is working, such as on a migration, unless the user gives
+/// `--wait-timeout`.
+pub const WORK_LIMIT: Duration = Duration::from_secs(3600);
 /// How long the health check waits for a workload that the command has started, when the wait cannot fail the command:
 /// the workload has a tolerated fault, or has not opened its HTTP port yet. `--wait-timeout` replaces this time in the
 /// first case, and can only shorten it in the second.
@@ -90,6 +97,9 @@ impl Check {
     /// Runs `work`, waits for the applications in the namespaces that it has added with [`Check::cover`], and fails
     /// unless they are as healthy as `promise` demands. `timeout` is the user's `--wait-timeout`. If `work` fails,
     /// nothing is checked.
+    ///
+    /// If `work` changes an image under [`Promise::Answers`], the error is [`terminal::Undecided`] when the release is
+    /// still working at the end of the wait, or differs from the old version in a way that only its owner can judge.
     pub async fn around<T>(
         api: &JsonApi,
         promise: Promise,
@@ -153,9 +163,16 @@ impl Check {
 
         let baseline = match observed {
             Err(error) if error.code() == Some(403) => None,
-            observed => Some(Baseline::new(
-                &observed.with_context(|| format!("observe the applications in {namespace}"))?,
-            )),
+            observed => {
+                let now = observed.with_context(|| format!("observe the applications in {namespace}"))?;
+                let mut baseline = Baseline::new(&now);
+                if self.promise == Promise::Answers && !self.demands.borrow().accepts_release {
+                    let applications: Vec<&Application> = now.listing.applications.iter().collect();
+                    let taking = Footprint::take(&self.api, &now, &applications, Thoroughness::Glance);
+                    baseline.footprint = Box::pin(taking).await;
+                }
+                Some(baseline)
+            }
         };
         self.baselines.borrow_mut().insert(namespace.to_owned(), baseline);
         Ok(())
@@ -198,6 +215,42 @@ impl Check {
     /// Turns off the search for the causes of a failed check, which runs commands in pods.
     pub fn omit_causes(&self) {
         self.demands.borrow_mut().omits_causes = true;
+    }
+
+    /// Accepts a release that asks for a login, has another front page or leaves data unused. This is for a command that
+    /// judges these changes itself.
+    pub fn accept_release(&self) {
+        self.demands.borrow_mut().accepts_release = true;
+    }
+
+    /// Starts the clock for a command that waits for workloads by itself, with [`Check::follow_work`].
+    pub fn watch(&self) -> Watch {
+        Watch::new(self.timeout.filter(|timeout| !timeout.is_zero()), STEADY_FOR)
+    }
+
+    /// Looks for some seconds whether a release is working while the command waits for the workloads `awaited`, and
+    /// records that in `watch`. Returns at once if the command has changed no image in their namespace.
+    pub async fn follow_work(&self, watch: &mut Watch, awaited: &[ObjectRef]) {
+        let Some(first) = awaited.first().filter(|_| self.promise == Promise::Answers) else { return };
+        let scope = Scope::new(Some(&first.namespace), Depth::Objects);
+        let Ok(now) = Box::pin(Observation::make(&self.api, &scope)).await else { return };
+
+        let mut sample = Sample::default();
+        sample
+            .faults
+            .extend(awaited.iter().map(|workload| Fault::new(State::NotReady, workload, String::new())));
+        {
+            let baselines = self.baselines.borrow();
+            let Some(Some(before)) = baselines.get(&first.namespace) else { return };
+            let changed = before.images.changed(&now);
+            if changed.is_empty() {
+                return;
+            }
+            sample.follow_release(&now, &changed, &before.ports);
+        }
+
+        watch.adopt_subjects(&mut sample);
+        Box::pin(watch.pause(&self.api)).await;
     }
 
     pub fn promise(&self) -> Promise {
@@ -252,15 +305,42 @@ impl Check {
             .await
             .context("the change is made, but its outcome could not be checked")?;
         let omits_causes = self.demands.borrow().omits_causes;
-        report.has_printed_causes = !omits_causes && causes::print(&self.api, &report.sample.faults).await;
+        if report.sample.faults.is_empty() && !self.demands.borrow().accepts_release {
+            report.doubts = self.doubts(&report, &baselines).await;
+        }
+        report.has_printed_causes = !omits_causes
+            && report.doubts.is_empty()
+            && causes::print(&self.api, &report.sample.faults).await;
 
         let mut undo_commands = Vec::new();
-        if report.sample.faults.is_empty() {
+        if report.sample.faults.is_empty() && report.doubts.is_empty() {
             join_all(report.answering().map(|application| answered::record(&self.api, application))).await;
         } else {
-            undo_commands.extend(join_all(self.undo_commands.take()).await.into_iter().flatten());
+            undo_commands = self.find_undo_commands().await;
         }
         report.print(self.remedies.take(), undo_commands)
+    }
+
+    /// Returns the error for a command that ends here, and keeps a release although it has this `doubt` about it.
+    pub async fn undecided(&self, doubt: String) -> anyhow::Error {
+        report::undecided(vec![doubt], self.find_undo_commands().await)
+    }
+
+    async fn find_undo_commands(&self) -> Vec<String> {
+        join_all(self.undo_commands.take()).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the differences between the applications with new images and their old versions that only their owner can
+    /// judge.
+    async fn doubts(&self, report: &Report, baselines: &BTreeMap<String, Baseline>) -> Vec<String> {
+        let mut doubts = Vec::new();
+        for (namespace, now) in &report.observations {
+            let Baseline { footprint, ports, .. } = &baselines[namespace];
+            let applications: Vec<&Application> =
+                now.listing.applications.iter().filter(|own| report.has_release_of(own)).collect();
+            doubts.extend(footprint.doubts(&self.api, now, &applications, &report.release, ports).await);
+        }
+        doubts
     }
 
     async fn reason_to_skip(&self) -> Option<&'static str> {
@@ -273,7 +353,7 @@ impl Check {
     }
 
     async fn wait(&self, baselines: &BTreeMap<String, Baseline>) -> Result<Report> {
-        let mut watch = Watch::new(self.timeout(), STEADY_FOR);
+        let mut watch = self.watch();
         watch.is_unchanged = self.demands.borrow().is_unchanged;
         let mut has_explained = false;
 
@@ -295,11 +375,13 @@ impl Check {
                     let lasting = watch.decide(std::mem::take(&mut report.sample));
                     if let Some(lasting) = lasting.filter(|faults| !faults.is_empty() || !is_pending) {
                         report.sample.faults = lasting;
+                        report.doubts.extend(watch.unfinished_work());
+                        report.timeout_note = watch.timeout_note();
                         return Ok(report);
                     }
                 }
             }
-            watch.pause().await;
+            watch.pause(&self.api).await;
         }
     }
 
@@ -360,6 +442,10 @@ impl Check {
 
             report.add(self.promise, baseline, &now, &demands, &returned);
             report.sample.look_for_rest(&self.api, namespace, &now).await;
+            if now.listing.applications.iter().any(|application| report.has_release_of(application)) {
+                report.sample.follow_release(&now, &report.release, &baseline.ports);
+                report.observations.push((namespace.clone(), now));
+            }
         }
         Ok(report)
     }

@@ -1,16 +1,20 @@
 //! Collects the state in which a command has left the applications, and prints the command's last lines.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, bail};
 use serde_json::Value;
-use terminal::{command, note, print_line};
+use terminal::{Undecided, command, note, print_line};
 
 use super::comparison::{Baseline, Promise};
 use super::demands::Demands;
+use super::release::is_new_login;
 use super::resources::ReadyResource;
 use super::watch::Sample;
 use crate::advice;
 use crate::browser::Standing;
 use crate::model::Application;
+use crate::object_ref::ObjectRef;
 use crate::verdict::{Fault, Observation, Port, Reply, State, Verdict};
 use crate::workload::Workload;
 
@@ -32,6 +36,14 @@ pub(super) struct Report {
     pub has_earlier_fault: bool,
     /// Whether the causes of the faults in `sample` have been printed already.
     pub has_printed_causes: bool,
+    /// The workloads to which the command has given other images. Empty unless it promises [`Promise::Answers`].
+    pub release: BTreeSet<ObjectRef>,
+    /// The observations that have a workload of `release`, by their namespace.
+    pub observations: Vec<(String, Observation)>,
+    /// The reasons why the outcome is undecided, each as a sentence.
+    pub doubts: Vec<String>,
+    /// A sentence for the user, if the wait has run out of time.
+    pub timeout_note: Option<String>,
     entries: Vec<Entry>,
     /// For each custom resource that the command has recreated and that is not ready again, the reason.
     unready_resources: Vec<Fault>,
@@ -88,6 +100,9 @@ impl Report {
         let mut workloads = now.verdicts().flat_map(|(application, _)| &application.workloads);
         let is_unchanged = !workloads.any(|workload| before.is_touched(workload));
         let namespace = Namespace { promise, before, now, demands, returned, is_unchanged };
+        if promise == Promise::Answers {
+            self.release.extend(before.images.changed(now));
+        }
 
         for (application, verdict) in now.verdicts() {
             self.has_applications = true;
@@ -104,8 +119,21 @@ impl Report {
         }
     }
 
+    /// Whether the command has given the application other images.
+    pub fn has_release_of(&self, application: &Application) -> bool {
+        application.workloads.iter().any(|workload| self.release.contains(&workload.object))
+    }
+
     fn add_application(&mut self, namespace: &Namespace<'_>, application: &Application, verdict: &Verdict) {
         let before = namespace.before;
+        let mut verdict = verdict.clone();
+        if self.has_release_of(application) {
+            verdict.faults.retain(|fault| !is_new_login(fault, &before.ports));
+            if let (State::FailsWith(status), []) = (verdict.state, &verdict.faults[..]) {
+                verdict.state = State::Answers(status);
+            }
+        }
+
         let is_named = namespace.demands.named.contains(&application.object());
 
         let mut is_touched = is_named;
@@ -191,8 +219,12 @@ impl Report {
     /// Prints a line for each application that the command has changed or that is failing. Fails if `sample` has
     /// faults, which are those that break the command's promise. The error then gives the next steps: the advice on
     /// completing the change (`remedies`) and, if a failing application did not fail before, on undoing it
-    /// (`undo_commands`). Otherwise returns whether all changed applications work.
+    /// (`undo_commands`). Fails with [`Undecided`] if there are `doubts`. Otherwise returns whether all changed applications work.
     pub fn print(mut self, remedies: Vec<String>, undo_commands: Vec<String>) -> Result<bool> {
+        if !self.doubts.is_empty() {
+            return Err(undecided(self.doubts, undo_commands));
+        }
+
         let mut failed = Vec::new();
         for entry in &mut self.entries {
             let lasting = self.sample.faults.iter().find(|fault| entry.application.contains(&fault.object));
@@ -226,6 +258,7 @@ impl Report {
         if !self.sample.faults.is_empty() {
             let mut lines: Vec<String> = failed.iter().map(|entry| entry.describe()).collect();
             lines.extend(failed_resources.iter().map(|fault| fault.text.clone()));
+            lines.extend(self.timeout_note);
             lines.extend(remedies);
             lines.extend(
                 undo_commands.into_iter().filter(|_| failed.iter().any(|entry| !entry.failed_before)),
@@ -289,6 +322,13 @@ impl Entry {
             None => advise_why(&self.application.namespace, &self.application.name, has_printed_causes),
         }
     }
+}
+
+/// Returns the error of a command that keeps a release although it has these `doubts` about it.
+pub(super) fn undecided(doubts: Vec<String>, undo_commands: Vec<String>) -> anyhow::Error {
+    let lines = [doubts, undo_commands].concat().join("\n");
+    Undecided(format!("the new release is kept, but the outcome is undecided. Please check it\n{lines}"))
+        .into()
 }
 
 /// Returns a sentence that advises the `isopod why` command for an application or an object. `subject` is its name. If

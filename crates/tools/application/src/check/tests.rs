@@ -52,6 +52,31 @@ fn a_command_fails_for_what_it_has_broken_or_has_promised_to_repair() {
 }
 
 #[test]
+fn a_new_login_is_a_failure_unless_the_command_has_changed_an_image() {
+    let with_image = |site: Site, image: &str| {
+        site.with(|site| site.deployment["spec"]["template"]["spec"]["containers"][0]["image"] = image.into())
+    };
+    let before = baseline(&with_image(answering(200), "app:1"));
+
+    for (status, image, fails) in
+        [(401, "app:2", false), (403, "app:2", false), (404, "app:2", true), (401, "app:1", true)]
+    {
+        let report = compare(Promise::Answers, &before, &with_image(restarted(status), image), true);
+        assert_eq!(!report.sample.faults.is_empty(), fails, "{status} {image}");
+    }
+}
+
+#[test]
+fn a_doubt_makes_the_outcome_undecided_and_offers_the_undo() {
+    let mut report = compare(Promise::Answers, &baseline(&answering(200)), &restarted(200), true);
+    report.doubts.push("DOUBT".into());
+
+    let error = report.print(Vec::new(), vec!["WAY BACK".into()]).unwrap_err();
+    assert_eq!(terminal::exit_status(&error), 3);
+    assert!(error.to_string().ends_with("\nDOUBT\nWAY BACK"), "{error}");
+}
+
+#[test]
 fn a_failure_names_the_fault_and_the_next_steps_in_order() {
     let error = end(Promise::Answers, &baseline(&answering(200)), &restarted(500), true).unwrap_err();
 

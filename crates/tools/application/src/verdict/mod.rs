@@ -16,6 +16,7 @@ mod sites;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unfinished;
+mod visit;
 
 use std::fmt;
 
@@ -23,6 +24,7 @@ pub use self::observation::{Depth, Observation, Scope};
 pub use self::ports::{Detour, Port, Reply, WorkingPorts};
 pub use self::requests::pod_report;
 pub use self::unfinished::Unfinished;
+pub(crate) use self::visit::PodPage;
 use crate::browser::Standing;
 use crate::deployer::DeployerKind;
 use crate::model::Application;

@@ -209,6 +209,16 @@ impl WorkingPorts {
         port.page_keys().find_map(|key| self.statuses.get(&key).copied())
     }
 
+    /// Returns the number and the URL of a port on which the workload answered in HTTP before the change.
+    pub(crate) fn page_of(&self, workload: &ObjectRef) -> Option<(u16, Url)> {
+        let prefix = format!("{workload}:");
+        let port = self.pages.iter().find_map(|key| key.strip_prefix(&prefix))?;
+        match port.split_once(' ') {
+            Some((number, url)) => number.parse().ok().zip(Url::parse(url)),
+            None => port.parse().ok().zip(Url::parse(&format!("http://localhost:{port}/"))),
+        }
+    }
+
     /// Whether the port answered in HTTP before the change.
     pub(super) fn had_page(&self, port: &Port) -> bool {
         port.url.is_some() && self.pages.contains(&port.key()) || self.good_status(port).is_some()

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use application::Workload;
+use anyhow::{Result, anyhow, bail};
 use application::check::Check;
+use application::{ObjectRef, Workload};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::changes::POLL_INTERVAL;
@@ -67,6 +67,8 @@ impl Change {
 struct Progress {
     state: State,
     since: Instant,
+    /// When the service was applied, or a release was last seen working while the service was not healthy.
+    last_work: Instant,
     restarts: i32,
     change: Change,
 }
@@ -76,7 +78,7 @@ type Started<'a> = BTreeMap<&'a str, Progress>;
 impl Rollout<'_> {
     /// Calls `act` with each member's index, and with whether a dependency demands its restart.
     pub async fn run(&self, act: impl AsyncFn(usize, bool) -> Result<Change>) -> Result<()> {
-        let begun = Instant::now();
+        let mut watch = self.check.watch();
         let mut started = Started::new();
         loop {
             self.observe(&mut started).await?;
@@ -91,7 +93,13 @@ impl Rollout<'_> {
                     (self.report)(&format!("{}: {}", member.service, change.word()));
                     started.insert(
                         member.service,
-                        Progress { state: State::Starting, since: Instant::now(), restarts: 0, change },
+                        Progress {
+                            state: State::Starting,
+                            since: Instant::now(),
+                            last_work: Instant::now(),
+                            restarts: 0,
+                            change,
+                        },
                     );
                 }
             }
@@ -111,13 +119,40 @@ impl Rollout<'_> {
                         .and_then(|name| started.get(name))
                         .is_some_and(|other| other.state == State::Ready)
                 });
-            if is_settled && !may_advance || begun.elapsed() > self.check.timeout() {
+            if is_settled && !may_advance {
                 return self.conclude(&started).await;
             }
+            if let Some(doubt) = watch.unfinished_work() {
+                let doubt = format!("{doubt}\nWhat has started keeps running; up continues from here");
+                return Err(self.check.undecided(doubt).await);
+            }
+            if let Some(note) = watch.timeout_note() {
+                return self.conclude(&started).await.map_err(|error| anyhow!("{error}\n{note}"));
+            }
+
             if started.len() == count {
+                self.check.follow_work(&mut watch, &self.slow_workloads(&started)).await;
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            // A health check that fails during a migration does not use up the service's time.
+            for progress in
+                started.values_mut().filter(|own| own.state == State::Running && watch.is_working())
+            {
+                progress.last_work = Instant::now();
+            }
         }
+    }
+
+    /// The workloads that have been starting for a while, or running as a Job.
+    fn slow_workloads(&self, started: &Started<'_>) -> Vec<ObjectRef> {
+        let slow = self.members.iter().filter(|member| {
+            started.get(member.service).is_some_and(|progress| {
+                let is_pending = matches!(progress.state, State::Starting | State::Running)
+                    || progress.state == State::Ready && member.workload.object.kind == "Job";
+                is_pending && progress.since.elapsed() > SETTLING_TIME
+            })
+        });
+        slow.map(|member| member.workload.object.clone()).collect()
     }
 
     /// A dependency whose condition is not met.
@@ -136,7 +171,8 @@ impl Rollout<'_> {
         for member in &self.members {
             let Some(progress) = started.get_mut(member.service) else { continue };
             let workload = workloads.iter().find(|workload| workload.object == member.workload.object);
-            let is_overdue = progress.since.elapsed().saturating_sub(REPORTING_TIME) > member.health_timeout;
+            let waited = progress.since.max(progress.last_work).elapsed();
+            let is_overdue = waited.saturating_sub(REPORTING_TIME) > member.health_timeout;
             let state = match (
                 progress.state,
                 workload.map_or(State::Failed, |workload| state::of_workload(workload, &pods)),

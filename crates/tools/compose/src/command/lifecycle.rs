@@ -133,7 +133,7 @@ impl Deployed {
         }
         ensure!(!workloads.is_empty(), "the project has no container. Start it with isopod compose up");
 
-        let timeout = patience.wait_timeout;
+        let timeout = patience.wait_timeout.unwrap_or(DEFAULT_TIMEOUT);
         let members = workloads.iter().map(|workload| {
             let service = service_of(workload);
             let dependencies = self.project.services[service].depends_on.clone();
@@ -148,7 +148,7 @@ impl Deployed {
             let rollout = Rollout { namespace: &self.namespace, members: members.collect(), check, report };
             rollout.run(async |index, _| act(&workloads[index]).await).await
         };
-        Ok(self.namespace.change_checked(Promise::Answers, Some(timeout), work).await?.all_answer)
+        Ok(self.namespace.change_checked(Promise::Answers, patience.wait_timeout, work).await?.all_answer)
     }
 }
 
@@ -232,7 +232,7 @@ pub async fn restart(api: &JsonApi, plan: &application::restart::Restart) -> Res
     let chosen = selection::named(&deployed.project, &[])?;
 
     let restart = async |workload: &Workload| power::restart(&deployed.namespace, workload, None).await;
-    deployed.roll_out(&[], &chosen, &Patience { wait_timeout: DEFAULT_TIMEOUT }, restart).await
+    deployed.roll_out(&[], &chosen, &Patience { wait_timeout: None }, restart).await
 }
 
 impl Kill {

@@ -110,8 +110,9 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct Patience {
     /// How long to wait for the services, such as 10m; a bare number means seconds, and 0 skips the check of their pages
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = seconds_or_duration)]
-    wait_timeout: Duration,
+    /// [default: 5m, or up to 1h while a new image is working]
+    #[arg(long, value_name = "DURATION", value_parser = seconds_or_duration)]
+    wait_timeout: Option<Duration>,
 }
 
 /// Compose itself takes a number of seconds.

@@ -111,7 +111,7 @@ impl Run {
         };
         let mut prepared = request.prepare(machine).await?;
 
-        let timeout = self.patience.wait_timeout;
+        let timeout = self.patience.wait_timeout.unwrap_or(application::check::DEFAULT_TIMEOUT);
         let one_off = OneOff {
             name: &name,
             service,

@@ -137,7 +137,7 @@ impl UpFlags {
             prepared.with_undo_command(&up, up.run(check).await).await
         };
         let promise = if self.no_start { Promise::Warns } else { Promise::Answers };
-        prepared.namespace.change(promise, Some(self.patience.wait_timeout), work).await?;
+        prepared.namespace.change(promise, self.patience.wait_timeout, work).await?;
 
         if let Some((runtime, node)) = prepared.runtime.as_ref().zip(prepared.facts.settings.node.as_deref())
             && let Err(error) =
@@ -214,6 +214,11 @@ impl<R> Prepared<R> {
 
     async fn with_undo_command(&self, up: &Up<'_>, outcome: Result<()>) -> Result<()> {
         let Err(error) = outcome else { return Ok(()) };
+        // An undecided outcome has its undo command already, and must keep its exit status.
+        if terminal::Undecided::is_cause_of(&error) {
+            return Err(error);
+        }
+
         match self.undo_command(up).await {
             Some(sentence) => Err(anyhow!("{error:#}\n{sentence}")),
             None => Err(error),

@@ -199,7 +199,7 @@ async fn restart_in_turn(
 /// Waits until a workload is ready, and fails after `timeout`. The application's front page (its answer over HTTP) is
 /// not tested, because that may fail until the application's last pod has the new values.
 async fn await_readiness(api: &JsonApi, workload: &Value, timeout: Duration) -> Result<(), Failure> {
-    let mut watch = Watch::new(timeout, STEADY_FOR);
+    let mut watch = Watch::new(Some(timeout), STEADY_FOR);
     loop {
         let live = Workload::decode(&api.live(workload).await?.ok_or(Failure::Changed)?)?;
         let mut sample = Sample::default();

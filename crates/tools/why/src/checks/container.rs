@@ -112,12 +112,15 @@ impl Container<'_> {
         if state.has("running") {
             let running = facts.since(state, "running.startedAt");
             let lasted = run_time(last);
-            let is_looping = self.status.int("restartCount") >= 2
+            // Programs often crash twice while their database starts, so a ready container gets more credit.
+            let (restarts_min, margin) =
+                if self.status.flag("ready") { (3, PATIENCE / 2) } else { (2, PATIENCE) };
+            let is_looping = self.status.int("restartCount") >= restarts_min
                 && last["reason"] != "Unknown"
                 && !ended_in_earlier_sandbox(self.pod, last)
                 && !self.is_shift(last)
                 && !pod::is_interactive(self.pod)
-                && lasted.is_some_and(|lasted| lasted < STABLE && running < lasted + PATIENCE);
+                && lasted.is_some_and(|lasted| lasted < STABLE && running < lasted + margin);
             return match self.status.flag("ready") {
                 _ if is_looping => self.ended(chain, source()?, last, true),
                 true => self.is_alive(chain),

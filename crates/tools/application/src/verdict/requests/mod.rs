@@ -147,7 +147,24 @@ impl Transport for ThroughPod<'_> {
 
     async fn get(&self, url: &Url, cookie: &str, limit: Duration) -> Result<Head, Reply> {
         let Port { workload, pod, number, .. } = self.port;
-        let pods = kube::Api::<Pod>::namespaced(self.examiner.api.kube().clone(), &workload.namespace);
+        let port = PodPort { api: self.examiner.api, namespace: &workload.namespace, pod, number: *number };
+        port.get(url, cookie, limit).await
+    }
+}
+
+/// A port of a pod, which the API server's port forwarding reaches.
+pub(super) struct PodPort<'a> {
+    pub api: &'a JsonApi,
+    pub namespace: &'a str,
+    pub pod: &'a str,
+    pub number: u16,
+}
+
+impl PodPort<'_> {
+    /// Sends one request, as [`Transport::get`] does.
+    pub async fn get(&self, url: &Url, cookie: &str, limit: Duration) -> Result<Head, Reply> {
+        let PodPort { api, namespace, pod, number } = self;
+        let pods = kube::Api::<Pod>::namespaced(api.kube().clone(), namespace);
         let Ok(Ok(forwarder)) = timeout(API_TIMEOUT, pods.portforward(pod, &[*number])).await else {
             return Err(Reply::Unknown);
         };
