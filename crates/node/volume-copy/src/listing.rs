@@ -230,7 +230,8 @@ pub enum Change {
 }
 
 impl Change {
-    pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+    /// Servers store this encoding too.
+    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         match self {
             Change::Put(record) => out.write_all(b"+").and_then(|()| record.write(out)),
             Change::Remove(path) => out.write_all(b"-").and_then(|()| write_bytes(out, path)),
@@ -238,7 +239,7 @@ impl Change {
         }
     }
 
-    pub(crate) fn read(input: &mut impl Read) -> io::Result<Change> {
+    pub fn read(input: &mut impl Read) -> io::Result<Change> {
         Ok(match read_tag(input)? {
             b'+' => Change::Put(Record { checksum: None, ..Record::read(input)? }),
             b'-' => Change::Remove(read_path(input)?),

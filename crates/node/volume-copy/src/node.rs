@@ -44,6 +44,9 @@ pub trait Node: Sync {
         Ok(self.root().to_owned())
     }
 
+    /// Called when a hold has ended, so that the pods which wait for their volumes try again at once.
+    fn retry_waiting_pods(&self) {}
+
     /// Where a pod has mounted the PersistentVolume of this name. Fails if that mount is dead.
     fn mount_of(&self, _volume: &str) -> io::Result<Option<PathBuf>> {
         Ok(None)

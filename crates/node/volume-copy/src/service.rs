@@ -135,6 +135,7 @@ impl Session<'_> {
             }
             Message::Hold { path, hold } => {
                 awaited::set(&self.node.awaited_path_records(), &path, hold)?;
+                self.node.retry_waiting_pods();
                 self.connection.send(&Message::End(Report::default()))?;
             }
             Message::Guard { path, is_guarded } => {
@@ -175,6 +176,7 @@ impl Session<'_> {
                 // Once begun, it goes on without the user's command, because pods wait for its end.
                 let proceed = &|| proceed().or(Ok(()));
                 let displaced = bring_back::run(self.node, &request, self.locate(&request.place)?, proceed)?;
+                self.node.retry_waiting_pods();
                 self.connection.send(&Message::Replaced(displaced))?;
             }
             Message::EraseReplaced { name } => {

@@ -12,7 +12,7 @@ use crate::checksums;
 use crate::client::Conversation;
 use crate::content::{self, Checksum, Contents, Outcome, Piece, Sink};
 use crate::exclusions::Exclusions;
-use crate::listing::{Change, Listing, Record, shown};
+use crate::listing::{Change, Listing, ROOT, Record, shown};
 use crate::protocol::{
     ArchiveReader, BATCH_FILES_MAX, Connection, DataLocation, Message, Report, unexpected,
 };
@@ -75,6 +75,21 @@ impl Source {
         receive_changes(&self.conversation, listings)
     }
 
+    /// Like [`Source::capture`] without copies, but returns the changes of each of the `roots` instead of applying them.
+    /// While the node's watch works, this takes no time for unchanged files.
+    pub fn capture_changes(&self, roots: usize) -> io::Result<(Vec<Vec<Change>>, Report)> {
+        self.conversation.send(&Message::Capture { copies: false })?;
+
+        let mut changes = Vec::from_iter((0..roots).map(|_| Vec::new()));
+        let report = receive_each(&self.conversation, vec![0; roots], |root, change| {
+            if matches!(&change, Change::Remove(path) if path == ROOT) {
+                changes[root].clear();
+            }
+            changes[root].push(change);
+        })?;
+        Ok((changes, report))
+    }
+
     /// Says that the captured files are safe, so that the post hooks run if they have had to wait. Returns why a file
     /// that changed got no copy, if one did not.
     pub fn release(&self, report: &mut Report) -> io::Result<Option<String>> {
@@ -118,28 +133,37 @@ pub fn explain_torn(path: &[u8], outcome: Outcome, uncopied: Option<String>) -> 
 
 pub(crate) fn receive_changes(connection: &Connection, listings: &mut [Listing]) -> io::Result<Report> {
     let memory_of = |listing: &Listing| listing.records.iter().map(Record::memory).sum();
-    let mut memory: Vec<usize> = listings.iter().map(memory_of).collect();
+    let memory = listings.iter().map(memory_of).collect();
 
+    let report = receive_each(connection, memory, |root, change| listings[root].apply(change))?;
+    listings.iter_mut().try_for_each(Listing::settle)?;
+    Ok(report)
+}
+
+/// Passes each change to `keep`, with the number of its root. `memory` has the bytes that each root takes so far.
+fn receive_each(
+    connection: &Connection,
+    mut memory: Vec<usize>,
+    mut keep: impl FnMut(usize, Change),
+) -> io::Result<Report> {
     let mut input = connection.buffered_reader();
     while !input.fill_buf()?.is_empty() {
         let root: usize = read_number(&mut input)?;
-        let listing = listings.get_mut(root).ok_or_else(unexpected)?;
+        let used = memory.get_mut(root).ok_or_else(unexpected)?;
         let change = Change::read(&mut input)?;
         match &change {
-            Change::Put(record) => memory[root] += record.memory(),
-            Change::Remove(path) if path == crate::listing::ROOT => memory[root] = 0,
-            Change::Remove(path) => memory[root] += size_of::<Record>() + path.len(),
-            Change::Note(_) => {}
+            Change::Put(record) => *used += record.memory(),
+            Change::Remove(path) if path == ROOT => *used = 0,
+            Change::Remove(path) => *used += size_of::<Record>() + path.len(),
+            Change::Note(note) => *used += size_of::<Record>() + note.len(),
         }
         if memory.iter().sum::<usize>() > LISTINGS_BYTES_MAX {
             return Err(io::Error::other(
                 "the list of its files exceeds 2 GiB, which is about 8 million files",
             ));
         }
-        listing.apply(change);
+        keep(root, change);
     }
-
-    listings.iter_mut().try_for_each(Listing::settle)?;
     input.get_ref().report().cloned().ok_or_else(unexpected)
 }
 

@@ -2,11 +2,13 @@
 
 mod application;
 mod before_update;
+mod completion;
 mod down_nodes;
 mod expiry;
 mod guard;
 mod images;
 mod places;
+mod remainder;
 mod replaced;
 mod room;
 
@@ -26,8 +28,10 @@ use recovery::say;
 use volume_copy::Images;
 
 pub use self::before_update::{UpdateBackup, Upload};
+pub use self::completion::Completing;
 use self::down_nodes::DownNodes;
 use self::guard::{Guard, has_only_updates};
+pub(crate) use self::remainder::save_remainders;
 pub(crate) use self::replaced::ReplacedFiles;
 use crate::application_data::ApplicationData;
 use crate::catalog::{BROKEN_UPLOADS, Backup, Catalog, MANUAL, UNCOVERED};
@@ -350,6 +354,7 @@ impl<'a> Run<'a> {
             "a restore is unfinished. Repeat its command, isopod backup restore, to complete it"
         );
 
+        save_remainders(self.restic);
         let earlier = self.open_repository(status, options)?;
         if !options.if_due || earlier.0.is_empty() {
             self.warn_of_shared_disk();
@@ -441,11 +446,12 @@ impl<'a> Run<'a> {
     }
 
     fn write_index(&self, is_manual: bool) -> Result<Snapshot> {
-        let mut tags = self.backup.index_tags(&self.index);
-        tags.push(format!("{UNCOVERED}={}", self.uncovered));
-        tags.push(format!("{BROKEN_UPLOADS}={}", self.broken_uploads));
+        let mut tags = vec![
+            format!("{UNCOVERED}={}", self.uncovered),
+            format!("{BROKEN_UPLOADS}={}", self.broken_uploads),
+        ];
         tags.extend(is_manual.then(|| MANUAL.to_owned()));
-        self.restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(&self.index)?)
+        write_index(self.restic, &self.backup, &self.index, tags)
     }
 
     fn read_back(&mut self, stored: &Backup, turn: Option<u64>) {
@@ -572,6 +578,17 @@ impl<'a> Run<'a> {
         );
         Ok(())
     }
+}
+
+/// Saves the `index`, which makes the snapshots of `backup` a backup.
+fn write_index(
+    restic: &Restic,
+    backup: &Backup,
+    index: &Index,
+    further_tags: Vec<String>,
+) -> Result<Snapshot> {
+    let tags = [backup.index_tags(index), further_tags].concat();
+    restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(index)?)
 }
 
 /// Turns the error of the part `what` into a message, so that the backup can go on without that part. Returns the error

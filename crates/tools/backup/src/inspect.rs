@@ -9,6 +9,7 @@ use terminal::size;
 
 use crate::catalog::{Backup, Catalog, LATEST, SINGLE_FILES, State};
 use crate::config::Config;
+use crate::create::save_remainders;
 use crate::files::Files;
 use crate::index::{Content, Index};
 use crate::lineage::Lineage;
@@ -33,6 +34,7 @@ fn select<'a>(catalog: &'a Catalog, api: Option<&Connection>, name: &str) -> Res
 /// Lists all backups, or what one of them holds.
 pub fn list(config: &Config, api: Option<&Connection>, options: &ListOptions) -> Result<()> {
     let restic = Restic::new(config)?;
+    save_remainders(&restic);
     let catalog = Catalog::read(&restic)?;
     if let Some(name) = &options.backup {
         let backup = select(&catalog, api, name)?;
@@ -134,6 +136,7 @@ fn details(backup: &Backup, index: &Index) -> Value {
 pub fn verify(config: &Config, api: Option<&Connection>, name: Option<&str>) -> Result<()> {
     let restic = Restic::new(config)?;
     let _reading = RepositoryUse::read(config)?;
+    save_remainders(&restic);
     let catalog = Catalog::read(&restic)?;
     if let Some(name) = name {
         let backup = select(&catalog, api, name)?;

@@ -57,7 +57,7 @@ pub use abandon::{AbandonOptions, abandon};
 pub use application_data::{ApplicationData, find_application};
 pub use catalog::time_in_name;
 pub use config::{Config, Flags};
-pub use create::{CreateOptions, Server, create};
+pub use create::{Completing, CreateOptions, Server, create};
 pub use delete::{DeleteOptions, delete};
 pub use inspect::{ListOptions, check, list, verify};
 pub use inventory::Objects;

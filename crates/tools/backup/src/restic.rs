@@ -199,6 +199,11 @@ impl Restic {
         self.state_dir.join("trees")
     }
 
+    /// Where the last changes of updates' backups wait until restic has saved them.
+    pub fn remainders_dir(&self) -> PathBuf {
+        self.state_dir.join("remainders")
+    }
+
     /// Checks that the repository has all that its snapshots need, without reading the files' data.
     pub fn check_structure(&self) -> Result<()> {
         if self.run(&["check", "--no-lock"]).is_ok() {

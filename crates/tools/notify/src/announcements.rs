@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::channel::{Channel, RETRY_DELAY_MAX};
-use crate::message::Message;
+use crate::message::{Message, divide};
 
 /// Each key is a Unix time in nanoseconds. Each value is a line with the subject, followed by the text.
 const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/isopod-announcements";
@@ -24,7 +24,8 @@ const AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
 /// Receivers limit bursts.
 const MESSAGES_AT_ONCE: usize = 4;
 
-/// Has a message posted, if the cluster's notifications are on. It leaves the cluster, so it must quote no log.
+/// Has a message posted, if the cluster's notifications are on. It leaves the cluster, so it must quote no log. A
+/// text that is too long for one message becomes several.
 pub async fn announce(api: &JsonApi, subject: &str, text: &str) -> Result<()> {
     let empty =
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "isopod-announcements"}});
@@ -33,7 +34,9 @@ pub async fn announce(api: &JsonApi, subject: &str, text: &str) -> Result<()> {
     let keys = stored["data"].as_object().into_iter().flat_map(Map::keys);
     let mut data: Map<_, _> =
         keys.filter(|key| !is_recent(key)).map(|key| (key.clone(), Value::Null)).collect();
-    data.insert(Timestamp::now().as_nanosecond().to_string(), format!("{subject}\n{text}").into());
+    for (time, part) in (Timestamp::now().as_nanosecond()..).zip(divide(subject, text)) {
+        data.insert(time.to_string(), format!("{subject}\n{part}").into());
+    }
     api.merge_patch(PATH, &json!({"data": data})).await?;
     Ok(())
 }

@@ -9,6 +9,8 @@ const LINES_MAX: usize = 9;
 const TEXT_LENGTH_MAX: usize = 2000;
 /// ntfy makes an attachment of a body of this size.
 const BODY_BYTES_LIMIT: usize = 4096;
+/// The longest name of a node.
+const SENDER_LENGTH_MAX: usize = 253;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Format {
@@ -20,6 +22,33 @@ pub enum Format {
 pub struct Message {
     title: String,
     lines: Vec<String>,
+}
+
+/// Divides the `text` of a message between its lines, so that every receiver gets each part whole from any server.
+pub fn divide(subject: &str, text: &str) -> Vec<String> {
+    let sender = "x".repeat(SENDER_LENGTH_MAX);
+    let is_whole = |lines: &[&str]| {
+        let message = Message::new(&sender, subject, &lines.join("\n"));
+        let formats = [Format::Common, Format::Discord];
+        lines.len() <= LINES_MAX
+            && formats.into_iter().all(|format| fits(&message.body_with(message.lines.len(), format)))
+    };
+
+    let lines: Vec<&str> = text.lines().collect();
+    let mut parts = Vec::new();
+    let mut rest = &lines[..];
+    while !rest.is_empty() || parts.is_empty() {
+        let whole = (1..=rest.len()).take_while(|count| is_whole(&rest[..*count])).last();
+        let (part, later) = rest.split_at(whole.unwrap_or(rest.len().min(1)));
+        parts.push(part.join("\n"));
+        rest = later;
+    }
+    parts
+}
+
+fn fits(body: &Value) -> bool {
+    let text = body["text"].as_str().or(body["content"].as_str()).unwrap_or_default();
+    text.encode_utf16().count() <= TEXT_LENGTH_MAX && body.to_string().len() < BODY_BYTES_LIMIT
 }
 
 impl Message {
@@ -52,10 +81,6 @@ impl Message {
 
     /// With as many lines as fit.
     pub fn body(&self, format: Format) -> Value {
-        let fits = |body: &Value| {
-            let text = body["text"].as_str().or(body["content"].as_str()).unwrap_or_default();
-            text.encode_utf16().count() <= TEXT_LENGTH_MAX && body.to_string().len() < BODY_BYTES_LIMIT
-        };
         let mut bodies =
             (1..=self.lines.len().min(LINES_MAX)).rev().map(|shown| self.body_with(shown, format));
         bodies.find(fits).unwrap_or_else(|| self.body_with(0, format))
@@ -83,6 +108,22 @@ impl Message {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_text_is_divided_so_that_every_line_arrives() {
+        for (count, length) in [(0, 0), (9, 10), (12, 10), (21, 300)] {
+            let lines: Vec<String> =
+                (0..count).map(|number| format!("{number}{}", "&".repeat(length))).collect();
+
+            let parts = divide("new versions", &lines.join("\n"));
+            let bodies =
+                parts.iter().map(|part| Message::new("a", "new versions", part).body(Format::Common));
+            let shown: Vec<String> =
+                bodies.map(|body| body["message"].as_str().unwrap().to_owned()).collect();
+            assert_eq!(shown.join("\n"), lines.join("\n"));
+            assert_eq!(parts.len() == 1, count <= LINES_MAX);
+        }
+    }
 
     #[test]
     fn a_message_is_bounded_and_mentions_nobody() {

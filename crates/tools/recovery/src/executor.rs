@@ -246,6 +246,11 @@ impl Stopped<'_> {
         if let Err(error) = outcome.and_then(|()| self.release()) {
             return Err(self.fail(error));
         }
+
+        if matches!(self.step.action, Action::Restore(_) | Action::Undo(_) | Action::Fill(_)) {
+            let restored = self.step.places.iter().filter_map(Storage::of_place);
+            restored.for_each(|storage| self.executor.check.note_restored(storage));
+        }
         self.offer_undo();
         Ok(())
     }

@@ -86,7 +86,8 @@ pub async fn end_pods(
             began.elapsed() < VERSION_END_TIMEOUT,
             "the pods of the replaced version have not ended"
         );
-        tokio::time::sleep(2 * POLL_INTERVAL).await;
+        // The application is down meanwhile, so a short wait looks often.
+        tokio::time::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL / 5, 2 * POLL_INTERVAL)).await;
     }
     Ok(())
 }

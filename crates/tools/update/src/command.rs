@@ -383,7 +383,9 @@ impl<U: UserLogins> Context<'_, U> {
     }
 
     async fn survey(&self, namespace: Option<&str>) -> Result<Survey> {
-        let survey = Survey::read(&self.api, namespace).await?;
+        let journal = Journal::read_if_allowed(&self.api).await.context("look for earlier updates")?;
+        let updates = journal.entries().filter_map(Entry::update).collect();
+        let survey = Survey { updates, ..Survey::read(&self.api, namespace).await? };
         Ok(survey.with_nodes(self.api.list_all().await.unwrap_or_default()))
     }
 

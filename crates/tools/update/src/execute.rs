@@ -187,9 +187,8 @@ impl Update<'_> {
         let is_continued = record.phase != Phase::Preparing;
         check.cover(&record.namespace).await?;
 
-        if record.phase == Phase::Preparing && !self.is_given_up {
-            self.switch(check, record).await?;
-        }
+        let must_switch = record.phase == Phase::Preparing && !self.is_given_up;
+        let _completing = if must_switch { self.switch(check, record).await? } else { None };
 
         let is_data_unused = record.phase == Phase::Preparing;
         match record.phase {
@@ -243,7 +242,7 @@ impl Update<'_> {
             block_in_place(|| self.restore(check, record))
                 .context("cannot restore the data (unless that has begun, --keep-data does without)")?;
         }
-        self.check_old_images(record, is_data_unused).await
+        check.restarting_stuck_pods(self.check_old_images(record, is_data_unused)).await
     }
 
     /// Reads the applications in the update's namespace.

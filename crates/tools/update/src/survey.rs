@@ -9,6 +9,7 @@ use application::newer_tags::is_version;
 use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Readiness, Workload};
 use client::JsonApi;
 use erased::Sort;
+use journal::updates::{UpdateOutcome, UpdateSummary};
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
 use recovery::typed::annotation;
 use serde::Serialize;
@@ -32,6 +33,8 @@ pub struct Survey {
     pub architectures: BTreeMap<String, String>,
     /// The names of the nodes that are not ready. Empty until [`Survey::with_nodes`] is called.
     pub unready_nodes: BTreeSet<String>,
+    /// The updates in the journal, oldest first. Empty unless the survey is for choosing updates.
+    pub updates: Vec<UpdateSummary>,
 }
 
 /// The image of one container of a workload.
@@ -189,15 +192,25 @@ impl Survey {
     }
 
     /// Returns the images that a failed update or an undo has removed from the workload. That includes the failed
-    /// images of an earlier workload of the same name, which `compose down` has recorded on the namespace.
+    /// images of an earlier workload of the same name, which `compose down` has recorded on the namespace. The journal
+    /// knows the recent ones too, even if the workload was deleted and then restored from an earlier backup.
     fn failed_images(&self, workload: &Workload) -> Vec<String> {
-        let ObjectRef { namespace, name, .. } = &workload.object;
+        let ObjectRef { kind, namespace, name } = &workload.object;
         let mut namespaces = self.objects.namespaces.iter().map(|record| &record.metadata);
         let record = namespaces.find(|record| record.name.as_ref() == Some(namespace));
         let earlier = record.and_then(|record| annotation(record, &format!("{FAILED_IMAGES_PREFIX}{name}")));
 
         let lists = annotation(&workload.metadata, FAILED_IMAGES).into_iter().chain(earlier);
-        lists.flat_map(str::split_whitespace).map(str::to_owned).collect()
+        let noted = lists.flat_map(str::split_whitespace);
+
+        let mut outcomes: BTreeMap<&str, UpdateOutcome> = BTreeMap::new();
+        for update in self.updates.iter().filter(|update| update.namespace == *namespace) {
+            let own = update.changes.iter().filter(|change| change.kind == *kind && change.name == *name);
+            outcomes.extend(own.filter_map(|change| Some((change.new.as_str(), update.outcome?))));
+        }
+        outcomes.retain(|_, latest| latest.is_undone());
+
+        noted.chain(outcomes.into_keys()).map(str::to_owned).collect()
     }
 }
 
@@ -318,6 +331,28 @@ mod tests {
             let survey = survey(&deployment("web", image, image_id));
             let state = survey.images_of(&survey.listing.applications[0])[0].state(&answers(is_reachable));
             assert_eq!(serde_json::json!(state)["state"], expected, "{image} {image_id}");
+        }
+    }
+
+    #[test]
+    fn the_journal_holds_back_an_image_although_its_workload_was_created_again() {
+        use journal::updates::UpdateOutcome::{Held, ImagesUndone};
+
+        for (name, outcomes, is_held_back) in [
+            ("web", &[ImagesUndone][..], true),
+            ("web", &[ImagesUndone, Held], false),
+            ("other", &[ImagesUndone], false),
+        ] {
+            let change = serde_json::json!({"kind": "Deployment", "name": name, "container": "main",
+                "old": "app:1@sha256:old", "new": "app:1@sha256:new"});
+            let mut survey = survey(&deployment("web", "app:1", "app@sha256:old"));
+            for outcome in outcomes {
+                let update = serde_json::json!({"namespace": "home", "application": name, "changes": [change], "outcome": outcome});
+                survey.updates.push(serde_json::from_value(update).unwrap());
+            }
+
+            let images = survey.images_of(&survey.listing.applications[0]);
+            assert_eq!(images[0].has_failed_with("sha256:new"), is_held_back, "{name} {outcomes:?}");
         }
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use application::Application;
 use application::check::Check;
-use backup::UpdateBackup;
+use backup::{Completing, UpdateBackup};
 use journal::Action;
 use recovery::executor::{PlannedStep, Stop};
 use recovery::wait::Wait;
@@ -67,8 +67,9 @@ impl Update<'_> {
 
     /// Moves an update whose images are pulled into the phase [`Phase::Updating`]. If the update has data to save, this
     /// backs it up, unless an earlier attempt has, and sets the new images while the pods are stopped. Otherwise it
-    /// only records the phase.
-    pub async fn switch(&self, check: &Check, record: &mut Record) -> Result<()> {
+    /// only records the phase. Returns the backup's last upload, if that goes on because workloads wait for Jobs.
+    pub async fn switch(&self, check: &Check, record: &mut Record) -> Result<Option<Completing>> {
+        let mut completing = None;
         if record.backup.is_some() {
             self.exchange_images(record).await?;
         } else if record.data.is_empty() {
@@ -78,14 +79,14 @@ impl Update<'_> {
             let members = self.members(&survey, record)?;
 
             let switched = block_in_place(|| self.save_and_exchange_images(check, &members, record));
-            match record.backup {
+            completing = match record.backup {
                 Some(_) => switched?,
                 None => switched.context("back up its data (--no-backup does without)")?,
-            }
+            };
         }
 
         record.phase = Phase::Updating;
-        Ok(())
+        Ok(completing)
     }
 
     /// Backs up the `members`, and exchanges the images before any pod has used the saved data again. It blocks.
@@ -94,7 +95,7 @@ impl Update<'_> {
         check: &Check,
         members: &[&Application],
         record: &mut Record,
-    ) -> Result<()> {
+    ) -> Result<Option<Completing>> {
         let api = &self.connection()?;
         let backup = UpdateBackup::new(self.config.backups.as_ref(), api, members, record.data.clone())?;
         let mut upload = backup.upload()?;
@@ -117,8 +118,7 @@ impl Update<'_> {
         });
         stopped.end(exchanged)?;
 
-        upload.clean_up();
-        Ok(())
+        Ok(upload.clean_up().filter(|_| !record.waiting.is_empty()))
     }
 
     /// Fails unless the cluster would accept the new images, and makes sure that a stopped pod returns with its old

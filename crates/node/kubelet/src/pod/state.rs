@@ -185,7 +185,7 @@ pub struct View<'a> {
     pub unhealthy: &'a HashMap<String, Unhealthy>,
     /// `None` while a volume operation is in progress.
     pub volumes: Option<Volumes>,
-    /// An API object that a volume projects has changed.
+    /// An API object that a volume projects has changed, or a restore has released a volume.
     pub objects_changed: bool,
 }
 
@@ -265,6 +265,8 @@ pub struct State {
     /// The earliest retry time after a failure, by container name; the empty name is the sandbox.
     not_before: HashMap<String, Timestamp>,
     sandbox_failures: u32,
+    /// Whether the last attempt to create the sandbox has failed to set up a volume.
+    awaits_volumes: bool,
     crash_loops: HashMap<String, Backoff>,
     /// The first and the longest CrashLoopBackOff delay.
     pub crash_loop_first: SignedDuration,
@@ -340,6 +342,7 @@ impl State {
             operations: BTreeMap::new(),
             not_before: HashMap::new(),
             sandbox_failures: 0,
+            awaits_volumes: false,
             crash_loops: HashMap::new(),
             crash_loop_first: crate::config::CRASH_LOOP_FIRST,
             crash_loop_max: crate::config::CRASH_LOOP_MAX,
@@ -389,6 +392,11 @@ impl State {
         self.retry_at = self.retry_at.filter(|at| *at > now);
         actions.extend(self.retry_at.map(Action::WakeAt));
         self.volumes_outdated |= view.objects_changed;
+        if view.objects_changed && self.awaits_volumes {
+            // The change may be what the volumes have lacked, such as the end of a restore's hold.
+            self.sandbox_failures = 0;
+            self.not_before.remove("");
+        }
         if self.verdict.is_none() {
             self.verdict = view.verdict.map(|(verdict, _)| verdict.clone());
         }
@@ -689,6 +697,7 @@ impl State {
         match (operation, result) {
             (Operation::Planned(plan::Action::CreateSandbox { .. }), result) => {
                 actions.push(Action::Observe);
+                self.awaits_volumes = matches!(result, Err(Failure::Sandbox(SandboxError::Volumes(_))));
                 let Err(failure) = result else {
                     self.sandbox_failures = 0;
                     self.not_before.remove("");

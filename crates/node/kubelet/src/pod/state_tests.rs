@@ -161,6 +161,20 @@ fn sandbox_creation_is_retried_with_backoff() {
 }
 
 #[test]
+fn a_released_volume_ends_only_the_wait_for_volumes() {
+    for (error, is_retried) in
+        [(SandboxError::Volumes("v".into()), true), (SandboxError::Other("o".into()), false)]
+    {
+        let mut world = World::new(json!({}));
+        world.observe();
+        world.ended(create(0), Err(Failure::Sandbox(error)));
+
+        world.objects_changed = true;
+        assert_eq!(world.observe().contains(&Action::Begin(create(0))), is_retried);
+    }
+}
+
+#[test]
 fn a_container_that_does_not_start_waits_with_its_reason() {
     let mut world = World::running(json!({"containers": [{"name": "a"}, {"name": "b"}]}));
     assert_eq!(world.observe(), [Action::Begin(start("b"))]);

@@ -28,7 +28,7 @@ pub enum Promise {
 }
 
 /// The workloads, faults and ports of a namespace before a command, with which its later state is compared.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Baseline {
     pub ports: WorkingPorts,
     pub images: Images,

@@ -19,6 +19,11 @@ pub(super) struct Demands {
     /// The claims and host paths that pods may have been waiting for, as during a restore, and that the command has
     /// made available. The pods that use them must start and pass the health check.
     pub released: Vec<Storage>,
+    /// The claims and host paths in which the command has restored files.
+    pub restored: Vec<Storage>,
+    /// The workloads that have new pods only because the check has replaced their stuck pods. If such a workload has
+    /// failed before the command, the restart was an attempt, and no promise that the workload works.
+    pub only_restarted: BTreeSet<ObjectRef>,
     /// The custom resources that must become ready again, if the command recreates them.
     pub resources: Vec<ReadyResource>,
     /// Whether the command has found nothing to do, so that a crash loop is not worth waiting for.
@@ -36,6 +41,13 @@ impl Demands {
         let is_released = |storage| self.released.iter().any(|released| released.contains(storage));
         self.named.contains(&application.object())
             || application.data.iter().any(|data| is_released(&data.storage))
+    }
+
+    /// Whether the command has restored files that the application mounts.
+    pub fn has_restored(&self, application: &Application) -> bool {
+        let overlaps =
+            |own: &Storage| self.restored.iter().any(|other| other.contains(own) || own.contains(other));
+        application.data.iter().any(|data| overlaps(&data.storage))
     }
 
     /// Whether the command has let the workload start: the workload uses a claim or host path that the command has made

@@ -5,7 +5,8 @@
 //! check observes each namespace before its first change, and afterwards waits until the applications answer.
 //! `comparison` decides which faults fail the command, `watch` how long to wait, and `report` which lines to print.
 //! `demands` has the conditions that a command adds to its [`Promise`]. `release` has the rules for a command that
-//! changes images, whose outcome may be undecided.
+//! changes images, whose outcome may be undecided. After a restore, `stuck_pods` restarts the pods that would not notice
+//! it soon.
 
 pub mod answered;
 mod causes;
@@ -15,6 +16,7 @@ mod release;
 mod report;
 mod resources;
 mod rest;
+mod stuck_pods;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -26,6 +28,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use client::JsonApi;
 use futures::future::{BoxFuture, join_all};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use terminal::note;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -37,11 +41,13 @@ use self::demands::Demands;
 pub use self::release::{Footprint, Thoroughness, is_new_login};
 use self::report::Report;
 pub use self::resources::ReadyResource;
+use self::stuck_pods::StuckPods;
 pub use self::watch::{Sample, Watch};
 use crate::data::Storage;
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
 use crate::verdict::{Depth, Fault, Observation, Scope, State};
+use crate::workload::Workload;
 
 /// How long a command waits for applications to answer, unless the user gives `--wait-timeout`. It is long because a
 /// database has to stop, and may then take long to start.
@@ -64,6 +70,8 @@ pub const STEADY_FOR: Duration = Duration::from_secs(2);
 const WARNING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a command waits for applications before it tells the user why it is waiting.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
+/// How often [`Check::restarting_stuck_pods`] lists the pods.
+const STUCK_PODS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The health check that runs around a command which stops or replaces pods. Functions that do so take a `&Check` as
 /// proof that the applications will be checked afterwards.
@@ -71,6 +79,7 @@ pub struct Check {
     api: JsonApi,
     promise: Promise,
     timeout: Option<Duration>,
+    began: Timestamp,
     /// The health of the applications before the command, for each namespace that [`Check::cover`] has added, by its
     /// name. The value is `None` if the user may not read the namespace's workloads.
     baselines: RefCell<BTreeMap<String, Option<Baseline>>>,
@@ -130,6 +139,7 @@ impl Check {
             api: api.clone(),
             promise,
             timeout,
+            began: Timestamp::now(),
             baselines,
             demands,
             left_to_others,
@@ -199,6 +209,12 @@ impl Check {
     /// waiting for the storage since before the command, so nothing else shows that the command has let them start.
     pub fn require_users(&self, storage: Storage) {
         self.demands.borrow_mut().released.push(storage);
+    }
+
+    /// Records that the command has restored files in this claim or host path, which may repair the applications that
+    /// use it. See [`Check::restarting_stuck_pods`].
+    pub fn note_restored(&self, storage: Storage) {
+        self.demands.borrow_mut().restored.push(storage);
     }
 
     /// Demands that these custom resources become ready again, with their pods, if the command recreates them.
@@ -274,12 +290,81 @@ impl Check {
         self.undo_commands.borrow_mut().push(search);
     }
 
+    /// Awaits `waiting`, a wait for applications that have got earlier files or settings back. Meanwhile it replaces
+    /// the stuck pods of these applications and of their clients, so that no pod sits out a back-off. The first look at
+    /// the pods comes before `waiting` begins.
+    pub async fn restarting_stuck_pods<T>(&self, waiting: impl Future<Output = T>) -> T {
+        let mut namespaces = Box::pin(stuck_pods::namespaces_with_unready_pods(&self.api)).await;
+        namespaces.extend(self.baselines.borrow().keys().cloned());
+        let mut stuck = StuckPods::new(self.began);
+        Box::pin(self.restart_stuck_pods(&mut stuck, &namespaces)).await;
+
+        let restarting = async {
+            loop {
+                tokio::time::sleep(STUCK_PODS_INTERVAL).await;
+                Box::pin(self.restart_stuck_pods(&mut stuck, &namespaces)).await;
+            }
+        };
+        tokio::select! {
+            outcome = Box::pin(waiting) => outcome,
+            never = restarting => never,
+        }
+    }
+
+    /// Looks at the pods once. A failure only leaves them to their kubelets.
+    async fn restart_stuck_pods(&self, stuck: &mut StuckPods, namespaces: &BTreeSet<String>) {
+        let mut pods: Vec<Pod> = Vec::new();
+        for namespace in namespaces {
+            pods.extend(self.api.list_in(namespace).await.unwrap_or_default());
+        }
+        let stuck = stuck.among(&pods);
+        if stuck.is_empty() {
+            return;
+        }
+
+        let busy = journal::lock::scopes_of_others(&self.api).await;
+        let is_repaired = |application: &Application| {
+            let demands = self.demands.borrow();
+            let is_changed = application.workloads.iter().any(|workload| self.is_touched(workload));
+            demands.concern(application)
+                || demands.has_restored(application)
+                || is_changed && !busy.contains(&application.scope())
+        };
+
+        match stuck_pods::replace(&self.api, namespaces, &stuck, is_repaired).await {
+            Ok(workloads) => {
+                let untouched = workloads.into_iter().filter(|workload| !self.is_touched(workload));
+                let restarted: Vec<ObjectRef> = untouched.map(|workload| workload.object).collect();
+                self.demands.borrow_mut().only_restarted.extend(restarted);
+            }
+            Err(error) => note!("note: pods that are not ready could not be restarted: {error}"),
+        }
+    }
+
+    /// Whether the workload is in a covered namespace, and is new or has another spec or new pods.
+    fn is_touched(&self, workload: &Workload) -> bool {
+        let baselines = self.baselines.borrow();
+        let baseline = baselines.get(&workload.object.namespace).and_then(Option::as_ref);
+        baseline.is_some_and(|baseline| baseline.is_touched(workload))
+    }
+
     /// Ends the check after the command's work: waits for the applications, and prints the outcome. Fails if they are
     /// less healthy than the [`Promise`] demands. Otherwise returns whether all applications that the command has
     /// changed work, or true if the check is skipped.
     async fn conclude(self) -> Result<bool> {
+        let may_have_repaired = {
+            let demands = self.demands.borrow();
+            !demands.restored.is_empty() || self.promise == Promise::Recovers && !demands.is_unchanged
+        };
+        match may_have_repaired {
+            true => self.restarting_stuck_pods(self.judge()).await,
+            false => self.judge().await,
+        }
+    }
+
+    async fn judge(&self) -> Result<bool> {
         let mut baselines = BTreeMap::new();
-        for (namespace, baseline) in self.baselines.take() {
+        for (namespace, baseline) in self.baselines.borrow().clone() {
             match baseline {
                 Some(baseline) => drop(baselines.insert(namespace, baseline)),
                 None => {

@@ -162,7 +162,10 @@ impl Report {
                 .map_or((namespace.promise, false), |workload| namespace.demand_on(application, workload));
             let touched = workload.filter(|workload| before.is_touched(workload));
 
-            if before.breaks(promise, fault, workload, is_named || is_demanded) {
+            let is_required = is_named || is_demanded;
+            let was_only_retried =
+                namespace.demands.only_restarted.contains(&fault.object) && before.had_fault(&fault.object);
+            if before.breaks(promise, fault, workload, is_required) && (is_required || !was_only_retried) {
                 self.sample.faults.push(fault.clone());
                 // The crash loop of an untouched workload may end at its next start, if the command has repaired its
                 // database.

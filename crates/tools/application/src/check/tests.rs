@@ -97,6 +97,19 @@ fn a_repeated_command_fails_again_and_offers_no_undo_to_the_same_fault() {
 }
 
 #[test]
+fn a_client_that_still_fails_after_its_restart_fails_no_restore() {
+    let only_restarted = [ObjectRef::new("Deployment", "home", "web")].into();
+    let demands = Demands { only_restarted, ..Demands::default() };
+
+    for (before, fails) in [(answering(500), false), (answering(200), true)] {
+        let before = baseline(&before);
+        let mut report = Report::default();
+        report.add(Promise::Recovers, &before, &restarted(500).observe(&before.ports), &demands, &[]);
+        assert_eq!(!report.sample.faults.is_empty(), fails);
+    }
+}
+
+#[test]
 fn a_failure_in_the_backup_excuses_only_a_workload_that_was_gone() {
     for (before, expected) in [(absent(), Some(false)), (answering(200), None)] {
         let mut before = baseline(&before);

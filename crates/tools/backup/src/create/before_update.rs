@@ -4,11 +4,16 @@
 //! That first copy of the files goes into a _draft_: a backup without an index, which is not listed and is deleted
 //! afterwards. Places that an undo leaves alone, such as a shared media folder, are saved only once.
 //!
+//! While the pods are stopped, the changes since the draft are only [set aside](super::remainder) on the server's disk.
+//! Restic saves them once the pods have been released. Where that is impossible, as without FUSE or without room, restic
+//! saves them during the stop.
+//!
 //! Hooks need running pods, so they run for the draft. If a post hook deletes a dump again, only the draft has the dump.
 //! The draft then stays as a backup of its own.
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use application::Application;
@@ -21,12 +26,14 @@ use recovery::volumes::Volume;
 use recovery::{holds, say};
 
 use super::application::repeat_if_overtaken;
+use super::completion::{Completing, Completion};
 use super::places::Shape;
+use super::remainder::{Manifest, Remainder, Watching};
 use super::{CreateOptions, Guard, Pass, Run};
 use crate::application_data::ApplicationData;
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
-use crate::files::{Earlier, Files};
+use crate::files::Earlier;
 use crate::index::{Content, Index};
 use crate::lineage::Lineage;
 use crate::restic::Restic;
@@ -41,7 +48,7 @@ const POST_HOOK: &str = "post.hook.backup.velero.io/command";
 pub struct UpdateBackup<'a> {
     config: &'a Config,
     api: &'a Connection,
-    restic: Restic,
+    restic: Arc<Restic>,
     saved: ApplicationData,
     /// The part of `saved` that the undo of the update restores. Only its pods are stopped.
     returning: ApplicationData,
@@ -56,7 +63,7 @@ impl<'a> UpdateBackup<'a> {
     ) -> Result<UpdateBackup<'a>> {
         let mut saved = ApplicationData::all(members);
         saved.keep_covered(api)?;
-        Ok(UpdateBackup { config, api, restic: Restic::new(config)?, saved, returning })
+        Ok(UpdateBackup { config, api, restic: Arc::new(Restic::new(config)?), saved, returning })
     }
 
     /// Does all that needs no stopped pods.
@@ -68,19 +75,23 @@ impl<'a> UpdateBackup<'a> {
 /// A backup that lacks only the final state of the data that can return. No other backup runs while it exists.
 pub struct Upload<'a> {
     run: Run<'a>,
+    restic: Arc<Restic>,
     status: Status,
     /// The first copy of that data, and the index that describes the copy.
     draft: Backup,
     draft_index: Index,
     /// True if a post hook may have deleted a file that only the draft has.
     has_post_hook: bool,
-    keeps_draft: bool,
     /// All backups after the upload, including the draft.
     catalog: Catalog,
     /// The roots in the draft, each with its first copy.
     places: Vec<(Root, Content)>,
+    /// The watch on `places`, until the pods have stopped. `None` if the last changes cannot be set aside.
+    watching: Option<Watching>,
+    /// The last changes, while the repository lacks them.
+    remainder: Option<Remainder>,
     /// They keep the CSI and NFS volumes among `places` mounted without their pods.
-    holders: Vec<Holder<'a>>,
+    _holders: Vec<Holder<'a>>,
     _transfers: TransferLock,
 }
 
@@ -117,16 +128,23 @@ impl<'a> Upload<'a> {
         let mut holders = Vec::new();
         let places = hold_places(api, &draft_index, &mut holders)?;
         let users = holds::users_of(api, &Vec::from_iter(places.iter().map(|(root, _)| root)))?;
+
+        // A repository with known damage has to be read back before the new version changes the files.
+        let may_set_aside = status.damaged_repository().is_none() && !places.is_empty();
+        let manifest = Manifest::new(restic, &run.backup, &run.index, &draft, &draft_index);
+        let watching = may_set_aside.then(|| Watching::begin(api, restic, &catalog, manifest, &places));
         Ok(Upload {
+            watching: watching.and_then(unless_failed),
+            remainder: None,
+            restic: restic.clone(),
             run,
             status,
             draft,
             draft_index,
             has_post_hook: users.iter().any(|pod| pod.annotation(POST_HOOK).is_some()),
-            keeps_draft: false,
             catalog,
             places,
-            holders,
+            _holders: holders,
             _transfers,
         })
     }
@@ -136,26 +154,51 @@ impl<'a> Upload<'a> {
         self.places.iter().map(|(root, _)| root).collect()
     }
 
-    /// Saves what has changed since the upload, and returns the name of the complete backup.
+    /// Secures what has changed since the upload, and returns the name of the backup. From now on, the backup can be
+    /// restored on this server, even if the command is killed.
     pub fn complete(&mut self) -> Result<String> {
-        self.save_remainder()?;
-        self.keeps_draft = self.has_post_hook && self.keep_draft_with_deleted_files()?;
+        self.remainder =
+            self.watching.take().and_then(|watching| unless_failed(watching.finish(self.run.api)));
+        if self.remainder.is_none() {
+            self.save_stopped()?;
+        }
         Ok(self.run.backup.name.clone())
     }
 
-    /// Records the complete backup as the application's newest, and deletes the draft.
-    pub fn clean_up(mut self) {
-        // A volume that only one pod may use must be free for the new pod.
-        self.holders.clear();
-
-        self.run.show_in_console(&self.status);
-        if !self.keeps_draft {
-            let ids: Vec<&str> = self.draft.snapshots.iter().map(|snapshot| snapshot.id.as_str()).collect();
-            self.run.restic.forget_unless_busy(&ids);
+    /// Frees the volumes for the new pods. A thread then brings the last changes into the repository, records the backup
+    /// as the application's newest, and deletes the draft.
+    pub fn clean_up(self) -> Completing {
+        let Upload {
+            run,
+            restic,
+            status,
+            draft,
+            draft_index,
+            has_post_hook,
+            catalog,
+            remainder,
+            _transfers,
+            ..
+        } = self;
+        Completion {
+            config: run.config.clone(),
+            api: run.api.clone(),
+            restic,
+            backup: run.backup,
+            index: run.index,
+            status,
+            draft,
+            draft_index,
+            has_post_hook,
+            catalog,
+            remainder,
+            _transfers,
         }
+        .spawn()
     }
 
-    fn save_remainder(&mut self) -> Result<()> {
+    /// Has restic save the last changes while the pods wait.
+    fn save_stopped(&mut self) -> Result<()> {
         let (places, status) = (&self.places, &self.status);
         let shape = |content: &Content| match content.identity.clone() {
             Some(identity) => Shape::Mount { identity, is_used_elsewhere: false },
@@ -177,43 +220,15 @@ impl<'a> Upload<'a> {
         }
         self.run.conclude(Ok(()))
     }
+}
 
-    /// Makes the draft a backup if it has a file that the final copy lacks. Returns whether it has done so.
-    fn keep_draft_with_deleted_files(&self) -> Result<bool> {
-        let Some(deleted) = self.find_deleted_file()? else { return Ok(false) };
-
-        let Run { config, api, restic, application, .. } = self.run;
-        let mut run =
-            Run { index: self.draft_index.clone(), ..Run::new(config, api, restic, self.draft.clone()) };
-        run.save_namespace(application.map_or("", |data| &data.namespace))?;
-        run.write_index(false)?;
-
-        say!(
-            "note: backup {} was made before the pods stopped. It stays too, because a post hook may have deleted {deleted}",
-            self.draft.name
-        );
-        Ok(true)
-    }
-
-    fn find_deleted_file(&self) -> Result<Option<String>> {
-        let restic = self.run.restic;
-        let catalog = Catalog::read(restic)?;
-        let backup = catalog.named(&self.run.backup.name)?;
-
-        for (label, first) in self.draft_index.contents() {
-            let mut contents = self.run.index.contents().map(|(_, content)| content);
-            let last =
-                contents.find(|last| last.file == first.file).context("a place was not saved again")?;
-            let before = Files { restic, backup: &self.draft, content: first }.listing()?;
-            let after = Files { restic, backup, content: last }.listing()?;
-
-            let remaining: BTreeSet<_> = after.files().map(|(_, file)| file.path()).collect();
-            if let Some((_, file)) = before.files().find(|(_, file)| !remaining.contains(file.path())) {
-                return Ok(Some(format!("{} in {label}", volume_copy::listing::shown(file.path()))));
-            }
-        }
-        Ok(None)
-    }
+/// Tells the user if the last changes cannot be set aside.
+fn unless_failed<T>(outcome: Result<T>) -> Option<T> {
+    outcome
+        .inspect_err(|error| {
+            say!("note: the pods stay stopped until restic has saved the last changes: {error:#}")
+        })
+        .ok()
 }
 
 /// The roots in `index`, each with its copy. Adds to `holders` a pod for each CSI or NFS volume.

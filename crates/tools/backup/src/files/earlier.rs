@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use recovery::roots::Root;
 use recovery::say;
@@ -48,6 +48,13 @@ impl<'a> Earlier<'a> {
             }
             None => Parent::default(),
         }
+    }
+
+    /// The root's copy in this very `backup`. Fails unless that copy is a tree with a listing.
+    pub(super) fn exact_parent(&self, restic: &Restic, backup: &Backup, root: &Root) -> Result<Parent> {
+        let parent = self.parent_in(restic, backup, &root.stored_name())?;
+        let usable = parent.filter(|parent| parent.snapshot.is_some());
+        usable.with_context(|| format!("the first copy of {root} is no tree with a listing"))
     }
 
     /// `None` if the backup has no listing of the tree.

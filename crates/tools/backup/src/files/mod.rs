@@ -10,6 +10,7 @@ mod parent;
 mod read_back;
 mod save;
 mod snapshot;
+mod spool;
 pub mod stored_listing;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use read_back::read_back;
 use recovery::connection::Connection;
 use recovery::roots::Root;
 pub use save::Group;
+pub use spool::{Spool, Spooled, Spooler, save_spooled};
 use terminal::Progress;
 use volume_copy::Placed;
 use volume_copy::archived::{self, ArchivedContents};

@@ -21,6 +21,7 @@ struct Known {
     version: u64,
     identity: u64,
     was_open: bool,
+    was_linked: bool,
     inode: u64,
     checksum: Option<Checksum>,
 }
@@ -41,6 +42,7 @@ impl Parent {
             version: record.version,
             identity: record.identity,
             was_open: record.is_open,
+            was_linked: record.is_linked,
             inode,
             checksum: record.checksum,
         });
@@ -72,6 +74,11 @@ impl Parent {
             self.find_similar(file).is_some_and(|index| self.known[index].version != file.version)
         });
         doubtful.map(|(position, _)| position).collect()
+    }
+
+    /// Whether the file has several names now, or had in the snapshot. Restic may then read it despite an equal content.
+    pub fn is_or_was_linked(&self, file: &Record) -> bool {
+        file.is_linked || self.find_similar(file).is_some_and(|index| self.known[index].was_linked)
     }
 
     /// Counts the file's version as saved if the snapshot's file has this checksum.

@@ -318,6 +318,40 @@ fn owners_links_holes_attributes_and_odd_names_survive_here_and_in_stock_restic(
 }
 
 #[test]
+fn spooled_changes_make_an_exact_tree_although_the_files_have_changed_again() {
+    let script = "mkdir many old gone; seq 300 | split -l 1 - many/; echo a >old/a; echo b >gone/b; echo c >gone-not; \
+        echo 1 >db; echo d >linked; ln linked split; echo e >owned";
+    let Some(setup) = Setup::with(script) else { return };
+    let Saved(first, content) = setup.save();
+    let (restic, root, directory) = (&setup.restic, &setup.root, &setup.path("spool"));
+    let catalog = Catalog::read(restic).unwrap();
+    let earlier = &Earlier::new(&catalog);
+
+    setup.shell("mkdir spool; cd v; echo 2 >db; echo f >>gone/b; echo g >>gone-not; chown 7 owned; cp -p split s; mv s split");
+    let spool = Spool::new(restic, earlier, &first, root, Exclusions::default(), directory).unwrap();
+    let spooler = Spooler::watch(setup.connect().unwrap(), vec![spool]).unwrap();
+    setup.shell(
+        "cd v; echo 3 >db; mv old new; rm -r gone many/ab; truncate -s 1M sparse; ln many/ac hard; : >empty",
+    );
+    spooler.finish().unwrap();
+
+    let expected = setup.describe("v");
+    setup.shell("rm -r v/*; echo migrated >v/db");
+    let backup = &Backup::begin(Lineage::original("test"), jiff::Timestamp::now());
+    let spooled = Spooled { directory, root, earlier, base: &first };
+    let [_interrupted, content] =
+        [(); 2].map(|()| save_spooled(restic, &spooled, backup, 0, content.clone()).unwrap());
+
+    let saved = Saved(setup.stored(backup), content);
+    assert!(saved.sent_bytes() < (1 << 20) + 100, "unchanged files were sent");
+    setup.restore(&saved, "restored", &[], false).unwrap();
+    setup.shell("restic restore latest --tag claim=test/data --target out; mv out/test_data_* stock");
+    for copy in ["restored", "stock"] {
+        assert_eq!(setup.describe(copy), expected, "{copy}");
+    }
+}
+
+#[test]
 fn only_changed_files_are_sent_again() {
     let script = "mkdir many; seq 4200 | split -l 1 - many/; head -c 40M /dev/zero >large; echo first >same; ln large hard";
     let Some(setup) = Setup::with(script) else { return };

@@ -218,13 +218,29 @@ pub(super) fn select_saved(source: &Source<'_>, data: &ApplicationData) -> Chose
         files.bind_mounts.extend(within.iter().map(|host| host.to_string()));
     }
 
+    advise_on_moved_paths(source, data).iter().for_each(|advice| terminal::note!("{advice}"));
+
     files.bind_mounts.sort();
     files.bind_mounts.dedup();
     files
 }
 
-/// Returns `files` unchanged if it selects at least one claim or host path. Otherwise fails, and says that the backup
-/// has no files of the application.
+/// Suggests `--bind-mount OLD=NEW` if the application has a host path that the backup lacks, and had another one then.
+fn advise_on_moved_paths(source: &Source<'_>, data: &ApplicationData) -> Option<String> {
+    let is_saved = |path: &&str| !saved_within(source, &data.namespace, path).is_empty();
+    let new: Vec<&str> = data.host_paths.iter().map(String::as_str).filter(|path| !is_saved(path)).collect();
+    if new.is_empty() {
+        return None;
+    }
+
+    let listing = saved_application::derive(&source.objects_of(&data.namespace).ok()?);
+    let earlier = ApplicationData::own(&listing, &[*listing.named(&data.application).first()?]).0;
+    let old: Vec<&str> =
+        earlier.host_paths.difference(&data.host_paths).map(String::as_str).filter(is_saved).collect();
+    other_claims::advise_on_paths(&old, &new)
+}
+
+/// Returns `files` unchanged if it selects at least one claim or host path. Otherwise fails.
 pub(super) fn require_places(
     files: ChosenFiles,
     source: &Source<'_>,
@@ -234,7 +250,7 @@ pub(super) fn require_places(
     let live: Vec<&str> = data.claims.iter().map(String::as_str).collect();
     ensure!(
         files.has_places(),
-        "backup {} has no files of the application {}{}",
+        "backup {} has none of the claims and host paths that {} uses now{}",
         source.backup.name,
         data.application,
         other_claims::advise(&saved, &live).map(|advice| format!("\n{advice}")).unwrap_or_default()
@@ -276,6 +292,7 @@ fn with_stored_names(files: &ChosenFiles, application: &Application) -> ChosenFi
         claims: files.claims.iter().flat_map(targets).collect(),
         saved_names: files.saved_names.iter().map(|(new, old)| (one_claim(new), one_claim(old))).collect(),
         bind_mounts: files.bind_mounts.iter().map(path).collect(),
+        saved_paths: files.saved_paths.iter().map(|(new, old)| (path(new), path(old))).collect(),
         ..files.clone()
     }
 }

@@ -24,8 +24,9 @@ pub struct Flags {
     /// files of OLD; may be repeated
     #[arg(long, group = "files", value_name = "[OLD=]NAME", value_parser = claim)]
     claim: Vec<ClaimFlag>,
-    /// Like --claim, for a host path that the namespace's pods mount
-    #[arg(long, group = "files", conflicts_with = "into", value_name = "[NODE:]PATH")]
+    /// Like --claim, for a host path that the namespace's pods mount; OLD=NEW gives a path that has moved its saved
+    /// files
+    #[arg(long, group = "files", conflicts_with = "into", value_name = "[OLD=][NODE:]PATH")]
     bind_mount: Vec<String>,
     /// Restore only this file or directory within it, and a database's logs with it; may be repeated
     #[arg(long, requires = "files", value_name = "PATH", value_parser = inner_path)]
@@ -98,12 +99,12 @@ impl Flags {
     ) -> anyhow::Result<Request> {
         let mut files = ChosenFiles {
             application: self.application,
-            bind_mounts: self.bind_mount,
             paths: self.path,
             to_dir: self.to_dir,
             ..ChosenFiles::default()
         };
         self.claim.into_iter().try_for_each(|claim| add_claim(&mut files, claim))?;
+        self.bind_mount.iter().try_for_each(|text| add_bind_mount(&mut files, text))?;
 
         let subject = if files.application.is_some() || files.has_places() {
             Subject::Files(files)
@@ -178,6 +179,34 @@ fn add_claim(files: &mut ChosenFiles, ClaimFlag { saved, target }: ClaimFlag) ->
     Ok(())
 }
 
+/// Adds a `--bind-mount` to the chosen `files`, and fails like [`add_claim`]. A path may contain `=`, so that sign
+/// separates `OLD` from `NEW` only before `/`, `./`, `../` or `NODE:/`.
+fn add_bind_mount(files: &mut ChosenFiles, text: &str) -> anyhow::Result<()> {
+    let is_path = |rest: &str| {
+        rest.split_once('/')
+            .is_some_and(|(first, _)| matches!(first, "" | "." | "..") || first.ends_with(':'))
+    };
+    let mut halves = text.match_indices('=').map(|(position, _)| (&text[..position], &text[position + 1..]));
+    let (saved, target) = halves.find(|(_, rest)| is_path(rest)).unwrap_or((text, text));
+    ensure!(!saved.is_empty(), "--bind-mount expects a path, or OLD=NEW");
+
+    if files.bind_mounts.iter().any(|known| known == target) {
+        let earlier = files.saved_path(target);
+        ensure!(earlier == saved, "{target} cannot get the files of both {earlier} and {saved}");
+        return Ok(());
+    }
+
+    if saved != target {
+        ensure!(
+            files.to_dir.is_none(),
+            "--to-dir writes to no bind mount. Name only the saved one: --bind-mount {saved}"
+        );
+        files.saved_paths.insert(target.to_owned(), saved.to_owned());
+    }
+    files.bind_mounts.push(target.to_owned());
+    Ok(())
+}
+
 /// Normalizes a claim's name, so that users can also write a volume's name from a Compose file: `db_data` becomes
 /// `db-data`.
 pub(super) fn claim_name(text: &str) -> String {
@@ -206,6 +235,7 @@ mod tests {
             "-n shop --into copy --no-isolation --role-bindings",
             "-n shop --values-of secret/db",
             "-n shop --claim old-data=data --claim photos --path a.jpg",
+            "blog --bind-mount ./old=./new --bind-mount /srv/year=2027/a",
             "--to two --keep-node one --keep-path /srv --new-volume shop/db --host-paths=/mnt --partial",
         ] {
             let words = ["restore", "latest", "--yes"].into_iter().chain(flags.split(' '));
@@ -233,8 +263,26 @@ mod tests {
             "--claim a=c --claim b=c",
             "--claim b --claim a=b",
             "--claim a=b --to-dir out",
+            "--bind-mount =/b",
+            "--bind-mount /a=/c --bind-mount /b=/c",
+            "--bind-mount /a=/b --to-dir out",
         ] {
             assert!(parse(flags).is_err(), "{flags}");
+        }
+    }
+
+    #[test]
+    fn only_a_sign_before_a_path_divides_a_bind_mount() {
+        for (text, saved, target) in [
+            ("/srv/old=/srv/new", "/srv/old", "/srv/new"),
+            ("./old=../new", "./old", "../new"),
+            ("one:/a=two:/a", "one:/a", "two:/a"),
+            ("/year=2027/a", "/year=2027/a", "/year=2027/a"),
+            ("/year=2026=/year=2027", "/year=2026", "/year=2027"),
+        ] {
+            let mut files = ChosenFiles::default();
+            add_bind_mount(&mut files, text).unwrap();
+            assert_eq!((files.saved_path(target), &*files.bind_mounts[0]), (saved, target));
         }
     }
 

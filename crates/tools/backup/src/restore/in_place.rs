@@ -230,7 +230,7 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
     if was_empty && !moves_aside || restore.request.is_whole_cluster() {
         work.step.action = Action::Fill(source(restore));
     }
-    Writing::begin(restore, work, targets, selection)?.finish()
+    Writing::begin(restore, work, targets, selection, true)?.finish()
 }
 
 /// The places that the `plan` restores in place, with their saved files.
@@ -281,7 +281,10 @@ pub fn stop_pods<'a>(restore: &Restore<'a>, plan: &InPlace) -> Result<Writing<'a
         }
     }
 
-    let writing = Writing::begin(restore, work, targets, selection)?;
+    // An interrupted attempt may have begun a backup of the replaced files, which this one has to go on with.
+    let journal = Journal::load(restore.api)?;
+    let continues = plan.roots().iter().any(|root| journal.unfinished(&root.key()).is_some());
+    let writing = Writing::begin(restore, work, targets, selection, continues || !plan.changes_nothing())?;
     // The executor does not count a step that stops no pods as a change.
     writing.continue_after(restore.begin_changes().and_then(|()| restore.write_values(&plan.values)))
 }
@@ -297,19 +300,23 @@ pub struct Writing<'a> {
 }
 
 impl<'a> Writing<'a> {
-    /// Has the executor begin `work` and stop the pods, and saves the files that the `targets` will lose.
+    /// Has the executor begin `work` and stop the pods, and saves the files that the `targets` will lose. Unless
+    /// the caller `expects_changes`, no backup is made, and the nodes keep any files that have changed meanwhile.
     pub fn begin(
         restore: &Restore<'a>,
         work: PlannedStep<'_>,
         targets: &[Target<'a>],
         selection: &Selection,
+        expects_changes: bool,
     ) -> Result<Writing<'a>> {
         targets.iter().try_for_each(|target| target.check_links(restore))?;
 
         // Where no file is in the way, the node keeps any files that turn up meanwhile. A new file system has no files
         // to keep.
         let displaces = work.stop == Stop::AllPods && work.step.places.iter().any(|place| !place.was_empty);
-        let displaced = displaces.then(|| Displaced::prepare(restore, targets, selection)).transpose()?;
+        let displaced = displaces
+            .then(|| Displaced::prepare(restore, targets, selection, expects_changes))
+            .transpose()?;
         let fills_mounts = !displaces
             && targets.iter().all(|target| target.root.mounted().is_some())
             && work.stop != Stop::NoPods;

@@ -41,16 +41,17 @@ pub struct Displaced<'a> {
 }
 
 impl<'a> Displaced<'a> {
-    /// Begins the backup of the files that will be replaced, if they are to go into a backup. Runs before any pod is
-    /// stopped. Fails if neither the repository nor the nodes can take the files.
+    /// Begins the backup of the files that will be replaced, if the caller `expects_changes` and the files are to go
+    /// into a backup. Runs before any pod is stopped. Fails if neither the repository nor the nodes can take the files.
     pub fn prepare(
         restore: &'a Restore<'a>,
         targets: &'a [Target<'a>],
         selection: &'a Selection,
+        expects_changes: bool,
     ) -> Result<Displaced<'a>> {
         let Restore { config, api, source, request, .. } = *restore;
         let mut displaced = Displaced { restore, targets, selection, backup: None };
-        if restore.keeping()? != Keeping::InBackup {
+        if !expects_changes || restore.keeping()? != Keeping::InBackup {
             return Ok(displaced);
         }
 

@@ -130,7 +130,7 @@ fn restore_values(restore: &Restore<'_>, plan: &Plan, names: &[String]) -> Resul
         // This step writes no files. It records the replaced values, so that an undo can restore them.
         let mut work = in_place::work(restore, &[], &Selection::default(), Stop::NoPods);
         work.step.values = plan.values.in_journal();
-        Writing::begin(restore, work, &[], &Selection::default())?.finish()?;
+        Writing::begin(restore, work, &[], &Selection::default(), false)?.finish()?;
 
         execute::begin(restore, plan)?;
         plan.values.offer_undo_commands(restore.check);

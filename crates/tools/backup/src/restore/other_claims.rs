@@ -1,5 +1,5 @@
-//! Builds the advice and warnings about `--claim OLD=NEW`, which restores a saved claim into a claim of another name.
-//! The functions here do no I/O.
+//! Builds the advice and warnings about `--claim OLD=NEW`, which restores a saved claim into a claim of another name,
+//! and about `--bind-mount OLD=NEW`. The functions here do no I/O.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +26,23 @@ pub fn advise(saved: &[&str], live: &[&str]) -> Option<String> {
     Some(format!(
         "To restore a claim into one of another name, use --claim OLD=NEW. OLD can be {old}. NEW can be {new}"
     ))
+}
+
+/// Returns a sentence that suggests `--bind-mount OLD=NEW`, to give one of the `live` host paths the files of one of the
+/// `saved` paths. `None` if either list is empty.
+pub fn advise_on_paths(saved: &[&str], live: &[&str]) -> Option<String> {
+    match (saved, live) {
+        ([], _) | (_, []) => None,
+        ([old], [new]) => {
+            let flag = command!("--bind-mount", format!("{old}={new}"));
+            Some(format!("To give {new} the saved files of {old}, use {flag}"))
+        }
+        _ => Some(format!(
+            "To restore a directory that has moved, use --bind-mount OLD=NEW. OLD can be {}. NEW can be {}",
+            terminal::names(saved),
+            terminal::names(live)
+        )),
+    }
 }
 
 /// The error message for a `claim` that does not exist, and was to get the files of the claim `saved`. `live` has the

@@ -73,6 +73,8 @@ pub struct ChosenFiles {
     pub saved_names: BTreeMap<String, String>,
     /// The host paths that get saved files, each written as `PATH` or `NODE:PATH`.
     pub bind_mounts: Vec<String>,
+    /// Like `saved_names`, for each of the `bind_mounts` that gets another path's files (`--bind-mount OLD=NEW`).
+    pub saved_paths: BTreeMap<String, String>,
     /// The files and directories to restore within the claims and bind mounts (`--path`). Empty means all files.
     pub paths: Vec<PathBuf>,
     /// The directory on this machine that gets the files (`--to-dir`). `None` if they go to their claim or host path.
@@ -97,14 +99,20 @@ impl ChosenFiles {
         self.saved_names.get(claim).map_or(claim, String::as_str)
     }
 
-    /// The values of `--claim`, such as `data` or `old-data=data`.
-    fn claim_arguments(&self) -> Vec<String> {
-        let argument = |claim: &String| match self.saved_names.get(claim) {
-            Some(saved) => format!("{saved}={claim}"),
-            None => claim.clone(),
-        };
-        self.claims.iter().map(argument).collect()
+    /// The host path in the backup whose files the `bind_mount` gets.
+    pub fn saved_path<'a>(&'a self, bind_mount: &'a str) -> &'a str {
+        self.saved_paths.get(bind_mount).map_or(bind_mount, String::as_str)
     }
+}
+
+/// The values of `--claim` or `--bind-mount` for these `targets`, such as `data` or `old-data=data`. `saved` has the
+/// origin of each target that gets other files than its own.
+fn flag_values(targets: &[String], saved: &BTreeMap<String, String>) -> Vec<String> {
+    let value = |target: &String| match saved.get(target) {
+        Some(saved) => format!("{saved}={target}"),
+        None => target.clone(),
+    };
+    targets.iter().map(value).collect()
 }
 
 impl Request {
@@ -172,9 +180,10 @@ impl Request {
 
         // A whole application's claims and host paths are left out, so that the repeated command chooses them again.
         // Only then are the application's Secrets restored with them.
-        let claims = files.claim_arguments();
-        let [claims, mounts] = [&claims, &files.bind_mounts]
-            .map(|places| if files.is_whole_application { &[] } else { &places[..] });
+        let claims = flag_values(&files.claims, &files.saved_names);
+        let mounts = flag_values(&files.bind_mounts, &files.saved_paths);
+        let [claims, mounts] =
+            [&claims, &mounts].map(|places| if files.is_whole_application { &[] } else { &places[..] });
         for (flag, values) in [
             ("-n", self.namespace.as_slice()),
             ("--into", self.into.as_slice()),

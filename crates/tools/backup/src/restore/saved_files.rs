@@ -96,8 +96,16 @@ fn in_project(project: &Project, written: &str) -> Option<String> {
     (!written.contains(":/")).then(|| normalized(&path.to_string_lossy()))
 }
 
-/// Finds the saved host path that a `--bind-mount` names, and returns it with its files. `written` is `PATH` or
-/// `NODE:PATH`. A relative path begins at the directory of the namespace's Compose project.
+/// Completes a path of `--bind-mount` to `/PATH` or `NODE:/PATH`. A relative path begins at the directory of the
+/// namespace's Compose project.
+pub fn complete_path(source: &Source<'_>, request: &Request, written: &str) -> Result<String> {
+    let written = normalized(written);
+    let objects = source.objects_of(request.namespace.as_deref().unwrap_or_default())?;
+    let project = Namespace::among(&objects)?.iter().find_map(|stored| Project::of(&stored.metadata));
+    Ok(project.and_then(|project| in_project(&project, &written)).unwrap_or(written))
+}
+
+/// Finds the saved host path whose files one of the `chosen` bind mounts gets, and returns it with those files.
 pub fn files_of_mount<'a>(
     source: &'a Source<'a>,
     request: &Request,
@@ -105,11 +113,9 @@ pub fn files_of_mount<'a>(
     written: &str,
 ) -> Result<(&'a HostPath, Files<'a>)> {
     let scope = request.namespace.as_deref().unwrap_or_default();
-    let written = normalized(written);
+    let written = complete_path(source, request, chosen.saved_path(written))?;
     let mut contents = survey::contents(source);
     let objects = source.objects_of(scope)?;
-    let project = Namespace::among(&objects)?.iter().find_map(|stored| Project::of(&stored.metadata));
-    let written = project.and_then(|project| in_project(&project, &written)).unwrap_or(written);
 
     // With `--to-dir`, an administrator may extract files that the namespace itself is not allowed to get.
     if chosen.to_dir.is_none() {

@@ -361,6 +361,7 @@ impl Repository {
     pub fn open(config: &Config) -> Result<Repository> {
         let restic = Restic::new(config)?;
         let _reading = RepositoryUse::read(config)?;
+        crate::create::save_remainders(&restic);
         Ok(Repository { catalog: Catalog::read(&restic)?, restic, _reading })
     }
 }

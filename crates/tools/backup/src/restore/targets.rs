@@ -10,7 +10,7 @@ use terminal::{command, shell_word};
 use super::in_place::Target;
 use super::plan::in_place::Purpose;
 use super::request::{ChosenFiles, Request};
-use super::saved_files::{files_of_claim, files_of_mount};
+use super::saved_files::{complete_path, files_of_claim, files_of_mount};
 use super::source::Restore;
 use super::{other_claims, provisioning};
 use crate::inventory::{Inventory, Objects};
@@ -90,6 +90,13 @@ fn find_in_namespace<'a>(
 
     for written in &chosen.bind_mounts {
         let (host, files) = files_of_mount(source, request, chosen, written)?;
+        if chosen.saved_paths.contains_key(written) {
+            let moved = find_host_path(&inventory, scope, &complete_path(source, request, written)?)?;
+            ensure!(targets.iter().all(|other| other.root != moved), "{moved} is named twice");
+            targets.push(Target::new(files, moved));
+            continue;
+        }
+
         let own = inventory.0.iter().filter(|place| place.namespaces.contains(scope));
         let present: Vec<&Root> =
             own.filter_map(|place| place.root.as_ref()).filter(|root| root.path() == host.path).collect();
@@ -99,13 +106,28 @@ fn find_in_namespace<'a>(
             .any(|place| place.namespaces.contains(scope) && matches!(place.root, Some(Root::Host(_))));
         ensure!(
             chosen.is_whole_application || !has_host_paths || inventory.covers(scope, &host.path),
-            "nothing was changed, because no workload in {scope} uses {} now. If the directory has moved, stop its \
-             pods, and name the new one with --to-dir",
-            host.path
+            "nothing was changed, because no workload in {scope} uses {} now. If the directory has moved, use {}",
+            host.path,
+            command!("--bind-mount", format!("{}=/NEW/PATH", host.path))
         );
 
         let root = if let [only] = present[..] { only.clone() } else { Root::Host(host.clone()) };
         targets.push(Target::new(files, root));
     }
     Ok(targets)
+}
+
+/// Finds the host path that the workloads of `namespace` use now, and that is written as `/PATH` or `NODE:/PATH`.
+fn find_host_path(inventory: &Inventory, namespace: &str, written: &str) -> Result<Root> {
+    let own = inventory.0.iter().filter(|place| place.namespaces.contains(namespace));
+    let mut found = own.filter_map(|place| place.root.as_ref()).filter(|root| match root {
+        Root::Host(host) => host.path == written || host.to_string() == written,
+        Root::Volume(_) => false,
+    });
+
+    let root = found.next().with_context(|| {
+        format!("nothing was changed, because no workload in {namespace} mounts {written}. To write there, use --to-dir")
+    })?;
+    ensure!(found.next().is_none(), "several nodes have {written}. Name one, as in {root}");
+    Ok(root.clone())
 }

@@ -102,11 +102,12 @@ impl Upload<'_> {
         }
     }
 
-    /// Does the work that the application's new pods need not wait for, and frees the volumes for them.
-    pub fn clean_up(self) {
+    /// Does the work that the application's new pods need not wait for, and frees the volumes for them. Dropping the
+    /// result waits for that work.
+    pub fn clean_up(self) -> Option<crate::Completing> {
         match self.0 {
-            Saving::Backup(upload) => upload.clean_up(),
-            Saving::Copy(copying) => drop(copying),
+            Saving::Backup(upload) => Some(upload.clean_up()),
+            Saving::Copy(_) => None,
         }
     }
 }

@@ -19,8 +19,13 @@ pub fn saved_data_state(config: Option<&Config>, api: &Connection, name: &str) -
     }
     let Some(config) = config else { return Ok(SavedDataState::OutOfReach) };
 
-    match Restic::new(config).and_then(|restic| Catalog::read(&restic)) {
+    match Restic::new(config)
+        .inspect(crate::create::save_remainders)
+        .and_then(|restic| Catalog::read(&restic))
+    {
         Ok(catalog) if catalog.select(name, None).is_ok() => Ok(SavedDataState::Restorable),
+        // Its last changes are still on the disk of the server that has made it.
+        Ok(catalog) if catalog.0.iter().any(|backup| backup.name == name) => Ok(SavedDataState::OutOfReach),
         Ok(_) => Ok(SavedDataState::Gone),
         Err(error) => {
             terminal::note!("warning: cannot read the backup repository: {error:#}");

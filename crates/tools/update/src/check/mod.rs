@@ -29,8 +29,6 @@ const LABELS_AT_ONCE: usize = 4;
 /// How long a check waits for the nodes to send the labels of their images. The remaining labels are read at the next
 /// check.
 const NODES_TIMEOUT: Duration = Duration::from_secs(15);
-/// The most images that one notification about new versions lists.
-const NEWS_LINES_MAX: usize = 20;
 
 /// How much a check for updates asks the registries: only where the tags in use point, or also which other tags exist.
 #[derive(Clone, Copy, PartialEq)]
@@ -107,14 +105,13 @@ impl Findings {
         // Without a record of what was announced, every check would announce it again.
         let stored = self.store(api).await;
         let applications = applications.iter().filter(|own| stored.contains(own.namespace.as_str()));
-        let News { mut lines, waiting } = News::find(&self.checks, applications);
+        let News { mut lines, waiting, left_out } = News::find(&self.checks, applications);
         if lines.is_empty() {
             return;
         }
 
-        if lines.len() > NEWS_LINES_MAX {
-            let left_out = lines.split_off(NEWS_LINES_MAX).len();
-            lines.push(format!("and {left_out} more"));
+        if left_out > 0 {
+            lines.push(format!("and {left_out} more, which the next check names"));
         }
         lines.push("To see what to do, run: isopod update\n".to_owned());
         if !notices::post_news(api, &lines.join("\n")).await {

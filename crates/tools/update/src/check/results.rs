@@ -19,6 +19,8 @@ const EARLIER_LABELS_MAX: usize = 200;
 /// How many versions a namespace remembers as announced in a notification although they are no longer offered as
 /// updates, so that they are not announced again if they are offered once more.
 const EARLIER_ANNOUNCEMENTS_MAX: usize = 100;
+/// The most images that one check announces.
+const NEWS_LINES_MAX: usize = 20;
 /// The most characters in one line of a notification. Whoever may write to a namespace chooses the texts in its lines.
 const NEWS_LINE_LENGTH_MAX: usize = 300;
 
@@ -181,9 +183,11 @@ pub struct News {
     /// A notification line for each image with unannounced versions, such as
     /// `blog/blog: ghost:6.7.1 can be updated to 6.7.4, 7.0.1 (major)`.
     pub lines: Vec<String>,
-    /// All versions that are available and not installed, announced or not, by namespace. They are named as in
-    /// [`StoredCheck::announced`].
+    /// The versions that are available and not installed, and that `lines` or an earlier notification names, by
+    /// namespace. They are named as in [`StoredCheck::announced`].
     pub waiting: BTreeMap<String, BTreeSet<String>>,
+    /// How many images with unannounced versions did not fit into `lines`.
+    pub left_out: usize,
 }
 
 impl News {
@@ -195,6 +199,11 @@ impl News {
 
             for image in checks.versions_of(application).images {
                 let mut versions = new_versions(&image);
+                if news.lines.len() == NEWS_LINES_MAX {
+                    let postponed =
+                        versions.extract_if(.., |(key, _)| !check.announced.contains(key)).count();
+                    news.left_out += usize::from(postponed > 0);
+                }
                 news.waiting
                     .entry(namespace.clone())
                     .or_default()

@@ -29,6 +29,26 @@ fn check(checks: &mut Checks, image: &str, tags: Option<&str>) -> Vec<String> {
 }
 
 #[test]
+fn versions_that_do_not_fit_into_one_notification_come_with_the_next() {
+    let objects = (0..23)
+        .flat_map(|number| deployment(&format!("web{number}"), &format!("app{number}:1"), "app@sha256:old"));
+    let survey = survey(&objects.collect::<Vec<_>>());
+    let applications: Vec<&Application> = survey.listing.applications.iter().collect();
+    let list = Arc::new(TagList { tags: vec!["2".into()], problem: None });
+    let key =
+        |number| ListKey { namespace: "home".into(), repository: format!("docker.io/library/app{number}") };
+    let lists = (0..23).map(|number| (key(number), list.clone())).collect();
+    let results = results::by_namespace(&survey, &applications, &answers(true), &lists, Timestamp::now());
+    let mut checks = Findings::new(answers(true), Checks::default(), results).checks;
+
+    for expected in [(20, 3), (3, 0), (0, 0)] {
+        let news = News::find(&checks, applications.iter().copied());
+        results::mark_announced(checks.0.get_mut("home").unwrap(), &news.waiting["home"]);
+        assert_eq!((news.lines.len(), news.left_out), expected);
+    }
+}
+
+#[test]
 fn each_new_version_is_news_once_even_after_a_failure_or_another_tag() {
     let checks = &mut Checks::default();
 

@@ -187,6 +187,11 @@ impl volume_copy::Node for ThisNode {
         self.deps.config.awaited_paths_dir.clone()
     }
 
+    fn retry_waiting_pods(&self) {
+        let pods = self.deps.pods.list();
+        pods.iter().filter(|pod| pod.observed().current().is_none()).for_each(|pod| pod.objects_changed());
+    }
+
     fn find_holder(&self, name: &str) -> io::Result<Option<PathBuf>> {
         let roots = &self.deps.volumes.volume_roots;
         if let Some(trash) = roots.holding(name)? {

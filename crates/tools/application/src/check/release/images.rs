@@ -8,9 +8,10 @@ use crate::verdict::Observation;
 use crate::workload::{ContainerImage, Workload, container_statuses};
 
 /// The images of a namespace's workloads before a command, by workload and container.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(in crate::check) struct Images(BTreeMap<ObjectRef, BTreeMap<String, Image>>);
 
+#[derive(Clone)]
 struct Image {
     /// The image as the template names it.
     name: String,

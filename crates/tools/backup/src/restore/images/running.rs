@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
+use application::compose::{SEED_CONTAINER, SERVICE};
 use application::image_names::{digest_in, pinned, short};
 use application::{Application, ObjectRef, advice};
 use changes::downgrade::{self, is_lower_version};
@@ -75,7 +76,7 @@ struct Mismatch {
     saved_name: String,
     /// A clause for the user that names the workload, its live image and the backup's image.
     finding: String,
-    /// The command that gives the container the backup's image.
+    /// How to give the container the backup's image, as an imperative that ends with a command.
     remedy: String,
 }
 
@@ -103,17 +104,20 @@ impl Mismatch {
             || has_update(updates, &self.saved_digest, &self.live_digest)
     }
 
-    fn warning(&self) -> String {
+    fn warning(&self, updates: &[ImageChange]) -> String {
+        if self.is_live_image_newer(updates) {
+            return format!("{}. The newer image may migrate the restored files", self.finding);
+        }
         format!(
             "{}. A newer image may migrate the restored files, and an older one may damage them. If the backup's \
-             image is the newer one, set it before you restore: {}",
+             image is the newer one, first {}",
             self.finding, self.remedy
         )
     }
 
     fn refusal(&self) -> String {
         format!(
-            "{}, which came later. The older image could damage the restored files. First run: {}",
+            "{}, which came later. The older image could damage the restored files. First {}",
             self.finding, self.remedy
         )
     }
@@ -187,7 +191,7 @@ fn decide(mismatches: &[Mismatch], updates: &[ImageChange], earlier: &[Namespace
         let older = own.iter().filter(|mismatch| mismatch.is_live_image_older(updates, earlier));
         let refusals: Vec<String> = older.map(Mismatch::refusal).collect();
         match refusals.is_empty() {
-            true => ImageVerdict::Warned(own.iter().map(Mismatch::warning).collect()),
+            true => ImageVerdict::Warned(own.iter().map(|mismatch| mismatch.warning(updates)).collect()),
             false => ImageVerdict::Refused(refusals),
         }
     };
@@ -218,6 +222,11 @@ fn compare(saved: &NamespaceState, live: &NamespaceState, stopped: &[String]) ->
 fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<Mismatch> {
     let mut mismatches = Vec::new();
     for ((_, name, tag), container, digest) in digests_of(live) {
+        // Compose's own container follows the image of its service.
+        if name == SEED_CONTAINER {
+            continue;
+        }
+
         let mut ran: Vec<_> = saved.iter().flat_map(|pod| digests_of(pod)).collect();
         ran.retain(|(_, earlier, _)| earlier.name == name);
 
@@ -228,7 +237,18 @@ fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<Mismatch
 
         let id = format!("{}/{}", workload.kind.to_lowercase(), workload.name);
         let image = pinned(saved_tag, saved_digest, live.label(pod_options::GROUP_LABEL).is_some());
-        let set = command!("-n", live.namespace(), "set image", id, format!("{name}={image}"));
+        let remedy = match live.annotation(SERVICE) {
+            Some(service) => format!(
+                "give {} the image {} in its Compose file, and run: {}",
+                terminal::printable(service),
+                terminal::printable(&image),
+                advice::isopod("compose up")
+            ),
+            None => {
+                let set = command!("-n", live.namespace(), "set image", id, format!("{name}={image}"));
+                format!("run: {}", advice::kubectl(set))
+            }
+        };
         let finding = format!(
             "{id} runs {} ({}), but the backup was made with {} ({})",
             terminal::printable(&tag),
@@ -244,7 +264,7 @@ fn compare_pod(workload: &ObjectRef, saved: &[&Pod], live: &Pod) -> Vec<Mismatch
             live_name: tag,
             saved_name: saved_tag.clone(),
             finding,
-            remedy: advice::kubectl(set),
+            remedy,
         });
     }
     mismatches
@@ -280,13 +300,33 @@ mod tests {
 
         for image in ["site:3", "site:3@sha256:old", "site:1"] {
             let mismatches = compare(&saved, &blog(image, "old"), &["home/db-0".into()]);
-            let warnings: Vec<String> = mismatches.iter().map(Mismatch::warning).collect();
+            let warnings: Vec<String> = mismatches.iter().map(|mismatch| mismatch.warning(&[])).collect();
             let [warning] = &warnings[..] else { panic!("{image}: {warnings:?}") };
             assert!(
                 warning.ends_with("-n home set image statefulset/web web=site:3@sha256:new"),
                 "{warning}"
             );
         }
+    }
+
+    #[test]
+    fn a_compose_service_gets_one_warning_in_its_own_terms() {
+        let pod = |digest: &str| -> Pod {
+            let status = |name| json!([{"name": name, "imageID": format!("any@sha256:{digest}")}]);
+            recovery::testing::typed(json!({"metadata": {"annotations": {SERVICE: "my_db"}},
+                "spec": {"initContainers": [{"name": SEED_CONTAINER, "image": "db:1"}], "containers": [{"name": "db", "image": "db:1"}]},
+                "status": {"initContainerStatuses": status(SEED_CONTAINER), "containerStatuses": status("db")}}))
+        };
+        let update = ImageChange {
+            old: "db:1@sha256:a".into(),
+            new: "db:1@sha256:b".into(),
+            ..ImageChange::default()
+        };
+
+        let mismatches = compare_pod(&ObjectRef::new("Deployment", "home", "db"), &[&pod("a")], &pod("b"));
+        let [mismatch] = &mismatches[..] else { panic!("{mismatches:?}") };
+        assert!(mismatch.warning(&[]).contains("give my_db the image db:1@sha256:a in its Compose file"));
+        assert!(mismatch.warning(&[update]).ends_with("The newer image may migrate the restored files"));
     }
 
     #[test]

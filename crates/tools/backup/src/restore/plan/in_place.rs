@@ -103,8 +103,13 @@ impl InPlace {
     }
 
     pub fn is_empty(&self) -> bool {
+        !self.resumes && self.changes_nothing()
+    }
+
+    /// Whether no file and no Secret differed from the backup when the plan was made.
+    pub fn changes_nothing(&self) -> bool {
         let adds_files = self.places.iter().any(|place| place.changes.added.count > 0);
-        !self.resumes && !self.replaces_or_deletes() && !adds_files && self.value_steps.is_empty()
+        !self.replaces_or_deletes() && !adds_files && self.value_steps.is_empty()
     }
 
     /// Whether the plan replaces or deletes any file that exists now.
