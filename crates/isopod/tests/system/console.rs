@@ -75,7 +75,7 @@ spec:
             - |
               echo '<img src=x onerror=alert(1)>'
               dd if=/dev/urandom of=/files/data bs=1024 count=3072 conv=notrunc 2>/dev/null
-              echo started
+              printf '\\033[2Kstarted %04500d cause\\n' 0
               httpd -f -p 8080
 ---
 apiVersion: apps/v1
@@ -194,7 +194,7 @@ spec:
     metadata: {{labels: {{app: wiki-web}}}}
     spec:
       terminationGracePeriodSeconds: 1
-      containers: [{{name: web, image: {BUSYBOX}, command: [sh, -c, '{SERVE}']}}]
+      containers: [{{name: web, image: {BUSYBOX}, command: [sh, -c, 'echo I am $HOSTNAME; {SERVE}']}}]
 ---
 apiVersion: v1
 kind: ConfigMap

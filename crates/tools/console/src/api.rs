@@ -1,26 +1,22 @@
 //! All that the page can ask. Each question only reads, and the cluster authorizes it as the [`Viewer`].
 
 use std::collections::HashMap;
-use std::io;
 use std::time::Duration;
 
 use api::value::Read as _;
 use application::FindError;
 use client::Resource;
-use client::path::{query_value, segment};
-use futures::TryStreamExt as _;
+use client::path::segment;
 use history::command::CommandError;
 use http::StatusCode;
-use http_body_util::BodyExt as _;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
 use crate::reply::{self, Failure, Reply};
-use crate::{applications, manifest, map, objects, sites, storage, usage};
+use crate::{applications, logs, manifest, map, objects, sites, storage, usage};
 
 /// For an answer, or the beginning of a stream.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-const LOG_LINES: u32 = 5000;
 /// Probes would run commands in pods.
 const WHY: why::Options = why::Options { probe: false };
 
@@ -63,7 +59,7 @@ pub async fn answer(viewer: &Viewer, question: &str, query: &str) -> Result<Repl
             "changes" => changes(cluster, text("namespace"), text("name")).await,
             "evidence" => kept(cluster, query).await,
             "logs" => {
-                logs(cluster, text("namespace"), text("pod"), text("container"), text("previous")).await
+                logs::read(cluster, text("namespace"), text("pod"), text("container"), text("previous")).await
             }
             "usage" => Ok(reply::value(&usage::sample(cluster, namespace).await?)),
             "disks" => Ok(reply::value(&storage::disks(cluster).await?)),
@@ -179,18 +175,4 @@ async fn kept(cluster: &kube::Client, query: &str) -> Result<Reply, Failure> {
         shown["failures"][index]["summary"] = failure.summary().into();
     }
     Ok(reply::value(&shown))
-}
-
-async fn logs(
-    cluster: &kube::Client,
-    namespace: &str,
-    pod: &str,
-    container: &str,
-    previous: &str,
-) -> Result<Reply, Failure> {
-    let path = Resource::new("", "v1", "pods").object_path(Some(namespace), pod)?;
-    let which = if previous.is_empty() { "follow" } else { "previous" };
-    let path = format!("{path}/log?container={}&tailLines={LOG_LINES}&{which}=true", query_value(container));
-    let body = client::JsonApi::new(cluster.clone()).stream(&path).await?;
-    Ok(reply::stream(body.into_data_stream().map_err(io::Error::other)))
 }

@@ -97,7 +97,7 @@ fn row(
     let pods = application.workloads.iter().flat_map(|workload| &workload.pods);
 
     let addresses =
-        application.addresses.iter().map(|address| json!({"text": address.describe(), "url": address.url}));
+        application.addresses.iter().map(|address| json!({"text": address.describe(), "url": address.url, "workload": address.workload.as_ref().map(key_to)}));
     let data = application.data.iter().map(|data| data_row(namespace, data, backups));
 
     json!({

@@ -24,6 +24,7 @@ mod assets;
 mod guard;
 mod last_change;
 pub mod logins;
+mod logs;
 mod manifest;
 mod map;
 mod objects;

@@ -1,12 +1,13 @@
 //! The objects of the map, as a stream of JSON lines. Each is cut down to what the page shows: `web/cluster.js` has the type.
 
 use std::io;
+use std::time::Duration;
 
 use api::value::Read as _;
 use apimachinery::object::Encoded;
 use application::image_version::versioned_name;
 use bytes::Bytes;
-use client::{RemoteSource, Resource, Selection, SourceEvent, WatchSource as _};
+use client::{ApiError, JsonApi, RemoteSource, Resource, Selection, SourceEvent, WatchSource as _};
 use futures::{Stream, StreamExt as _, stream};
 use serde_json::{Value, json};
 
@@ -27,19 +28,23 @@ const KINDS: [(&str, &str, &str); 11] = [
     ("Node", "", "nodes"),
 ];
 
-/// The first line names the kinds that follow, and those that the user may not list.
+/// How often the API server is asked whether it is there. `web/cluster.js` allows for a few missed beats.
+const BEAT_EVERY: Duration = Duration::from_secs(3);
+
+/// The first line names the kinds that follow, and those that the user may not list. The line `{}` is a heartbeat. The
+/// stream ends when the API server fails to answer, because the watches would hide that and try again.
 pub async fn watch(
     cluster: &kube::Client,
     namespace: Option<&str>,
-) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, client::ApiError> {
+) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, ApiError> {
     let source = RemoteSource::new(cluster.clone());
     let (mut kinds, mut forbidden, mut streams) = (Vec::new(), Vec::new(), Vec::new());
     for (kind, group, plural) in KINDS {
         let (resource, namespace) =
             (Resource::new(group, "v1", plural), namespace.filter(|_| kind != "Node"));
         match get(cluster, resource.path(namespace) + "?limit=1").await? {
-            Err(Unread::Forbidden) => forbidden.push(kind),
-            Err(Unread::NotServed) => {}
+            Err(Unread::Forbidden) if is_served(cluster, group).await? => forbidden.push(kind),
+            Err(_) => {}
             Ok(_) => {
                 let selection = namespace.map_or_else(Selection::all, Selection::namespace);
                 kinds.push(kind);
@@ -50,8 +55,31 @@ pub async fn watch(
         }
     }
     let first = stream::iter([Some(json!({"kinds": kinds, "forbidden": forbidden}))]);
-    let lines = first.chain(stream::select_all(streams)).filter_map(std::future::ready);
-    Ok(lines.map(|line| Ok(Bytes::from(format!("{line}\n")))))
+    let objects = first.chain(stream::select_all(streams)).filter_map(std::future::ready);
+    let lines = stream::select(objects.map(Ok), heartbeats(JsonApi::new(cluster.clone())));
+    let lines = lines.take_while(|line| std::future::ready(line.is_ok()));
+    Ok(lines.map(|line| line.map(|line| Bytes::from(format!("{line}\n")))))
+}
+
+/// Whether the cluster has this API group. A request is refused for a lack of rights even if it does not.
+async fn is_served(cluster: &kube::Client, group: &str) -> Result<bool, ApiError> {
+    if group.is_empty() {
+        return Ok(true);
+    }
+    Ok(!matches!(get(cluster, format!("/apis/{group}/v1")).await?, Err(Unread::NotServed)))
+}
+
+/// An empty object for each answer of the API server, and an error for each failure to reach it.
+fn heartbeats(api: JsonApi) -> impl Stream<Item = io::Result<Value>> {
+    stream::unfold(api, |api| async move {
+        tokio::time::sleep(BEAT_EVERY).await;
+        let beat = match api.get("/version").await {
+            // A server that refuses, as under load, is there.
+            Ok(_) | Err(ApiError::Refused { code: 403 | 429, .. }) => Ok(json!({})),
+            Err(error) => Err(io::Error::other(error)),
+        };
+        Some((beat, api))
+    })
 }
 
 fn line(kind: &str, event: SourceEvent) -> Option<Value> {
@@ -138,6 +166,7 @@ fn item(kind: &str, encoded: &Encoded) -> Option<Value> {
     }
     if encoded.attributes.deleting {
         (item["detail"], item["state"]) = ("Terminating".into(), "waiting".into());
+        item["isDeleting"] = true.into();
     }
     Some(item)
 }
@@ -159,6 +188,15 @@ fn last_crash<'a>(statuses: impl Iterator<Item = &'a Value>) -> Option<Value> {
         _ => format!("exited with code {}", last.int("exitCode")),
     };
     Some(json!({"time": last["finishedAt"], "how": how}))
+}
+
+/// The run of a container whose log the node serves, or `None` before the first one.
+fn latest_run(status: &Value) -> Option<Value> {
+    let states = ["state.running", "state.terminated", "lastState.terminated"];
+    let started = states.into_iter().find_map(|state| status.at(state)["startedAt"].as_str())?;
+    Some(
+        json!({"started": started, "restarts": status.int("restartCount"), "isRunning": status.has("state.running")}),
+    )
 }
 
 /// The image of each container and, for a pod, the digest that it runs.
@@ -201,14 +239,63 @@ fn pod(pod: &Value) -> Value {
         limits.map(|limit| (limit > 0.0).then_some(limit)).sum::<Option<f64>>().unwrap_or(0.0)
     };
     let containers = spec.list("containers").iter().chain(spec.list("initContainers"));
+    let containers = containers.map(|container| {
+        let status = statuses().find(|status| status["name"] == container["name"]);
+        json!({"name": container["name"], "run": status.and_then(latest_run)})
+    });
     json!({
         "detail": detail,
         "state": state,
         "labels": pod.at("metadata.labels"),
         "node": spec["nodeName"],
-        "containers": containers.map(|container| &container["name"]).collect::<Vec<_>>(),
+        "containers": containers.collect::<Vec<_>>(),
         "restarts": statuses().map(|container| container.int("restartCount")).sum::<i64>(),
         "crash": last_crash(statuses()),
         "limits": [limit("cpu"), limit("memory")],
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    /// A cluster without the Gateway API, in which the user may list nothing.
+    fn cluster(is_down: Arc<AtomicBool>) -> kube::Client {
+        let answer = move |request: http::Request<kube::client::Body>| {
+            let status = match request.uri().path() {
+                "/apis/gateway.networking.k8s.io/v1" => 404,
+                _ if request.uri().query().is_some() => 403,
+                _ => 200,
+            };
+            let body = json!({"status": "Failure", "code": status}).to_string().into_bytes();
+            let response = http::Response::builder().status(status).body(kube::client::Body::from(body));
+            std::future::ready(match is_down.load(Ordering::Relaxed) {
+                true => Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
+                false => Ok(response.unwrap()),
+            })
+        };
+        kube::Client::new(tower::service_fn(answer), "default")
+    }
+
+    #[tokio::test]
+    async fn a_kind_that_the_cluster_lacks_is_not_named_as_forbidden() {
+        let mut lines = watch(&cluster(Arc::default()), None).await.unwrap().boxed();
+        let first: Value = serde_json::from_slice(&lines.next().await.unwrap().unwrap()).unwrap();
+
+        assert!(first.list("forbidden").contains(&json!("Ingress")), "{first}");
+        assert!(!first.list("forbidden").contains(&json!("HTTPRoute")), "{first}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_stream_has_heartbeats_and_ends_with_the_api_server() {
+        let is_down = Arc::new(AtomicBool::new(false));
+        let mut lines = watch(&cluster(is_down.clone()), None).await.unwrap().skip(1).boxed();
+        assert_eq!(lines.next().await.unwrap().unwrap(), "{}\n");
+
+        is_down.store(true, Ordering::Relaxed);
+        assert!(lines.next().await.is_none());
+    }
 }

@@ -187,7 +187,7 @@ mod tests {
         ] {
             assert_eq!(ask(&console, line, &session, &[]).await.status(), want, "{line}");
         }
-        assert_eq!(*requests.lock(), ["GET /api/v1/namespaces/a/pods/b%3Fx/log"]);
+        assert_eq!(*requests.lock(), ["GET /api/v1/namespaces/a/pods/b%3Fx/log"; 2]);
     }
 
     #[test]

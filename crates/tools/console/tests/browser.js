@@ -33,6 +33,28 @@ async function aReadyApplicationThatAnswersWithAnErrorIsBroken(page) {
   await page.keyboard.press("Escape");
 }
 
+async function theFilterFindsWhatARowShowsAndObeysTheKeyboard(page) {
+  const rows = page.locator("#applications-view tbody tr");
+  await page.keyboard.press("a");
+  await page.keyboard.press("/");
+  await page.keyboard.type(`${SHOP} Example.test`);
+  assert.equal(await rows.count(), 1);
+  await page.keyboard.press("ArrowDown");
+  assert.equal(await focused(page), `Application/${SHOP}/web`);
+
+  await page.keyboard.press("ArrowUp");
+  await page.keyboard.press("Escape");
+  assert.ok((await rows.count()) > 1);
+  await page.keyboard.press("/");
+  await page.keyboard.type("helm");
+  await page.keyboard.press("Enter");
+  await page.locator("#panel .owner", { hasText: "blog" }).waitFor();
+
+  await page.keyboard.press("/");
+  await page.keyboard.press("Escape");
+  await page.keyboard.press("Escape");
+}
+
 async function aPhoneShowsApplicationsAndWorkloadsWithoutScrollingSideways(page) {
   const desktop = page.viewportSize();
   await page.setViewportSize({ width: 390, height: 844 });
@@ -46,6 +68,12 @@ async function aPhoneShowsApplicationsAndWorkloadsWithoutScrollingSideways(page)
   await page.locator("#map .narrow").waitFor();
   assert.ok(await box(page, `Deployment/${SHOP}/wordpress`).evaluate(isInSight));
   await picture(page, "phone-map");
+
+  await page.locator("#panel .fold").click();
+  assert.ok((await page.locator("#panel .panel-body").boundingBox()).height > 500);
+  await picture(page, "phone-problems");
+  await page.locator("#panel .fold").click();
+  assert.ok(await page.locator("#panel .problems").isHidden());
   await page.setViewportSize(desktop);
 }
 
@@ -107,9 +135,15 @@ async function theLogIsWideAndSearchable(page) {
   await page.keyboard.press("/");
   await page.keyboard.type("ALERt(1");
   await panelShows(page, "1 of 2 lines");
-  assert.equal(await log.textContent(), MARKUP);
+  assert.equal(await log.locator("div:not(.gap)").textContent(), MARKUP);
   await log.locator("mark").getByText("alert(1", { exact: true }).waitFor();
   await picture(page, "logs");
+
+  await page.getByLabel("Search the log").fill("0 cause");
+  await log.locator("mark").getByText("0 cause").waitFor();
+  await log.getByRole("button", { name: /more characters/ }).click();
+  assert.match(await log.textContent(), /started 0{4500} cause/);
+  await page.getByLabel("Search the log").focus();
 
   await page.keyboard.press("Enter");
   await page.keyboard.press("w");
@@ -285,6 +319,7 @@ async function aLimitedUserLearnsNothingOfAnotherNamespace() {
 await run(async () => {
   const page = await open(adminLink);
   await aReadyApplicationThatAnswersWithAnErrorIsBroken(page);
+  await theFilterFindsWhatARowShowsAndObeysTheKeyboard(page);
   await aPhoneShowsApplicationsAndWorkloadsWithoutScrollingSideways(page);
   await brokenLinksAreRedUntilTheyAreRepaired(page);
   await theKeyboardReachesHistoryLogsAndUsage(page);

@@ -88,6 +88,9 @@ async function aRestartAsksFirstRepairsTheFaultAndNamesTheLogin(page) {
   assert.match(await page.locator(".restart").innerText(), /^Restarted\..*wiki: Answers/s);
   await page.locator(".owner .health", { hasText: "Answers" }).waitFor();
   await assertFits(page, "restarted");
+  await page.locator(".restart time").waitFor();
+  await button(page.locator(".restart"), "Dismiss").tap();
+  assert.equal(await page.locator(".restart").count(), 0);
 
   assert.ok(podsIn("home").every((pod) => !before.includes(pod)));
   assert.match(isopod("history -n home wiki"), /isopod-admin \(isopod-console:phone\)/);
@@ -98,6 +101,7 @@ async function aRestartAsksFirstRepairsTheFaultAndNamesTheLogin(page) {
 async function aRestartOfAComposeProjectOutlastsThePhone(page) {
   const before = podsIn("blog");
   await show(page, "blog");
+  assert.equal(await page.locator(".panel-head h2").textContent(), "web");
   await askToRestart(page, "Restart");
   await page.locator(".restart", { hasText: "db: restarted" }).waitFor();
   await page.reload();
@@ -156,6 +160,23 @@ async function aReadingLoginHasNoButtonAndCannotRestart() {
   assert.equal(await button(page, "Restart").count(), 0);
 
   assert.equal(await statusOf(page, "POST", "restart?namespace=home&name=wiki"), 403);
+  return page;
+}
+
+/** Opens the web server's log from the panel of its database, and leaves it open during `restart`. */
+async function anOpenLogFollowsARollout(page, restart) {
+  const pods = page.getByLabel("Pod", { exact: true });
+  const webPod = () => kubectl("get pods -n home -l app=wiki-web -o jsonpath={.items[0].metadata.name}");
+  await page.getByRole("tab", { name: "Logs" }).click();
+  await pods.selectOption(webPod());
+  await panelShows(page, `I am ${webPod()}`);
+
+  await restart();
+  await page.locator(".log .gap", { hasText: "goes on with" }).waitFor();
+  const name = (await pods.inputValue()).split("/").at(-1);
+  await panelShows(page, `I am ${name}`);
+  assert.equal(await page.locator(".log").getByText("I am").count(), 2);
+  await picture(page, "published-rollout");
   await page.close();
 }
 
@@ -163,6 +184,20 @@ function statusOf(page, method, question) {
   const send = async ([method, question]) =>
     (await fetch(`/api/${question}`, { method, headers: { "x-isopod-console": "1" } })).status;
   return page.evaluate(send, [method, question]);
+}
+
+async function aSecondLinkIsIgnoredWithAReason(page) {
+  await page.goto(newLink("second"));
+  await page.getByText("already has the login phone").waitFor();
+  await assertCopies(page, "#notice", "isopod console revoke phone");
+  await assertFits(page, "second-link");
+}
+
+async function aWithdrawnConsoleShowsNothingMore(page) {
+  await application(page, "wiki").waitFor();
+  isopod("console withdraw");
+  await page.getByRole("alert").getByText("withdrawn").waitFor();
+  assert.doesNotMatch(await page.content(), /wiki/);
 }
 
 async function aRevokedLoginIsRefused(page) {
@@ -177,14 +212,16 @@ async function aRevokedLoginIsRefused(page) {
 
 await run(async () => {
   const changes = changesOfBlog();
-  await aReadingLoginHasNoButtonAndCannotRestart();
+  const tablet = await aReadingLoginHasNoButtonAndCannotRestart();
 
   const page = await open(newLink("phone --allow-restart"), PHONE);
   await theListLeadsToTheCauseAndItsLog(page);
-  await aRestartAsksFirstRepairsTheFaultAndNamesTheLogin(page);
+  await anOpenLogFollowsARollout(tablet, () => aRestartAsksFirstRepairsTheFaultAndNamesTheLogin(page));
   await aRestartOfAComposeProjectOutlastsThePhone(page);
   await theChangesAreThoseOfTheCommand(page, changes);
   await aNewerVersionIsMarked(page);
   await aStoppedApplicationIsNotRestarted(page);
+  await aSecondLinkIsIgnoredWithAReason(page);
   await aRevokedLoginIsRefused(page);
+  await aWithdrawnConsoleShowsNothingMore(await open(newLink("laptop"), PHONE));
 });

@@ -3,7 +3,7 @@
 /** @typedef {Record<string, string>} Parameters */
 
 /** The console on loopback never has HTTPS, and the published console has nothing else. */
-const IS_PUBLISHED = location.protocol === "https:";
+const IS_PUBLISHED = globalThis.location?.protocol === "https:";
 
 export class Refused extends Error {
   /** @param {number} status @param {string} message */
@@ -13,16 +13,17 @@ export class Refused extends Error {
   }
 }
 
-/** Exchanges the link's token for a session, which other tabs then share. */
+/** Exchanges the link's token for a session, which other tabs then share. Returns whether it has ignored a link. */
 export async function signIn() {
   const token = new URLSearchParams(location.hash.slice(1)).get(IS_PUBLISHED ? "login" : "token");
-  if (!token) return;
+  if (!token) return false;
   history.replaceState(null, "", location.pathname);
 
   // The published console sends this page only to a browser that has a login already.
-  if (IS_PUBLISHED) return;
+  if (IS_PUBLISHED) return true;
   const response = await fetch("session", { method: "POST", headers: { authorization: `Bearer ${token}` } });
   if (response.ok) localStorage.setItem("session", (await response.json()).session);
+  return false;
 }
 
 /** @param {string} question @param {Parameters} parameters @param {AbortSignal} [signal] */
@@ -68,6 +69,16 @@ export async function* lines(question, parameters, signal, method = "GET") {
 export function explain(error) {
   if (error instanceof Refused) return error.message.charAt(0).toUpperCase() + error.message.slice(1);
   return IS_PUBLISHED ? "The cluster does not answer." : "isopod console does not answer. Is it still running?";
+}
+
+/**
+ * Why the page's console exists no more, or empty.
+ * @param {unknown} error Of a question that every console answers, whatever the cluster holds.
+ */
+export function explainClosure(error) {
+  if (!(error instanceof Refused)) return "";
+  if (!IS_PUBLISHED) return error.status === 401 ? explain(error) : "";
+  return error.status === 404 ? "No console is published at this address any more. It was withdrawn or moved." : "";
 }
 
 /**

@@ -72,6 +72,19 @@ function usageOf({ pods }, { usage }) {
   return [byteSize(memory), `${cores(cpu)} CPU`];
 }
 
+/** The workload that visitors reach, rather than its database. @param {Application} application */
+function frontOf({ key, addresses, workloads }) {
+  const served = addresses.filter(({ workload }) => workload);
+  return (served.find(({ url }) => url) ?? served[0])?.workload ?? workloads[0] ?? key;
+}
+
+/** What a row shows only in part, for the filter. @param {Application} application */
+const abbreviated = ({ workloads, addresses, versions }) => [
+  ...workloads.map((key) => nameOf(key).name),
+  ...addresses.map(({ text }) => text),
+  ...versions.images.map(({ program, version }) => `${program} ${version ?? ""}`),
+];
+
 /** @param {string} time */
 const moment = (time) => h("time", { datetime: time, title: time }, ago(time));
 
@@ -115,21 +128,12 @@ export function showApplications(root, view) {
   }));
 
   /** @typedef {(typeof all)[number]} Row */
-  /** @param {Row} row */
-  const isWanted = ({ application: { name, workloads }, health }) =>
-    [name, ...workloads.map((key) => nameOf(key).name)].some((text) => text.includes(filter)) &&
-    (!onlyBroken || health.state === "broken");
-  /** @param {Row} row */
-  const rank = ({ application, health }) =>
-    URGENT.includes(health.state) ? URGENT.indexOf(health.state) : application.namespace.startsWith("kube-") ? 4 : 3;
-  const wanted = all.filter(isWanted).sort((a, b) => rank(a) - rank(b));
-  const rows = wanted.slice(0, ROWS_MAX);
 
   /** @param {Application} application @param {Health} health */
   const nameCell = (application, health) => {
-    const { key, name, namespace, deployer, workloads } = application;
-    const target = health.key ?? workloads[0] ?? key;
-    const attributes = { type: "button", class: "link", "data-key": target, click: () => open(target) };
+    const { key, name, namespace, deployer } = application;
+    const target = health.key ?? frontOf(application);
+    const attributes = { type: "button", class: "link", "data-key": key, click: () => open(target) };
     const facts = [namespace, deployer?.title];
     return [
       h("b", {}, h("button", attributes, name)),
@@ -140,10 +144,7 @@ export function showApplications(root, view) {
   /** @param {Application} application */
   const changeCell = ({ change }) =>
     change
-      ? [
-          moment(change.time),
-          h("small", { class: "author", title: `${change.author}: ${change.object}` }, change.author),
-        ]
+      ? [moment(change.time), h("small", { title: `${change.author}: ${change.object}` }, change.author)]
       : [h("small", {}, listing?.hasHistory ? "none lately" : "not known")];
   /** @param {Row} row @returns {Child[][]} */
   const cells = ({ application, health, usage }) => [
@@ -157,6 +158,16 @@ export function showApplications(root, view) {
     changeCell(application),
     backupCell(application),
   ];
+
+  /** @param {Row} row */
+  const isWanted = (row) =>
+    (!onlyBroken || row.health.state === "broken") &&
+    filter.matches(() => [...cells(row).flat(), ...abbreviated(row.application)]);
+  /** @param {Row} row */
+  const rank = ({ application, health }) =>
+    URGENT.includes(health.state) ? URGENT.indexOf(health.state) : application.namespace.startsWith("kube-") ? 4 : 3;
+  const wanted = all.filter(isWanted).sort((a, b) => rank(a) - rank(b));
+  const rows = wanted.slice(0, ROWS_MAX);
 
   const minute = Math.floor(Date.now() / 60_000);
   const unread = listing?.unread ?? [];

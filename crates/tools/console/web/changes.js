@@ -38,7 +38,7 @@ function row({ id, time, summary, author, state, wayBack }, hint) {
  * @param {Application} application @param {AbortSignal} signal
  */
 export function changesOf({ namespace, name, argument }, signal) {
-  const [list, notes] = [h("ul"), h("div")];
+  const [list, notes] = [h("ul"), h("div", {}, note("Loading…"))];
   /** @type {{changes: Change[], hint: string | null}} */
   let answer = { changes: [], hint: null };
   let limit = PAGE;

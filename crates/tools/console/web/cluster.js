@@ -1,6 +1,6 @@
 // What the page knows of the cluster: its objects, kept up to date, and what `why` finds broken.
 
-import { ask, explain, lines, repeat } from "./api.js";
+import { ask, explain, explainClosure, lines, repeat } from "./api.js";
 
 /**
  * @typedef {object} Item
@@ -12,7 +12,8 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {Labels | null} [selector]
  * @property {Labels | null} [labels] Of pods, and of a workload's template.
  * @property {string | null} [node]
- * @property {string[]} [containers]
+ * @property {{name: string, run: Run | null}[]} [containers] `run` is null before the first start.
+ * @property {boolean} [isDeleting]
  * @property {{name: string, digest: string | null, hasVersion: boolean}[]} [images] Of pods, and of a workload's template.
  * @property {string[]} [claims] The names of the claims that those mount.
  * @property {number} [restarts]
@@ -41,7 +42,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {string[]} workloads Their keys.
  * @property {string[]} pods
  * @property {string[]} parts The keys of its Services, routes, claims, ConfigMaps and Secrets.
- * @property {{text: string, url: string | null}[]} addresses
+ * @property {{text: string, url: string | null, workload: string | null}[]} addresses
  * @property {Data[]} data
  * @property {{time: string, author: string, object: string} | null} change The last one.
  * @property {import("./versions.js").Versions} versions
@@ -56,6 +57,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {boolean} isReadOnly
  * @property {Backup | null} backup Null if it is not known.
  */
+/** @typedef {{started: string, restarts: number, isRunning: boolean}} Run The latest one of a container. */
 /** @typedef {{time: string | null, remark: string | null}} Backup */
 /** @typedef {{object: string, text: string, pod: string | null}} Fault `pod` is the ready one that does not answer. */
 /**
@@ -75,7 +77,9 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @typedef {object} Step
  * @property {Verdict} verdict
  * @property {string} text
- * @property {Name} object
+ * @property {string} [cause] A stable name, such as `missing-service`.
+ * @property {Name} object It need not exist.
+ * @property {Name} [dependent] The workload that is set to connect to `object`.
  * @property {string[]} [evidence]
  * @property {string} [changed]
  * @property {string} [fix]
@@ -88,6 +92,9 @@ import { ask, explain, lines, repeat } from "./api.js";
 /** @typedef {{problems: (Step & {affected: Name[]})[], unread: string[], unobserved?: string[]}} Overview */
 
 const RECONNECT_AFTER = 2000;
+/** The map's stream has this line every three seconds, while the API server answers. */
+const HEARTBEAT = "{}";
+const SILENCE_MAX = 10_000;
 const CHECK_EVERY = 4000;
 const APPLICATIONS_EVERY = 5000;
 const VERDICTS_EVERY = 15_000;
@@ -146,6 +153,8 @@ export class Cluster {
   volumes;
   /** Why what is shown may be outdated. */
   trouble = { map: "", problems: "", applications: "", verdicts: "", sites: "", disks: "", volumes: "" };
+  /** Why the page's console exists no more, or empty. */
+  closure = "";
 
   /** @param {string} namespace Empty for all. @param {() => void} changed */
   constructor(namespace, changed) {
@@ -173,22 +182,51 @@ export class Cluster {
       this.trouble[part] = trouble;
       this.changed();
     };
-    const watch = async () => {
-      for await (const batch of lines("map", parameters, signal)) {
-        for (const line of batch) this.apply(JSON.parse(line));
-        report("map", "");
-      }
+    /** @param {unknown} error */
+    const lost = (error) => {
+      this.closure = explainClosure(error);
+      report("map", explain(error));
     };
     const check = async () => {
       this.diagnosis = await ask("problems", parameters, signal);
       this.judge();
       report("problems", "");
     };
-    repeat(RECONNECT_AFTER, signal, watch, (error) => report("map", explain(error)));
+    repeat(RECONNECT_AFTER, signal, () => this.watchMap(signal), lost);
     repeat(CHECK_EVERY, signal, check, (error) => report("problems", explain(error)));
     this.poll("verdicts", VERDICTS_EVERY, signal);
     this.poll("sites", SITES_EVERY, signal);
     this.poll("disks", DISKS_EVERY, signal);
+  }
+
+  /** Reads the map's stream until it ends or falls silent. @param {AbortSignal} signal */
+  async watchMap(signal) {
+    const silenced = new AbortController();
+    let hasBegun = false;
+    const onSilence = () => {
+      this.trouble.map = "The cluster does not answer.";
+      this.changed();
+      // A stream that has yet to begin may only be slow.
+      if (hasBegun) silenced.abort();
+    };
+
+    let timer = setTimeout(onSilence, SILENCE_MAX);
+    try {
+      const ended = AbortSignal.any([signal, silenced.signal]);
+      for await (const batch of lines("map", { namespace: this.namespace }, ended)) {
+        clearTimeout(timer);
+        [timer, hasBegun] = [setTimeout(onSilence, SILENCE_MAX), true];
+
+        const news = batch.filter((line) => line !== HEARTBEAT);
+        for (const line of news) this.apply(JSON.parse(line));
+        if (news.length > 0 || this.trouble.map) this.changed();
+        this.trouble.map = "";
+      }
+    } catch (error) {
+      if (!silenced.signal.aborted) throw error;
+    } finally {
+      clearTimeout(timer);
+    }
   }
 
   /** Decides what is broken. */

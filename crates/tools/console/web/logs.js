@@ -1,135 +1,183 @@
-// The log of one container of the selection, as it is written, or the last lines of one that failed.
+// The Logs tab: the choice of a pod and container, or of the last lines of one that failed, and the search.
 
-import { explain, lines } from "./api.js";
 import { MOMENT } from "./chart.js";
-import { nameOf } from "./cluster.js";
-import { choice, fill, h, note, plural } from "./dom.js";
+import { isA, nameOf } from "./cluster.js";
+import { choice, fill, h, note, refill } from "./dom.js";
 import { evidenceOf, gapNotes, NOTHING } from "./evidence.js";
+import { LogFollower } from "./log-follower.js";
+import { plain } from "./log-lines.js";
+import { LogView } from "./log-view.js";
+import { ownerOf } from "./owner.js";
 
+/** @import {Item} from "./cluster.js" */
 /** @import {View} from "./main.js" */
 
-const LINES_MAX = 5000;
-const LINE_MAX = 4000;
-/** In one line. */
-const MARKS_MAX = 5;
 /** A search redraws thousands of lines, so it waits for a pause in the typing. */
 const SEARCH_AFTER = 250;
 const PODS_MAX = 200;
-// biome-ignore lint/suspicious/noControlCharactersInRegex: these are the colour codes of terminals
-const COLOURS = /\x1b\[[0-9;]*m/g;
 
-/** @param {string} line */
-const plain = (line) => line.slice(0, LINE_MAX).replace(COLOURS, "");
+/** Puts broken pods first, and pods that are being deleted last. @param {Item[]} pods @param {View} view */
+function mostTellingFirst(pods, { cluster }) {
+  /** @param {Item} pod */
+  const rank = ({ key, isDeleting }) => (isDeleting ? 2 : cluster.broken.has(key) ? 0 : 1);
+  return pods.toSorted((a, b) => rank(a) - rank(b));
+}
 
-/** The latest lines of a log. With a search, only those that match are shown. */
-class Log {
-  /** @type {{text: string, element?: HTMLElement}[]} */
-  lines = [];
-  /** @type {RegExp | undefined} */
-  pattern;
-  element = h("pre", { class: "log", tabindex: 0, role: "region", "aria-label": "Log" });
-  count = h("small");
+/**
+ * Returns a function that lists the pods which can take a pod's place. A StatefulSet's pod comes back under its own name,
+ * and a DaemonSet's on its own node.
+ * @param {string} key @param {View} view
+ */
+function siblingsOf(key, { cluster, links }) {
+  const workload = links.workloadOf.get(key) ?? key;
+  const node = cluster.items.get(key)?.node;
+  /** @param {Item} pod */
+  const fits = (pod) =>
+    isA(workload, "StatefulSet") ? pod.key === key : !isA(workload, "DaemonSet") || pod.node === node;
+  return (/** @type {View} */ now) => mostTellingFirst(now.links.pods.get(workload)?.filter(fits) ?? [], now);
+}
 
-  /** @param {string[]} texts */
-  append(texts) {
-    const { element } = this;
-    const isAtEnd = element.scrollHeight - element.scrollTop - element.clientHeight < 40;
-    const added = texts.map((text) => ({ text, element: this.draw(text) }));
-    element.append(...added.flatMap((line) => line.element ?? []));
-    this.lines.push(...added);
-    for (const line of this.lines.splice(0, this.lines.length - LINES_MAX)) line.element?.remove();
+export class LogsTab {
+  log = new LogView();
+  status = note("Loading…");
+  /** Its values are the keys of pods, and the indexes of kept failures. */
+  pod = choice("Pod", [], () => this.choose(this.pod.value));
+  container = choice("Container", [], () => this.choose(this.chosen, this.container.value));
+  previous = h("input", { type: "checkbox", change: () => this.choose(this.chosen, this.container.value) });
+  previousLabel = h("label", { class: "check" }, this.previous, "Previous run");
+  /** What the nodes have kept of failed containers, once it has arrived. @type {typeof NOTHING | undefined} */
+  kept;
+  /** The index of the kept failure that is shown, or empty. */
+  failure = "";
+  /** @type {LogFollower | undefined} */
+  follower;
+  /** Ends the follower. */
+  round = new AbortController();
 
-    if (isAtEnd) element.scrollTop = element.scrollHeight;
-    const matching = this.pattern ? `${element.childElementCount.toLocaleString("en")} of ` : "";
-    this.count.textContent = matching + plural(this.lines.length, "line");
+  /** @param {HTMLElement} root @param {View} view @param {AbortSignal} signal */
+  constructor(root, view, signal) {
+    this.view = view;
+    this.signal = signal;
+    this.previous.checked = Boolean(view.run.previous);
+
+    const { log } = this;
+    const search = h("input", { type: "search", placeholder: "Search the log", "aria-label": "Search the log" });
+    let timer = 0;
+    search.addEventListener("input", () => {
+      clearTimeout(timer);
+      timer = setTimeout(() => log.search(search.value), SEARCH_AFTER);
+    });
+    search.addEventListener("keydown", ({ key }) => key === "Enter" && log.element.focus());
+
+    this.tools = h("div", { class: "tools" }, this.pod, this.container, this.previousLabel, search, log.count);
+    fill(root, this.tools, this.status, log.dropped, log.element);
+    evidenceOf(view.selected, "failures", signal).then((kept) => {
+      this.kept = kept;
+      root.append(...gapNotes(kept));
+      this.show(this.view);
+    });
   }
 
-  /** @param {string[]} texts */
-  replace(texts) {
-    this.lines = [];
-    fill(this.element);
-    this.append(texts);
+  /** The value of the chosen pod or failure, or empty. */
+  get chosen() {
+    return this.follower?.source.pod ?? this.failure;
   }
 
-  /** @param {string} words Taken literally, in either case. */
-  search(words) {
-    this.pattern = words ? new RegExp(`(${words.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i") : undefined;
-    this.replace(this.lines.map((line) => line.text));
+  /** @param {View} view */
+  show(view) {
+    if (this.signal.aborted) return;
+    this.view = view;
+    const own = mostTellingFirst(view.links.podsOf(view.selected), view);
+    const first = own[0]?.key ?? (view.cluster.isLoaded && this.kept?.failures.length ? "0" : "");
+    if (!this.chosen && first) return this.choose(first, view.run.container);
+
+    this.listPods(own);
+    this.listContainers();
+    this.tools.hidden = this.pod.options.length === 0;
+    this.log.element.hidden = !this.chosen;
+    if (!this.chosen && this.kept && view.cluster.isLoaded) this.report("There is no pod here that could have a log.");
   }
 
   /** @param {string} text */
-  draw(text) {
-    if (!this.pattern) return h("div", {}, `${text}\n`);
-    const parts = text.split(this.pattern);
-    if (parts.length === 1) return undefined;
-    const marked = parts.slice(0, 2 * MARKS_MAX).map((part, index) => (index % 2 ? h("mark", {}, part) : part));
-    return h("div", {}, ...marked, parts.slice(2 * MARKS_MAX).join(""));
+  report(text) {
+    if (this.status.textContent !== text) this.status.textContent = text;
   }
-}
 
-/** @param {HTMLElement} root @param {View} view @param {AbortSignal} signal */
-export async function showLogs(root, { cluster, links, selected, run }, signal) {
-  const pods = links.podsOf(selected);
-  pods.sort((a, b) => Number(cluster.broken.has(b.key)) - Number(cluster.broken.has(a.key)));
-  let kept = NOTHING;
-  const log = new Log();
-  const status = note("");
-  let round = new AbortController();
+  /** Offers the selection's own pods, the other pods of its application, and the kept failures. @param {Item[]} own */
+  listPods(own) {
+    const owner = ownerOf(this.view);
+    const ownKeys = new Set(own.map(({ key }) => key));
+    const others = (owner?.workloads ?? []).flatMap((key) => this.view.links.podsOf(key));
+    const otherKeys = others.map(({ key }) => key).filter((key) => !ownKeys.has(key));
 
-  const follow = async () => {
-    round.abort();
-    round = new AbortController();
-    const ended = AbortSignal.any([signal, round.signal]);
-    const { namespace, name } = nameOf(pod.value);
-    const parameters = { namespace, pod: name, container: container.value, previous: previous.checked ? "true" : "" };
-    log.replace([]);
-    try {
-      for await (const batch of lines("logs", parameters, ended)) {
-        log.append(batch.slice(-LINES_MAX).map(plain));
-        status.textContent = "Following.";
-      }
-      status.textContent = log.lines.length ? "The container has ended." : "The container has ended without a word.";
-    } catch (error) {
-      if (!ended.aborted) status.textContent = explain(error);
+    const [first, second] = [[...ownKeys], otherKeys].map((keys) => keys.slice(0, PODS_MAX).sort());
+    if (this.follower && ![...first, ...second].includes(this.chosen)) first.unshift(this.chosen);
+    const { failures } = this.kept ?? NOTHING;
+
+    /** @param {string} key */
+    const option = (key) => h("option", { value: key }, nameOf(key).name);
+    const failed = () =>
+      failures.map(({ finished, summary }, index) =>
+        h("option", { value: index }, `${MOMENT.format(new Date(finished))}: ${summary}`),
+      );
+    refill(this.pod, [first, second, failures.length, this.chosen], () => [
+      ...first.map(option),
+      second.length > 0 && h("optgroup", { label: `Other pods of ${owner?.name}` }, ...second.map(option)),
+      failures.length > 0 && h("optgroup", { label: "Failed containers" }, ...failed()),
+    ]);
+    if (this.pod.value !== this.chosen) this.pod.value = this.chosen;
+  }
+
+  listContainers() {
+    const names = this.containersOf(this.chosen);
+    const chosen = this.follower?.source.container;
+    refill(this.container, [names, chosen], () =>
+      names.map((name) => h("option", { selected: name === chosen ? "" : undefined }, name)),
+    );
+    this.container.hidden = names.length <= 1;
+    this.previousLabel.hidden = !this.follower;
+  }
+
+  /** @param {string} pod */
+  containersOf(pod) {
+    return this.view.cluster.items.get(pod)?.containers?.map(({ name }) => name) ?? [];
+  }
+
+  /** @param {string} value Of the list of pods. @param {string} container Otherwise the first is shown. */
+  choose(value, container = "") {
+    this.round.abort();
+    this.log.clear();
+
+    const failure = this.kept?.failures[Number(value)];
+    this.failure = failure ? value : "";
+    this.follower = failure ? undefined : this.follow(value, container);
+    if (failure) {
+      const lines = failure.log ? failure.log.trimEnd().split("\n") : [];
+      this.log.append(lines.map((line) => ({ text: plain(line) })));
+      this.report(`${failure.summary}. Its node has kept these last lines.`);
     }
-  };
-  const choosePod = () => {
-    const names = pods.find(({ key }) => key === pod.value)?.containers ?? [];
-    fill(container, ...names.map((name) => h("option", {}, name)));
-    if (names.includes(run.container)) container.value = run.container;
-    container.hidden = names.length <= 1;
+    this.show(this.view);
+  }
 
-    const failure = kept.failures[pod.selectedIndex - options.length];
-    previousLabel.hidden = Boolean(failure);
-    if (!failure) return follow();
-    round.abort();
-    log.replace(failure.log ? failure.log.trimEnd().split("\n").map(plain) : []);
-    status.textContent = `${failure.summary}. Its node has kept these last lines.`;
-  };
-  /** @type {[string, string][]} */
-  const options = pods.slice(0, PODS_MAX).map(({ key }) => [key, nameOf(key).name]);
-  const pod = choice("Pod", options, choosePod);
-  const container = choice("Container", [], follow);
-  const previous = h("input", { type: "checkbox", checked: run.previous ? "" : undefined, change: follow });
-  const search = h("input", { type: "search", placeholder: "Search the log", "aria-label": "Search the log" });
-  let timer = 0;
-  search.addEventListener("input", () => {
-    clearTimeout(timer);
-    timer = setTimeout(() => log.search(search.value), SEARCH_AFTER);
-  });
-  search.addEventListener("keydown", ({ key }) => {
-    if (key === "Enter" || (key === "Escape" && !search.value)) log.element.focus();
-  });
-  const previousLabel = h("label", { class: "check" }, previous, "Previous run");
-  fill(root, h("div", { class: "tools" }, pod, container, previousLabel, search, log.count), status, log.element);
-  if (pods.length > 0) choosePod();
+  /** @param {string} pod @param {string} wanted The container. */
+  follow(pod, wanted) {
+    const names = this.containersOf(pod);
+    const source = { pod, container: names.includes(wanted) ? wanted : names[0], isPrevious: this.previous.checked };
+    const siblings = siblingsOf(pod, this.view);
+    const follower = new LogFollower(source, {
+      pod: (key) => this.view.cluster.items.get(key),
+      siblings: () => siblings(this.view),
+      append: (lines) => {
+        this.log.append(lines);
+        // The follower has gone on to another pod.
+        if (this.follower && this.pod.value !== this.chosen) this.show(this.view);
+      },
+      report: (text) => this.report(text),
+    });
 
-  kept = await evidenceOf(selected, "failures", signal);
-  const failures = kept.failures.map(({ finished, summary }) =>
-    h("option", {}, `${MOMENT.format(new Date(finished))}: ${summary}`),
-  );
-  if (failures.length > 0) pod.append(h("optgroup", { label: "Failed containers" }, ...failures));
-  if (pod.options.length === 0) fill(root, note("There is no pod here that could have a log."));
-  else if (pods.length === 0) choosePod();
-  root.append(...gapNotes(kept));
+    this.round = new AbortController();
+    this.report("Loading…");
+    follower.follow(AbortSignal.any([this.signal, this.round.signal]));
+    return follower;
+  }
 }

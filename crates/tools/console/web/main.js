@@ -1,13 +1,16 @@
-// The state of the page, the controls that change it, and the keyboard.
+// The state of the page, and the controls and shortcuts that change it.
 
 import { ask, explain, signIn } from "./api.js";
 import { showApplications } from "./applications.js";
-import { Cluster, isA, nameOf } from "./cluster.js";
+import { Cluster, isA } from "./cluster.js";
 import { byId, fill, h, set } from "./dom.js";
+import { Filter } from "./filter.js";
+import { listenToKeys } from "./keyboard.js";
 import { Links } from "./layout.js";
 import { MapView } from "./map.js";
 import { showNodes } from "./nodes.js";
 import { Panel, TABS } from "./panel.js";
+import { closePage, explainIgnoredLink, showConnection } from "./status.js";
 import { showStorage } from "./storage.js";
 import { showTimeline } from "./timeline.js";
 import { Usage } from "./usage.js";
@@ -21,9 +24,9 @@ import { Usage } from "./usage.js";
  * @property {string} selected A key, or empty.
  * @property {Set<string> | undefined} related To the selection, if that is on the map.
  * @property {string} tab
- * @property {string} filter In lower case.
+ * @property {Filter} filter
  * @property {boolean} onlyBroken
- * @property {(key: string) => boolean} isWanted By the filters.
+ * @property {(key: string) => boolean} isWanted Whether the filters leave an object on the map.
  * @property {(key: string) => void} select
  * @property {(key: string) => void} open Selects it, and shows the view that has it.
  * @property {(place: Partial<typeof state>) => void} visit Goes to a selection and one of its tabs.
@@ -53,7 +56,6 @@ const PHONE = matchMedia("(max-width: 700px)");
 const namespace = byId("namespace", HTMLSelectElement);
 const filter = byId("filter", HTMLInputElement);
 const onlyBroken = byId("only-broken", HTMLInputElement);
-const banner = byId("banner", HTMLElement);
 const help = byId("help", HTMLDialogElement);
 const map = new MapView(byId("map", HTMLElement), byId("columns", HTMLElement));
 const panel = new Panel(byId("panel", HTMLElement), (tab) => change({ tab }));
@@ -66,6 +68,7 @@ let usage = new Usage();
 let [watching, sampling, listing] = [new AbortController(), new AbortController(), new AbortController()];
 let owning = new AbortController();
 let isDrawDue = false;
+let isClosed = false;
 let mayRestart = false;
 
 function changed() {
@@ -92,14 +95,16 @@ function open(selected) {
 }
 
 function draw() {
-  if (document.hidden) return;
+  if (document.hidden || isClosed) return;
+  if (cluster.closure) return close(cluster.closure);
+
   const { selected, tab } = state;
-  const text = filter.value.trim().toLowerCase();
+  const words = new Filter(filter.value);
   /** @param {string} key */
   const isWanted = (key) =>
-    (!text || nameOf(key).name.includes(text)) && (!onlyBroken.checked || cluster.broken.has(key));
+    words.matchesCard(key, cluster.items.get(key)) && (!onlyBroken.checked || cluster.broken.has(key));
   const related = cluster.items.has(selected) || links.cards.has(selected) ? links.related(selected) : undefined;
-  const filters = { filter: text, onlyBroken: onlyBroken.checked, isWanted };
+  const filters = { filter: words, onlyBroken: onlyBroken.checked, isWanted };
   const actions = { select, open, visit: change, mayRestart, redraw: draw, refresh: watch };
   const run = { container: state.container, previous: state.previous };
   const view = { cluster, links, usage, selected, related, tab, run, ...filters, ...actions };
@@ -116,23 +121,20 @@ function draw() {
     map.show(view);
   }
   panel.show(view);
-  const trouble = cluster.trouble.map || cluster.trouble.problems;
-  const unlisted = cluster.forbidden.filter((kind) => kind !== "Node");
-  report(trouble || (unlisted.length ? `Not on the map, as you may not list them: ${unlisted.join(", ")}.` : ""));
-  banner.className = trouble ? "" : "mild";
-  const connection = byId("connection", HTMLElement);
-  const word = trouble ? "Outdated" : cluster.isLoaded ? "Live" : "Loading";
-  if (connection.textContent !== word) [connection.textContent, connection.className] = [word, word.toLowerCase()];
+  showConnection(cluster, state.view === "map");
 }
 
-/** @param {string} text */
-function report(text) {
-  banner.hidden = !text;
-  if (banner.textContent !== text) banner.textContent = text;
+/** Ends all requests, and shows only the reason. @param {string} reason */
+function close(reason) {
+  isClosed = true;
+  for (const requests of [watching, sampling, listing, owning]) requests.abort();
+  panel.stop();
+  closePage(reason);
 }
 
 /** A hidden tab lets go of its streams: all tabs share six connections. */
 function watch() {
+  if (isClosed) return;
   watching.abort();
   watching = new AbortController();
   if (document.hidden) panel.stop();
@@ -173,6 +175,7 @@ function enterNamespace() {
 
 /** @param {Partial<typeof state>} changes */
 function change(changes, isNew = true) {
+  if (isClosed) return;
   const before = { ...state };
   const neededApplications = needsApplications();
   Object.assign(state, { container: "", previous: "" }, changes);
@@ -211,45 +214,39 @@ function showMap() {
   map.focus();
 }
 
-/** @param {KeyboardEvent} event */
-function onKey(event) {
-  if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
-  const { target } = event;
-  if (target instanceof HTMLInputElement && target !== filter && target.type !== "checkbox") return;
-  const search =
+/** Goes to the search of the open log or timeline, or else to the filter. */
+function search() {
+  const field =
     panel.root.querySelector("input[type=search]") ??
     document.querySelector("#timeline-view:not([hidden]) input[type=search]");
-  const isTyping = event.target === filter || event.target instanceof HTMLSelectElement;
-  /** @type {Record<string, (() => void) | undefined>} */
-  const actions = isTyping
-    ? {
-        Escape: () => map.focus(),
-        ...(event.target === filter && state.view === "map" && { Enter: showMap, ArrowDown: showMap }),
-      }
-    : {
-        ...Object.fromEntries(TABS.map((tab, index) => [index + 1, () => change({ tab })])),
-        Escape: () => {
-          change({ selected: "" });
-          map.focus();
-        },
-        a: () => showView("applications"),
-        m: showMap,
-        s: () => showView("storage"),
-        t: () => showView("timeline"),
-        w: () => panel.setWide(Boolean(state.selected) && !panel.isWide),
-        n: () => namespace.focus(),
-        b: () => onlyBroken.click(),
-        "/": () => {
-          if (search instanceof HTMLInputElement) return search.select();
-          showView(state.view === "timeline" ? "map" : state.view);
-          filter.select();
-        },
-        "?": () => help.showModal(),
-      };
-  if (!actions[event.key]) return;
-  event.preventDefault();
-  actions[event.key]?.();
+  if (field instanceof HTMLInputElement) return field.select();
+  showView(state.view === "timeline" ? "map" : state.view);
+  filter.select();
 }
+
+function focusMap() {
+  const isShown = state.view === "map" && !panel.isWide;
+  if (isShown) map.focus();
+  return isShown;
+}
+
+const shortcuts = {
+  ...Object.fromEntries(TABS.map((tab, index) => [index + 1, () => change({ tab })])),
+  Escape: () => {
+    panel.setWide(false);
+    change({ selected: "" });
+    focusMap();
+  },
+  a: () => showView("applications"),
+  m: showMap,
+  s: () => showView("storage"),
+  t: () => showView("timeline"),
+  w: () => panel.setWide(Boolean(state.selected) && !panel.isWide),
+  n: () => namespace.focus(),
+  b: () => onlyBroken.click(),
+  "/": search,
+  "?": () => help.showModal(),
+};
 
 function switchTheme() {
   const { dataset } = document.documentElement;
@@ -259,10 +256,11 @@ function switchTheme() {
 }
 
 async function start() {
-  await signIn();
+  const hasIgnoredLink = await signIn();
   /** @type {About} */
   const about = await ask("cluster", {});
   mayRestart = about.login?.mayRestart ?? false;
+  if (hasIgnoredLink && about.login) explainIgnoredLink(about.login);
   byId("cluster", HTMLElement).textContent = about.name;
   document.title = `${about.name} · Isopod`;
   byId("user", HTMLElement).textContent = about.login ? `${about.user} (${about.login.name})` : about.user;
@@ -277,7 +275,7 @@ async function start() {
   for (const view of VIEWS) set(byId(`show-${view}`, HTMLElement), { click: () => showView(view) });
   set(byId("show-help", HTMLElement), { click: () => help.showModal() });
   set(byId("theme", HTMLElement), { click: switchTheme });
-  addEventListener("keydown", onKey);
+  listenToKeys({ shortcuts, filter, focusMap });
   addEventListener("popstate", () => change(fromAddress(usual), false));
   document.addEventListener("visibilitychange", watch);
   Object.assign(state, fromAddress(usual));
@@ -288,7 +286,4 @@ async function start() {
 set(document.documentElement, { "data-theme": localStorage.getItem("theme") ?? undefined });
 // A new link differs only in its fragment, which loads nothing by itself.
 addEventListener("hashchange", () => /^#(token|login)=/.test(location.hash) && location.reload());
-start().catch((error) => {
-  document.body.className = "closed";
-  report(explain(error));
-});
+start().catch((error) => close(explain(error)));

@@ -4,7 +4,7 @@ import { healthOf, problemsByKey } from "./applications.js";
 import { nameOf } from "./cluster.js";
 import { command } from "./commands.js";
 import { h, refill } from "./dom.js";
-import { progressOf, restartButton, restartReport } from "./restart.js";
+import { forgetOvertakenReports, progressOf, restartButton, restartReport } from "./restart.js";
 import { versionDetails, versionsSummary } from "./versions.js";
 import { link } from "./why.js";
 
@@ -37,6 +37,7 @@ function upkeep(application, isOpen) {
 
 /** @param {HTMLElement} root @param {View} view */
 export function showOwner(root, view) {
+  forgetOvertakenReports(view.cluster);
   const application = ownerOf(view);
   root.hidden = !application;
   if (!application) return;
@@ -56,7 +57,7 @@ export function showOwner(root, view) {
       restartButton(application, view),
     ),
     remark && h("small", {}, remark),
-    restartReport(application),
+    restartReport(application, view),
     others.length > 0 && h("div", { class: "chips" }, ...others.map((other) => link(nameOf(other), view.select))),
     upkeep(application, Boolean(root.querySelector("details[open]"))),
   ]);

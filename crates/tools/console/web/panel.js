@@ -4,12 +4,12 @@ import { changesOf } from "./changes.js";
 import { isA, nameOf } from "./cluster.js";
 import { fill, h, plural, refill, set } from "./dom.js";
 import { showFacts } from "./facts.js";
-import { showLogs } from "./logs.js";
+import { LogsTab } from "./logs.js";
 import { showManifest } from "./manifest.js";
 import { ownerOf, showOwner } from "./owner.js";
 import { showTimeline } from "./timeline.js";
 import { UsageTab } from "./usage.js";
-import { showProblems, showWhy } from "./why.js";
+import { problemsTitle, showProblems, showWhy } from "./why.js";
 
 /** @import {View} from "./main.js" */
 
@@ -24,8 +24,15 @@ export class Panel {
   tab = "";
   /** Ends the body's requests. */
   requests = new AbortController();
-  /** @type {UsageTab | undefined} */
-  usage;
+  /** The tab that is drawn again as the cluster changes. @type {LogsTab | UsageTab | undefined} */
+  liveTab;
+  /** On a phone, the problems are folded into this button. */
+  fold = h("button", {
+    type: "button",
+    class: "fold",
+    "aria-expanded": false,
+    click: () => this.setWide(!this.isWide),
+  });
   head = h("div", { class: "panel-head" });
   facts = h("dl", { class: "facts" });
   owner = h("div", { class: "owner" });
@@ -44,7 +51,7 @@ export class Panel {
       });
     }
     fill(this.tabs, ...buttons);
-    fill(root, this.head, this.facts, this.owner, this.tabs, this.body);
+    fill(root, this.head, this.facts, this.owner, this.tabs, this.fold, this.body);
   }
 
   get isWide() {
@@ -54,6 +61,7 @@ export class Panel {
   /** A wide panel takes the whole page. @param {boolean} isWide */
   setWide(isWide) {
     this.root.classList.toggle("wide", isWide);
+    set(this.fold, { "aria-expanded": isWide });
   }
 
   stop() {
@@ -68,6 +76,7 @@ export class Panel {
     const tabs = isObject ? TABS : APPLICATION_TABS;
     const tab = tabs.includes(view.tab) ? view.tab : tabs[0];
     this.head.hidden = this.tabs.hidden = !selected;
+    this.fold.hidden = Boolean(selected);
     if (this.tab !== (selected && tab)) {
       this.tab = selected && tab;
       this.setWide(this.tab === "Logs");
@@ -75,8 +84,8 @@ export class Panel {
     showFacts(this.facts, view);
     showOwner(this.owner, view);
 
-    // Logs and usage begin again when the pods have arrived, and the history when the application has.
-    const hasPods = ["Logs", "Usage"].includes(tab) && view.links.podsOf(selected).length > 0;
+    // Usage begins again when the pods have arrived, and the history when the application has.
+    const hasPods = tab === "Usage" && view.links.podsOf(selected).length > 0;
     const owner = tab === "History" ? ownerOf(view) : undefined;
     const subject = selected && `${selected} ${tab} ${hasPods} ${owner?.key}`;
     if (subject !== this.subject) {
@@ -90,12 +99,17 @@ export class Panel {
       if (selected && tab === "Why") showWhy(body, view, signal);
       if (selected && tab === "History" && isObject) showTimeline(body, nameOf(selected), view.select, signal);
       if (owner) body.prepend(changesOf(owner, signal));
-      if (selected && tab === "Logs") showLogs(body, view, signal);
       if (selected && tab === "Manifest") showManifest(body, selected, signal);
-      this.usage = selected && tab === "Usage" ? new UsageTab(body, view, signal) : undefined;
+      const LiveTab = selected && tab === "Logs" ? LogsTab : selected && tab === "Usage" ? UsageTab : undefined;
+      this.liveTab = LiveTab && new LiveTab(body, view, signal);
     }
-    if (!selected) return showProblems(this.body, view);
-    this.usage?.show(view);
+    if (!selected) {
+      const title = problemsTitle(cluster);
+      refill(this.fold, title, () => [title]);
+      return showProblems(this.body, view);
+    }
+
+    this.liveTab?.show(view);
     for (const button of this.tabs.children) {
       set(button, { "aria-selected": button.textContent === tab, tabindex: button.textContent === tab ? 0 : -1 });
       set(button, { hidden: tabs.includes(button.textContent) ? undefined : "" });

@@ -5,7 +5,7 @@ import { h, meter, note, refill } from "./dom.js";
 import { byteSize } from "./usage.js";
 import { link } from "./why.js";
 
-/** @import {Disk, Volume} from "./cluster.js" */
+/** @import {Data, Disk, Volume} from "./cluster.js" */
 /** @import {Child} from "./dom.js" */
 /** @import {View} from "./main.js" */
 
@@ -72,25 +72,7 @@ function usersOfClaims({ cluster, links }) {
 
 /** @param {HTMLElement} root @param {View} view */
 export function showStorage(root, view) {
-  const { cluster, isWanted, select } = view;
-  const users = usersOfClaims(view);
-  const wanted = cluster.volumes?.filter(({ key }) => isWanted(key) && !isA(key, "HostPath"));
-  wanted?.sort((a, b) => Number(cluster.broken.has(b.key)) - Number(cluster.broken.has(a.key)));
-  const allBinds = (cluster.applications?.items ?? []).flatMap(({ namespace, data }) =>
-    data.filter(({ path }) => path).map((bind) => ({ ...bind, namespace })),
-  );
-  const binds = allBinds.filter(({ path }) => isWanted(`HostPath//${path}`)).slice(0, ROWS_MAX);
-  const bound = new Set(allBinds.map(({ path }) => path));
-  /** The key is that of a node and a path. @param {string} key */
-  const isOtherPath = (key) => isA(key, "HostPath") && !bound.has(key.slice(key.indexOf(":") + 1));
-  const paths = cluster.volumes?.filter(({ key }) => isWanted(key) && isOtherPath(key)) ?? [];
-  const volumes = wanted
-    ?.slice(0, ROWS_MAX)
-    .map((volume) => ({ ...volume, users: [...(users.get(volume.key) ?? [])] }));
-  const nodes = [...cluster.items.keys()]
-    .filter((key) => isA(key, "Node") && isWanted(key))
-    .sort()
-    .slice(0, ROWS_MAX);
+  const { cluster, filter, onlyBroken, select } = view;
 
   /** @param {string} key */
   const name = (key) =>
@@ -111,7 +93,7 @@ export function showStorage(root, view) {
     useCell(volume),
     backupCell(volume),
   ];
-  /** @param {(typeof binds)[number]} bind */
+  /** @param {Data & {namespace: string}} bind */
   const bindRow = ({ name, namespace, path, users, isReadOnly, backup }) => [
     [name, h("small", {}, [namespace, path !== name && path, isReadOnly && "read-only"].filter(Boolean).join(" · "))],
     [h("div", { class: "chips" }, ...[...new Set(users)].map((key) => link(nameOf(key), select)))],
@@ -120,6 +102,29 @@ export function showStorage(root, view) {
   ];
   /** @param {Volume} path */
   const pathRow = (path) => [[nameOf(path.key).name], backupCell(path)];
+
+  /** @param {string} key @param {() => Child[][]} cells */
+  const isWanted = (key, cells) => (!onlyBroken || cluster.broken.has(key)) && filter.matches(() => cells().flat());
+  const users = usersOfClaims(view);
+  const wanted = cluster.volumes
+    ?.map((volume) => ({ ...volume, users: [...(users.get(volume.key) ?? [])] }))
+    .filter((volume) => !isA(volume.key, "HostPath") && isWanted(volume.key, () => volumeRow(volume)));
+  wanted?.sort((a, b) => Number(cluster.broken.has(b.key)) - Number(cluster.broken.has(a.key)));
+  const volumes = wanted?.slice(0, ROWS_MAX);
+
+  const allBinds = (cluster.applications?.items ?? []).flatMap(({ namespace, data }) =>
+    data.filter(({ path }) => path).map((bind) => ({ ...bind, namespace })),
+  );
+  const binds = allBinds.filter((bind) => isWanted(`HostPath//${bind.path}`, () => bindRow(bind))).slice(0, ROWS_MAX);
+  const bound = new Set(allBinds.map(({ path }) => path));
+  /** The key is that of a node and a path. @param {string} key */
+  const isOtherPath = (key) => isA(key, "HostPath") && !bound.has(key.slice(key.indexOf(":") + 1));
+  const paths =
+    cluster.volumes?.filter((path) => isOtherPath(path.key) && isWanted(path.key, () => pathRow(path))) ?? [];
+  const nodes = [...cluster.items.keys()]
+    .filter((key) => isA(key, "Node") && isWanted(key, () => diskRows(key).flat()))
+    .sort()
+    .slice(0, ROWS_MAX);
 
   const minute = Math.floor(Date.now() / 60_000);
   const hasClaims = cluster.volumes?.some(({ key }) => !isA(key, "HostPath"));

@@ -6,7 +6,7 @@ import { crashedWithin, keyOf, nameOf } from "./cluster.js";
 import { advice, command, commandLine } from "./commands.js";
 import { h, note, plural, refill } from "./dom.js";
 
-/** @import {Item, Name, Step} from "./cluster.js" */
+/** @import {Cluster, Item, Name, Step} from "./cluster.js" */
 /** @import {View} from "./main.js" */
 
 const ASK_EVERY = 4000;
@@ -27,9 +27,36 @@ export function link(name, select) {
   return h("button", attributes, h("span", {}, `${name.kind} `), name.name);
 }
 
-/** What to do, with buttons that lead to the page's own log and history. @param {Step} step @param {View} view */
-function nextSteps({ verdict, object, fix, log }, { cluster, links, visit }) {
+/**
+ * The key of the object whose log and history tell more about a step. An object that is missing has neither, unless it
+ * was deleted, so the object that names it takes its place.
+ * @param {Step} step @param {Pick<View, "cluster" | "selected">} view
+ */
+export function subjectOf({ cause, object, dependent, changed }, { cluster, selected }) {
   const key = keyOf(object);
+  if (!cause?.startsWith("missing-") || cluster.items.has(key)) return key;
+  if (dependent) return keyOf(dependent);
+  return changed ? key : selected || key;
+}
+
+/** Links to objects. With all namespaces, the first one's is named. @param {Name[]} names @param {View} view */
+function chips(names, { cluster, select }) {
+  const { namespace } = names[0];
+  const rest = names.length - 1 - AFFECTED_MAX;
+  return h(
+    "div",
+    { class: "chips" },
+    ...names.slice(0, 1 + AFFECTED_MAX).map((name) => link(name, select)),
+    rest > 0 && h("small", {}, `and ${rest} more`),
+    !cluster.namespace && namespace && h("small", {}, `in ${namespace}`),
+  );
+}
+
+/** What to do, with buttons that lead to the page's own log and history. @param {Step} step @param {View} view */
+function nextSteps(step, view) {
+  const { verdict, object, fix, log } = step;
+  const { cluster, links, visit } = view;
+  const key = subjectOf(step, view);
   /** @param {string} title @param {Parameters<View["visit"]>[0]} place */
   const button = (title, place) => {
     const attributes = { type: "button", class: "plain", "data-key": `${title} ${key}`, click: () => visit(place) };
@@ -81,39 +108,46 @@ function step(one, view, ...more) {
 function crashStep({ key, crash }, view) {
   const text = `A container ${crash?.how} on ${MOMENT.format(new Date(crash?.time ?? 0))}, and was restarted.`;
   const object = nameOf(key);
-  return step({ verdict: "unknown", text, object }, view, h("div", { class: "chips" }, link(object, view.select)));
+  return step({ verdict: "unknown", text, object }, view, chips([object], view));
+}
+
+/** @param {Cluster} cluster */
+export function problemsTitle({ overview, verdicts }) {
+  if (!overview) return "Problems";
+  const { length } = overview.problems.filter(({ verdict }) => verdict === "broken" || verdict === "unknown");
+  if (length > 0) return plural(length, "problem");
+
+  const unchecked = verdicts?.flatMap(({ uncheckedPages }) => uncheckedPages).length;
+  return unchecked ? `${plural(unchecked, "page")} could not be checked` : "Nothing is known to be broken";
 }
 
 /** @param {HTMLElement} root @param {View} view */
 export function showProblems(root, view) {
-  const { cluster, select } = view;
+  const { cluster } = view;
   const { overview } = cluster;
   const crashed = [...cluster.items.values()].filter(
     (item) => crashedWithin(item, 24) && !cluster.broken.has(item.key),
   );
   crashed.sort((a, b) => (b.crash?.time ?? "").localeCompare(a.crash?.time ?? ""));
-  const unchecked = cluster.verdicts?.flatMap(({ uncheckedPages }) => uncheckedPages).length;
-  refill(root, [overview, unchecked, crashed.map(({ key, crash }) => [key, crash])], () => {
-    if (!overview) return [h("h2", {}, "Problems"), note("Checking…")];
+  const heading = problemsTitle(cluster);
+  refill(root, [overview, heading, crashed.map(({ key, crash }) => [key, crash])], () => {
+    const title = h("h2", { class: "problems-title" }, heading);
+    if (!overview) return [title, note("Checking…")];
     const { problems, unread, unobserved = [] } = overview;
-    const broken = problems.filter(({ verdict }) => verdict === "broken" || verdict === "unknown").length;
     const items = problems.slice(0, PROBLEMS_MAX).map((problem) => {
       if (UNLINKED.includes(problem.object.kind)) return step(problem, view);
       const others = problem.affected.filter((name) => keyOf(name) !== keyOf(problem.object));
       // Pods are many, and their workloads say more.
       others.sort((a, b) => Number(a.kind === "Pod") - Number(b.kind === "Pod"));
-      const rest = others.length > AFFECTED_MAX && h("small", {}, `and ${others.length - AFFECTED_MAX} more`);
-      const links = [problem.object, ...others.slice(0, AFFECTED_MAX)].map((name) => link(name, select));
       // The object's own checks have the details, unless the problem is of a machine.
       const shown = problem.affected.length
         ? { ...problem, evidence: undefined, fix: undefined, log: undefined }
         : problem;
-      return step(shown, view, h("div", { class: "chips" }, ...links, rest));
+      return step(shown, view, chips([problem.object, ...others], view));
     });
     const isFine = problems.length === 0;
-    const allClear = unchecked ? `${plural(unchecked, "page")} could not be checked` : "Nothing is known to be broken";
     return [
-      h("h2", {}, broken ? plural(broken, "problem") : allClear),
+      title,
       isFine && note("Select an application, or anything on the map, for its checks, history, logs and usage."),
       h("ul", { class: "steps problems" }, ...items),
       problems.length > PROBLEMS_MAX &&
@@ -137,12 +171,13 @@ export function showWhy(root, view, signal) {
     steps.unshift(...cluster.failedPages.filter(({ affected }) => affected.map(keyOf).includes(selected)));
     /** @param {Step} one */
     const item = (one) => {
-      const isElsewhere = one.verdict === "broken" && keyOf(one.object) !== selected;
-      return step(one, view, ...(isElsewhere ? [h("div", { class: "chips" }, link(one.object, select))] : []));
+      const subject = subjectOf(one, view);
+      const isElsewhere = one.verdict === "broken" && subject !== selected;
+      return step(one, view, ...(isElsewhere ? [h("div", { class: "chips" }, link(nameOf(subject), select))] : []));
     };
     const scope = name.namespace ? ["-n", name.namespace] : [];
     const probing = commandLine("isopod", "why", `${name.kind.toLowerCase()}/${name.name}`, ...scope);
-    refill(root, steps, () => [
+    refill(root, [steps, cluster.isLoaded], () => [
       h("ol", { class: "steps chain" }, ...steps.map(item)),
       steps.some(({ verdict }) => verdict === "skipped") && command("To also try connections", probing),
     ]);

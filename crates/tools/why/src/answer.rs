@@ -131,7 +131,7 @@ pub struct Step {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployer: Option<Box<DeployedBy>>,
     /// The workload that is set to connect to `object`. Its settings may be what is wrong.
-    #[serde(skip)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub dependent: Option<Box<Object>>,
     /// When a node that is down stopped reporting, if its condition shows that already.
     #[serde(skip)]
