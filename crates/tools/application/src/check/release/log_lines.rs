@@ -64,6 +64,8 @@ impl SeenLines {
             return None;
         }
 
+        // This keeps an IPv6 address and its port in one token.
+        let line = line.replace("]:", ":");
         let tokens = line.split(|letter: char| !letter.is_alphanumeric() && !".:/%-".contains(letter));
         let tokens: Vec<&str> = tokens
             .map(|token| token.trim_matches(['.', ':', '-']))
