@@ -150,10 +150,8 @@ impl Record {
         let Record { part_of, undoes, command, places, values, backup, keeps_on_nodes, caveat, time, .. } =
             self;
         let source = match self.source {
-            // The command is `trash restore [--allow-mixed] NAME...`.
-            _ if self.is_from_trash => Source::Trash(
-                command.iter().skip(2).filter(|word| !word.starts_with("--")).cloned().collect(),
-            ),
+            Some(name) if self.is_from_trash => Source::Trash(vec![name]),
+            None if self.is_from_trash => Source::Trash(trash_names_in(&command)),
             Some(name) => Source::Backup(name),
             None => Source::None,
         };
@@ -224,7 +222,11 @@ impl Record {
             is_cancelled: step.is_cancelled(),
             is_open: step.rebinding().is_some(),
             rebinding: step.rebinding().cloned(),
-            source: step.source_backup().map(str::to_owned),
+            source: match step.source() {
+                // The command of an update or undo does not name the copy that it restores.
+                Source::Trash(names) if *names != trash_names_in(&command) => names.first().cloned(),
+                _ => step.source_backup().map(str::to_owned),
+            },
             is_from_trash: step.is_from_trash(),
             part_of,
             undoes,
@@ -238,6 +240,11 @@ impl Record {
             ..Record::default()
         }
     }
+}
+
+/// The names in the command `trash restore [--allow-mixed] NAME...`.
+fn trash_names_in(command: &[String]) -> Vec<String> {
+    command.iter().skip(2).filter(|word| !word.starts_with("--")).cloned().collect()
 }
 
 /// Whether the executor has made this ID. A step that replaces nothing, and only ends another, has no other mark.

@@ -438,3 +438,14 @@ fn an_entry_and_its_steps_leave_the_journal_together() {
     let kept: BTreeSet<String> = records(&journal).as_object().unwrap().keys().cloned().collect();
     assert_eq!(kept, names(&["2", "3", "open", "recent"]));
 }
+
+#[test]
+fn a_step_that_restores_the_copy_of_an_update_keeps_its_name() {
+    let stored = json!({"replaced-1": {"isFromTrash": true, "source": "20270109-155106-1f3a.copy2",
+        "command": ["update", "-n", "shop", "web"], "places": [{}]}});
+    let expected = Action::Fill(Source::Trash(vec!["20270109-155106-1f3a.copy2".into()]));
+
+    let read = journal(stored);
+    assert_eq!(read.step("replaced-1").unwrap().action, expected);
+    assert_eq!(journal(records(&read)).step("replaced-1").unwrap().action, expected);
+}
