@@ -1,25 +1,25 @@
 //! Decides whether data returns with the images of an undo, and which. No image may start on data that a newer one has
 //! used, so an undo that cannot bring the data back is refused. Only reads.
 
+mod exchanges;
+mod refusal;
+
 use anyhow::Result;
 use application::databases::Wiring;
-use application::{Application, Listing, ObjectRef, Objects, advice};
-use backup::restore::{SavedDataState, find_backup_of_data, saved_data_state};
+use application::{Application, Listing, Objects};
 use backup::{ApplicationData, Members, UnsavedData};
-use changes::downgrade::{self, Downgrade, SavedData, Usage, exchanged_images, saved_at};
+use changes::downgrade::{self, Downgrade, SavedData, Usage, saved_at};
 use changes::timeline::local;
 use client::JsonApi;
 use jiff::Timestamp;
-use journal::updates::ImageChange;
 use journal::{Action, Entry, Journal, Place, Scope, Work};
 use recovery::connection::Connection;
-use recovery::object::{kind, name, namespace};
-use recovery::recreate::outcome::is_workload;
-use recovery::update_copy::{describe, restored_by};
-use serde_json::Value;
-use terminal::{CommandLine, command};
+use recovery::update_copy::{describe, is_backup, restored_by};
+use terminal::CommandLine;
 use tokio::task::block_in_place;
 
+use self::exchanges::{Exchange, object_ref};
+use self::refusal::Refusal;
 use crate::Config;
 use crate::plan::Plan;
 use crate::target::Target;
@@ -86,14 +86,6 @@ impl DataChoice {
     pub fn returning(&self) -> Option<&DataReturn> {
         if let DataChoice::Returns(returning) = self { Some(returning) } else { None }
     }
-}
-
-/// The images that an undo exchanges in one application.
-struct Exchange {
-    application: Application,
-    images: Vec<ImageChange>,
-    /// Why no data can return in the same undo, as a clause.
-    obstacle: Option<&'static str>,
 }
 
 /// The facts from which the [`DataChoice`] of one undo follows.
@@ -184,51 +176,6 @@ impl DataSurvey<'_> {
         Ok(Some(DataChoice::Returns(self.data_return(listing, &members, name)?)))
     }
 
-    /// Groups the images that the plan exchanges by their applications.
-    async fn exchanges(&self, listing: &Listing) -> Result<Vec<Exchange>> {
-        let plan = self.plan;
-        let created = application::derive(&Objects::from_values(&plan.objects));
-        let edits = plan.reverts.iter().map(|revert| (Some(&revert.live), &revert.earlier));
-        let creations = plan.objects.iter().map(|object| (None, object));
-
-        let mut exchanges: Vec<Exchange> = Vec::new();
-        for (live, planned) in edits.chain(creations).filter(|(_, planned)| is_workload(planned)) {
-            let images = exchanged_images(live, planned);
-            let object = object_ref(planned);
-            let of_target = self.target.application.iter().filter(|_| self.target.deletion.is_none());
-            let present = listing.applications.iter().find(|live| {
-                live.contains(&object) || of_target.clone().any(|own| own.scope() == live.scope())
-            });
-            let owner = present.or_else(|| created.containing(&object).first().copied());
-            let Some(application) = owner.filter(|_| !images.is_empty()) else { continue };
-
-            match exchanges.iter_mut().find(|known| known.application.scope() == application.scope()) {
-                Some(known) => known.images.extend(images),
-                None => {
-                    let is_deleted =
-                        present.is_none_or(|own| own.workloads.is_empty()) || plan.recovers_files();
-                    let obstacle = is_deleted.then_some(DELETED);
-                    exchanges.push(Exchange { application: application.clone(), images, obstacle });
-                }
-            }
-        }
-
-        // The undo of a HelmChart, or of an operator's resource, has its controller set the images of that time.
-        for revert in &plan.reverts {
-            let deployed = listing.applications.iter().filter(|own| is_deployed_by(own, &revert.live));
-            let Some(since) = plan.since else { break };
-            for application in deployed {
-                let images = downgrade::images_at(self.kube, application, since).await?;
-                exchanges.push(Exchange {
-                    application: application.clone(),
-                    images,
-                    obstacle: Some(DEPLOYED),
-                });
-            }
-        }
-        Ok(exchanges)
-    }
-
     async fn choose_for(&self, listing: &Listing, exchange: &Exchange) -> Result<DataChoice> {
         let Exchange { application, images, obstacle } = exchange;
         let mut usage = Usage::read(self.kube, self.journal, application, images).await?;
@@ -313,7 +260,7 @@ impl DataSurvey<'_> {
         let mut returning =
             DataReturn { name: name.to_owned(), time: saved_at(self.journal, name), data, scopes, warnings };
         if self.is_administrator() {
-            let config = self.config.backups.as_ref().filter(|_| recovery::update_copy::is_backup(name));
+            let config = self.config.backups.as_ref().filter(|_| is_backup(name));
             let unsaved =
                 block_in_place(|| UnsavedData::take_from(&mut returning.data, config, &self.connect()?))?;
             returning
@@ -330,119 +277,6 @@ impl DataSurvey<'_> {
 
     fn connect(&self) -> Result<Connection> {
         Connection::new(self.config.kube.clone())
-    }
-
-    /// Finds the reason why `returning` cannot be restored. `saving` is the change that has saved it, unless the user
-    /// has named a backup. `suits` says whether the data of a name suits the `images`.
-    fn find_obstacle(
-        &self,
-        returning: &DataReturn,
-        members: &Members<'_>,
-        saving: Option<&Entry>,
-        images: &[ImageChange],
-        suits: &dyn Fn(&str) -> bool,
-    ) -> Result<Option<Obstacle>> {
-        let name = &returning.name;
-        if name.is_empty() {
-            return Ok(Some(Obstacle::NotSaved));
-        }
-
-        let api = &self.connect()?;
-        let backups = self.config.backups.as_ref();
-        match block_in_place(|| saved_data_state(backups, api, name))? {
-            SavedDataState::Restorable => {}
-            SavedDataState::OutOfReach => return Ok(Some(Obstacle::OutOfReach)),
-            SavedDataState::Gone => return Ok(Some(Obstacle::Gone)),
-        }
-
-        if let Some(entry) = saving {
-            let mut databases = members.databases();
-            if let Some(unsaved) = databases.find(|database| !entry.scopes.contains(&database.scope())) {
-                return Ok(Some(Obstacle::LacksDatabase(unsaved.name.clone())));
-            }
-            if let Some(workload) = left_behind(entry, members.all[0], images) {
-                return Ok(Some(Obstacle::OnlyPart { workload, change: entry.id.clone() }));
-            }
-        } else if !suits(name) {
-            return Ok(Some(Obstacle::TooNew));
-        } else if let Some(config) = backups.filter(|_| recovery::update_copy::is_backup(name))
-            && block_in_place(|| find_backup_of_data(config, api, &returning.data, &|own| own == name))?
-                .is_none()
-        {
-            return Ok(Some(Obstacle::Incomplete));
-        }
-
-        let unnamed = members.shared_databases().filter(|shared| {
-            !self.options.with_shared_databases && !self.options.with.contains(&shared.application.name)
-        });
-        let (names, sentences): (Vec<String>, Vec<String>) =
-            unnamed.map(|shared| (shared.application.name.clone(), shared.to_string())).unzip();
-        Ok((!names.is_empty()).then_some(Obstacle::Shared { names, sentences }))
-    }
-
-    /// Gives the `refusal` its reason, and the choices besides `--keep-data`.
-    fn explain(
-        &self,
-        obstacle: Obstacle,
-        returning: &DataReturn,
-        suits: &dyn Fn(&str) -> bool,
-        refusal: &mut Refusal,
-    ) {
-        let DataOptions { command: undo, with, data_from, .. } = &self.options;
-        let saved = describe(&returning.name);
-        let needs_other_backup = !matches!(obstacle, Obstacle::Shared { .. } | Obstacle::OnlyPart { .. });
-
-        refusal.reason = match obstacle {
-            Obstacle::NotSaved if self.is_administrator() => "No data was saved before that change".into(),
-            Obstacle::NotSaved => {
-                "No saved data is known to you. A cluster administrator may be able to restore it".into()
-            }
-            Obstacle::Gone => format!("The data cannot return, because {saved} no longer exists"),
-            Obstacle::OutOfReach if recovery::update_copy::is_backup(&returning.name) => {
-                let command =
-                    advice::isopod(command!(..undo.clone(), ..CommandLine::flags("--data-from", data_from)));
-                refusal.choices.push(format!("To restore the data too, run as root on a server: {command}"));
-                format!("The earlier data is in {saved}, which is out of reach here")
-            }
-            Obstacle::OutOfReach => format!(
-                "The earlier data is in {saved}, whose node does not answer you. Repeat the command once it does"
-            ),
-            Obstacle::TooNew => format!("The data in {saved} is not known to be from before the newer image"),
-            Obstacle::Incomplete => format!("Some of {} is not in {saved}", returning.data.places()),
-            Obstacle::LacksDatabase(name) => format!("The database {name} is not in {saved}"),
-            Obstacle::OnlyPart { workload, change } => {
-                let ApplicationData { namespace, application, .. } = &returning.data;
-                let command = advice::isopod(command!("undo -n", namespace, application, "--change", change));
-                refusal.choices.push(format!("To undo the whole update with its data, run: {command}"));
-                format!(
-                    "The update has changed {workload} too, whose newer image would use the restored data again"
-                )
-            }
-            Obstacle::Shared { names, sentences } => {
-                let flags = CommandLine::flags("--with", with.iter().chain(&names));
-                let command = advice::isopod(command!(
-                    ..undo.clone(),
-                    ..CommandLine::flags("--data-from", data_from),
-                    ..flags
-                ));
-                refusal.choices.push(format!("To restore that database too, run: {command}"));
-                format!("The data would have to return, but {}", sentences.join(", and "))
-            }
-        };
-
-        // The search only improves the advice.
-        let backups = self.config.backups.as_ref().filter(|_| needs_other_backup);
-        let search = |config| find_backup_of_data(config, &self.connect()?, &returning.data, suits);
-        if let Some(Ok(Some(name))) = backups.map(|config| block_in_place(|| search(config))) {
-            let time = saved_at(self.journal, &name).map(local).unwrap_or_default();
-            let command = advice::isopod(command!(
-                ..undo.clone(),
-                "--data-from",
-                name,
-                ..CommandLine::flags("--with", *with)
-            ));
-            refusal.choices.push(format!("To restore the data as it was at {time} too, run: {command}"));
-        }
     }
 
     /// Judges the plan's refills, which give a deleted claim's files to the images that run now.
@@ -465,73 +299,8 @@ impl DataSurvey<'_> {
     }
 }
 
-const DELETED: &str = "Saved data returns only to an application that exists with its volumes. First restore it as it \
-    was at its deletion, without --to, and then undo the update";
-const DEPLOYED: &str = "Its controller sets the images, so no data can return with them";
-
-/// Why the data that an undo needs cannot return.
-enum Obstacle {
-    NotSaved,
-    Gone,
-    OutOfReach,
-    /// The newer image may have used the data in the backup that the user has named.
-    TooNew,
-    /// That backup lacks a volume or host path.
-    Incomplete,
-    LacksDatabase(String),
-    /// The undo is of one workload, and the update `change` has changed this other `workload` too.
-    OnlyPart {
-        workload: String,
-        change: String,
-    },
-    /// Others use these databases too, and the user has not named them.
-    Shared {
-        names: Vec<String>,
-        sentences: Vec<String>,
-    },
-}
-
-/// The message of an undo that would start an image on data which does not suit it.
-struct Refusal {
-    finding: String,
-    reason: String,
-    choices: Vec<String>,
-}
-
-impl Refusal {
-    fn into_choice(self, undo: &CommandLine) -> DataChoice {
-        let Refusal { finding, reason, mut choices } = self;
-        let command = advice::isopod(command!(..undo.clone(), "--keep-data"));
-        choices.push(format!("To start the images on the present data, which can damage it, run: {command}"));
-        DataChoice::Refused(format!("nothing was changed: {finding}. {reason}.\n{}", choices.join("\n")))
-    }
-}
-
-fn object_ref(object: &Value) -> ObjectRef {
-    ObjectRef::new(kind(object).1, namespace(object), name(object))
-}
-
 fn find_live<'l>(listing: &'l Listing, application: &Application) -> Result<&'l Application> {
     backup::find_application(listing, Some(&application.namespace), &application.name)
-}
-
-/// Whether `resource` is the HelmChart or other custom resource from which a controller deploys the application.
-fn is_deployed_by(application: &Application, resource: &Value) -> bool {
-    application.deployer.as_ref().is_some_and(|deployer| {
-        deployer.resource_kind().is_some_and(|(_, own)| own == kind(resource).1)
-            && deployer.name.as_deref() == Some(name(resource))
-            && deployer.namespace.as_deref().is_none_or(|own| own == namespace(resource))
-    })
-}
-
-/// Finds a workload that keeps an image of the update `saving`, because it is not among the exchanged `images`.
-fn left_behind(saving: &Entry, application: &Application, images: &[ImageChange]) -> Option<String> {
-    let is_left = |change: &ImageChange| {
-        let workload = application.workloads.iter().find(|own| own.object.name == change.name);
-        images.iter().all(|exchanged| exchanged.name != change.name)
-            && workload.is_some_and(|own| own.images.iter().any(|image| image.image == change.new))
-    };
-    saving.update()?.changes.into_iter().find(is_left).map(|change| change.name)
 }
 
 /// Finds an undo in `scope` that has half restored saved data, and the name of that data. An undo of a named change
@@ -587,14 +356,5 @@ mod tests {
                 "{case}"
             );
         }
-    }
-
-    #[test]
-    fn every_refusal_ends_with_the_choice_to_keep_the_data() {
-        let refusal =
-            Refusal { finding: "a is older".into(), reason: "No data".into(), choices: vec!["Or".into()] };
-        let DataChoice::Refused(text) = refusal.into_choice(&command!("undo web")) else { panic!() };
-        assert!(text.starts_with("nothing was changed: a is older. No data.\nOr\n"), "{text}");
-        assert!(text.ends_with("run: isopod undo web --keep-data"), "{text}");
     }
 }
