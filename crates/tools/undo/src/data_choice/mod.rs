@@ -189,9 +189,7 @@ impl DataSurvey<'_> {
         }
 
         let saved = match &downgrade {
-            Some(_) => {
-                usage.saved_data_for(images).next().filter(|saved| Some(saved.ended) >= self.plan.since)
-            }
+            Some(_) => usage.saved_data_for(images).next().filter(|saved| self.is_recent(saved)),
             None => self.replaced_by_undone_undo(&usage),
         };
         let finding = match (&downgrade, saved.is_some() || self.options.data_from.is_some()) {
@@ -220,6 +218,12 @@ impl DataSurvey<'_> {
             Some(obstacle) => self.explain(obstacle, &returning, &suits, &mut refusal),
         }
         Ok(refusal.into_choice(&self.options.command))
+    }
+
+    /// Whether `saved` is from the changes that are undone. Earlier data would take away more than the user has asked for.
+    fn is_recent(&self, saved: &SavedData) -> bool {
+        Some(saved.ended) >= self.plan.since
+            || self.target.reversal.as_ref().is_some_and(|own| own.id == saved.change)
     }
 
     /// For the undo of an undo: the data that the undone undo has replaced, and that belongs to the returning images.
