@@ -7,6 +7,8 @@
 mod rules;
 pub(super) mod sweep;
 
+use std::sync::Arc;
+
 use anyhow::{Context, Result, bail};
 use client::Client;
 use cri::api::ContainerState;
@@ -16,7 +18,7 @@ use kube::api::ListParams;
 use pod_options::{GROUP_LABEL, REVISION};
 use tokio::sync::{Mutex, Notify};
 
-use self::rules::{Choice, Group, Kept, Use};
+use self::rules::{Choice, Group, Kept, Replicas, Use};
 use super::Dependencies;
 use super::operations::PodContext;
 use crate::model::api_error::ApiError;
@@ -31,7 +33,7 @@ pub struct OwnFiles {
     /// Held from the listing of the layers until one is claimed or removed.
     turn: Mutex<()>,
     /// Notified when a layer may have become obsolete.
-    changed: std::sync::Arc<Notify>,
+    changed: Arc<Notify>,
 }
 
 /// The files with which a container starts.
@@ -213,8 +215,9 @@ impl PodContext {
         layers.retain(|layer| layer.claim.owner.member == claim.owner.member);
         let kept = with_usage(deps, layers).await?;
 
-        let by_name = rules::is_controlled_by(&self.pod, "StatefulSet");
-        let choice = if has_run { Choice::BeginEmpty } else { rules::choose(&kept, &claim, &group, by_name) };
+        let replicas = Replicas::of(&self.pod);
+        let choice =
+            if has_run { Choice::BeginEmpty } else { rules::choose(&kept, &claim, &group, replicas) };
         let key = match (choice, own_key) {
             (Choice::Await(layer), _) => return Ok(Files::InUseBy(layer.claim.pod.clone())),
             (Choice::Take(layer), _) => layer.key.clone(),

@@ -94,13 +94,44 @@ pub fn member(pod: &Pod) -> Option<&str> {
     (workload == member && is_in_group && options::label(pod, ONE_OFF).is_none()).then_some(member)
 }
 
-/// Chooses the layer for the first container of a new pod, whose claim would be `wanted`. The replicas of a StatefulSet
-/// are told apart `by_name`. Other replicas are alike, so each takes any layer that is left.
-pub fn choose<'a>(kept: &'a [Kept], wanted: &Claim, group: &Group, by_name: bool) -> Choice<'a> {
+/// How the pods of a member's replicas are told apart.
+#[derive(Clone, Copy)]
+pub enum Replicas {
+    /// By their names, as in a StatefulSet.
+    Named,
+    /// By their names without the random end, as in an indexed Job.
+    Indexed,
+    /// Not at all, so each takes any layer that is left.
+    Alike,
+}
+
+impl Replicas {
+    pub fn of(pod: &Pod) -> Replicas {
+        if is_controlled_by(pod, "StatefulSet") {
+            Replicas::Named
+        } else if options::label(pod, "batch.kubernetes.io/job-completion-index").is_some() {
+            Replicas::Indexed
+        } else {
+            Replicas::Alike
+        }
+    }
+
+    /// The part of a pod's name that the other pods of its replica have too.
+    fn replica_in(self, pod: &str) -> &str {
+        match self {
+            Replicas::Named => pod,
+            Replicas::Indexed => pod.rsplit_once('-').map_or(pod, |(replica, _)| replica),
+            Replicas::Alike => "",
+        }
+    }
+}
+
+/// Chooses the layer for the first container of a new pod, whose claim would be `wanted`.
+pub fn choose<'a>(kept: &'a [Kept], wanted: &Claim, group: &Group, replicas: Replicas) -> Choice<'a> {
     let fitting = kept.iter().filter(|Kept { layer: Layer { claim, .. }, .. }| {
         group.are_alike(&claim.owner, &wanted.owner)
             && !group.has_discarded(claim)
-            && (!by_name || claim.pod == wanted.pod)
+            && replicas.replica_in(&claim.pod) == replicas.replica_in(&wanted.pod)
     });
     let newest = |usage: Use| {
         let layers = fitting.clone().filter(|kept| kept.usage == usage).map(|kept| &kept.layer);
@@ -175,23 +206,31 @@ mod tests {
 
     #[test]
     fn a_new_pod_takes_the_files_that_a_replica_has_left() {
+        use Replicas::*;
         use Use::*;
-        for (case, first, second, by_name, expected) in [
-            ("the free layer", Held, Free, false, "take web-1"),
-            ("no wait while one is free", Leaving, Free, false, "take web-1"),
-            ("a predecessor that still stops", Held, Leaving, false, "await web-1"),
-            ("one more replica", Held, Completed, false, "empty"),
-            ("its own name", Free, Free, true, "take web-0"),
-            ("not another name", Leaving, Free, true, "await web-0"),
+        for (case, first, second, replicas, expected) in [
+            ("the free layer", Held, Free, Alike, "take web-1"),
+            ("no wait while one is free", Leaving, Free, Alike, "take web-1"),
+            ("a predecessor that still stops", Held, Leaving, Alike, "await web-1"),
+            ("one more replica", Held, Completed, Alike, "empty"),
+            ("its own name", Free, Free, Named, "take web-0"),
+            ("not another name", Leaving, Free, Named, "await web-0"),
         ] {
             let layers = [kept(claim("web-0"), first), kept(claim("web-1"), second)];
-            let chosen = match choose(&layers, &claim("web-0"), &group("{}"), by_name) {
+            let chosen = match choose(&layers, &claim("web-0"), &group("{}"), replicas) {
                 Choice::Take(layer) => format!("take {}", layer.claim.pod),
                 Choice::Await(layer) => format!("await {}", layer.claim.pod),
                 Choice::BeginEmpty => "empty".into(),
             };
             assert_eq!(chosen, expected, "{case}");
         }
+    }
+
+    #[test]
+    fn a_pod_of_an_indexed_job_takes_the_files_of_its_index() {
+        let layers = [kept(claim("web-0-abcde"), Use::Free), kept(claim("web-1-fghij"), Use::Free)];
+        let chosen = choose(&layers, &claim("web-0-klmno"), &group("{}"), Replicas::Indexed);
+        assert_eq!(chosen, Choice::Take(&layers[0].layer));
     }
 
     #[test]
@@ -206,7 +245,11 @@ mod tests {
             Owner { image_id: "other".into(), ..own.clone() },
         ] {
             let wanted = Claim { owner, ..claim("web-0") };
-            assert_eq!(choose(&layers, &wanted, &group("{}"), false), Choice::BeginEmpty, "{wanted:?}");
+            assert_eq!(
+                choose(&layers, &wanted, &group("{}"), Replicas::Alike),
+                Choice::BeginEmpty,
+                "{wanted:?}"
+            );
         }
     }
 
@@ -223,7 +266,7 @@ mod tests {
         {
             let group = group(&json!({"revisions": revisions}).to_string());
             assert_eq!(
-                choose(&layers, &of("new"), &group, false) != Choice::BeginEmpty,
+                choose(&layers, &of("new"), &group, Replicas::Alike) != Choice::BeginEmpty,
                 is_taken,
                 "{revisions}"
             );
@@ -246,7 +289,8 @@ mod tests {
         ] {
             assert_eq!(is_obsolete(&claim("web-0"), group.as_ref(), &layers), expected, "{case}");
             if let Some(group) = group {
-                let is_refused = choose(&layers, &claim("web-0"), &group, false) == Choice::BeginEmpty;
+                let is_refused =
+                    choose(&layers, &claim("web-0"), &group, Replicas::Alike) == Choice::BeginEmpty;
                 assert_eq!(is_refused, expected, "{case}");
             }
         }
