@@ -29,6 +29,8 @@ pub async fn config(installation: &Installation) -> Result<update::Config> {
         cluster: installation.name_for_plan(),
         backups: local_backups(installation),
         registries: NodeSettings::default(),
+        kubeconfig: (installation.has_local_selector() || std::env::var_os("KUBECONFIG").is_none())
+            .then(|| installation.kubeconfig_path()),
     })
 }
 
@@ -76,7 +78,8 @@ impl update::UserLogins for DockerLogins {
 
     async fn tag(&self, node: &str, image: &str, name: &str) -> Result<()> {
         let Some(runtime) = self.0.runtime(node) else { return Ok(()) };
-        let id = runtime.images().id(image).await?.ok_or_else(|| anyhow::anyhow!("the node lacks {image}"))?;
+        let id =
+            runtime.images().id(image).await?.ok_or_else(|| anyhow::anyhow!("the node lacks {image}"))?;
         runtime.images().tag(&id, name).await
     }
 }

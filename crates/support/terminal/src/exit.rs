@@ -10,6 +10,8 @@ use std::fmt;
 pub struct Undecided(pub String);
 
 impl Undecided {
+    pub const EXIT_STATUS: u8 = 3;
+
     /// Whether `error` is an [`Undecided`], with or without contexts.
     pub fn is_cause_of(error: &anyhow::Error) -> bool {
         error.is::<Undecided>() || error.root_cause().is::<Undecided>()
@@ -27,7 +29,7 @@ impl std::error::Error for Undecided {}
 /// Returns the program's exit status after `error`: 3 for [`Undecided`], as for an inconclusive `isopod why`, and
 /// otherwise 1.
 pub fn exit_status(error: &anyhow::Error) -> u8 {
-    if Undecided::is_cause_of(error) { 3 } else { 1 }
+    if Undecided::is_cause_of(error) { Undecided::EXIT_STATUS } else { 1 }
 }
 
 #[cfg(test)]

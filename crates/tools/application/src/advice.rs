@@ -32,6 +32,11 @@ pub fn kubectl(arguments: CommandLine) -> String {
     program.append(&arguments).to_string()
 }
 
+/// Returns the `isopod update` command line that saves an application's data, runs `command` and watches the outcome.
+pub fn saving_first(namespace: &str, application: &str, command: &str) -> String {
+    format!("{} -- {command}", isopod(command!("update -n", namespace, application)))
+}
+
 /// Returns the advice to move a claim's volume to `node`, for when the files to restore into the claim are on that node
 /// and the volume is not.
 pub fn move_claim(namespace: &str, claim: &str, node: &str) -> String {

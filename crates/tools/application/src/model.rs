@@ -69,6 +69,13 @@ impl Application {
         self.data.iter().any(Data::is_written)
     }
 
+    /// Whether a controller, such as Argo CD or an operator, deploys the application. It changes the images in its own
+    /// time and reverts an undo, so no update can wrap that change.
+    pub fn is_deployed_by_controller(&self) -> bool {
+        let is_command = |kind: &DeployerKind| matches!(kind, DeployerKind::Compose | DeployerKind::Helm);
+        self.deployer.as_ref().is_some_and(|deployer| !is_command(&deployer.kind))
+    }
+
     /// Returns the readiness of the application's worst workload. Stopped and completed workloads count only if there
     /// are no others. Without workloads, it is `NotReady` for a Compose project after `up`, and else `Stopped`.
     pub fn readiness(&self) -> Readiness {

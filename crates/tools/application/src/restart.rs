@@ -23,7 +23,6 @@ use crate::model::Application;
 use crate::object_ref::{ObjectRef, name_of};
 use crate::objects::Objects;
 use crate::verdict::Unfinished;
-use crate::versions::Checks;
 use crate::workload::{ContainerImage, Readiness, Workload, is_ready};
 use crate::{advice, derive};
 
@@ -75,7 +74,7 @@ pub fn pulled_images(application: &Application) -> BTreeSet<&str> {
 }
 
 /// The containers that have the pull policy `Always`, and no digest in the name of their image.
-fn pulling_containers(workload: &Workload) -> impl Iterator<Item = &ContainerImage> {
+pub fn pulling_containers(workload: &Workload) -> impl Iterator<Item = &ContainerImage> {
     workload.images.iter().filter(|own| digest_in(&own.image).is_none()).filter(|own| {
         let specs = workload.template.spec.iter();
         let mut containers =
@@ -92,12 +91,6 @@ impl Restart {
         let application = derive(&objects).find(name)?.clone();
         let unfinished = Unfinished::read_all(api).await?;
         let restart = Restart::plan(application, &objects, &unfinished).map_err(Refusal::Unfit)?;
-
-        let checks = match Checks::read(api, Some(namespace)).await {
-            Err(error) if error.code() == Some(403) => Checks::default(),
-            checks => checks?,
-        };
-        restart.refuse_waiting_update(&checks).map_err(Refusal::Unfit)?;
 
         for (verb, group, object) in restart.needed_rights() {
             let resource = format!("{}s", object.kind.to_lowercase());
@@ -157,26 +150,6 @@ impl Restart {
         Ok(Restart { application, workloads, blocking_pods })
     }
 
-    /// Fails if the restart would install an update by accident: `checks`, the stored results of the last search for
-    /// newer images, show another image behind a tag that the new pods would pull.
-    fn refuse_waiting_update(&self, checks: &Checks) -> Result<(), String> {
-        let Application { namespace, name, .. } = &self.application;
-        for workload in &self.workloads {
-            if let Some(container) =
-                pulling_containers(workload).find(|own| checks.has_moved(&self.application, workload, own))
-            {
-                return Err(format!(
-                    "{} has a newer image, and {} has the pull policy Always. A restart would install it without a \
-                     backup, and could not be undone. Instead, run: {}",
-                    container.image,
-                    workload.object,
-                    advice::isopod(command!("update -n", namespace, name))
-                ));
-            }
-        }
-        Ok(())
-    }
-
     /// Whether the application is a Compose project, which the crate `compose` restarts.
     pub fn is_of_project(&self) -> bool {
         is_project(&self.application)
@@ -211,18 +184,22 @@ impl Restart {
             check.cover(namespace).await?;
             check.require(namespace, name);
             check.omit_causes();
-
-            for workload in &self.workloads {
-                let patched = api.merge_patch(&workload.path(), &patch()).await;
-                patched.with_context(|| format!("restart {}", workload.object))?;
-                print_line!("{}: restarting", workload.object);
-            }
-            self.delete_blocking_pods(api).await
+            self.begin_rollouts(api, check).await
         };
 
         let checked = Check::around(api, Promise::Answers, None, work).await?;
         self.confirm_replacement(api).await?;
         Ok(checked.all_answer)
+    }
+
+    /// Makes the workloads' controllers replace their pods, and does not wait for the new pods.
+    pub async fn begin_rollouts(&self, api: &JsonApi, _: &Check) -> anyhow::Result<()> {
+        for workload in &self.workloads {
+            let patched = api.merge_patch(&workload.path(), &patch()).await;
+            patched.with_context(|| format!("restart {}", workload.object))?;
+            print_line!("{}: restarting", workload.object);
+        }
+        self.delete_blocking_pods(api).await
     }
 
     async fn delete_blocking_pods(&self, api: &JsonApi) -> anyhow::Result<()> {
@@ -439,32 +416,18 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_that_pulls_a_tag_is_warned_of_and_is_refused_if_the_tag_has_moved() {
-        let stored = serde_json::from_str(include_str!("../released/image-versions.json")).unwrap();
-        let checks = Checks([("blog".to_owned(), stored)].into());
-
-        for (case, image, policy, digest, is_pulled, is_refused) in [
-            ("moved", "app:1.2", "Always", "sha256:old", true, true),
-            ("taken back", "db:5", "Always", "sha256:good", true, true),
-            ("current", "app:1.2", "Always", "sha256:new", true, false),
-            ("unchecked", "other", "Always", "sha256:old", true, false),
-            ("pinned", "app:1.2@sha256:old", "Always", "sha256:old", false, false),
-            ("kept on the node", "app:1.2", "IfNotPresent", "sha256:old", false, false),
+    fn a_restart_pulls_only_the_tags_with_the_policy_always() {
+        for (image, policy, is_pulled) in [
+            ("app:1.2", "Always", true),
+            ("app:1.2@sha256:old", "Always", false),
+            ("app:1.2", "IfNotPresent", false),
         ] {
-            let (mut set, mut pod) = (workload("StatefulSet/db", helm(), json!({})), pod("db-0", true));
-            pod["spec"] =
+            let mut set = workload("StatefulSet/db", helm(), json!({}));
+            set["spec"]["template"]["spec"] =
                 json!({"containers": [{"name": "main", "image": image, "imagePullPolicy": policy}]});
-            pod["status"]["containerStatuses"] = json!([{"name": "main", "image": image, "imageID": format!("app@{digest}"), "ready": true, "restartCount": 0}]);
-            set["spec"]["template"]["spec"] = pod["spec"].clone();
 
-            let objects = Objects::from_values([&set, &pod]);
-            let application = derive(&objects).applications.remove(0);
-            assert_eq!(pulled_images(&application).contains(image), is_pulled, "{case}");
-
-            let refusal =
-                Restart::plan(application, &objects, &[]).unwrap().refuse_waiting_update(&checks).err();
-            assert_eq!(refusal.is_some(), is_refused, "{case}");
-            assert!(refusal.is_none_or(|text| text.ends_with("run: isopod update -n blog blog")), "{case}");
+            let application = derive(&Objects::from_values([&set])).applications.remove(0);
+            assert_eq!(pulled_images(&application).contains(image), is_pulled, "{image} {policy}");
         }
     }
 }

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use application::Application;
 use application::image_version::Labels;
 use erased::Sort;
-use history::{ChangeKind, Entry};
+use history::{ChangeKind, Entry, Stamp};
 use jiff::Timestamp;
 use journal::Journal;
+use journal::updates::UpdateSummary;
 
 use crate::item::Item;
-use crate::story::{Command, Story, UPDATE_CLIENT, is_by_undo};
+use crate::story::{Command, Story, UPDATE_CLIENT, is_by_undo, is_by_user};
 use crate::{summary, undone, upgrade_from_0_7};
 
 /// The list of changes of one application, or of the whole journal: edits of objects, updates, restores, moves and
@@ -33,6 +34,9 @@ impl Changes {
         labels: &Labels,
     ) -> Changes {
         let mut items: Vec<Item> = journal.entries().map(Item::of_entry).collect();
+        if let Some(application) = application {
+            stamp_wrapped_writes(&mut story.entries, &items, application);
+        }
         let writers =
             items.iter().filter(|item| application.is_some_and(|own| item.may_have_written_to(own)));
         upgrade_from_0_7::stamp_writes(&mut story.entries, &Vec::from_iter(writers.filter_map(Item::period)));
@@ -66,6 +70,18 @@ impl Changes {
     /// revision of one of its writes.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.items.iter().position(|item| item.is_called(name))
+    }
+}
+
+/// Gives an update's stamp to the application's `writes` that users made while the update's wrapped command ran.
+fn stamp_wrapped_writes(writes: &mut [Entry], items: &[Item], application: &Application) {
+    for item in items {
+        let is_own = |update: &UpdateSummary| update.is_of(&application.namespace, &application.name);
+        let Some(run) = item.update().filter(is_own).and_then(|update| update.wrapped_run) else { continue };
+
+        for write in writes.iter_mut().filter(|write| run.contains(write.revision) && is_by_user(write)) {
+            write.stamp.get_or_insert_with(|| Stamp { id: item.change.id.clone(), undoes_since: None });
+        }
     }
 }
 

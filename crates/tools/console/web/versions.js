@@ -12,7 +12,7 @@ import { ago } from "./storage.js";
  * @property {string | null} checkedAt
  * @property {string} checkCommand
  * @property {string | null} updateCommand Only if an image waits that `isopod update` may install.
- * @property {string | null} backupCommand Only before a new major version.
+ * @property {string | null} backupCommand Only if a controller would install the new version.
  */
 /**
  * @typedef {object} Image
@@ -65,8 +65,8 @@ export function versionDetails({ versions }) {
   const check = checkedAt ? `Checked ${ago(checkedAt)}. To check again` : "To look for newer versions";
   return [
     ...images.flatMap(describe),
-    backupCommand && command("Before a new major version, make a backup", backupCommand),
-    updateCommand && command("To update it, run as root on a server", updateCommand),
+    backupCommand && command("Before you change the version, save the data", backupCommand),
+    updateCommand && command("To update it, run", updateCommand),
     command(check, checkCommand),
   ];
 }

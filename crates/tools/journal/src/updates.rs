@@ -16,6 +16,30 @@ pub struct UpdateSummary {
     /// image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<UpdateOutcome>,
+    /// When the user's own command ran, if the update has wrapped one, such as `helm upgrade`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_run: Option<WrappedRun>,
+}
+
+impl UpdateSummary {
+    pub fn is_of(&self, namespace: &str, application: &str) -> bool {
+        self.namespace == namespace && self.application == application
+    }
+}
+
+/// The revisions of the store between which a wrapped command ran. Such a command stamps no writes, so all that users
+/// wrote to the application meanwhile counts as a part of the update.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct WrappedRun {
+    pub after: u64,
+    /// `None` while the command runs, or if it was interrupted.
+    pub until: Option<u64>,
+}
+
+impl WrappedRun {
+    pub fn contains(self, revision: u64) -> bool {
+        self.after < revision && self.until.is_none_or(|until| revision <= until)
+    }
 }
 
 /// The old and the new image of one container.

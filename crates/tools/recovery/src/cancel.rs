@@ -38,7 +38,7 @@ pub fn clean_up(api: &Connection, lock: &Lock) -> Result<()> {
 
 /// As [`clean_up`], for a command on any machine. It skips volume moves and rebindings, which only a server can end,
 /// and does nothing if the user lacks the rights.
-pub(crate) fn clean_up_as_client(api: &Connection) -> Result<()> {
+pub fn clean_up_as_client(api: &Connection) -> Result<()> {
     match end_abandoned(api, |entry| !entry.is_move()) {
         Err(error) if is_forbidden(&error) => Ok(()),
         outcome => outcome,

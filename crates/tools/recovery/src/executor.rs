@@ -17,7 +17,7 @@ use application::{Application, Storage, advice};
 use journal::lock::{self, Extent, Lock, Share};
 use journal::{Action, Found, Journal, Scope, Step};
 
-pub use crate::cancel::clean_up;
+pub use crate::cancel::{clean_up, clean_up_as_client};
 use crate::connection::Connection;
 use crate::entry::new_id;
 use crate::interrupt::{Interruptible, Running};

@@ -30,7 +30,7 @@ pub mod secrets;
 mod survey;
 mod target;
 
-pub use command::{Arguments, OfApplication};
+pub use command::{Arguments, OfApplication, revert_writes};
 pub use error::Error;
 
 /// How an undo reaches the cluster and, on a server, the cluster's backup repository.

@@ -4,27 +4,27 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use application::orphans;
+use application::restart::Restart;
 use application::versions::read_labels;
 use application::{Application, Readiness};
 use backup::Members;
-use backup::status::Status;
 use clap::builder::Resettable;
 use client::JsonApi;
 use journal::updates::UpdateSummary;
 use journal::{Entry, Journal};
 use recovery::connection::Connection;
 use terminal::{Consent, Output, Undecided, command};
-use tokio::task::block_in_place;
 
 use crate::check::{Extent, Findings};
 use crate::entry::{Interrupted, ONLY_ADMINISTRATORS, UpdateEntry};
 use crate::execute::{Finished, Update};
-use crate::plan::{Backups, Choice, Plan};
+use crate::plan::{Choice, Plan};
 use crate::record::{Phase, Record};
 use crate::registry::Answers;
 use crate::survey::Survey;
 use crate::watch::Patience;
-use crate::{Config, UserLogins, helm, listing, notices, tag_advice, workloads};
+use crate::wrapped::{self, Work};
+use crate::{Config, UserLogins, helm, listing, notices, saving, tag_advice, workloads};
 
 // The arguments of `isopod update`. Clap would take a doc comment for the command's own.
 #[derive(Debug, clap::Args)]
@@ -60,6 +60,12 @@ pub struct Arguments {
     patience: Patience,
     #[command(flatten)]
     consent: Consent,
+    /// Restart the application's workloads in place of a command, as the console does if that brings a new image
+    #[arg(long, hide = true, requires = "application", conflicts_with_all = ["command", "services", "retry"])]
+    restart: bool,
+    /// Your own command that changes the application, such as helm upgrade or kubectl apply
+    #[arg(last = true, value_name = "COMMAND", requires = "application", conflicts_with_all = ["services", "retry"])]
+    command: Vec<String>,
 }
 
 /// The configuration, registry logins and API client that each step of the command needs.
@@ -92,14 +98,38 @@ impl Arguments {
             }
         };
 
-        if application.is_deployed_by_other() {
+        let work = self.work(&context, application).await?;
+        let is_own = |update: &UpdateSummary| update.is_of(&application.namespace, &application.name);
+        if application.is_deployed_by_other()
+            && work.is_none()
+            && !context.unfinished_updates().await?.iter().any(is_own)
+        {
             let mut plan = self.plan_images(&context, &survey, application).await;
             if let Some(advice) = helm::advice(&context.api, application, &plan.changes).await {
                 plan.note(advice);
             }
             return self.consent.approve(&config.cluster, &plan).map(drop);
         }
-        self.update(&context, application).await
+        self.update(&context, application, work).await
+    }
+
+    /// Returns the command that the update wraps, if any. Fails if the application's deployer allows none.
+    async fn work(
+        &self,
+        context: &Context<'_, impl UserLogins>,
+        application: &Application,
+    ) -> Result<Option<Work>> {
+        if self.command.is_empty() && !self.restart {
+            return Ok(None);
+        }
+        wrapped::refuse_deployer(application)?;
+
+        Ok(Some(if self.restart {
+            let restart = Restart::prepare(&context.api, &application.namespace, &application.name).await?;
+            Work::Restart(Box::new(restart))
+        } else {
+            Work::program(&self.command, context.config.kubeconfig.clone())?
+        }))
     }
 
     /// Runs `--all`: updates each application that has newer images or an unfinished update, one after another, except
@@ -129,9 +159,7 @@ impl Arguments {
                 unchecked.push(name.clone());
             }
 
-            let is_own = |update: &UpdateSummary| {
-                update.namespace == application.namespace && update.application == application.name
-            };
+            let is_own = |update: &UpdateSummary| update.is_of(&application.namespace, &application.name);
             if !unfinished.iter().any(is_own) {
                 if Plan::new(&survey, application, &answers, &self.choice).changes.is_empty() {
                     continue;
@@ -143,7 +171,7 @@ impl Arguments {
                     continue;
                 }
             }
-            match self.update(context, application).await {
+            match self.update(context, application, None).await {
                 Ok(()) => {}
                 Err(error) if Undecided::is_cause_of(&error) => {
                     terminal::note!("warning: {name}: {error:#}");
@@ -213,13 +241,21 @@ impl Arguments {
 
     /// Plans and runs the update of one application, or continues its interrupted update. Reads the cluster anew,
     /// because an earlier update of the same command may have changed it.
-    async fn update(&self, context: &Context<'_, impl UserLogins>, application: &Application) -> Result<()> {
+    async fn update(
+        &self,
+        context: &Context<'_, impl UserLogins>,
+        application: &Application,
+        work: Option<Work>,
+    ) -> Result<()> {
         let Context { config, ref api, .. } = *context;
         let Application { namespace, name, .. } = application;
         let for_administrators = |error: anyhow::Error| {
             if notices::is_forbidden(&error) { error.context(ONLY_ADMINISTRATORS) } else { error }
         };
         let mut interrupted = Interrupted::find(api, namespace, name).await.map_err(for_administrators)?;
+        if work.is_some() && !self.consent.dry_run {
+            interrupted = wrapped::continuable(config, interrupted)?;
+        }
 
         // Applications of other namespaces may share its data and its tags.
         let survey = context.survey(None).await.map_err(for_administrators)?.complete()?;
@@ -236,7 +272,7 @@ impl Arguments {
         let plan = match &interrupted {
             Some(interrupted) => Plan::continuing(&interrupted.record, outdated_backup.as_deref())
                 .with_labels(read_labels(api, namespace).await),
-            None => self.plan(context, &survey, &members).await?,
+            None => self.plan(context, &survey, &members, work.as_ref()).await?,
         };
 
         let approval = self.consent.approve(&config.cluster, &plan);
@@ -253,10 +289,15 @@ impl Arguments {
         }
 
         let connection = Connection::new(config.kube.clone())?;
-        let (entry, record) = match interrupted {
+        let (entry, mut record) = match interrupted {
             Some(interrupted) => (UpdateEntry::resume(connection, &interrupted).await, interrupted.record),
             None => {
-                let record = Record::new(application, plan.changes, plan.data);
+                let mut record = Record::new(application, plan.changes, plan.data);
+                if work.is_some() {
+                    let answers = context.check(&survey, &[application], Extent::Digests).await.answers;
+                    record.images_before = wrapped::images::before_command(&survey, application, &answers);
+                    record.is_delegated = true;
+                }
                 (UpdateEntry::open(connection, &record, &members.all).await, record)
             }
         };
@@ -272,8 +313,9 @@ impl Arguments {
                     keeps_data,
                     outdated_backup,
                     is_given_up: false,
+                    work,
                 };
-                context.carry_out(update, record.clone()).await
+                context.carry_out(update, &mut record).await
             }
             Err(error) => Finished::not_updated(error),
         };
@@ -330,48 +372,27 @@ impl Arguments {
         context: &Context<'_, impl UserLogins>,
         survey: &Survey,
         members: &Members<'_>,
+        work: Option<&Work>,
     ) -> Result<Plan> {
         let application = members.all[0];
-        let mut plan = self.plan_images(context, survey, application).await;
+        let mut plan = match work {
+            Some(work) => Plan::wrapping(application, work.step()),
+            None => self.plan_images(context, survey, application).await,
+        };
         if !plan.acts() {
             return Ok(plan);
         }
 
-        let (mut data, mut left_out) = backup::ApplicationData::own(&survey.listing, &members.all);
-        let backups = block_in_place(|| {
-            let api = Connection::new(context.config.kube.clone())?;
-            if self.no_backup {
-                return Ok(Backups::Declined);
-            }
-
-            let unsaved = backup::UnsavedData::take_from(&mut data, context.config.backups.as_ref(), &api)?;
-            plan.refuse_unsaveable(&unsaved.unsaveable);
-            left_out.extend(unsaved.left_out);
-            anyhow::Ok(if context.config.backups.is_some() {
-                Backups::Here
-            } else if Status::load(&api)?.is_on() {
-                Backups::OutOfReach
-            } else {
-                Backups::Off
-            })
-        })?;
-
-        plan.add_data(backups, data, left_out);
-        if backups != Backups::Declined {
-            plan.add_dependencies(members);
-        }
-        if application.deployer.is_none() {
-            plan.warn_of_neighbours(survey, members);
-        }
+        saving::add_to_plan(&mut plan, context.config, survey, members, self.no_backup)?;
         Ok(plan)
     }
 }
 
 impl<U: UserLogins> Context<'_, U> {
-    async fn carry_out(&self, update: Update<'_>, mut record: Record) -> Finished {
+    async fn carry_out(&self, update: Update<'_>, record: &mut Record) -> Finished {
         let needs_preparation = record.phase == Phase::Preparing && record.backup.is_none();
-        if needs_preparation && let Err(error) = update.prepare(self.user, &mut record).await {
-            return update.give_up(&record, error).await;
+        if needs_preparation && let Err(error) = update.prepare(self.user, record).await {
+            return update.give_up(record, error).await;
         }
         update.finish(record).await
     }

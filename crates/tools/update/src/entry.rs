@@ -12,6 +12,7 @@ use client::JsonApi;
 use jiff::Timestamp;
 use journal::updates::UpdateOutcome;
 use journal::{Entry, Journal, Work, lock};
+use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
 use recovery::entry::OpenEntry;
 use serde_json::{Value, json};
@@ -176,6 +177,13 @@ impl UpdateEntry {
             }
         };
         block_in_place(|| self.entry.borrow_mut().record(change)).context("record the update's progress")
+    }
+
+    /// Stores `record`, and returns a revision of the store that lies between all earlier and all later writes.
+    pub async fn store_for_revision(&self, record: &Record) -> Result<u64> {
+        self.store(record)?;
+        let journal: ConfigMap = self.api.get_object(Some("kube-system"), journal::CONFIG_MAP).await?;
+        journal.metadata.resource_version.unwrap_or_default().parse().context("read the journal's revision")
     }
 
     /// Lets the pods start that an interrupted attempt at this update has left stopped.

@@ -22,6 +22,7 @@ use crate::survey::Survey;
 use crate::watch::{self, Outcome, Patience};
 use crate::way_back::{self, WayBack};
 use crate::workloads::{self, Ending, Version};
+use crate::wrapped::{Ran, Work};
 use crate::{Config, jobs, notices};
 
 /// The longest wait for the unchanged workloads to start again after an update's backup, before the update runs its
@@ -43,6 +44,8 @@ pub struct Update<'a> {
     pub outdated_backup: Option<String>,
     /// True if the user has asked to undo the update, whether or not the new images work.
     pub is_given_up: bool,
+    /// The command that changes the application, if the update wraps one.
+    pub work: Option<Work>,
 }
 
 /// How an update has ended, so that its journal entry can be closed. The strings are messages for the user. An update
@@ -55,6 +58,8 @@ enum Ended {
     Stuck(String),
     /// The user has given the update up before its first change.
     Cancelled,
+    /// The wrapped command has failed, and has left the application as it was.
+    NotUpdated(String),
     /// The update was undone, and the application is no worse than before it.
     Undone(String),
     /// The update was undone, but the application does not answer on the old images either.
@@ -100,16 +105,16 @@ impl Update<'_> {
     /// Runs an update from the phase in `record` to its end: installs and watches the new images, and undoes the update
     /// if they fail or the user has asked for that. Then closes its journal entry, unless an error leaves the update
     /// unfinished.
-    pub async fn finish(self, mut record: Record) -> Finished {
+    pub async fn finish(self, record: &mut Record) -> Finished {
         let (api, timeout) = (self.api, self.patience.wait_timeout);
         let mut finished =
             Finished { result: Ok(()), notice: "", remarks: Vec::new(), keeps_new_images: false };
         let work = async |check: &Check| {
             check.accept_release();
             let mut remarks = Vec::new();
-            finished = match self.advance(check, &mut record, &mut remarks).await {
-                Ok(ended) => self.close(&record, ended).await,
-                Err(error) => self.give_up(&record, error).await,
+            finished = match self.advance(check, record, &mut remarks).await {
+                Ok(ended) => self.close(record, ended).await,
+                Err(error) => self.give_up(record, error).await,
             };
             finished.remarks.splice(..0, remarks);
             std::mem::replace(&mut finished.result, Ok(()))
@@ -144,7 +149,7 @@ impl Update<'_> {
         let keeps_new_images = matches!(ended, Ended::Updated | Ended::Undecided(_) | Ended::Stuck(_));
         let outcome = match ended {
             _ if keeps_new_images => Some(UpdateOutcome::Held),
-            Ended::Cancelled => None,
+            Ended::Cancelled | Ended::NotUpdated(_) => None,
             Ended::Superseded(_) => Some(UpdateOutcome::Superseded),
             _ if record.phase == Phase::Restoring => Some(UpdateOutcome::ImagesAndDataUndone),
             _ => Some(UpdateOutcome::ImagesUndone),
@@ -165,6 +170,10 @@ impl Update<'_> {
                 (Err(Undecided(message).into()), UNDECIDED)
             }
             Ended::Cancelled => (Ok(()), NOT_UPDATED),
+            Ended::NotUpdated(message) => {
+                remarks.push(message.clone());
+                (Err(anyhow!(message)), NOT_UPDATED)
+            }
             Ended::Undone(message) if self.is_given_up => {
                 print_line!("{message}");
                 (Ok(()), UNDONE)
@@ -187,8 +196,29 @@ impl Update<'_> {
         let is_continued = record.phase != Phase::Preparing;
         check.cover(&record.namespace).await?;
 
-        let must_switch = record.phase == Phase::Preparing && !self.is_given_up;
-        let _completing = if must_switch { self.switch(check, record).await? } else { None };
+        let mut has_command_failed = false;
+        let mut _completing = None;
+        if record.is_delegated && matches!(record.phase, Phase::Preparing | Phase::Updating) {
+            match Box::pin(self.run_wrapped(check, record)).await? {
+                Ran::Succeeded => {}
+                Ran::Failed(failure) => {
+                    print_line!("{failure}, so the update is undone");
+                    reasons.push(failure);
+                    has_command_failed = true;
+                }
+                Ran::FailedEarly(failure) => {
+                    return Ok(Ended::NotUpdated(format!("{failure}, and has changed nothing")));
+                }
+                Ran::Refused(refusal) => {
+                    return Ok(match self.check_old_images(record, true).await? {
+                        Ended::Undone(_) => Ended::Undone(format!("the update was undone: {refusal}")),
+                        ended => ended,
+                    });
+                }
+            }
+        } else if record.phase == Phase::Preparing && !self.is_given_up {
+            _completing = self.switch(check, record).await?;
+        }
 
         let is_data_unused = record.phase == Phase::Preparing;
         match record.phase {
@@ -202,7 +232,9 @@ impl Update<'_> {
             Phase::Preparing => self.enter(record, Phase::ReturningImages)?,
             Phase::Updating => {
                 self.entry.release_pods()?;
-                if let Some(ended) = self.judge_new_images(check, record, reasons).await? {
+                if !has_command_failed
+                    && let Some(ended) = self.judge_new_images(check, record, reasons).await?
+                {
                     return Ok(ended);
                 }
 
@@ -235,7 +267,7 @@ impl Update<'_> {
 
         if record.phase == Phase::ReturningImages {
             print_line!("restoring the old images");
-            self.set_old_images(record, Ending::New).await?;
+            self.set_old_images(check, record, Ending::New).await?;
             self.entry.release_pods()?;
         } else {
             print_line!("restoring the old images and the data");
@@ -360,10 +392,14 @@ impl Update<'_> {
 
         let changed = survey.workloads().filter(|workload| record.changes_workload(workload));
         let is_running = changed.into_iter().any(|workload| workload.desired_pods > 0);
-        let caveat = if is_running { "" } else { ", but no pod has tried the new images" };
-        print_line!("{} is updated{caveat}:", record.application);
+        let caveat = match is_running {
+            _ if record.changes.is_empty() => ", but the command has changed none of its images",
+            true => ":",
+            false => ", but no pod has tried the new images:",
+        };
+        print_line!("{} is updated{caveat}", record.application);
 
-        let has_manifests = !is_project(&survey, record);
+        let has_manifests = !is_project(&survey, record) && !record.is_delegated;
         for change in record.changes.iter().filter(|change| !change.is_internal()) {
             let versions = notices::describe(self.api, &record.namespace, change).await;
             print_line!("  {}, container {}: {versions}", change.workload(), change.container);
@@ -389,11 +425,14 @@ impl Update<'_> {
         advice::isopod(command!("undo -n", record.namespace, record.application, "--change", self.entry.id()))
     }
 
-    async fn set_old_images(&self, record: &Record, ending: Ending) -> Result<()> {
+    pub async fn set_old_images(&self, check: &Check, record: &Record, ending: Ending) -> Result<()> {
         self.entry.check()?;
+        let remaining =
+            if record.is_delegated { &self.revert_wrapped_writes(check, record).await? } else { record };
+
         let survey = self.survey(record).await?;
         jobs::replace(self.api, record, Version::Old).await?;
-        workloads::set_images(self.api, &survey, record, Version::Old).await?;
+        workloads::set_images(self.api, &survey, remaining, Version::Old).await?;
         workloads::end_pods(self.api, record, ending).await?;
         workloads::start_waiting(self.api, record).await
     }
@@ -412,7 +451,7 @@ impl Update<'_> {
 
         restore.of_data(&record.data.clone(), record.phase == Phase::Restoring, || {
             self.enter(record, Phase::Restoring)?;
-            self.set_old_images(record, Ending::NewAndUnpinned).wait()
+            self.set_old_images(check, record, Ending::NewAndUnpinned).wait()
         })
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use application::image_names::{digest_in, without_digest};
-use application::{Application, DeployerKind};
+use application::{Application, DeployerKind, advice};
 use base64::prelude::*;
 use client::{JsonApi, Selection};
 use k8s_openapi::api::core::v1::Secret;
@@ -42,7 +42,7 @@ struct ChartMetadata {
     version: String,
 }
 
-/// Returns a sentence with the `helm upgrade` command that applies `changes`. `None` if there are no changes, or if the
+/// Returns a sentence with the command that saves the data and has Helm apply `changes`. `None` if there are no changes, or if the
 /// application was not installed with Helm's command line.
 pub async fn advice(api: &JsonApi, application: &Application, changes: &[Change]) -> Option<String> {
     let deployer = application.deployer.as_ref().filter(|deployer| deployer.kind == DeployerKind::Helm)?;
@@ -53,7 +53,7 @@ pub async fn advice(api: &JsonApi, application: &Application, changes: &[Change]
 
     // Without the record, the user has to find the values.
     let release = read(api, namespace, name).await.unwrap_or_default();
-    Some(release.advice(namespace, name, changes))
+    Some(release.advice(application, namespace, name, changes))
 }
 
 async fn read(api: &JsonApi, namespace: &str, name: &str) -> Option<Release> {
@@ -68,7 +68,7 @@ async fn read(api: &JsonApi, namespace: &str, name: &str) -> Option<Release> {
 }
 
 impl Release {
-    fn advice(&self, namespace: &str, name: &str, changes: &[Change]) -> String {
+    fn advice(&self, application: &Application, namespace: &str, name: &str, changes: &[Change]) -> String {
         let mut values = BTreeMap::new();
         flatten("", &self.chart.values, &mut values);
         flatten("", &self.config, &mut values);
@@ -96,7 +96,8 @@ impl Release {
             text += &format!(", and the KEY of the image's tag from {get_values}");
         }
 
-        format!("{text}, run: {}", command.append(&CommandLine::flags("--set-string", assignments)))
+        let upgrade = command.append(&CommandLine::flags("--set-string", assignments)).to_string();
+        format!("{text}, run: {}", advice::saving_first(&application.namespace, &application.name, &upgrade))
     }
 }
 
@@ -193,6 +194,7 @@ mod tests {
     fn the_command_sets_the_value_that_has_the_image() {
         let [written, new] = ["lab:5000/a/app:1", "lab:5000/a/app:1@sha256:b"].map(String::from);
         let changes = [Change { written, new, ..Change::default() }];
+        let application = Application { namespace: "home".into(), name: "blog".into(), ..Default::default() };
         let other = json!({"repository": "db", "tag": "1"});
 
         for (values, config, expected) in [
@@ -211,9 +213,10 @@ mod tests {
             (json!({"webTag": "1", "dbTag": "1"}), json!({}), "KEY=1@sha256:b"),
         ] {
             let record = json!({"chart": {"metadata": {"name": "wiki", "version": "2.0"}, "values": values}, "config": config});
-            let advice = serde_json::from_value::<Release>(record).unwrap().advice("home", "blog", &changes);
+            let release: Release = serde_json::from_value(record).unwrap();
+            let advice = release.advice(&application, "home", "blog", &changes);
 
-            let command = "helm upgrade -n home blog CHART --reuse-values --version 2.0 --set-string";
+            let command = "isopod update -n home blog -- helm upgrade -n home blog CHART --reuse-values --version 2.0 --set-string";
             assert!(advice.ends_with(&format!("{command} {}", terminal::shell_word(expected))), "{advice}");
         }
     }

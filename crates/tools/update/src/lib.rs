@@ -9,6 +9,9 @@
 //! outcome. If the application fails, the old images are set while the restore of the data keeps the pods stopped, so
 //! neither version sees the other's data.
 //!
+//! Other programs' changes of images take the same steps, and share `saving`. `wrapped` runs the user's own command,
+//! such as Helm, in place of `switch`. `deployer` is for `isopod compose up`, which sets and watches its images itself.
+//!
 //! An update is one `entry` of the journal, the ConfigMap in `kube-system` that records each restore, update, move and
 //! undo. The entry holds the update's `record`: its plan and progress. Stopping the pods and restoring the data are
 //! steps of that entry. Nothing in the application changes before the entry is open, and each later step can be
@@ -19,7 +22,7 @@
 //! - No pod of an old image runs between the last save of the data and the new images.
 //! - No old image starts on data that a new one has used, unless the user passes `--keep-data` (`way_back`).
 //! - An old migration never runs again.
-//! - A newer tag is only reported, and never installed.
+//! - A newer tag is only reported. The user's file or command installs it.
 //! - An image that could not be checked counts as unknown, never as current.
 
 #![forbid(unsafe_code)]
@@ -27,6 +30,7 @@
 mod check;
 mod command;
 mod declarations;
+mod deployer;
 mod entry;
 mod execute;
 mod helm;
@@ -40,6 +44,7 @@ mod pull;
 mod record;
 mod reference;
 mod registry;
+mod saving;
 mod services;
 mod survey;
 mod switch;
@@ -50,8 +55,10 @@ pub mod undo_unfinished;
 mod watch;
 mod way_back;
 mod workloads;
+mod wrapped;
 
 pub use command::Arguments;
+pub use deployer::{Risks, Switch};
 pub use registry::{Login, NodeSettings};
 
 /// How an update reaches the cluster, the image registries and, on a server, the cluster's backup repository.
@@ -62,6 +69,8 @@ pub struct Config {
     /// Access to the backup repository. `None` unless this machine is a server whose repository the user can reach.
     pub backups: Option<backup::Config>,
     pub registries: NodeSettings,
+    /// The value of `KUBECONFIG` for a wrapped command, if that would not find this cluster by itself.
+    pub kubeconfig: Option<std::path::PathBuf>,
 }
 
 /// Access to the registry logins of the user who runs the command, and to the images on this machine. Compose projects

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use application::Application;
 use application::image_names::{digest_in, without_digest};
-use application::image_version::Label;
+use application::image_version::{Label, short_name};
 use application::versions::read_labels;
 use client::{ApiError, JsonApi};
 
@@ -71,6 +71,10 @@ pub async fn post_news(api: &JsonApi, text: &str) -> bool {
 /// read from the image on the node.
 pub async fn describe(api: &JsonApi, namespace: &str, change: &Change) -> String {
     let Change { old, new, nodes, .. } = change;
+    if digest_in(new).is_none() || without_digest(old) != without_digest(new) {
+        return format!("from {} to {}", short_name(old, new), short_name(new, old));
+    }
+
     let mut labels = read_labels(api, namespace).await;
 
     for image in [old, new] {

@@ -53,6 +53,9 @@ pub struct Plan {
     /// Where `data` is saved. `None` for an interrupted update.
     #[serde(skip)]
     backups: Option<Backups>,
+    /// The step that changes the application, if the update wraps another command, such as `Run helm.`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    wrapped_step: Option<String>,
     /// The phase in which an interrupted update has stopped. `None` for a new update.
     interrupted: Option<Phase>,
     /// True if the interrupted update is to be undone instead of continued.
@@ -156,14 +159,40 @@ impl Plan {
         if let Some(deployer) = application.deployer.as_ref().filter(|_| plan.is_deployed_by_other)
             && !plan.changes.is_empty()
         {
-            let backup = command!("backup create -n", plan.namespace, plan.application);
-            plan.refusal = Some(format!(
-                "nothing was changed, because {deployer} deploys this application. {}. To save its data first, run: {}",
-                deployer.where_to_change(),
-                advice::isopod(backup)
-            ));
+            let way = if application.is_deployed_by_controller() {
+                let backup = advice::isopod(command!("backup create -n", plan.namespace, plan.application));
+                format!("{}. To save its data first, run: {backup}", deployer.where_to_change())
+            } else {
+                let upgrade = advice::saving_first(&plan.namespace, &plan.application, "helm upgrade …");
+                format!("To save its data and have Helm install the images, run: {upgrade}")
+            };
+            plan.refusal =
+                Some(format!("nothing was changed, because {deployer} deploys this application. {way}"));
         }
         plan
+    }
+
+    /// Plans an update that runs another command as the `step` that changes the application. Its changes are not known
+    /// beforehand.
+    pub fn wrapping(application: &Application, step: String) -> Plan {
+        Plan { wrapped_step: Some(step), ..Plan::of_deployer(application, Vec::new()) }
+    }
+
+    /// Plans the `changes` that the application's deployer is about to make.
+    pub fn of_deployer(application: &Application, changes: Vec<Change>) -> Plan {
+        let Application { namespace, name, .. } = application;
+        Plan { namespace: namespace.clone(), application: name.clone(), changes, ..Plan::default() }
+    }
+
+    /// The lines that say where the data is saved, and what is left out.
+    pub fn saving_lines(&self) -> Vec<String> {
+        let step = (!self.data.is_empty()).then(|| self.saving_step());
+        step.into_iter().chain(self.remarks()).collect()
+    }
+
+    fn remarks(&self) -> impl Iterator<Item = String> {
+        let notes = self.notes.iter().map(|note| format!("note: {note}"));
+        notes.chain(self.warnings.iter().map(|warning| format!("warning: {warning}")))
     }
 
     /// Makes the printed plan show the images by their versions, where `labels` has them.
@@ -178,7 +207,7 @@ impl Plan {
 
     /// Whether the plan has image changes and is not refused. Only then does the application's data matter.
     pub fn acts(&self) -> bool {
-        !self.changes.is_empty() && self.refusal.is_none()
+        !terminal::Plan::is_empty(self) && self.refusal.is_none()
     }
 
     /// Adds `data`, the claims and host paths to save, to the plan, unless the user has declined that. `left_out` has a
@@ -249,6 +278,7 @@ impl Plan {
             application: record.application.clone(),
             changes: record.changes.clone(),
             data: record.data.clone(),
+            wrapped_step: record.is_delegated.then(|| "Find out what its command has changed.".into()),
             interrupted: Some(record.phase),
             backup: record.backup.clone(),
             ..Plan::default()
@@ -293,7 +323,9 @@ impl Plan {
                 ];
             }
             None | Some(Phase::Preparing) if self.backup.is_none() => {
-                steps.push("Pull the new images, and keep the old ones on the nodes.".to_owned());
+                if self.wrapped_step.is_none() {
+                    steps.push("Pull the new images, and keep the old ones on the nodes.".to_owned());
+                }
                 if !self.data.is_empty() {
                     steps.push(self.saving_step());
                     steps.push("Stop the pods that use this data, and save their last changes.".into());
@@ -317,6 +349,7 @@ impl Plan {
         if !jobs.is_empty() {
             steps.push(format!("Run {} again, in the order of depends_on.", Vec::from_iter(jobs).join(", ")));
         }
+        steps.extend(self.wrapped_step.clone());
         steps.push("Start the new images, and watch that the application answers.".into());
         steps.push(format!("If it does not, restore the old images{data}."));
         steps
@@ -331,15 +364,15 @@ impl terminal::Plan for Plan {
             Some(_) => "Continue the interrupted update",
             None => "Update",
         };
-        let mut lines = Vec::from_iter(
-            (!self.changes.is_empty()).then(|| format!("{verb} of {namespace}/{application}:")),
-        );
+        let mut lines =
+            Vec::from_iter((!self.is_empty()).then(|| format!("{verb} of {namespace}/{application}:")));
 
         for change in self.changes.iter().filter(|change| !change.is_internal()) {
             let old = self.labels.version_or_digits(&change.old, &change.new);
             let new = self.labels.version_or_digits(&change.new, &change.old);
             let what = match self.is_deployed_by_other {
                 true => format!("from {old} to {new}; set the image to {}", change.new),
+                false if self.wrapped_step.is_some() => format!("from {} to {}", change.old, change.new),
                 false => format!("{} from {old} to {new}", without_digest(&change.written)),
             };
             lines.push(format!("  {}, container {}: {what}", change.workload(), change.container));
@@ -348,13 +381,12 @@ impl terminal::Plan for Plan {
         if self.acts() {
             lines.extend(self.steps().iter().map(|step| format!("  - {step}")));
         }
-        lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
-        lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+        lines.extend(self.remarks());
         lines
     }
 
     fn is_empty(&self) -> bool {
-        self.changes.is_empty()
+        self.changes.is_empty() && self.wrapped_step.is_none()
     }
 
     fn refusal(&self) -> Option<String> {
@@ -362,7 +394,9 @@ impl terminal::Plan for Plan {
     }
 
     fn without_terminal(&self) -> WithoutTerminal {
-        WithoutTerminal::Refuse
+        // The user has typed the very command that makes the change.
+        let is_typed = self.wrapped_step.is_some() && self.interrupted.is_none();
+        if is_typed { WithoutTerminal::Proceed } else { WithoutTerminal::Refuse }
     }
 }
 

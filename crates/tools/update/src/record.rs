@@ -8,7 +8,7 @@ use application::check::Footprint;
 use application::verdict::{Port, WorkingPorts};
 use backup::ApplicationData;
 use jiff::Timestamp;
-use journal::updates::{ImageChange, UpdateOutcome, UpdateSummary};
+use journal::updates::{ImageChange, UpdateOutcome, UpdateSummary, WrappedRun};
 use k8s_openapi::api::batch::v1::Job;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -108,6 +108,26 @@ pub struct Record {
     /// run. Each key is a workload such as `deployment/web`, and the value is its usual number of replicas.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub waiting: BTreeMap<String, i32>,
+    /// True if another program sets the images, such as Helm or Compose.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_delegated: bool,
+    /// For a wrapped command: all containers of the application before it, from which `changes` follow afterwards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images_before: Vec<Change>,
+    /// When the wrapped command ran. `None` until it has begun.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrapped_run: Option<WrappedRun>,
+    /// True if the wrapped command may have started a hook or added a container. These may use the data like a new
+    /// image, although they are not among `changes`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_new_program: bool,
+}
+
+impl From<&ImageChange> for Change {
+    fn from(change: &ImageChange) -> Change {
+        let ImageChange { kind, name, container, old, new } = change.clone();
+        Change { kind, name, container, written: old.clone(), old, new, ..Change::default() }
+    }
 }
 
 impl Change {
@@ -142,6 +162,12 @@ impl Record {
         ["update", "-n", &self.namespace, &self.application].map(str::to_owned).into()
     }
 
+    /// Whether the update may have started a program that the old version did not have. A wrapped command may change
+    /// only settings.
+    pub fn may_have_used_data(&self) -> bool {
+        !self.changes.is_empty() || self.has_new_program
+    }
+
     pub fn changes_workload(&self, workload: &application::Workload) -> bool {
         self.changes.iter().any(|change| change.is_of(workload))
     }
@@ -163,6 +189,7 @@ impl Record {
                 })
                 .collect(),
             outcome,
+            wrapped_run: self.wrapped_run,
         }
     }
 
@@ -256,6 +283,15 @@ mod tests {
             json!(record.summary(Some(UpdateOutcome::ImagesAndDataUndone))),
             serde_json::from_str::<Value>(include_str!("../released/summary.json")).unwrap()
         );
+    }
+
+    #[test]
+    fn the_record_of_a_wrapped_command_is_read_without_a_loss() {
+        let stored: Value = serde_json::from_str(include_str!("../released/wrapped-record.json")).unwrap();
+        let record = Record::deserialize(&stored).unwrap();
+
+        assert_eq!(json!(record), stored);
+        assert_eq!(UpdateSummary::deserialize(&stored).unwrap(), record.summary(None));
     }
 
     #[test]

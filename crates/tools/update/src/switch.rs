@@ -4,14 +4,14 @@
 //! workload has its new image and no old pod is left, so the backup has every write that the old version has
 //! acknowledged. Without a backup, nothing is stopped, and each workload rolls by its own strategy.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use application::Application;
 use application::check::Check;
-use backup::{Completing, UpdateBackup};
-use journal::Action;
-use recovery::executor::{PlannedStep, Stop};
+use backup::Completing;
+use recovery::executor::Stopped;
 use recovery::wait::Wait;
 use terminal::print_line;
 use tokio::task::block_in_place;
@@ -19,6 +19,7 @@ use tokio::task::block_in_place;
 use crate::execute::Update;
 use crate::pull::{self, Wanted};
 use crate::record::{Baseline, Phase, Record};
+use crate::saving::{self, Saving};
 use crate::survey::Survey;
 use crate::workloads::{self, Ending};
 use crate::{UserLogins, declarations, jobs, watch};
@@ -30,9 +31,11 @@ impl Update<'_> {
         let survey = self.survey_unchanged(record).await?;
         let members = self.members(&survey, record)?;
 
-        print_line!("pulling the new images");
-        self.pull(user, &survey, members[0], record).await?;
-        workloads::record_tags(self.api, user, &members[0].workloads, &record.changes).await?;
+        if !record.changes.is_empty() {
+            print_line!("pulling the new images");
+            self.pull(user, &survey, members[0], record).await?;
+            workloads::record_tags(self.api, user, &members[0].workloads, &record.changes).await?;
+        }
 
         // After an interruption, the pods may not have started again yet.
         if record.baseline == Baseline::default() {
@@ -78,47 +81,42 @@ impl Update<'_> {
             let survey = self.survey_unchanged(record).await?;
             let members = self.members(&survey, record)?;
 
-            let switched = block_in_place(|| self.save_and_exchange_images(check, &members, record));
-            completing = match record.backup {
-                Some(_) => switched?,
-                None => switched.context("back up its data (--no-backup does without)")?,
-            };
+            let saving = self.saving(check, &members, record);
+            completing = block_in_place(|| self.save_and_exchange_images(saving, record))?;
         }
 
         record.phase = Phase::Updating;
         Ok(completing)
     }
 
-    /// Backs up the `members`, and exchanges the images before any pod has used the saved data again. It blocks.
+    /// Saves the data, and exchanges the images before any pod has used that data again. It blocks.
     fn save_and_exchange_images(
         &self,
-        check: &Check,
-        members: &[&Application],
+        saving: Saving<'_>,
         record: &mut Record,
     ) -> Result<Option<Completing>> {
-        let api = &self.connection()?;
-        let backup = UpdateBackup::new(self.config.backups.as_ref(), api, members, record.data.clone())?;
-        let mut upload = backup.upload()?;
-
-        let spared_pods = self.prepare_stop(record).wait()?;
-        let mut work = PlannedStep {
-            spared_pods,
-            ..PlannedStep::new(Action::ExchangeImages, record.command(), upload.roots(), Stop::AllPods)
-        };
-        work.step.part_of = Some(self.entry.id());
-        let mut stopped = backup.executor(check)?.stop(work)?;
-
-        let exchanged = upload.complete().and_then(|name| {
+        let record = RefCell::new(record);
+        let while_stopped = |name, stopped: &mut Stopped<'_>| {
+            let record = &mut **record.borrow_mut();
             record.backup = Some(name);
             self.entry.store(record)?;
 
             // Up to here, a failure or a kill starts the old pods again.
             stopped.begin_writing()?;
             self.exchange_images(record).wait()
-        });
-        stopped.end(exchanged)?;
+        };
+        let saved = saving.run(|| self.prepare_stop(&mut record.borrow_mut()).wait(), while_stopped)?;
+        Ok(saved.completing.filter(|_| !record.borrow().waiting.is_empty()))
+    }
 
-        Ok(upload.clean_up().filter(|_| !record.waiting.is_empty()))
+    pub fn saving<'s>(
+        &'s self,
+        check: &'s Check,
+        members: &'s [&'s Application],
+        record: &Record,
+    ) -> Saving<'s> {
+        let (data, command) = (record.data.clone(), record.command());
+        Saving { config: self.config, check, members, data, entry: self.entry.id(), command }
     }
 
     /// Fails unless the cluster would accept the new images, and makes sure that a stopped pod returns with its old
@@ -128,10 +126,10 @@ impl Update<'_> {
         record.waiting = jobs::waiting_workloads(&survey, record);
         workloads::try_switch(self.api, &survey, record).await?;
 
-        print_line!("stopping the application, to save its last changes");
         self.entry.check()?;
-        workloads::pin_old_images(self.api, self.members(&survey, record)?[0], record).await?;
-        Ok(self.pods_of_others(&survey))
+        let members = self.members(&survey, record)?;
+        workloads::pin_old_images(self.api, members[0], record).await?;
+        Ok(saving::pods_of_others(&survey, &members))
     }
 
     /// Gives the workloads their new images while no pod may use the data, and ends all pods of the old images. That
@@ -162,18 +160,10 @@ impl Update<'_> {
     }
 
     /// Returns the updated application, followed by the applications whose data is backed up with it.
-    fn members<'s>(&self, survey: &'s Survey, record: &Record) -> Result<Vec<&'s Application>> {
+    pub fn members<'s>(&self, survey: &'s Survey, record: &Record) -> Result<Vec<&'s Application>> {
         let own = backup::find_application(&survey.listing, Some(&record.namespace), &record.application)?;
         let all = survey.listing.applications.iter();
         let companions = all.filter(|other| other.scope() != own.scope() && self.entry.includes(other));
         Ok([own].into_iter().chain(companions).collect())
-    }
-
-    /// Returns the UIDs of the pods of all applications that are not part of the update. If such a pod uses the
-    /// backed-up data, it only reads that data, or has mounted a directory above it.
-    fn pods_of_others(&self, survey: &Survey) -> BTreeSet<String> {
-        let others = survey.listing.applications.iter().filter(|other| !self.entry.includes(other));
-        let workloads = others.flat_map(|other| &other.workloads);
-        workloads.flat_map(|workload| workload.restarts.keys().cloned()).collect()
     }
 }

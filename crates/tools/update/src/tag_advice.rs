@@ -14,8 +14,8 @@ pub fn list(tags: &[NewerTag]) -> String {
     tags.iter().map(NewerTag::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns lines of advice that list each image's newer tags, say where to edit the tag, and advise a backup before a
-/// major version. Empty if no image has newer tags.
+/// Returns lines of advice that list each image's newer tags, and say how to change the tag so that the data is saved
+/// first. Empty if no image has newer tags.
 pub async fn lines(api: &JsonApi, application: &Application, versions: &Versions) -> Vec<String> {
     let mut lines = Vec::new();
     for image in &versions.images {
@@ -27,10 +27,9 @@ pub async fn lines(api: &JsonApi, application: &Application, versions: &Versions
         lines.extend(command.map(|command| format!("  {command}")));
     }
 
-    let backup = versions.backup_command.iter();
-    lines.extend(
-        backup.map(|command| format!("A new major version may migrate the data. Before it, run: {command}")),
-    );
+    if let Some(command) = versions.backup_command.as_ref().filter(|_| !lines.is_empty()) {
+        lines.push(format!("A new version may migrate the data. Before it, run: {command}"));
+    }
     lines
 }
 

@@ -43,7 +43,7 @@ async fn undo_update(
     config: &Config,
     api: &JsonApi,
     request: &undo::OfApplication<'_>,
-    interrupted: Interrupted,
+    mut interrupted: Interrupted,
 ) -> Result<()> {
     let consent = request.consent;
     let outdated_backup = interrupted.outdated_backup();
@@ -64,6 +64,7 @@ async fn undo_update(
         keeps_data: request.keep_data,
         outdated_backup,
         is_given_up: true,
+        work: None,
     };
-    update.finish(interrupted.record).await.result
+    update.finish(&mut interrupted.record).await.result
 }

@@ -2,7 +2,7 @@
 //! image has used, unless the user has passed `--keep-data`.
 
 use anyhow::{Context, Result};
-use application::{Application, Data, advice};
+use application::{Application, advice};
 use backup::restore::{SavedDataState, saved_data_state};
 use k8s_openapi::api::core::v1::ContainerStatus;
 use terminal::{Consent, StandardStreams, Terminal, command};
@@ -35,7 +35,7 @@ impl Update<'_> {
     /// Decides whether the data returns with the old images, and asks the user if need be. `is_continued` says that an
     /// earlier command has set the new images, so that pods may have come and gone unseen.
     pub async fn choose_way_back(&self, record: &Record, is_continued: bool) -> Result<WayBack> {
-        if self.keeps_data {
+        if self.keeps_data || record.is_delegated && !record.may_have_used_data() {
             return Ok(WayBack::OnlyImages);
         }
 
@@ -54,8 +54,8 @@ impl Update<'_> {
 
         let survey = Survey::read(self.api, None).await?.complete()?;
         let mut members = survey.listing.applications.iter().filter(|other| self.entry.includes(other));
-        let has_data = record.backup.is_some() || members.any(writes_data);
-        Ok(if has_data && may_have_started(&survey, record, is_continued) {
+        let has_data = record.backup.is_some() || members.any(Application::writes_data);
+        Ok(if has_data && (record.has_new_program || may_have_started(&survey, record, is_continued)) {
             way
         } else {
             WayBack::OnlyImages
@@ -118,10 +118,6 @@ pub fn refusal(record: &Record, reason: &str, change: Option<&str>) -> String {
     ));
     lines.push(format!("To start the old images on the data as it is now, run: {undo} --keep-data"));
     lines.join("\n")
-}
-
-fn writes_data(application: &Application) -> bool {
-    application.data.iter().any(Data::is_written)
 }
 
 /// Whether a container of a new image has started, or may have in a pod that is gone.

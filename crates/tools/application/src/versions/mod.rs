@@ -50,8 +50,8 @@ pub struct Versions {
     /// The command that installs the newer images to which the application's present tags point. `None` if there are no
     /// such images, or if only the application's deployer may change images.
     pub update_command: Option<String>,
-    /// The command that backs up the application's data. `None` unless the application has data, and a new major
-    /// version is available.
+    /// The command to run before a new version is installed. `None` unless a version waits, and a controller deploys
+    /// the application. The advice for all other applications saves the data by itself.
     pub backup_command: Option<String>,
 }
 
@@ -102,7 +102,7 @@ pub struct NewerImage {
 pub struct NewerTag {
     /// The tag, such as `17-alpine`.
     pub tag: String,
-    /// Whether the tag is a new major version, which may migrate the data. The owner should make a backup first.
+    /// Whether the tag is a new major version, which is likely to need more than another image.
     pub is_major: bool,
 }
 
@@ -132,19 +132,6 @@ impl Checks {
         self.0.get(namespace).map(|check| check.labels.clone()).unwrap_or_default()
     }
 
-    /// Whether, at the last check for newer images, the container's tag pointed to another image than the workload's
-    /// pods run. An image whose installation was undone counts too.
-    pub(crate) fn has_moved(
-        &self,
-        application: &Application,
-        workload: &Workload,
-        container: &ContainerImage,
-    ) -> bool {
-        let check = self.0.get(&application.namespace);
-        check
-            .is_some_and(|check| image_version(check, application, workload, container).newer_image.is_some())
-    }
-
     /// Returns the running and the available versions of the application's images. Without a stored check, the result
     /// has only the versions that the tags show.
     pub fn versions_of(&self, application: &Application) -> Versions {
@@ -161,11 +148,11 @@ impl Checks {
         let Application { namespace, name, .. } = application;
         let can_update =
             !application.is_deployed_by_other() && images.iter().any(ImageVersion::has_due_image);
-        let needs_backup = !application.data.is_empty()
-            && images.iter().flat_map(|image| &image.newer_tags).any(|newer| newer.is_major);
+        let is_waiting = images.iter().any(|image| !image.waiting().is_empty());
+        let needs_backup = is_waiting && application.is_deployed_by_controller();
 
         Versions {
-            is_waiting: images.iter().any(|image| !image.waiting().is_empty()),
+            is_waiting,
             checked_at: images.iter().filter_map(|image| image.checked_at).min(),
             update_command: can_update.then(|| advice::isopod(command!("update -n", namespace, name))),
             backup_command: needs_backup
@@ -296,17 +283,23 @@ fn where_to_change(
     newer_tags: &[NewerTag],
 ) -> String {
     let object = &workload.object;
+    let saving_first =
+        |command: &str| advice::saving_first(&application.namespace, &application.name, command);
+
     let Some(deployer) = &application.deployer else {
-        let sentence =
-            format!("Change the image of the container {} in the manifest of {object}", container.container);
+        let apply = saving_first(&advice::kubectl("apply -f FILE".into()));
+        let sentence = format!(
+            "Change the image of the container {} in the manifest of {object}, and run: {apply}",
+            container.container
+        );
         let repository = without_digest(&container.image).rsplit_once(':').map(|(repository, _)| repository);
 
         // The template of a Job cannot be changed.
         return match repository.zip(newer_tags.first()).filter(|_| object.kind != "Job") {
             Some((repository, nearest)) => {
                 let assignment = format!("{}={repository}:{}", container.container, nearest.tag);
-                let command = advice::kubectl(command!("set image -n", object.namespace, object, assignment));
-                format!("{sentence}, or run: {command}")
+                let set = advice::kubectl(command!("set image -n", object.namespace, object, assignment));
+                format!("{sentence}. Or run: {}", saving_first(&set))
             }
             None => sentence,
         };
@@ -320,11 +313,10 @@ fn where_to_change(
             let up = advice::isopod("compose up");
             format!("Change the image of the service {service} in {file}, and run there: {up}")
         }
-        DeployerKind::Helm => {
-            format!(
-                "Change the image's tag in the values of {deployer}, or take a newer chart, with helm upgrade"
-            )
-        }
+        DeployerKind::Helm => format!(
+            "Change the image's tag in the values of {deployer}, or take a newer chart, with: {}",
+            saving_first("helm upgrade …")
+        ),
         DeployerKind::HelmChart | DeployerKind::FluxHelmRelease => {
             let place = if deployer.kind == DeployerKind::HelmChart { "" } else { ", in its repository" };
             format!("Change the image's tag in the values of {deployer}, or the version of its chart{place}")

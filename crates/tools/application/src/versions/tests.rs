@@ -48,7 +48,6 @@ fn only_a_result_about_the_present_image_marks_it() {
         assert_eq!(image.waiting().join(" "), waiting, "{case}");
         assert_eq!(versions.is_waiting, !waiting.is_empty(), "{case}");
         assert_eq!(versions.update_command.is_some(), case == "unchanged", "{case}");
-        assert_eq!(versions.backup_command.is_some(), waiting.contains("2.0"), "{case}");
         assert_eq!(versions.checked_at.is_none(), case == "given another tag", "{case}");
     }
 }
@@ -79,7 +78,7 @@ fn a_project_names_its_file_and_its_service() {
 }
 
 #[test]
-fn each_deployer_has_its_place_for_the_tag() {
+fn the_advice_for_each_deployer_names_the_place_of_the_tag_and_saves_first() {
     for (metadata, expected) in [
         (json!({}), "deployment/web main=app:1.3"),
         (json!({"labels": {"compose.isopod.io/project": "blog"}}), "the service web in the Compose file"),
@@ -90,7 +89,11 @@ fn each_deployer_has_its_place_for_the_tag() {
             "source of the Argo CD Application blog",
         ),
     ] {
-        let places = versions("app:1.2", "sha256:old", metadata).images.remove(0).where_to_change;
-        assert!(places.len() == 1 && places[0].contains(expected), "{places:?}");
+        let versions = versions("app:1.2", "sha256:old", metadata);
+        let [place] = &versions.images[0].where_to_change[..] else { panic!("{versions:?}") };
+        assert!(place.contains(expected), "{place}");
+
+        let saves = ["isopod compose up", "isopod update -n home "].iter().any(|way| place.contains(way));
+        assert_ne!(saves, versions.backup_command.is_some(), "{place}");
     }
 }

@@ -2,6 +2,7 @@
 //! has what the user approves, and `outcome` what is checked and printed afterwards.
 
 mod objects;
+mod of_update;
 mod outcome;
 mod proposal;
 
@@ -17,6 +18,7 @@ use jiff::Timestamp;
 use journal::{Journal, Step};
 use terminal::{CommandLine, Consent, Steps, command, note, printable};
 
+pub use self::of_update::revert_writes;
 use crate::error::Error;
 use crate::target::Target;
 use crate::{Config, data, entry};

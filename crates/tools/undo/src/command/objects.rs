@@ -158,7 +158,11 @@ impl Arguments {
 }
 
 /// Makes the plan. While a deletion that the plan depends on is under way, it retries for up to [`DELETION_TIMEOUT`].
-async fn plan_when_settled(kube: &kube::Client, api: &JsonApi, target: &Target) -> Result<Plan, Error> {
+pub(super) async fn plan_when_settled(
+    kube: &kube::Client,
+    api: &JsonApi,
+    target: &Target,
+) -> Result<Plan, Error> {
     let began = Instant::now();
     let mut last_reason = String::new();
     loop {
