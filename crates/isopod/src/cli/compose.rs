@@ -69,6 +69,10 @@ impl compose::Machine for Cluster {
             .try_for_each(|file| recovery::projects::declare_project_file(&machine.data_dir, namespace, file))
     }
 
+    async fn update_config(&self) -> Result<update::Config> {
+        super::update::config(self.0.as_ref().map_err(Outage::clone)?).await
+    }
+
     fn cluster_name(&self) -> String {
         self.0.as_ref().map(Installation::name_for_plan).unwrap_or_default()
     }

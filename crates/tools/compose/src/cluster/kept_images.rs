@@ -63,6 +63,11 @@ impl CurrentImages {
         CurrentImages(images)
     }
 
+    /// The image of the service whose workload has this name.
+    pub fn of(&self, workload: &str) -> Option<&str> {
+        Some(&self.0.get(workload)?.image)
+    }
+
     /// The names under which the services have their images.
     pub fn names(&self) -> BTreeSet<String> {
         self.0.values().map(|current| current.image.clone()).collect()

@@ -17,6 +17,7 @@ pub mod inheritance;
 pub mod kept_images;
 pub mod logs;
 pub mod migration;
+pub mod new_images;
 pub mod one_off;
 mod own_files;
 pub mod power;

@@ -97,7 +97,7 @@ impl Namespace {
     }
 
     pub async fn connect(machine: &impl Machine, project: &str) -> Result<Namespace> {
-        let api = JsonApi::new(machine.connect().await?);
+        let api = JsonApi::new(recovery::stamp::client(machine.connect().await?));
         Ok(Namespace { api, name: object_name(project), project: project.to_owned(), may_probe: true })
     }
 

@@ -7,10 +7,12 @@ use std::sync::{Arc, OnceLock};
 use anyhow::{Context, Result, ensure};
 use application::Workload;
 use application::check::Check;
+use journal::updates::ImageChange;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::json;
 use terminal::print_line;
+use update::Switch;
 
 use super::anonymous::Renewal;
 use super::changes::{self, find_live};
@@ -40,6 +42,8 @@ pub struct Up<'a> {
     pub copies: &'a Copies,
     pub renewal: &'a Renewal,
     pub manner: Manner,
+    /// The services whose images this `up` changes.
+    pub new_images: Vec<ImageChange>,
     /// Prints a line of progress.
     pub report: fn(&str),
     /// [`Up::checked`] fills it in.
@@ -122,15 +126,54 @@ impl Up<'_> {
         Ok(self)
     }
 
-    pub async fn run(&self, check: &Check) -> Result<()> {
-        let namespace = self.namespace;
-        let api = &namespace.api;
+    /// Makes the first write of this `up`, unless it has done so, and returns the project's Namespace.
+    async fn begin(&self) -> Result<Object> {
+        let api = &self.namespace.api;
         let mut record = self.plan.namespace.clone();
+        if self.first_write.get().is_some() {
+            return find_live(api, &record).await?.context("the project's namespace was deleted");
+        }
+
         record.set_annotation(LAST_COMMAND, format!("up {}", jiff::Timestamp::now()));
         let record = changes::apply(api, &record).await?;
         if let Some(Ok(revision)) = record.metadata.resource_version.as_deref().map(str::parse) {
             self.first_write.get_or_init(|| revision);
         }
+        Ok(record)
+    }
+
+    /// Ends the pods of the services that get new images, and gives these services their new definitions, stopped. An
+    /// `up` that fails or is killed afterwards thus cannot leave an old image on data that a migration has changed.
+    async fn switch(&self) -> Result<()> {
+        self.begin().await?;
+
+        let (mut outgoing, others): (Vec<Workload>, Vec<Workload>) =
+            self.namespace.workloads().await?.into_iter().partition(|live| self.gets_new_image(live));
+        outgoing.extend(self.obsolete(others, &[]));
+        power::stop(self.namespace, &outgoing, None).await?;
+
+        for unit in self.plan.units.iter().filter(|unit| self.gets_new_image(&unit.workload)) {
+            self.apply(unit, false, true).await?;
+        }
+        Ok(())
+    }
+
+    fn gets_new_image(&self, workload: &Workload) -> bool {
+        self.new_images.iter().any(|change| change.name == workload.name())
+    }
+
+    /// Applies the plan. With a `switch`, the project's data is saved first.
+    pub async fn run_after(&self, switch: Option<&Switch>, check: &Check) -> Result<()> {
+        match switch {
+            Some(switch) => switch.run(check, self.switch(), self.run(check)).await,
+            None => self.run(check).await,
+        }
+    }
+
+    async fn run(&self, check: &Check) -> Result<()> {
+        let namespace = self.namespace;
+        let api = &namespace.api;
+        let record = self.begin().await?;
 
         let kept = if self.manner.keeps_existing { namespace.workloads().await? } else { Vec::new() };
         own_files::discard(namespace, &self.obsolete(namespace.workloads().await?, &kept)).await?;
@@ -165,10 +208,15 @@ impl Up<'_> {
         });
         let act = async |index: usize, restarts: bool| {
             let unit = &self.plan.units[index];
-            match owner_among(&kept, &unit.workload) {
-                Some(live) => self.keep(unit, live).await,
-                None => self.apply(unit, restarts || self.manner.forced.contains(&unit.service)).await,
+            if let Some(live) = owner_among(&kept, &unit.workload) {
+                return self.keep(unit, live).await;
             }
+
+            let restarts = restarts || self.manner.forced.contains(&unit.service);
+            Ok(match self.apply(unit, restarts, self.manner.leaves_stopped).await? {
+                Change::Started | Change::Restarted if self.gets_new_image(&unit.workload) => Change::Updated,
+                change => change,
+            })
         };
         let shrinking = Shrinking::find(namespace, &self.plan.units).await?;
         Rollout { namespace, members: members.collect(), check, report: self.report }.run(act).await?;
@@ -326,7 +374,7 @@ impl Up<'_> {
         Ok(change)
     }
 
-    async fn apply(&self, unit: &Unit, restarts: bool) -> Result<Change> {
+    async fn apply(&self, unit: &Unit, restarts: bool, leaves_stopped: bool) -> Result<Change> {
         let namespace = self.namespace;
         let api = &namespace.api;
         let live = find_live::<Object>(api, &unit.manifest).await?.map(|live| live.workload()).transpose()?;
@@ -338,7 +386,7 @@ impl Up<'_> {
             .await?;
 
         let mut manifest = unit.manifest.clone();
-        if self.manner.leaves_stopped {
+        if leaves_stopped {
             if is_current && !restarts {
                 return Ok(Change::Unchanged);
             }

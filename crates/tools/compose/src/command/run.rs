@@ -1,9 +1,11 @@
 //! `run`: adds a changed copy of a service to the project, and brings that up with its dependencies.
 
 use anyhow::{Result, ensure};
+use application::advice;
 use application::check::Promise;
 use serde_json::json;
-use terminal::Consent;
+use terminal::{Consent, command};
+use update::Risks;
 
 use super::Patience;
 use super::conversion::Conversion;
@@ -74,6 +76,8 @@ pub struct Run {
     #[command(flatten)]
     filling: Filling,
     #[command(flatten)]
+    risks: Risks,
+    #[command(flatten)]
     patience: Patience,
     /// The service, then a command in place of its own
     #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 1.., trailing_var_arg = true)]
@@ -125,10 +129,22 @@ impl Run {
         // Standard output belongs to the container.
         let report: fn(&str) = if self.quiet { |_| {} } else { |line| terminal::note!("{line}") };
         let up = prepared.up(Manner::default(), report).await?;
+        let switch = prepared.plan_switch(machine, &up.new_images, self.risks).await?;
+
+        // A later `up` would save data that the container has migrated already.
+        let own_change = prepared.change_by_one_off(&name, service);
+        ensure!(
+            prepared.plan_switch(machine, own_change.as_slice(), self.risks).await?.is_none(),
+            "nothing was run, because the container would use the data with another image than the service {service} \
+             has. To save the data and give the service that image first, run: {}\n\
+             To run the container without saving the data, add --no-backup",
+            advice::isopod(command!("compose up --no-start", service))
+        );
 
         // The container may be the very migration that a failing service needs, so it runs in any case.
-        let starting =
-            prepared.namespace.change(Promise::Warns, Some(timeout), async |check| up.run(check).await);
+        let starting = prepared
+            .namespace
+            .change(Promise::Warns, Some(timeout), async |check| up.run_after(switch.as_ref(), check).await);
         one_off.run(&prepared.namespace, starting).await
     }
 

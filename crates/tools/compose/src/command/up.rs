@@ -7,7 +7,9 @@ use anyhow::{Context, Result, anyhow, ensure};
 use application::Workload;
 use application::check::{Check, Promise};
 use futures::future::BoxFuture;
+use journal::updates::ImageChange;
 use terminal::{Consent, Steps, WithoutTerminal, print_line, printable};
+use update::{Risks, Switch};
 
 use super::Patience;
 use super::conversion::{Conversion, plan, refuse};
@@ -16,6 +18,7 @@ use crate::cluster::copies::{self, Copies, Filling, Finder};
 use crate::cluster::inheritance::Inheritance;
 use crate::cluster::kept_images::{self, CurrentImages};
 use crate::cluster::migration::Stored;
+use crate::cluster::new_images::Before;
 use crate::cluster::project::Namespace;
 use crate::cluster::up::{Manner, Up};
 use crate::cluster::{bind_sources, collection, preflight, relocation};
@@ -66,6 +69,8 @@ pub struct UpFlags {
     scale: Vec<(String, u16)>,
     #[command(flatten)]
     filling: Filling,
+    #[command(flatten)]
+    risks: Risks,
     #[command(flatten)]
     patience: Patience,
     /// Remove the services that the file does not name, even if they came from another file
@@ -124,8 +129,10 @@ impl UpFlags {
         let prepared = request.prepare(machine).await?;
 
         let up = prepared.up(manner, |line| print_line!("{line}")).await?;
+        let switch = prepared.plan_switch(machine, &up.new_images, self.risks).await?;
         if self.consent.dry_run {
-            let steps = [prepared.pending.clone(), up.preview().await?].concat();
+            let saving = switch.as_ref().map(Switch::steps).unwrap_or_default();
+            let steps = [prepared.pending.clone(), saving, up.preview().await?].concat();
             return self.consent.approve(&machine.cluster_name(), &Steps::new("Go ahead?", steps)).map(drop);
         }
 
@@ -134,10 +141,14 @@ impl UpFlags {
             if self.services.is_empty() {
                 check.require(&prepared.namespace.name, &prepared.namespace.name);
             }
-            prepared.with_undo_command(&up, up.run(check).await).await
+            prepared.with_undo_command(&up, up.run_after(switch.as_ref(), check).await).await
         };
         let promise = if self.no_start { Promise::Warns } else { Promise::Answers };
-        prepared.namespace.change(promise, self.patience.wait_timeout, work).await?;
+        let outcome = prepared.namespace.change(promise, self.patience.wait_timeout, work).await;
+        match &switch {
+            Some(switch) => switch.conclude(outcome, self.consent).await?,
+            None => outcome?,
+        }
 
         if let Some((runtime, node)) = prepared.runtime.as_ref().zip(prepared.facts.settings.node.as_deref())
             && let Err(error) =
@@ -192,6 +203,9 @@ pub struct Prepared<R> {
     all_services: Vec<String>,
     copies: Copies,
     renewal: Renewal,
+    /// The planned changes of the services' images.
+    new_images: Vec<ImageChange>,
+    current_images: CurrentImages,
     /// What the services ran until now.
     earlier_images: Vec<String>,
     /// After a dry run: the steps that it has left out, such as pulls.
@@ -225,8 +239,44 @@ impl<R> Prepared<R> {
         }
     }
 
+    /// Plans to save the project's data before `new_images` start. `None` if there is nothing to save. Fails if the
+    /// data cannot be saved, or is of a later version than a new image, unless the user has accepted that risk.
+    pub async fn plan_switch(
+        &self,
+        machine: &impl Machine,
+        new_images: &[ImageChange],
+        risks: Risks,
+    ) -> Result<Option<Switch>> {
+        if new_images.is_empty() {
+            return Ok(None);
+        }
+
+        let name = &self.namespace.name;
+        Switch::plan(machine.update_config().await?, name, name, new_images, risks).await
+    }
+
+    /// Returns the change of image that the container `one_off` would make, compared with the `service` that it copies.
+    pub fn change_by_one_off(&self, one_off: &str, service: &str) -> Option<ImageChange> {
+        let unit = self.plan.units.iter().find(|unit| unit.service == one_off)?;
+        let name = object_name(service);
+        let (old, new) = (self.current_images.of(&name)?, image_in(&unit.workload.template.spec));
+
+        (old != new).then(|| ImageChange {
+            container: name.clone(),
+            name,
+            old: old.to_owned(),
+            new: new.to_owned(),
+            ..ImageChange::default()
+        })
+    }
+
     /// Changes nothing yet. Fails if the plan would drop what a user has added to an object.
     pub async fn up(&self, manner: Manner, report: fn(&str)) -> Result<Up<'_>> {
+        // A service that is left as it is keeps its image.
+        let kept = if manner.keeps_existing { self.namespace.workloads().await? } else { Vec::new() };
+        let mut new_images = self.new_images.clone();
+        new_images.retain(|change| kept.iter().all(|workload| workload.name() != change.name));
+
         let up = Up {
             namespace: &self.namespace,
             plan: &self.plan,
@@ -237,6 +287,7 @@ impl<R> Prepared<R> {
             copies: &self.copies,
             renewal: &self.renewal,
             manner,
+            new_images,
             report,
             inheritance: Inheritance::default(),
             first_write: Default::default(),
@@ -348,6 +399,9 @@ impl Request<'_> {
             stored.save_conversion(&namespace).await?;
         }
 
+        let before = Before { images: &current, workloads: &workloads, staying_services: &all_services };
+        let new_images = plan.units.iter().filter_map(|unit| before.change_by(&unit.workload)).collect();
+
         let running = workloads.iter().map(|workload| image_in(&workload.template.spec).to_owned());
         let earlier_images = running.chain(current.names()).collect();
         Ok(Prepared {
@@ -358,6 +412,8 @@ impl Request<'_> {
             all_services,
             copies,
             renewal,
+            new_images,
+            current_images: current,
             earlier_images,
             pending,
         })
