@@ -295,7 +295,16 @@ impl Server<'_> {
         super::images::serve(&handle, self.opened.store.clone(), shutdown.clone());
         if self.config.serves_console {
             let store = self.opened.store.clone();
-            console::serve_published(&handle, store, snapshots::CONSOLE_LOGINS, shutdown.clone());
+            let (commands, settings) = (self.config.commands.clone(), self.settings.subscribe());
+            let own_command: console::OwnCommand =
+                Arc::new(move |arguments| commands.command(&settings.borrow(), arguments));
+            console::serve_published(
+                &handle,
+                store,
+                snapshots::CONSOLE_LOGINS,
+                own_command,
+                shutdown.clone(),
+            );
         }
 
         let task = erased::spawn(prepared.run(shutdown.clone()));

@@ -34,6 +34,8 @@ pub struct Viewer {
 pub struct ViewerLogin {
     pub name: String,
     pub may_restart: bool,
+    /// Runs the update that a restart with a new image is.
+    pub own_command: crate::restart::OwnCommand,
 }
 
 pub async fn answer(viewer: &Viewer, question: &str, query: &str) -> Result<Reply, Failure> {

@@ -38,4 +38,5 @@ mod storage;
 mod usage;
 
 pub use published::serve_published;
+pub use restart::OwnCommand;
 pub use server::Console;

@@ -41,6 +41,7 @@ use crate::api::{Viewer, ViewerLogin};
 use crate::logins::record::{Publication, Record};
 use crate::logins::store::{Logins, Stored};
 use crate::reply::{self, Failure, Reply};
+use crate::restart::OwnCommand;
 use crate::{logins, route};
 
 /// The size of a request's head. It includes the cookies that other hosts have set for the whole site.
@@ -59,15 +60,17 @@ pub fn serve_published(
     api: &Handle,
     store: Arc<dyn Store>,
     prefix: &'static str,
+    own_command: OwnCommand,
     shutdown: CancellationToken,
 ) {
-    Published::start(api, Logins::new(store, prefix), shutdown);
+    Published::start(api, Logins::new(store, prefix), own_command, shutdown);
 }
 
 /// The published console of one server.
 struct Published {
     api: Handle,
     logins: Logins,
+    own_command: OwnCommand,
     /// Held while a login is made, so that this server's requests cannot pass the limits together.
     creating: tokio::sync::Mutex<()>,
     strangers: Mutex<Strangers>,
@@ -77,11 +80,17 @@ struct Published {
 }
 
 impl Published {
-    fn start(api: &Handle, logins: Logins, shutdown: CancellationToken) -> Arc<Published> {
+    fn start(
+        api: &Handle,
+        logins: Logins,
+        own_command: OwnCommand,
+        shutdown: CancellationToken,
+    ) -> Arc<Published> {
         application::vantage::restrict_to_api();
         let console = Arc::new(Published {
             api: api.clone(),
             logins,
+            own_command,
             creating: tokio::sync::Mutex::default(),
             strangers: Mutex::default(),
             idle_connections: Arc::default(),
@@ -247,7 +256,7 @@ impl Published {
         let watching = AbortOnDropHandle::new(erased::spawn(lost.map(move |()| closer.cancel())));
 
         let working = share.working.acquire().await;
-        let reply = route::cluster(&viewer(record, delegate), request).await?;
+        let reply = route::cluster(&viewer(record, delegate, self.own_command.clone()), request).await?;
         drop(working);
 
         let held_by_body = (open, busy, watching);
@@ -262,7 +271,7 @@ impl Published {
 }
 
 /// The viewer whose requests go to the API server in this process, as the maker of the login.
-fn viewer(record: Record, delegate: Arc<Delegate>) -> Viewer {
+fn viewer(record: Record, delegate: Arc<Delegate>, own_command: OwnCommand) -> Viewer {
     // It names the login in the audit log.
     let agent = format!("isopod-console/{} (login {})", env!("CARGO_PKG_VERSION"), record.name);
     let agent =
@@ -276,6 +285,6 @@ fn viewer(record: Record, delegate: Arc<Delegate>) -> Viewer {
     Viewer {
         cluster: kube::Client::new(service, record.namespace),
         cluster_name: record.publication.host,
-        login: Some(ViewerLogin { name: record.name, may_restart: record.may_restart }),
+        login: Some(ViewerLogin { name: record.name, may_restart: record.may_restart, own_command }),
     }
 }

@@ -123,7 +123,8 @@ impl Lab {
         let mut servers = Vec::new();
         for _ in 0..server_count {
             let (handle, prepared) = kube_apiserver::prepare(config.clone()).await.unwrap();
-            serve_published(&handle, store.clone(), PREFIX, stop.clone());
+            let own_command: OwnCommand = Arc::new(|arguments| panic!("the console has run {arguments:?}"));
+            serve_published(&handle, store.clone(), PREFIX, own_command, stop.clone());
             tokio::spawn(prepared.run(stop.clone()));
             handle.ready().await;
             servers.push(handle);

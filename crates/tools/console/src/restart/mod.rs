@@ -1,12 +1,16 @@
 //! The one request that acts: it restarts an application, and streams the progress and the verdict.
 //!
 //! The stream has one JSON object on each line. `{"line": TEXT}` is what the command would print, and `{}` only keeps
-//! the connection open. The last is `{"answers": BOOLEAN}`, with the `message` of a failure.
+//! the connection open. The last is `{"answers": BOOLEAN}`, with the `message` of a failure, and `"undecided": true`
+//! if a new image has neither passed nor failed.
+
+mod new_images;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use application::restart::{Refusal, Restart};
 use application::{FindError, ObjectRef};
 use bytes::Bytes;
@@ -20,6 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
+pub use self::new_images::OwnCommand;
 use crate::api::{self, Viewer};
 use crate::reply::{self, Failure, Reply};
 
@@ -57,8 +62,9 @@ pub async fn run(viewer: &Viewer, namespace: &str, name: &str) -> Result<Reply, 
     );
 
     let (sender, lines) = mpsc::channel(LINES_MAX);
+    let own_command = login.own_command.clone();
     let outcome = tokio::spawn(async move {
-        let outcome = carry_out(api, restart, sender).await;
+        let outcome = carry_out(api, restart, own_command, sender).await;
         drop(turn);
         outcome
     });
@@ -123,7 +129,12 @@ fn signing_as(cluster: &kube::Client, manager: String) -> kube::Client {
 }
 
 /// Runs the commands' own code, which prints its progress and cannot move between threads. Returns the stream's last line.
-async fn carry_out(api: JsonApi, restart: Restart, lines: mpsc::Sender<String>) -> Value {
+async fn carry_out(
+    api: JsonApi,
+    restart: Restart,
+    own_command: OwnCommand,
+    lines: mpsc::Sender<String>,
+) -> Value {
     // The runtime drops this task when the server stops, and the thread must then end too.
     let (_alive, stopped) = oneshot::channel::<()>();
 
@@ -131,6 +142,8 @@ async fn carry_out(api: JsonApi, restart: Restart, lines: mpsc::Sender<String>) 
         let work = async {
             if restart.is_of_project() {
                 compose::restart(&api, &restart).await
+            } else if new_images::update_instead(&api, &restart, &own_command).await? {
+                Ok(true)
             } else {
                 restart.roll_out(&api).await
             }
@@ -138,8 +151,8 @@ async fn carry_out(api: JsonApi, restart: Restart, lines: mpsc::Sender<String>) 
         let until_stopped = async {
             tokio::select! {
                 biased;
-                _ = stopped => Err("the server has stopped".to_owned()),
-                outcome = Box::pin(work) => outcome.map_err(|error| format!("{error:#}")),
+                _ = stopped => Err(anyhow!("the server has stopped")),
+                outcome = Box::pin(work) => outcome,
             }
         };
         terminal::redirect(
@@ -148,9 +161,12 @@ async fn carry_out(api: JsonApi, restart: Restart, lines: mpsc::Sender<String>) 
         )
     });
 
-    match working.await.unwrap_or_else(|error| Err(error.to_string())) {
+    match working.await.unwrap_or_else(|error| Err(error.into())) {
         Ok(answers) => json!({"answers": answers}),
-        Err(message) => json!({"answers": false, "message": message}),
+        Err(error) if error.is::<terminal::Undecided>() => {
+            json!({"answers": false, "undecided": true, "message": format!("{error:#}")})
+        }
+        Err(error) => json!({"answers": false, "message": format!("{error:#}")}),
     }
 }
 

@@ -44,7 +44,8 @@ fn viewer(login: Option<ViewerLogin>) -> (Viewer, Writes) {
 }
 
 fn phone(may_restart: bool) -> Option<ViewerLogin> {
-    Some(ViewerLogin { name: "phone".into(), may_restart })
+    let own_command: OwnCommand = Arc::new(|arguments| panic!("the restart has run {arguments:?}"));
+    Some(ViewerLogin { name: "phone".into(), may_restart, own_command })
 }
 
 #[tokio::test]
