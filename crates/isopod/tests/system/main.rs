@@ -56,6 +56,7 @@ mod private_ca;
 mod programs;
 mod projected_certificates;
 mod protections;
+mod raised_tags;
 mod recovery;
 mod recovery_with_nodes;
 mod remote;
@@ -97,6 +98,7 @@ const WITHOUT_SERVER: &[Scenario] = &[
     ("outside_programs_example_runs_with_real_mongodb", example::runs_with_real_mongodb),
     ("outside_programs_failed_updates_are_taken_back", updates::failed_ones_are_taken_back_with_their_data),
     ("outside_programs_undecided_updates_keep_their_release", updates::undecided_ones_keep_their_release),
+    ("outside_programs_raised_tags_are_undone_with_their_data", raised_tags::are_undone_with_their_data),
     ("outside_programs_nightly_updates_post_their_outcomes", updates::nightly_ones_post_their_outcomes),
     (
         "failed_attempts_are_problems_until_they_succeed",

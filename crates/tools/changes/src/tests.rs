@@ -340,6 +340,28 @@ fn held_update(application: &str) -> Record {
 }
 
 #[test]
+fn an_update_owns_the_unstamped_writes_of_its_wrapped_command_and_no_later_ones() {
+    let mut project = Project::new();
+    let last_revision = |stage: &Stage| stage.story.entries.last().unwrap().revision;
+    let after = last_revision(&project.stage);
+
+    project.entry("wrapped", held_update("shop"), |stage| {
+        stage.stamp = None;
+        stage.write("helm", &variables("b"));
+        stage.second += 60;
+        stage.write("helm", &web("app@2"));
+    });
+    let run = serde_json::json!({"after": after, "until": last_revision(&project.stage)});
+    project.records[0].update.as_mut().unwrap()["wrappedRun"] = run;
+    project.stage.write("kubectl-edit", &variables("c"));
+
+    let changes = project.stamped_changes().shown();
+    let [_, update, edit] = &changes[..] else { panic!("{changes:?}") };
+    assert_eq!((&*update.id, update.revisions.len()), ("wrapped", 2));
+    assert_eq!((edit.kind, edit.revisions.len()), (ChangeKind::Objects, 1));
+}
+
+#[test]
 fn an_entry_of_another_application_gets_none_of_the_writes() {
     let mut project = Project::new();
     project.entry("own", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
