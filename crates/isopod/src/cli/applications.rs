@@ -94,7 +94,8 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
         note!("isopod: the versions after -> were waiting at {time}. To see what to do, run: {command}");
     }
 
-    let unchecked: Vec<String> = items.iter().flat_map(|item| item.unchecked_pages).cloned().collect();
+    let without_faults = items.iter().filter(|item| item.faults.is_empty());
+    let unchecked: Vec<String> = without_faults.flat_map(|item| item.unchecked_pages).cloned().collect();
     if !unchecked.is_empty() {
         note!("isopod: these pages could not be requested, and may be failing: {}", abridged(unchecked));
     }

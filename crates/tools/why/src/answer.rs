@@ -17,6 +17,11 @@ pub struct Object {
 }
 
 impl Object {
+    /// Whether the object is an Ingress or an HTTPRoute.
+    pub(crate) fn is_route(&self) -> bool {
+        matches!(self.kind.as_str(), "Ingress" | "HTTPRoute")
+    }
+
     pub fn new(kind: &str, namespace: Option<&str>, name: &str) -> Object {
         Object { kind: kind.into(), namespace: namespace.map(Into::into), name: name.into() }
     }
@@ -130,7 +135,7 @@ pub struct Step {
     /// Who deploys the object to repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployer: Option<Box<DeployedBy>>,
-    /// The workload that is set to connect to `object`. Its settings may be what is wrong.
+    /// The workload or route that is set to connect to `object`. Its settings may be what is wrong.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dependent: Option<Box<Object>>,
     /// When a node that is down stopped reporting, if its condition shows that already.

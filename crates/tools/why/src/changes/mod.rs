@@ -297,8 +297,7 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     changes.extend(restore.filter(|restore| own.iter().all(|change| change.id != restore.id)));
     changes.order_by_key(|change| change.time);
 
-    let suspects: Vec<u64> =
-        suspects(facts, step, &step.object, cause)?.iter().map(|entry| entry.revision).collect();
+    let suspects: Vec<u64> = suspects_of(facts, step)?.iter().map(|entry| entry.revision).collect();
     let Some(change) = undo_advice::culprit(&changes, &suspects, last_good_start(facts, application, step)?)
     else {
         return Ok(());
@@ -375,15 +374,7 @@ fn has_recent_update(facts: &Facts, application: &Application) -> Flow<bool> {
 /// Describes the newest changes that may have caused the step's failure, with their authors; `None` if no change is
 /// suspected.
 fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
-    let cause = step.cause.unwrap_or_default();
-    let mut entries = suspects(facts, step, &step.object, cause)?;
-    if let Some(dependent) = &step.dependent
-        && entries.is_empty()
-        && ADDRESS_CAUSES.contains(&cause)
-    {
-        entries = suspects(facts, step, dependent, "unreachable")?;
-    }
-
+    let mut entries = suspects_of(facts, step)?;
     entries.truncate(CHANGES_MAX);
     for entry in &mut entries {
         label_images(facts, entry)?;
@@ -391,6 +382,30 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
 
     let texts = entries.iter().map(|entry| describe(entry, &step.object.kind, facts.now));
     Ok((!entries.is_empty()).then(|| line(&Vec::from_iter(texts).join(". "))))
+}
+
+/// Returns the [`suspects`] of the step's object or, if a wrong address has none, of the pod or route that uses it.
+fn suspects_of(facts: &Facts, step: &Step) -> Flow<Vec<Entry>> {
+    let cause = step.cause.unwrap_or_default();
+    let own = suspects(facts, step, &step.object, cause)?;
+
+    match step.dependent.as_deref().filter(|_| own.is_empty() && ADDRESS_CAUSES.contains(&cause)) {
+        Some(route) if route.is_route() => {
+            let names_service = |change: &FieldChange| {
+                change
+                    .after
+                    .as_ref()
+                    .is_some_and(|value| value.to_string().contains(&format!("\"{}\"", step.object.name)))
+            };
+            let mut entries =
+                relevant_entries(facts.history(route, &[Category::Changes])?, cause, names_service);
+            entries.retain(|entry| entry.action == Action::Changed);
+            entries.truncate(1);
+            Ok(entries)
+        }
+        Some(workload) => suspects(facts, step, workload, "unreachable"),
+        None => Ok(own),
+    }
 }
 
 /// Names the entry's images by their version labels instead of their digests, if `isopod update` has recorded any.
@@ -814,6 +829,33 @@ mod tests {
 
         let changed = blame(&facts, &step).unwrap().unwrap();
         assert!(changed.split(". ").next().unwrap().contains("env[URL]"), "{changed}");
+    }
+
+    #[test]
+    fn a_missing_service_is_blamed_on_the_change_of_a_route_that_has_named_it() {
+        for (new_backend, is_named) in [("tlil", true), ("other", false)] {
+            let mut facts = Facts::new(crate::Options::default());
+            let path = "spec.rules[0].http.paths[0].backend.service.name".into();
+            let changes =
+                vec![FieldChange { path, before: Some("till".into()), after: Some(new_backend.into()) }];
+            let entry = Entry { time: facts.now, kind: "Ingress".into(), changes, ..Entry::default() };
+            let page = json!(history::Page { entries: vec![entry], ..Default::default() });
+
+            let step = Step::broken("missing-service", Object::new("Service", Some("home"), "tlil"), "");
+            let step =
+                Step { dependent: Some(Box::new(Object::new("Ingress", Some("home"), "door"))), ..step };
+            while matches!(blame(&facts, &step), Err(Stop::Wanted)) {
+                for request in facts.take_wanted() {
+                    let is_of_route = matches!(&request, Request::Get(path) if path.contains("door"));
+                    facts.learn(
+                        request,
+                        if is_of_route { Reply::Object(page.clone()) } else { Reply::Missing },
+                    );
+                }
+            }
+
+            assert_eq!(blame(&facts, &step).unwrap().is_some(), is_named, "{new_backend}");
+        }
     }
 
     #[test]

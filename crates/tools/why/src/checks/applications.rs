@@ -109,7 +109,7 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
 /// application only shares a route.
 fn is_about_neighbour(application: &Application, member: &ObjectRef, step: &Step) -> bool {
     let Object { kind, namespace, name } = &step.object;
-    matches!(member.kind.as_str(), "Ingress" | "HTTPRoute")
+    Object::from(member).is_route()
         && !application.dead_ends.contains_key(member)
         && kind == "Service"
         && namespace.as_ref() == Some(&application.namespace)

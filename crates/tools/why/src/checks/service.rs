@@ -267,6 +267,7 @@ pub fn find<'a>(
         let step = broken("missing-service", id.clone(), format!("{id} does not exist."))
             .with(evidence).with(is_container.then_some("A pod or container has that name, but only Services are in DNS. Within one pod, use localhost."))
             .fix(format!("Create it, or correct the name that {user} uses."));
+        let step = Step { dependent: user.is_route().then(|| Box::new(user.clone())), ..step };
         return dangling::offer_to_delete_route(step, &user).end();
     };
 
