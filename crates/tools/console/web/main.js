@@ -261,9 +261,11 @@ async function start() {
   const about = await ask("cluster", {});
   mayRestart = about.login?.mayRestart ?? false;
   if (hasIgnoredLink && about.login) explainIgnoredLink(about.login);
-  byId("cluster", HTMLElement).textContent = about.name;
   document.title = `${about.name} · Isopod`;
-  byId("user", HTMLElement).textContent = about.login ? `${about.user} (${about.login.name})` : about.user;
+  const user = about.login ? `${about.user} (${about.login.name})` : about.user;
+  // The header may have to shorten these.
+  Object.assign(byId("cluster", HTMLElement), { textContent: about.name, title: about.name });
+  Object.assign(byId("user", HTMLElement), { textContent: user, title: user });
   const names = about.namespaces.length ? about.namespaces : [about.namespace];
   const all = about.seesAll && h("option", { value: "" }, "All namespaces");
   fill(namespace, all, ...names.map((name) => h("option", {}, name)));
