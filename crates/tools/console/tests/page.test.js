@@ -63,6 +63,12 @@ test("a map without heartbeats is outdated, and its stream is given up", async (
     assert.equal(cluster.trouble.map, "");
   }
   mock.timers.tick(10_000);
-  await watching;
+  await assert.rejects(watching, /does not answer/);
   assert.match(cluster.trouble.map, /does not answer/);
+});
+
+test("a map's stream that ends is a failure, so the page says so and connects again soon", async ({ mock }) => {
+  mock.getter(globalThis, "localStorage", () => ({ getItem: () => "session" }));
+  mock.method(globalThis, "fetch", async () => new Response("{}\n"));
+  await assert.rejects(new Cluster("", () => {}).watchMap(new AbortController().signal), /does not answer/);
 });

@@ -1,6 +1,6 @@
 // What the page knows of the cluster: its objects, kept up to date, and what `why` finds broken.
 
-import { ask, explain, explainClosure, lines, repeat } from "./api.js";
+import { ask, explain, explainClosure, lines, Refused, repeat } from "./api.js";
 
 /**
  * @typedef {object} Item
@@ -199,12 +199,13 @@ export class Cluster {
     this.poll("disks", DISKS_EVERY, signal);
   }
 
-  /** Reads the map's stream until it ends or falls silent. @param {AbortSignal} signal */
+  /** Reads the map's stream, and fails when it ends or falls silent. @param {AbortSignal} signal */
   async watchMap(signal) {
+    const noAnswer = new Refused(502, "the cluster does not answer");
     const silenced = new AbortController();
     let hasBegun = false;
     const onSilence = () => {
-      this.trouble.map = "The cluster does not answer.";
+      this.trouble.map = explain(noAnswer);
       this.changed();
       // A stream that has yet to begin may only be slow.
       if (hasBegun) silenced.abort();
@@ -227,6 +228,7 @@ export class Cluster {
     } finally {
       clearTimeout(timer);
     }
+    throw noAnswer;
   }
 
   /** Decides what is broken. */

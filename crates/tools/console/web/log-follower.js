@@ -163,7 +163,10 @@ export class LogFollower {
   #marksBefore(first, fileBegins, run) {
     if (!this.#isNew(first)) return [];
     const shown = this.#shownRun;
-    if (idOf(shown) === idOf(run)) return [mark("Lines may be missing here.")];
+    if (idOf(shown) === idOf(run)) {
+      const cause = first === fileBegins ? " The container has started again, or its log was rotated." : "";
+      return [mark(`Lines may be missing here.${cause}`)];
+    }
 
     const marks = [];
     if (shown) {
