@@ -414,9 +414,6 @@ impl Update<'_> {
 
         let undo = self.undo_command(record);
         print_line!("To undo the update, run: {undo}");
-        if let Some(command) = restore_command(record) {
-            print_line!("The data from before the update returns with: {command}");
-        }
         check.offer_undo_command(format!("To restore the old images, run: {undo}"));
         Ok(Ended::Updated)
     }

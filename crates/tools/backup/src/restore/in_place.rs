@@ -26,8 +26,8 @@ use super::source::Restore;
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 
 /// The warning for a user who later restores the files that the undo of an update has replaced.
-pub(crate) const UPDATED_FILES: &str = "those files are as the update's images left them. If the update has migrated them, they \
-    work only after isopod update has installed it again, with --retry";
+pub(crate) const UPDATED_FILES: &str = "those files are as the newer images left them, and return only under those \
+    images. After an undo, undoing it brings back both. After a failed update, first run isopod update with --retry";
 
 /// A volume or host path that a restore writes to, together with the saved files that it gets.
 #[derive(Clone)]

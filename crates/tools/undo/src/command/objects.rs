@@ -138,8 +138,10 @@ impl Arguments {
 
         let is_by_isopod =
             target.reversal.as_ref().is_some_and(|reversal| reversal.kind != ChangeKind::Objects);
+        let is_undone_already = plan.as_ref().is_ok_and(Plan::is_empty);
         if let Some(application) = target.application.as_ref().filter(|_| target.deletion.is_none())
-            && !(releases::can_rewind(application) && (is_by_isopod || !matches!(data, DataChoice::Suits)))
+            && !(releases::can_rewind(application)
+                && (is_by_isopod || is_undone_already || !matches!(data, DataChoice::Suits)))
         {
             releases::refuse(kube, application).await?;
         }
