@@ -24,12 +24,24 @@ pub struct Lab<'a> {
 
 impl Lab<'_> {
     pub fn start(cluster: &Cluster) -> Lab<'_> {
+        let lab = Lab::prepare(cluster);
+        output(&mut lab.isopod(&format!("up {}", lab.server_flags())));
+        lab
+    }
+
+    pub fn start_without_backups(cluster: &Cluster) -> Lab<'_> {
+        let lab = Lab::prepare(cluster);
+        let registries = cluster.directory.join("registries.yaml");
+        output(&mut lab.isopod(&format!("up --private-registry {}", registries.display())));
+        lab
+    }
+
+    fn prepare(cluster: &Cluster) -> Lab<'_> {
         output(Command::new("ip").args(["address", "add", "192.0.2.1/32", "dev", "lo"]));
         let lab = Lab { cluster, registry: Registry::start(&cluster.directory.join("registry")) };
 
         std::fs::write(cluster.directory.join("registries.yaml"), Registry::settings()).unwrap();
         std::fs::write(cluster.directory.join("password"), "secret").unwrap();
-        output(&mut lab.isopod(&format!("up {}", lab.server_flags())));
         lab
     }
 

@@ -97,6 +97,7 @@ type Scenario = (&'static str, fn(&Cluster));
 const WITHOUT_SERVER: &[Scenario] = &[
     ("outside_programs_example_runs_with_real_mongodb", example::runs_with_real_mongodb),
     ("outside_programs_failed_updates_are_taken_back", updates::failed_ones_are_taken_back_with_their_data),
+    ("outside_programs_updates_copy_data_without_backups", updates::data_returns_from_a_copy_on_the_node),
     ("outside_programs_undecided_updates_keep_their_release", updates::undecided_ones_keep_their_release),
     ("outside_programs_raised_tags_are_undone_with_their_data", raised_tags::are_undone_with_their_data),
     ("outside_programs_nightly_updates_post_their_outcomes", updates::nightly_ones_post_their_outcomes),

@@ -55,6 +55,32 @@ pub fn failed_ones_are_taken_back_with_their_data(cluster: &Cluster) {
     assert!(refusal.contains("no backup of a whole cluster"), "{refusal}");
 }
 
+pub fn data_returns_from_a_copy_on_the_node(cluster: &Cluster) {
+    let lab = Lab::start_without_backups(cluster);
+    let project = json!({"name": "blog", "networks": {"default": {"name": "blog_default"}},
+        "volumes": {"data": {"name": "blog_data"}}, "services": {"web": {
+        "image": "registry.test/busybox", "command": ["/start"], "restart": "always", "stop_grace_period": "5s",
+        "networks": {"default": null}, "ports": [{"target": 80, "published": "8081"}],
+        "volumes": [{"type": "volume", "source": "data", "target": "/data"}]}}});
+    let migrates = "#!/bin/sh\ncd /data; echo 2 >schema; rm -f posts; touch migrated; cp schema /tmp/found";
+    lab.release("latest", "first", SAYS_GOODBYE);
+    compose_lab::run(cluster, &project, &["up", "--pull", "always"]).unwrap();
+    until_true("the first page", || lab.page(8081) == "first 1 posts schema");
+
+    lab.release("latest", "bad", &format!("{migrates}; exit 1\n"));
+    let failure = lab.update("blog --wait-timeout 15s").unwrap_err();
+    assert!(failure.contains("blog answers on the old images with the data"), "{failure}");
+    assert_eq!(lab.page(8081), "first 1 goodbye posts schema");
+
+    lab.release("latest", "good", &format!("{migrates}; exec httpd -f -h /www\n"));
+    lab.update("blog").unwrap();
+    let trash = lab.program(crate::sandbox::isopod(), "trash list").unwrap();
+    assert_eq!([".copy1", "pvc-replaced-"].map(|name| trash.matches(name).count()), [1, 1], "{trash}");
+
+    lab.undo("blog", "blog");
+    assert_eq!(lab.page(8081), "first 1 goodbye posts schema");
+}
+
 pub fn undecided_ones_keep_their_release(cluster: &Cluster) {
     let lab = Lab::start(cluster);
     let project = json!({"name": "blog", "networks": {"default": {"name": "blog_default"}},
