@@ -247,8 +247,20 @@ fn exchange(records: &Records, source: &mut Replaced, proceed: Proceed<'_>) -> i
     }
 
     let mut transfer = Transfer::new(source.tree()?, source.site.tree()?);
+    transfer.renames_directories = source.update.is_some();
     transfer.tree(ROOT, if source.is_retained { Method::Copy } else { Method::Move }, proceed)?;
     transfer.to.sync()
+}
+
+/// Whether the place's directories may hold anything that has to stay in them: excluded files, mount points, or the
+/// replaced files of a host path within the place.
+fn has_staying_parts(records: &Records, source: &Replaced) -> io::Result<bool> {
+    let place = &source.site.path.canonicalize()?;
+    let is_below = |path: &Path| path != place && path.starts_with(place);
+
+    Ok(!source.excluded.is_empty()
+        || mounts::MountTable::read()?.mounts().any(|mount| is_below(&mount.point))
+        || records.list()?.iter().any(|other| is_below(&other.holder)))
 }
 
 /// Moves away what has the paths of the returning files, and what the place did not have with them.
@@ -270,6 +282,7 @@ fn vacate(records: &Records, source: &Replaced, proceed: Proceed<'_>) -> io::Res
         };
     successor.excluded.clone_from(&source.excluded);
     let mut transfer = Transfer::new(source.place_tree()?, successor.tree()?);
+    transfer.renames_directories = source.update.is_some() && !has_staying_parts(records, source)?;
 
     let mut paths = records.paths(&source.name)?;
     if source.is_whole && source.is_exact {

@@ -25,6 +25,8 @@ pub struct Transfer {
     pub to: Tree,
     /// The first copy of each file that has several names.
     first_names: HashMap<FileId, Vec<u8>>,
+    /// Whether a directory moves by one rename. That also takes along what no walk sees, such as a mount point.
+    pub renames_directories: bool,
 }
 
 pub fn find(tree: &Tree, path: &[u8]) -> io::Result<Option<Found>> {
@@ -38,7 +40,7 @@ pub fn find(tree: &Tree, path: &[u8]) -> io::Result<Option<Found>> {
 
 impl Transfer {
     pub fn new(from: Tree, to: Tree) -> Transfer {
-        Transfer { from, to, first_names: HashMap::new() }
+        Transfer { from, to, first_names: HashMap::new(), renames_directories: false }
     }
 
     /// Creates a directory and those above it, like their originals, unless they exist.
@@ -113,7 +115,23 @@ impl Transfer {
         Ok(())
     }
 
-    /// Transfers `top` and all below it, one by one, so that mount points stay where they are.
+    /// Moves a directory with all its files. Returns false if they have to move one by one.
+    fn rename_directory(&self, found: &Found) -> io::Result<bool> {
+        let path = &found.entry.path;
+        if !found.metadata.is_dir() || !matches!(self.to.resolve(path), Err(Errno::NOENT)) {
+            return Ok(false);
+        }
+
+        let (parent, name) = split(path)?;
+        self.directory(parent)?;
+        match rustix::fs::renameat(self.from.resolve(parent)?, name, self.to.resolve(parent)?, name) {
+            Err(Errno::XDEV) => Ok(false),
+            renamed => Ok(renamed.map(|()| true)?),
+        }
+    }
+
+    /// Transfers `top` and all below it. Without `renames_directories`, it goes one by one, so that mount points stay
+    /// where they are.
     pub fn tree(&mut self, top: &[u8], method: Method, proceed: Proceed<'_>) -> io::Result<()> {
         let is_single_file = self.from.single_file().or(self.to.single_file()).is_some();
         let mut directories = Vec::new();
@@ -124,6 +142,9 @@ impl Transfer {
             }
 
             self.to.admit(&found.entry.path)?;
+            if method == Method::Move && self.renames_directories && self.rename_directory(&found)? {
+                return Ok(());
+            }
             self.entry(&found, method)?;
             directories.extend(found.metadata.is_dir().then_some(found.entry));
             Ok(())

@@ -94,10 +94,21 @@ fn the_last_pass_leaves_the_copies_of_unchanged_files_alone() {
 }
 
 #[test]
+fn a_copy_returns_by_renaming_whole_directories() {
+    let node = TestNode::with("mkdir -p library/album; echo a >library/album/photo");
+    let inode = |top: &str| node.root().join(top).join("library/album").metadata().unwrap().ino();
+    let copy = node.save(&volume(), &[], "").unwrap();
+    let (of_copy, of_place) = (inode(&copy.name), inode("v"));
+
+    let newer = node.restore(&copy);
+    assert_eq!([inode("v"), inode(&newer.name)], [of_copy, of_place]);
+}
+
+#[test]
 fn excluded_files_are_not_copied_and_stay_through_each_restore() {
     let node = TestNode::with("mkdir cache; echo old >cache/file; echo old >data");
-    let copy = node.save(&volume(), &["cache"], "").unwrap();
-    assert!(!copy.directory().join("cache").exists());
+    let copy = node.save(&volume(), &["cache/file"], "").unwrap();
+    assert!(!copy.directory().join("cache/file").exists());
 
     node.shell("echo new >v/cache/file; echo new >v/data");
     let newer = node.restore(&copy);
