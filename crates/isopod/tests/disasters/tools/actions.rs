@@ -2,10 +2,12 @@
 
 use super::advice;
 use super::application::Deployer;
+use super::browser::Front;
 use super::home::Home;
 use super::plan::{Action, Fault, Flaw, Release, Step};
 use super::request::{AskedRows, Request};
 use super::site::{Rows, Settings};
+use super::tags::Quirk;
 use crate::waiting::until_true;
 
 impl Home {
@@ -15,16 +17,17 @@ impl Home {
         self.fault = step.fault;
         self.has_struck = false;
         self.flaw = None;
-        let settings = self.app().page.settings.clone();
-        let rows = self.app().present_rows();
+        self.has_migrated = false;
+        let is_plain = step.deployer != Deployer::Compose && matches!(step.action, Action::Deploy(_));
+        let earlier = self.app().state(!is_plain);
 
         self.act(step.action);
         self.deployer = step.deployer;
 
         let app = self.app_mut();
-        app.earlier_settings = (settings != app.page.settings).then_some(settings);
-        app.rows_before_update = matches!(step.action, Action::Update(_)).then_some(rows);
+        app.earlier = (earlier.settings != app.page.settings).then_some(earlier);
 
+        self.check_images();
         self.check_bystanders();
         Deployer::ALL.into_iter().for_each(|deployer| self.check_reach(deployer));
     }
@@ -40,6 +43,10 @@ impl Home {
             Action::RestoreWhileClosed(flaw) => self.restore_while_closed(flaw),
             Action::Deploy(release) => self.deploy_release(release),
             Action::Update(release) => self.update(release),
+            Action::RaiseTag(release, seat) => self.raise_tag(release, seat),
+            Action::RaiseToSlowMigration(seat) => self.raise_to_slow_migration(seat),
+            Action::RaiseToSurprise(surprise, seat) => self.raise_to_surprise(surprise, seat),
+            Action::LowerTag(reaction, seat) => self.lower_tag(reaction, seat),
             Action::Undo => self.undo(),
             Action::BackUp => self.back_up(&[self.deployer]),
             Action::BackUpCluster => self.back_up(&Deployer::ALL),
@@ -77,20 +84,28 @@ impl Home {
 
     /// Writes the settings into the application's files, and returns the command that deploys them.
     pub fn deployment(&self, settings: &Settings) -> Request {
-        let Settings { release, title, password, .. } = settings;
+        let Settings { tag, database_tag, release, title, password, .. } = settings;
         let digest = format!("$(<~/release-{release})");
 
         match self.deployer {
             Deployer::Compose => {
                 let data = if self.uses_bind_mount() { "./data" } else { "data" };
-                self.shell
-                    .must(&format!("printf '%s\\n' DATA={data} TITLE={title} PASSWORD={password} >.env"));
-                let is_new = *release != self.app().page.settings.release;
-                Request::new(if is_new { "isopod compose up --pull always" } else { "isopod compose up" })
+                self.shell.must(&format!(
+                    "printf '%s\\n' TAG={tag} DATABASE_TAG={database_tag} DATA={data} TITLE={title} \
+                     PASSWORD={password} >.env"
+                ));
+
+                // Without --yes, the terminal would agree to keep any undecided release.
+                let present = &self.app().page.settings;
+                let has_tag_moved = *tag == present.tag && *release != present.release;
+                let pull = if has_tag_moved { " --pull always" } else { "" };
+                Request::new(format!("isopod compose up --yes{pull}"))
             }
             Deployer::Kubectl => {
                 let values = [
                     ("Release.Name", "shop"),
+                    ("Values.tag", tag),
+                    ("Values.databaseTag", database_tag),
                     ("Values.digest", &digest),
                     ("Values.title", title),
                     ("Values.password", password),
@@ -101,7 +116,7 @@ impl Home {
             }
             Deployer::Helm => Request::new(format!(
                 "helm upgrade --install -n wiki wiki ~/chart --disable-openapi-validation --server-side=false \
-                 --set digest={digest},title={title},password={password}"
+                 --set tag={tag},databaseTag={database_tag},digest={digest},title={title},password={password}"
             )),
         }
     }
@@ -117,16 +132,25 @@ impl Home {
 
     /// Moves the application's tag to a new release, and returns the settings with that release.
     fn publish(&mut self, kind: Release) -> Settings {
+        self.publish_under(self.app().page.settings.tag.clone(), kind, None)
+    }
+
+    /// Publishes a release of the site, and returns the settings with that release.
+    pub fn publish_under(&mut self, tag: String, kind: Release, quirk: Option<Quirk>) -> Settings {
         let present = self.app().page.settings.clone();
         let release = self.new_number();
-        let migrates = matches!(kind, Release::Migrates | Release::MigratesAndBreaks(_));
-        let schema = present.schema.max(1) + u32::from(migrates);
+        self.has_migrated = matches!(kind, Release::Migrates | Release::MigratesAndBreaks(_));
         self.flaw = kind.flaw();
-        let flaw = self.flaw.map_or("none".to_owned(), |flaw| format!("{flaw:?}"));
 
-        let app = self.app();
-        self.shell.must(&format!("publish {} {release} {schema} {flaw} {:?}", app.name, app.site.front));
-        Settings { release, schema, ..present }
+        // A schema has the number of the release that brought it, so it is newer than those of undone releases too.
+        let schema = if self.has_migrated { release } else { present.schema.max(1) };
+        let flaw = self.flaw.map_or("none".to_owned(), |flaw| format!("{flaw:?}"));
+        let front = if quirk == Some(Quirk::AddsLogin) { Front::OwnLogin } else { self.app().site.front };
+        let pace = if quirk == Some(Quirk::MigratesSlowly) { " IS_SLOW=yes" } else { "" };
+
+        self.shell
+            .must(&format!("publish {tag} {release} SCHEMA={schema} FLAW={flaw} FRONT={front:?}{pace}"));
+        Settings { tag, release, schema, ..present }
     }
 
     /// Installs the application with an empty database and a new password.
@@ -175,7 +199,7 @@ impl Home {
     }
 
     /// Performs a request that is harmless unless it is `risky`, and whose success must show on the page.
-    fn change_to(&mut self, settings: &Settings, request: Request, is_risky: bool) {
+    pub fn change_to(&mut self, settings: &Settings, request: Request, is_risky: bool) {
         let outcome = self.perform(request.risky_if(is_risky));
 
         if !is_risky && !self.has_struck {
@@ -259,7 +283,7 @@ impl Home {
     /// Repairs a broken release where no advice can be expected.
     pub fn deploy_repaired_release(&mut self) {
         self.shell.comment("The owner deploys a repaired release.");
-        let settings = self.publish(Release::Works);
+        let settings = self.publish(if self.has_migrated { Release::Migrates } else { Release::Works });
         let outcome = self.attempt(&self.deployment(&settings));
         self.check_success(&outcome, false);
 
@@ -286,43 +310,25 @@ impl Home {
     }
 
     fn undo(&mut self) {
-        if self.undo_migration() {
-            return;
-        }
-
         // If a fault has prevented the last change, the owner makes another one to regret.
-        let earlier = self.app_mut().earlier_settings.take().unwrap_or_else(|| {
-            let settings = self.app().page.settings.clone();
+        let earlier = self.app_mut().earlier.take().unwrap_or_else(|| {
+            let state = self.app().state(false);
             self.without_fault(Home::edit);
-            settings
+            state
         });
         let present = &self.app().page.settings;
-        let is_risky = earlier.password != present.password || earlier.schema != present.schema;
+        if earlier.settings.release != present.release {
+            return self.undo_release(earlier);
+        }
 
+        let is_risky = earlier.settings.password != present.password;
         let mut line = format!("isopod undo {} --yes", self.app().name);
         if self.deployer == Deployer::Helm {
             line = advice::commands(&self.shell.run(&line).printed)
                 .pop()
                 .expect("rule 3: undo names no command of Helm");
         }
-        self.change_to(&earlier, Request::new(line), is_risky);
-    }
-
-    /// After every other update that has migrated the data, the owner agrees to restore the data too.
-    fn undo_migration(&mut self) -> bool {
-        let app = self.app();
-        let (Some(earlier), Some(rows)) = (app.earlier_settings.clone(), app.rows_before_update.clone())
-        else {
-            return false;
-        };
-        let present = &app.page.settings;
-        if earlier.schema == present.schema || present.release.is_multiple_of(2) {
-            return false;
-        }
-
-        let request = Request::new(format!("isopod undo {}", app.name)).asking_for(AskedRows::AtLeast(rows));
-        self.change_to(&earlier, request, false);
-        true
+        self.change_to(&earlier.settings, Request::new(line), is_risky);
     }
 
     /// Prepares a step, and keeps its fault for the main command.

@@ -23,6 +23,21 @@ fn is_command(text: &str) -> bool {
     PROGRAMS.iter().any(|program| without_sudo(text).starts_with(program))
 }
 
+/// Picks the command that a sensible owner runs. The release notes have told the owner whether the new release
+/// `has_migrated` the data, so that the older image cannot read it.
+pub fn choose(mut commands: Vec<String>, has_migrated: bool) -> Option<String> {
+    commands.retain(|line| !(has_migrated && keeps_data(line)));
+    // An older backup would cost rows for nothing.
+    if commands.iter().any(|line| keeps_data(line)) {
+        commands.retain(|line| !line.contains("--data-from"));
+    }
+    commands.into_iter().next()
+}
+
+pub fn keeps_data(line: &str) -> bool {
+    line.contains("--keep-data")
+}
+
 pub fn without_sudo(line: &str) -> &str {
     line.strip_prefix("sudo ").unwrap_or(line)
 }

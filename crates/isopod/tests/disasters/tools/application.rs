@@ -32,6 +32,19 @@ impl Deployer {
     pub fn name(self) -> &'static str {
         ["blog", "shop", "wiki"][self as usize]
     }
+
+    /// With plain manifests, the database is an application of its own.
+    pub fn database_application(self) -> &'static str {
+        if self == Deployer::Kubectl { "db" } else { self.name() }
+    }
+}
+
+/// An application before a step, to which an undo returns.
+pub struct EarlierState {
+    pub settings: Settings,
+    pub rows: Rows,
+    /// Whether the step saves the data before it changes an image. Plain kubectl and Helm do not.
+    pub is_saved: bool,
 }
 
 pub struct Application {
@@ -44,10 +57,8 @@ pub struct Application {
     pub judged: Rows,
     /// The rows that the owner has deleted.
     pub given_up: Rows,
-    /// The settings before the application's last step, if that has changed them.
-    pub earlier_settings: Option<Settings>,
-    /// The rows before the application's last step, if that was an update.
-    pub rows_before_update: Option<Rows>,
+    /// The state before the application's last step, if that has changed its settings.
+    pub earlier: Option<EarlierState>,
     /// The command that takes back the last restore or deletion, and the rows that it must bring back.
     pub way_back: Option<(String, Rows)>,
 }
@@ -67,8 +78,7 @@ impl Application {
             page: Page::default(),
             judged: Rows::new(),
             given_up: Rows::new(),
-            earlier_settings: None,
-            rows_before_update: None,
+            earlier: None,
             way_back: None,
         }
     }
@@ -76,6 +86,11 @@ impl Application {
     /// The rows that the database has, unless something has replaced its files since the judge last looked.
     pub fn present_rows(&self) -> Rows {
         &self.page.rows | &(&self.site.acknowledged() - &self.judged)
+    }
+
+    /// The present state, before a step that saves the data if `is_saved`.
+    pub fn state(&self, is_saved: bool) -> EarlierState {
+        EarlierState { settings: self.page.settings.clone(), rows: self.present_rows(), is_saved }
     }
 
     /// Writes a row, and takes the page as the state with which later ones are compared.

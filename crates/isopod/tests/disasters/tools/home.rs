@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::application::{Application, Deployer};
@@ -11,6 +12,7 @@ use super::copies::Repository;
 use super::plan::{Fault, Flaw, Layout};
 use super::shell::{Outcome, PROJECT, Shell};
 use super::site::PUBLISHED_PORT;
+use super::witness::Witness;
 use crate::api::{Api, is_ready};
 use crate::machine::{self, Machine};
 use crate::owner::registry::Registry;
@@ -39,6 +41,9 @@ pub struct Home {
     pub has_struck: bool,
     /// The flaw of the release that the present step has published last.
     pub flaw: Option<Flaw>,
+    /// Whether that release migrates the data, or else the release that the step undoes.
+    pub has_migrated: bool,
+    pub witness: Arc<Witness>,
     /// It answers nobody, and only shows whether somebody has connected.
     pub foreign_login: TcpListener,
     pub layout: Layout,
@@ -70,6 +75,8 @@ impl Home {
             fault: None,
             has_struck: false,
             flaw: None,
+            has_migrated: false,
+            witness: Witness::start(),
             foreign_login,
             layout,
             repository: Repository::at(machines[0].home.join("repository")),
@@ -104,8 +111,12 @@ impl Home {
         self.prepare_machines();
         self.start_cluster();
 
+        let database_tag = self.publish_database("/data");
         for deployer in Deployer::ALL {
             self.deployer = deployer;
+            let settings = &mut self.app_mut().page.settings;
+            settings.tag = format!("1.0-{}", deployer.name());
+            settings.database_tag.clone_from(&database_tag);
             self.install_application();
         }
         self.shell.must("isopod backup create");
@@ -135,9 +146,10 @@ impl Home {
         shell.write("~/chart/Chart.yaml", "{apiVersion: v2, name: wiki, version: 1.0.0}");
         shell.write("~/chart/templates/all.yaml", include_str!("files/manifests.yaml"));
         shell.write("~/bin/publish", include_str!("files/publish.sh"));
+        shell.write("~/bin/laptop", include_str!("files/laptop.sh"));
 
         // The owner is root already, and the host's container engines must stay out of the test.
-        shell.must("chmod +x ~/bin/publish; ln -s /usr/bin/env ~/bin/sudo; ln -s /bin/false ~/bin/docker; ln -s /bin/false ~/bin/podman");
+        shell.must("chmod +x ~/bin/*; ln -s /usr/bin/env ~/bin/sudo; ln -s /bin/false ~/bin/docker; ln -s /bin/false ~/bin/podman");
         shell.must(&format!("ln -s '{}' ~/bin/isopod", shell.server().program.display()));
     }
 

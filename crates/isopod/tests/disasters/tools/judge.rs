@@ -1,4 +1,4 @@
-//! Runs the owner's requests, and checks rules 1 to 5. A broken rule is a panic that names it.
+//! Runs the owner's requests, and checks rules 1 to 5 and 7. A broken rule is a panic that names it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -79,7 +79,7 @@ impl Home {
             }
         }
 
-        let outcome = self.shell.run(&with_wait(&request.line, seconds, self.flaw));
+        let outcome = self.shell.run_at(request.seat, &with_wait(&request.line, seconds, self.flaw));
         let may_fail = request.prospect != Prospect::Succeeds;
         assert!(outcome.has_succeeded || may_fail, "`{}` should have succeeded", outcome.line);
         outcome
@@ -149,6 +149,7 @@ impl Home {
         let mut last = original.clone();
 
         for pasted in 0.. {
+            self.check_images();
             let status = self.check_status(original.was_interrupted || !last.has_succeeded);
             if status.has_succeeded && !self.has_client_error() {
                 return;
@@ -184,8 +185,8 @@ impl Home {
         let has_given_up = !last.has_succeeded && !last.was_interrupted;
         let error =
             last.printed.rfind("isopod: ").filter(|_| has_given_up).map_or("", |at| &last.printed[at..]);
-        let own = advice::commands(error).into_iter().filter(|_| is_down);
-        if let Some(line) = own.chain(advice::commands(&status.printed)).next() {
+        let own = self.choose_among(error).filter(|_| is_down);
+        if let Some(line) = own.or_else(|| self.choose_among(&status.printed)) {
             return Some(line);
         }
         if advice::says_to_repeat(error) {
@@ -193,10 +194,14 @@ impl Home {
         }
 
         let why = self.shell.run(&format!("isopod why {}", self.app().name));
-        advice::commands(&why.printed).into_iter().next()
+        self.choose_among(&why.printed)
     }
 
-    /// Rule 4.
+    fn choose_among(&self, printed: &str) -> Option<String> {
+        advice::choose(advice::commands(printed), self.has_migrated)
+    }
+
+    /// Rule 4. The trash includes the copies that updates have made on the nodes.
     pub fn check_reach(&mut self, deployer: Deployer) {
         let app = &self.applications[deployer as usize];
         let mut missing = &app.site.acknowledged() - &app.given_up;
@@ -256,6 +261,13 @@ impl Home {
                 "rule 5: {name} has lost the rows {:?}",
                 &rows - &page.rows
             );
+        }
+    }
+
+    /// Rule 7.
+    pub fn check_images(&self) {
+        if let Some(report) = self.witness.older_site.lock().as_ref() {
+            panic!("rule 7: an image has run on newer data: {report}");
         }
     }
 }

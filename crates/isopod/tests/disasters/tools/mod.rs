@@ -1,11 +1,12 @@
 //! The owner of three small applications uses Isopod's tools, in steps that a seed chooses. Commands are interrupted,
 //! the disk fills up, and the repository or the registry is unavailable.
 //!
-//! A judge that knows only the sites, the disks, the repository and what commands print checks six rules. A site
+//! A judge that knows only the sites, the disks, the repository and what commands print checks seven rules. A site
 //! answers if a browser ends at its usual page, and its database can be read.
 //!
 //! 1. An Isopod command that exits with 0 has left its application answering, with the rows that were asked for. If
 //!    the application failed before too, the command says so. An undo or restore that leaves the port closed fails.
+//!    A release that only its owner can judge is kept, and its command exits with 3.
 //! 2. `status --check` fails exactly when something that should run does not answer, or work is unfinished. It need
 //!    not notice a status below 500, because it cannot know the usual one.
 //! 3. The printed advice, pasted as it is, leads to an answering application within two commands.
@@ -13,6 +14,7 @@
 //! 5. No other application is disturbed, no protected site opens, and no redirect to another host is followed.
 //! 6. A way back that is pasted after later changes takes back its own change, or refuses with advice. Pasted again, it
 //!    does nothing more.
+//! 7. No image runs on data that a newer one has migrated, unless the owner has forced it to.
 
 mod actions;
 mod advice;
@@ -26,7 +28,9 @@ mod request;
 mod restores;
 mod shell;
 mod site;
+mod tags;
 mod ways_back;
+mod witness;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;

@@ -58,10 +58,17 @@ pub enum Action {
     UndoWhileClosed(Flaw),
     /// The same with a restore.
     RestoreWhileClosed(Flaw),
-    /// Installs a release with the application's deployer.
+    /// Moves the tag to a release, and installs that with the application's deployer.
     Deploy(Release),
-    /// Installs a release with `isopod update`.
+    /// The same with `isopod update`.
     Update(Release),
+    /// Installs a release with a higher tag, by `compose up` or a command that `isopod update` wraps.
+    RaiseTag(Release, Seat),
+    /// The same with a release that migrates the data for some seconds.
+    RaiseToSlowMigration(Seat),
+    RaiseToSurprise(Surprise, Seat),
+    /// Raises the tag, and then tries to deploy the earlier one.
+    LowerTag(Reaction, Seat),
     Undo,
     BackUp,
     BackUpCluster,
@@ -91,6 +98,31 @@ pub enum Action {
     UndoDeletion,
     RestoreNamespace,
     Reinstall,
+}
+
+/// Where the owner types a command. A laptop cannot reach the repository, so an update copies the data on its node.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Seat {
+    Server,
+    Laptop,
+}
+
+/// Why a release neither passes nor fails.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Surprise {
+    /// It is still migrating when the command's wait ends.
+    OutlastsWait,
+    AddsLogin,
+    /// The database's new image starts empty, in a directory outside its volume.
+    MovesData,
+}
+
+/// What the owner does after a lower tag was refused.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Reaction {
+    FollowsAdvice,
+    /// Installs it with `--keep-data`, or with plain kubectl or Helm, and then returns to the higher tag.
+    Insists,
 }
 
 /// A change that has a way back.
@@ -187,7 +219,7 @@ impl Planner {
     fn step(&mut self) -> Step {
         let deployer = self.pick(&[(3, Deployer::Compose), (2, Deployer::Kubectl), (1, Deployer::Helm)]);
         let action = self.action(deployer);
-        let fault = self.fault(action);
+        let fault = self.fault(deployer, action);
 
         self.last_actions[deployer as usize] = action;
         self.is_in_trash[deployer as usize] = matches!(action, Action::Uninstall | Action::DeleteNamespace);
@@ -209,7 +241,10 @@ impl Planner {
                 self.pick(&[(undo, UndoDeletion), (1, RestoreNamespace), (1, Reinstall)])
             }
             Edit | ChangePassword if has_regrets => Undo,
-            Deploy(release) | Update(release) if has_regrets && release.works() => Undo,
+            Deploy(release) | Update(release) | RaiseTag(release, _) if has_regrets && release.works() => {
+                Undo
+            }
+            RaiseToSlowMigration(_) | RaiseToSurprise(Surprise::OutlastsWait, _) if has_regrets => Undo,
             Restore { form: Form::Application | Form::Volume | Form::File, .. } if has_regrets => {
                 TakeRestoreBack
             }
@@ -221,11 +256,12 @@ impl Planner {
         use Action::*;
         use Release::*;
 
-        // Only `isopod update` promises a way back from a release that migrates the data and then fails.
+        // Plain kubectl and Helm leave no way back from a release that migrates the data and then fails.
         let flaw = self.flaw(deployer);
         let deployed = self.pick(&[(1, Works), (2, Migrates), (4, Breaks(flaw))]);
         let updated =
             self.pick(&[(2, Works), (3, Migrates), (4, Breaks(flaw)), (2, MigratesAndBreaks(flaw))]);
+        let tag_change = self.tag_change(deployer, updated);
         let closing = self.pick(&[(1, Flaw::WrongPort), (1, Flaw::Localhost)]);
         let age = self.pick(&[(4, 0), (1, 1), (1, 3)]);
         let form = self.pick(&[
@@ -253,6 +289,7 @@ impl Planner {
             (u32::from(deployer == Deployer::Compose), RestoreWhileClosed(closing)),
             (10, Deploy(deployed)),
             (if deployer == Deployer::Helm { 0 } else { 16 }, Update(updated)),
+            (24, tag_change),
             (8, BackUp),
             (3, BackUpCluster),
             (22, Restore { form, age }),
@@ -268,9 +305,31 @@ impl Planner {
         ])
     }
 
+    fn tag_change(&mut self, deployer: Deployer, release: Release) -> Action {
+        // A Compose project's files are on the server.
+        let seat = self.pick(&[(1, Seat::Server), (u32::from(deployer != Deployer::Compose), Seat::Laptop)]);
+        let surprise = self.pick(&[
+            (1, Surprise::OutlastsWait),
+            (2 * u32::from(self.has_page(deployer)), Surprise::AddsLogin),
+            (2, Surprise::MovesData),
+        ]);
+        let reaction = self.pick(&[(2, Reaction::FollowsAdvice), (1, Reaction::Insists)]);
+
+        self.pick(&[
+            (5, Action::RaiseTag(release, seat)),
+            (1, Action::RaiseToSlowMigration(seat)),
+            (4, Action::RaiseToSurprise(surprise, seat)),
+            (2, Action::LowerTag(reaction, seat)),
+        ])
+    }
+
+    /// Where the usual status is a client error, nobody can tell that another one is worse.
+    fn has_page(&self, deployer: Deployer) -> bool {
+        self.layout.fronts[deployer as usize].usual_status() < 400
+    }
+
     fn flaw(&mut self, deployer: Deployer) -> Flaw {
-        // Where the usual status is a client error, nobody can tell that another one is worse.
-        let has_page = u32::from(self.layout.fronts[deployer as usize].usual_status() < 400);
+        let has_page = u32::from(self.has_page(deployer));
         self.pick(&[
             (2, Flaw::Crashes),
             (5, Flaw::ServerError),
@@ -282,10 +341,19 @@ impl Planner {
         ])
     }
 
-    fn fault(&mut self, action: Action) -> Option<Fault> {
+    fn fault(&mut self, deployer: Deployer, action: Action) -> Option<Fault> {
         use Action::*;
 
-        if matches!(action, UndoWhileClosed(_) | RestoreWhileClosed(_)) {
+        // These steps expect one outcome of each command.
+        if matches!(
+            action,
+            UndoWhileClosed(_)
+                | RestoreWhileClosed(_)
+                | RaiseTag(_, Seat::Laptop)
+                | RaiseToSlowMigration(_)
+                | RaiseToSurprise(..)
+                | LowerTag(..)
+        ) {
             return None;
         }
 
@@ -295,13 +363,16 @@ impl Planner {
             delay: Duration::from_millis(self.pick(&[(3, 0), (2, 100), (2, 500), (1, 2000)])),
         };
         let percent_free = self.pick(&[(1, 3), (1, 8)]);
-        let uses_repository =
-            matches!(action, Update(_) | BackUp | BackUpCluster | Restore { .. } | RestoreNamespace);
-        let uses_registry = matches!(action, Update(_) | Deploy(_) | Undo | Restart | Up);
+        let is_raise = matches!(action, RaiseTag(..));
+        // An interrupted Helm leaves its release pending, which is not Isopod's to repair.
+        let takes_signals = !(is_raise && deployer == Deployer::Helm);
+        let uses_repository = is_raise
+            || matches!(action, Update(_) | BackUp | BackUpCluster | Restore { .. } | RestoreNamespace);
+        let uses_registry = is_raise || matches!(action, Update(_) | Deploy(_) | Undo | Restart | Up);
 
         self.pick(&[
             (30, None),
-            (9, Some(Fault::Signal(interruption))),
+            (9 * u32::from(takes_signals), Some(Fault::Signal(interruption))),
             // The manual says that a deletion cannot be undone while the disk is nearly full.
             (u32::from(action != UndoDeletion), Some(Fault::FullDisk { percent_free })),
             (2 * u32::from(uses_repository), Some(Fault::NoRepository)),

@@ -1,7 +1,7 @@
 //! A command of the owner, and what the owner expects of it.
 
 use super::advice::without_sudo;
-use super::plan::Flaw;
+use super::plan::{Flaw, Seat};
 use super::site::Rows;
 
 /// The seconds that a command may wait for an application that should come up, on a busy machine.
@@ -13,6 +13,7 @@ pub const ADVICE_WAIT: u32 = 15;
 
 pub struct Request {
     pub line: String,
+    pub seat: Seat,
     pub rows: AskedRows,
     pub prospect: Prospect,
     /// After a fault, the owner repeats the command unasked, because Isopod cannot know what was intended.
@@ -39,6 +40,7 @@ impl Request {
     pub fn new(line: impl Into<String>) -> Request {
         Request {
             line: line.into(),
+            seat: Seat::Server,
             rows: AskedRows::Present,
             prospect: Prospect::Succeeds,
             is_repeated: false,
@@ -88,5 +90,6 @@ pub fn with_wait(line: &str, seconds: u32, flaw: Option<Flaw>) -> String {
         Some(Flaw::ExitsLater) => " --watch 20s",
         _ => " --watch 1s",
     };
-    format!("{line} --wait-timeout {seconds}s{watch}")
+    let (own, wrapped) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
+    format!("{own} --wait-timeout {seconds}s{watch}{wrapped}")
 }

@@ -6,7 +6,7 @@ use super::copies::{Backup, is_in_trash, rows_below};
 use super::home::{BACKUP_FLAGS, Home, NODES};
 use super::plan::Form;
 use super::request::{AskedRows, Request};
-use super::site::{Rows, rows_in};
+use super::site::{Rows, Settings, rows_in};
 use crate::waiting::until;
 
 impl Home {
@@ -33,17 +33,23 @@ impl Home {
         self.repository.backups(self.deployer.name())
     }
 
-    fn saved_rows(&mut self, backup: &Backup) -> Rows {
+    pub fn saved_rows(&mut self, backup: &Backup) -> Rows {
         rows_in(self.repository.content(backup), self.deployer.name())
     }
 
-    /// Whether the saved database would refuse the site as it is now.
-    fn would_refuse(&mut self, backup: &Backup) -> bool {
-        let settings = self.app().page.settings.clone();
-        let words = self.repository.content(backup).split_whitespace();
-        let schema = words.clone().find_map(|word| word.strip_prefix("schema-")?.parse().ok());
+    /// Whether the saved database would refuse a site with these settings.
+    pub fn would_refuse(&mut self, backup: &Backup, settings: &Settings) -> bool {
+        let content = self.repository.content(backup);
+        number_after("schema-", content) > Some(settings.schema)
+            || content.split_whitespace().all(|word| word != settings.password)
+    }
 
-        schema > Some(settings.schema) || words.into_iter().all(|word| word != settings.password)
+    /// Whether the saved database would refuse the present site, or Isopod would refuse it because a newer release
+    /// has used it.
+    fn is_unfit(&mut self, backup: &Backup) -> bool {
+        let settings = self.app().page.settings.clone();
+        self.would_refuse(backup, &settings)
+            || number_after("release-", self.repository.content(backup)) > Some(settings.release)
     }
 
     /// The flags that name the database's files.
@@ -61,7 +67,7 @@ impl Home {
         let is_latest = age == 0 && !needs_objects;
         let backup = &backups[age.min(backups.len() - 1)];
         let rows = self.saved_rows(backup);
-        let is_risky = self.would_refuse(backup);
+        let is_risky = self.is_unfit(backup);
 
         let which = if is_latest { "latest" } else { &backup.name };
         let restore = format!("isopod backup restore {which} --yes");
@@ -143,10 +149,7 @@ impl Home {
 
         let (mut line, rows) = self.app_mut().way_back.take().expect("rule 3: the restore names no way back");
         if self.new_number().is_multiple_of(2) {
-            // With plain manifests, the database is an application of its own.
-            let name = self.app().name;
-            let application = if self.deployer == Deployer::Kubectl { "db" } else { name };
-            line = format!("isopod undo -n {name} {application}");
+            line = format!("isopod undo -n {} {}", self.app().name, self.deployer.database_application());
         }
         self.perform(Request::new(advice::without_sudo(&line)).asking_for(AskedRows::AtLeast(rows)));
     }
@@ -155,7 +158,7 @@ impl Home {
         let backup = self.backups().remove(0);
         let rows = self.saved_rows(&backup);
         // Nothing runs, so no command could tell the owner that the saved password or schema does not fit.
-        let part = if self.would_refuse(&backup) { " --path rows" } else { "" };
+        let part = if self.is_unfit(&backup) { " --path rows" } else { "" };
         let line = format!("isopod backup restore latest --yes {}{part}", self.volume_flags());
 
         self.perform(Request::new(line).repeated());
@@ -177,7 +180,8 @@ impl Home {
         let backup = self.backups().remove(0);
         let saved = self.saved_rows(&backup);
 
-        self.shell.on_all_machines(&format!("rm -rf /srv/volumes/pvc-*_{name}_data /srv/{name}/data"));
+        self.shell
+            .on_all_machines(&format!("rm -rf /srv/volumes/pvc-[0-9a-f]*_{name}_data /srv/{name}/data"));
         self.shell.must(&format!("kubectl -n {name} delete pods --all"));
         self.check_status(false);
         let lost = self.app().present_rows();
@@ -236,7 +240,14 @@ impl Home {
             let app = &mut self.applications[deployer as usize];
             app.given_up.extend(&rows - &app.present_rows());
             app.way_back = None;
+            // The data from before an update may have been a copy in the trash.
+            app.earlier.take_if(|earlier| earlier.is_saved && earlier.settings.tag != app.page.settings.tag);
         }
         self.perform(Request::new("isopod trash delete --yes").repeated());
     }
+}
+
+/// The number of the first word such as `schema-7`.
+fn number_after(prefix: &str, text: &str) -> Option<u32> {
+    text.split_whitespace().find_map(|word| word.strip_prefix(prefix)?.parse().ok())
 }

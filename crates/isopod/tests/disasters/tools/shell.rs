@@ -14,13 +14,14 @@ use nix::sys::signal::{SigHandler, Signal, kill, killpg, signal};
 use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 
-use super::plan::Interruption;
+use super::plan::{Interruption, Seat};
 use crate::machine::Machine;
 use crate::sandbox::{TEST_TOOLS, path_with};
 
 /// The Compose project's directory. Commands run there once it exists.
 pub const PROJECT: &str = "/srv/blog";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(400);
+const UNDECIDED_STATUS: i32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const PREAMBLE: &str = "#!/bin/bash
 # For root on a throwaway machine at 192.0.2.10. The registry at 192.0.2.1:5000 needs the image busybox:base, which
@@ -39,6 +40,7 @@ pub struct Outcome {
     pub line: String,
     pub printed: String,
     pub has_succeeded: bool,
+    pub is_undecided: bool,
     pub was_interrupted: bool,
 }
 
@@ -81,6 +83,13 @@ impl Shell {
 
     pub fn run(&self, line: &str) -> Outcome {
         self.run_until(line, None, || false)
+    }
+
+    pub fn run_at(&self, seat: Seat, line: &str) -> Outcome {
+        match seat {
+            Seat::Server => self.run(line),
+            Seat::Laptop => Outcome { line: line.to_owned(), ..self.run(&format!("laptop {line}")) },
+        }
     }
 
     /// Runs a command until it ends, by itself or after the interruption.
@@ -140,6 +149,7 @@ impl Shell {
             line: line.to_owned(),
             printed,
             has_succeeded: status.success(),
+            is_undecided: status.code() == Some(UNDECIDED_STATUS),
             was_interrupted: sent.is_some(),
         }
     }

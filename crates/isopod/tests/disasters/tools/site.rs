@@ -37,6 +37,9 @@ pub struct Page {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
+    /// The tag of the site's image, such as `1.7-blog`. Several releases may have had it.
+    pub tag: String,
+    pub database_tag: String,
     pub release: u32,
     pub schema: u32,
     pub title: String,
@@ -150,23 +153,30 @@ impl Site {
         })?;
         self.visit_front_page()?;
 
-        let field = |name: &str| {
-            let mut pairs = text.split_whitespace().filter_map(|word| word.split_once('='));
-            pairs.find(|pair| pair.0 == name).expect(&text).1.to_owned()
-        };
-
         // Otherwise, the verdict would depend on the second in which the judge looks.
-        if field("flaw") == "ExitsLater" {
-            return Err(Failure::Lasting(format!("release {} exits after ten seconds", field("release"))));
+        if field(&text, "flaw") == "ExitsLater" {
+            let release = field(&text, "release");
+            return Err(Failure::Lasting(format!("release {release} exits after ten seconds")));
         }
+        Ok(self.page_in(&text))
+    }
 
+    /// As [`Site::read`], whatever the front page does.
+    pub fn read_database(&self) -> Result<Page, String> {
+        Ok(self.page_in(&self.query("read")?))
+    }
+
+    fn page_in(&self, text: &str) -> Page {
         let settings = Settings {
-            release: field("release").parse().expect(&text),
-            schema: field("schema").parse().expect(&text),
-            title: field("title"),
-            password: field("password"),
+            tag: field(text, "tag"),
+            database_tag: field(text, "database-tag"),
+            release: field(text, "release").parse().expect(text),
+            schema: field(text, "schema").parse().expect(text),
+            title: field(text, "title"),
+            password: field(text, "password"),
         };
-        Ok(Page { settings, instances: ["site", "database"].map(field), rows: rows_in(&text, self.name) })
+        let instances = ["site", "database"].map(|name| field(text, name));
+        Page { settings, instances, rows: rows_in(text, self.name) }
     }
 
     fn visit_front_page(&self) -> Result<(), Failure> {
@@ -225,6 +235,12 @@ impl Site {
             body: body.trim().to_owned(),
         })
     }
+}
+
+/// The value of a word `NAME=VALUE` in a site's answer.
+fn field(text: &str, name: &str) -> String {
+    let mut pairs = text.split_whitespace().filter_map(|word| word.split_once('='));
+    pairs.find(|pair| pair.0 == name).expect(text).1.to_owned()
 }
 
 fn login_header() -> String {

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The query is PASSWORD,SCHEMA,OPERATION,ARGUMENT. A site with a newer schema migrates the data.
+# The query is PASSWORD,SCHEMA,RELEASE,OPERATION,ARGUMENT. A site with a newer schema migrates the data.
 set -e
 printf 'Content-Type: text/plain\r\n\r\n'
 IFS=,
@@ -7,22 +7,32 @@ IFS=,
 set -- $QUERY_STRING
 
 refuse() { echo "refused: $1"; exit; }
-replace() { echo "$2" >"/data/new-$$"; mv "/data/new-$$" "/data/$1"; }
+replace() { echo "$2" >"new-$$"; mv "new-$$" "$1"; }
 
-if [ "$3" = set-password ]; then
-  replace password "${4:-$1}"
+cd "$DIRECTORY" || refuse "the database has no files"
+if [ "$4" = set-password ]; then
+  replace password "${5:-$1}"
   echo ok
   exit
 fi
 
-read -r password </data/password || refuse "the database has no files"
-read -r schema </data/schema
+read -r password <password || refuse "the database has no files"
+read -r schema <schema
+read -r release <release
+if [ "$2" -lt "${schema#schema-}" ]; then
+  timeout 3 wget -q -O /dev/null "http://192.0.2.1:8098/older-site/release-$3-has-met-$schema" || true
+  refuse "the database has the newer $schema"
+fi
+
+[ "$3" -le "${release#release-}" ] || replace release "release-$3"
 [ "$1" = "$password" ] || refuse "password authentication failed"
-[ "$2" -ge "${schema#schema-}" ] || refuse "the database has the newer $schema"
 [ "schema-$2" = "$schema" ] || replace schema "schema-$2"
 
-case $3 in
-  write) echo "$4" >>/data/rows ;;
-  read) cat /data/rows ;;
+case $DIRECTORY,$4 in
+  /data,write) echo "$5" >>rows ;;
+  # Outside the volume, a row would be lost through no fault of Isopod's.
+  *,write) refuse "the database is not set up" ;;
+  *,read) cat rows ;;
+  *,migrate) echo table >>tables ;;
 esac
-echo "database=$INSTANCE ok"
+echo "database=$INSTANCE database-tag=$TAG ok"

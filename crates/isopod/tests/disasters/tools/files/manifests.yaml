@@ -40,7 +40,7 @@ spec:
       volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
       containers:
       - name: db
-        image: registry.test/busybox:base
+        image: "registry.test/busybox:{{.Values.databaseTag}}"
         command: [/start, database]
         env: [{name: PORT, value: "5432"}]
         envFrom: [{secretRef: {name: db}}]
@@ -60,7 +60,7 @@ spec:
       automountServiceAccountToken: false
       containers:
       - name: web
-        image: "registry.test/busybox:{{.Release.Name}}@{{.Values.digest}}"
+        image: "registry.test/busybox:{{.Values.tag}}@{{.Values.digest}}"
         command: [/start, site]
         env: [{name: PORT, value: "8080"}, {name: DB_HOST, value: db}, {name: TITLE, value: "{{.Values.title}}"}]
         envFrom: [{secretRef: {name: db}}]

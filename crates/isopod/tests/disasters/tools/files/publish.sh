@@ -1,5 +1,5 @@
 #!/bin/sh
-# publish TAG RELEASE SCHEMA FLAW FRONT
+# publish TAG RELEASE NAME=VALUE...
 # Publishes the image busybox:base with these variables, and writes its digest to ~/release-RELEASE.
 set -e
 cd
@@ -12,9 +12,12 @@ if [ ! -e base-config ]; then
   curl -fsS "$url/blobs/$(sed -E 's/.*"config":[^}]*(sha256:[0-9a-f]*).*/\1/' base-manifest)" >base-config
 fi
 
-sed "s/\"Env\":\[/&\"RELEASE=$2\",\"SCHEMA=$3\",\"FLAW=$4\",\"FRONT=$5\",/" base-config >config
+tag=$1 release=$2
+shift 2
+variables=$(printf '"%s",' "TAG=$tag" "RELEASE=$release" "$@")
+sed "s|\"Env\":\[|&$variables|" base-config >config
 sed -E "s/$(digest base-config)/$(digest config)/; s/(\"config\":[^}]*\"size\":)[0-9]*/\1$(wc -c <config)/" base-manifest >manifest
 
 upload=$(curl -fsS -i -X POST $url/blobs/uploads/ | tr -d '\r' | sed -n 's/^Location: //p')
-curl -fsS -T config "$upload&digest=$(digest config)" --next -fsS -H "Content-Type: $kind" -T manifest "$url/manifests/$1"
-digest manifest >"release-$2"
+curl -fsS -T config "$upload&digest=$(digest config)" --next -fsS -H "Content-Type: $kind" -T manifest "$url/manifests/$tag"
+digest manifest >"release-$release"

@@ -5,16 +5,18 @@ respond() {
   printf 'HTTP/1.0 %s -\r\n' "$1"
   [ -z "$2" ] || printf '%s\r\n' "$2"
   printf 'Content-Type: text/plain\r\n\r\n'
-  echo "site=$INSTANCE release=$RELEASE schema=$SCHEMA flaw=$FLAW title=$TITLE password=$DB_PASSWORD $answer"
+  echo "site=$INSTANCE tag=$TAG release=$RELEASE schema=$SCHEMA flaw=$FLAW title=$TITLE password=$DB_PASSWORD $answer"
   exit
 }
+
+[ ! -e /is-migrating ] || respond 503 'Retry-After: 5'
 
 case $FRONT,$REQUEST_URI in
   Redirect,/) respond 302 'Location: /start/' ;;
   Redirect,/start/) respond 302 "Location: ${HTTP_X_FORWARDED_PROTO:-http}://$HTTP_HOST/dashboard/" ;;
 esac
 
-answer=$(timeout 12 wget -q -O - "http://$DB_HOST:5432/?$DB_PASSWORD,$SCHEMA,$QUERY_STRING" 2>&1)
+answer=$(timeout 12 wget -q -O - "http://$DB_HOST:5432/?$DB_PASSWORD,$SCHEMA,$RELEASE,$QUERY_STRING" 2>&1)
 if [ "${answer%ok}" = "$answer" ]; then
   echo "error: $answer" >&2
   [ -n "$QUERY_STRING" ] || respond 500
