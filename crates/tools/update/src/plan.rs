@@ -219,7 +219,7 @@ impl Plan {
             self.backups = Some(backups);
         } else if !data.is_empty() {
             self.warnings.push(
-                "the data cannot return, because no backup is made. If the new version changes it, the old one may not read it".into(),
+                "the data cannot return, because no backup is made. So the old images return only with --keep-data, once a new one has started".into(),
             );
         }
     }
