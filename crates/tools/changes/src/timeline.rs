@@ -161,12 +161,24 @@ pub fn goal<'a>(
 
     match change.or(deleted) {
         Some(entry) if entry.client == UNDO_MANAGER => Ok(Goal::AlreadyUndone),
-        Some(entry) => Ok(Goal::Before(entry)),
+        Some(entry) => Ok(Goal::Before(first_of_command(entries, entry))),
         None => Err(Error::Refused(format!(
             "the history has no deletion of {what}, and no change of it by a user. `isopod history` shows what it has, \
              and --to TIME returns to a state in it"
         ))),
     }
+}
+
+/// Returns the first of the changes that one stamped command has made in a row to the object of `last`. An update writes
+/// a workload several times, as when it stops the workload, gives it an image and starts it.
+fn first_of_command<'a>(entries: &'a [Entry], last: &'a Entry) -> &'a Entry {
+    let earlier = entries
+        .iter()
+        .rev()
+        .filter(|entry| entry.uid == last.uid && entry.revision <= last.revision && is_users_change(entry));
+    let is_of_command =
+        |entry: &&Entry| last.stamp.is_some() && entry.stamp == last.stamp && entry.user == last.user;
+    earlier.take_while(is_of_command).last().filter(|_| is_users_change(last)).unwrap_or(last)
 }
 
 /// Returns the state in which a deleted object is recreated: normally its state before `first`, the earliest of its
@@ -325,6 +337,16 @@ mod tests {
         assert_eq!(of(4, Some(0)), None);
         assert_eq!(of(4, Some(1)), Some(Goal::Before(&entries[1])));
         assert_eq!(of(4, Some(5)), Some(Goal::Unchanged));
+    }
+
+    #[test]
+    fn all_writes_of_one_update_to_an_object_are_undone_together() {
+        let live = object("apps/v1 Deployment web", json!({}));
+        let stamp = Some(history::Stamp { id: "change-1".into(), undoes_since: None });
+        let stamped = |second| Entry { stamp: stamp.clone(), ..entry(second, Action::Changed, &live) };
+        let entries = [entry(1, Action::Changed, &live), stamped(2), stamped(3)];
+
+        assert_eq!(goal("web", &entries, Some(&live), None).unwrap(), Goal::Before(&entries[1]));
     }
 
     #[test]

@@ -8,9 +8,10 @@ use application::restart::Restart;
 use application::versions::read_labels;
 use application::{Application, Readiness};
 use backup::Members;
+use changes::downgrade;
 use clap::builder::Resettable;
 use client::JsonApi;
-use journal::updates::UpdateSummary;
+use journal::updates::{ImageChange, UpdateSummary};
 use journal::{Entry, Journal};
 use recovery::connection::Connection;
 use terminal::{Consent, Output, Undecided, command};
@@ -19,12 +20,12 @@ use crate::check::{Extent, Findings};
 use crate::entry::{Interrupted, ONLY_ADMINISTRATORS, UpdateEntry};
 use crate::execute::{Finished, Update};
 use crate::plan::{Choice, Plan};
-use crate::record::{Phase, Record};
+use crate::record::{Change, Phase, Record};
 use crate::registry::Answers;
 use crate::survey::Survey;
 use crate::watch::Patience;
 use crate::wrapped::{self, Work};
-use crate::{Config, UserLogins, helm, listing, notices, saving, tag_advice, workloads};
+use crate::{Config, UserLogins, deployer, helm, listing, notices, saving, tag_advice, workloads};
 
 // The arguments of `isopod update`. Clap would take a doc comment for the command's own.
 #[derive(Debug, clap::Args)]
@@ -380,6 +381,14 @@ impl Arguments {
             None => self.plan_images(context, survey, application).await,
         };
         if !plan.acts() {
+            return Ok(plan);
+        }
+
+        let planned: Vec<ImageChange> = plan.changes.iter().map(Change::summary).collect();
+        if !self.keep_data
+            && let Some(found) = downgrade::find(context.api.kube(), application, &planned).await?
+        {
+            plan.refuse(format!("nothing was changed: {}", deployer::refusal(&found, "add --keep-data")));
             return Ok(plan);
         }
 

@@ -53,11 +53,15 @@ pub struct Switch {
 impl Switch {
     /// Plans to save the data of the application `name` before its images change. `None` if it has no data, or with
     /// `--no-backup`. Fails if the data cannot be saved, or if one of the images is older than the data.
+    ///
+    /// `absent_workloads` are those that the deployer is about to create. Without them, the files that a stopped project
+    /// only reads would count as its data.
     pub async fn plan(
         config: Config,
         namespace: &str,
         name: &str,
         changes: &[ImageChange],
+        absent_workloads: &[serde_json::Value],
         risks: Risks,
     ) -> Result<Option<Switch>> {
         let api = JsonApi::new(recovery::stamp::client(client::connect(config.kube.clone())?));
@@ -68,6 +72,10 @@ impl Switch {
             }
             Err(error) => return Err(error),
         };
+        let mut objects = survey.objects;
+        absent_workloads.iter().for_each(|workload| objects.add(workload));
+        let survey = Survey::new(objects);
+
         let mut named = survey.listing.named(name).into_iter();
         let Some(application) = named.find(|own| own.namespace == namespace) else { return Ok(None) };
 

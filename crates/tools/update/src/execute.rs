@@ -202,7 +202,7 @@ impl Update<'_> {
             match Box::pin(self.run_wrapped(check, record)).await? {
                 Ran::Succeeded => {}
                 Ran::Failed(failure) => {
-                    print_line!("{failure}, so the update is undone");
+                    print_line!("The update has failed: {failure}");
                     reasons.push(failure);
                     has_command_failed = true;
                 }

@@ -200,6 +200,10 @@ impl Plan {
         Plan { labels, ..self }
     }
 
+    pub fn refuse(&mut self, message: String) {
+        self.refusal = Some(message);
+    }
+
     /// Adds a `note:` line to the printed plan.
     pub fn note(&mut self, note: String) {
         self.notes.push(note);

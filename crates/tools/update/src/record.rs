@@ -131,6 +131,12 @@ impl From<&ImageChange> for Change {
 }
 
 impl Change {
+    /// The part of the change that the journal keeps once the update has ended.
+    pub fn summary(&self) -> ImageChange {
+        let Change { kind, name, container, old, new, .. } = self.clone();
+        ImageChange { kind, name, container, old, new }
+    }
+
     pub fn is_of(&self, workload: &application::Workload) -> bool {
         workload.object.kind == self.kind && workload.object.name == self.name
     }
@@ -175,19 +181,11 @@ impl Record {
     /// Returns the summary that replaces this record in the journal once the update has ended. `outcome` is `None` if
     /// the update has changed nothing.
     pub fn summary(&self, outcome: Option<UpdateOutcome>) -> UpdateSummary {
-        let changes = self.changes.iter().filter(|change| !change.is_internal()).cloned();
+        let changes = self.changes.iter().filter(|change| !change.is_internal());
         UpdateSummary {
             namespace: self.namespace.clone(),
             application: self.application.clone(),
-            changes: changes
-                .map(|Change { kind, name, container, old, new, .. }| ImageChange {
-                    kind,
-                    name,
-                    container,
-                    old,
-                    new,
-                })
-                .collect(),
+            changes: changes.map(Change::summary).collect(),
             outcome,
             wrapped_run: self.wrapped_run,
         }

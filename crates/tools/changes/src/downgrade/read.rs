@@ -89,8 +89,14 @@ impl Usage {
             places: Vec::new(),
             saved: SavedData::of(journal, application),
         };
-        let earlier_runs = runs_in_journal(journal, application, records.begins);
+        let mut earlier_runs = runs_in_journal(journal, application, records.begins);
         usage.runs.extend(earlier_runs.iter().cloned());
+
+        // Only the caller knows the last image of a service that was renamed, or has been down for long.
+        let unknown = planned.iter().filter(|change| usage.runs_of(change).next().is_none());
+        let assumed: Vec<Run> = unknown.filter_map(assumed_run).collect();
+        usage.runs.extend(assumed.iter().cloned());
+        earlier_runs.extend(assumed);
 
         // Most plans install a new image, and need neither the databases nor the pods.
         if !planned.iter().any(|change| usage.runs_of(change).any(|run| usage.is_older(change, &run.image))) {
@@ -105,6 +111,13 @@ impl Usage {
             templates.iter().flat_map(|template| pods.runs_of(template)).chain(earlier_runs).collect();
         Ok(usage)
     }
+}
+
+/// The run of the change's old image at an unknown time. `None` if the change has no old image.
+fn assumed_run(change: &ImageChange) -> Option<Run> {
+    let ImageChange { name, container, old, .. } = change.clone();
+    let run = Run { workload: name, container, image: old, period: Timestamp::MIN..Timestamp::MAX };
+    Some(run).filter(|run| !run.image.is_empty())
 }
 
 /// Reads history entries. A history that is turned off, or closed to the user, has none and begins now.

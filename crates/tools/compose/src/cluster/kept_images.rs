@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use application::Workload;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
 use image_name::ImageName;
+use image_name::ImageName;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
 
@@ -66,6 +67,18 @@ impl CurrentImages {
     /// The image of the service whose workload has this name.
     pub fn of(&self, workload: &str) -> Option<&str> {
         Some(&self.0.get(workload)?.image)
+    }
+
+    /// The workload of a service that has another image from the repository of `image`. `None` if a service has `image`.
+    pub fn with_other_version_of(&self, image: &str) -> Option<&str> {
+        let name = ImageName::new(image);
+        let mut related = self
+            .0
+            .iter()
+            .filter(|(_, current)| ImageName::new(&current.image).repository() == name.repository());
+
+        let is_in_use = related.clone().any(|(_, current)| current.image == image);
+        related.next().filter(|_| !is_in_use).map(|(workload, _)| workload.as_str())
     }
 
     /// The names under which the services have their images.

@@ -1,10 +1,10 @@
 //! `run`: adds a changed copy of a service to the project, and brings that up with its dependencies.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use application::advice;
 use application::check::Promise;
 use serde_json::json;
-use terminal::{Consent, command};
+use terminal::Consent;
 use update::Risks;
 
 use super::Patience;
@@ -132,14 +132,17 @@ impl Run {
         let switch = prepared.plan_switch(machine, &up.new_images, self.risks).await?;
 
         // A later `up` would save data that the container has migrated already.
-        let own_change = prepared.change_by_one_off(&name, service);
-        ensure!(
-            prepared.plan_switch(machine, own_change.as_slice(), self.risks).await?.is_none(),
-            "nothing was run, because the container would use the data with another image than the service {service} \
-             has. To save the data and give the service that image first, run: {}\n\
-             To run the container without saving the data, add --no-backup",
-            advice::isopod(command!("compose up --no-start", service))
-        );
+        if let Some(change) = prepared.change_by_one_off(&name, service)
+            && prepared.plan_switch(machine, std::slice::from_ref(&change), self.risks).await?.is_some()
+        {
+            bail!(
+                "nothing was run, because the container would use the data with another image than {} has. To save the \
+                 data and give the services their new images first, run: {}\n\
+                 To run the container without saving the data, add --no-backup",
+                change.name,
+                advice::isopod("compose up --no-start")
+            );
+        }
 
         // The container may be the very migration that a failing service needs, so it runs in any case.
         let starting = prepared

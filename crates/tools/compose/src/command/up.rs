@@ -8,6 +8,7 @@ use application::Workload;
 use application::check::{Check, Promise};
 use futures::future::BoxFuture;
 use journal::updates::ImageChange;
+use serde_json::{Value, json};
 use terminal::{Consent, Steps, WithoutTerminal, print_line, printable};
 use update::{Risks, Switch};
 
@@ -26,7 +27,7 @@ use crate::convert::convert;
 use crate::file::Project;
 use crate::images::{self, Refresh};
 use crate::machine::{Machine, Runtime};
-use crate::model::{Facts, Finding, Plan, Settings};
+use crate::model::{Facts, Finding, Plan, Settings, Unit};
 use crate::names::object_name;
 use crate::node_images::Images;
 use crate::object::{Meta, image_in, service_of};
@@ -251,15 +252,25 @@ impl<R> Prepared<R> {
             return Ok(None);
         }
 
+        let live = self.namespace.workloads().await?;
+        let is_absent = |unit: &&Unit| live.iter().all(|workload| workload.name() != unit.workload.name());
+        let absent: Vec<Value> =
+            self.plan.units.iter().filter(is_absent).map(|unit| json!(unit.manifest)).collect();
+
         let name = &self.namespace.name;
-        Switch::plan(machine.update_config().await?, name, name, new_images, risks).await
+        Switch::plan(machine.update_config().await?, name, name, new_images, &absent, risks).await
     }
 
     /// Returns the change of image that the container `one_off` would make, compared with the `service` that it copies.
+    /// If that service has no image yet, as a migration in a profile, a service with the same program stands in for it.
     pub fn change_by_one_off(&self, one_off: &str, service: &str) -> Option<ImageChange> {
         let unit = self.plan.units.iter().find(|unit| unit.service == one_off)?;
-        let name = object_name(service);
-        let (old, new) = (self.current_images.of(&name)?, image_in(&unit.workload.template.spec));
+        let (own, new) = (object_name(service), image_in(&unit.workload.template.spec));
+        let name = match self.current_images.of(&own) {
+            Some(_) => own,
+            None => self.current_images.with_other_version_of(new)?.to_owned(),
+        };
+        let old = self.current_images.of(&name)?;
 
         (old != new).then(|| ImageChange {
             container: name.clone(),
@@ -563,8 +574,6 @@ impl Request<'_> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::testing::project;
 

@@ -137,9 +137,15 @@ impl Update<'_> {
     ) -> Result<Ran> {
         loop {
             let has_ended = running.has_ended()?;
+
             // A failed look must not end the update, which would kill its command.
-            if let Ok(survey) = self.survey(record).await {
-                record.has_new_program |= !one_off_workloads(&survey).is_subset(one_offs);
+            if let Ok(survey) = self.survey(record).await
+                && note_changes(record, &survey, one_offs)
+                && let Some(refusal) = self.refuse_downgrade(record).await?
+            {
+                running.kill().await?;
+                self.end_run(record).await?;
+                return Ok(Ran::Failed(refusal));
             }
             if has_ended {
                 break;
@@ -154,17 +160,11 @@ impl Update<'_> {
     }
 
     async fn start_while_stopped(&self, check: &Check, record: &mut Record, work: &Work) -> Result<Started> {
-        let survey = self.survey(record).await?;
-        let application =
-            backup::find_application(&survey.listing, Some(&record.namespace), &record.application)?;
+        let one_offs = one_off_workloads(&self.survey(record).await?);
         let mut running = self.start(check, record, work).await?;
-        self.await_new_images(record, &one_off_workloads(&survey), &mut running).await?;
+        self.await_new_images(record, &one_offs, &mut running).await?;
 
-        // The pods of a tag that may have moved have the same name for their old and their new image.
-        let mut switched = record.clone();
-        switched.changes.retain(|change| change.new != change.written);
-
-        if let Some(refusal) = self.refuse_downgrade(application, &switched).await? {
+        if let Some(refusal) = self.refuse_downgrade(record).await? {
             running.kill().await?;
             self.end_run(record).await?;
             record.phase = Phase::ReturningImages;
@@ -173,7 +173,7 @@ impl Update<'_> {
             return Ok(Started::Refused(refusal));
         }
 
-        workloads::end_pods(self.api, &switched, Ending::Old).await?;
+        workloads::end_pods(self.api, &with_renamed_images(record), Ending::Old).await?;
         Ok(Started::Running(running))
     }
 
@@ -199,17 +199,13 @@ impl Update<'_> {
     ) -> Result<()> {
         let began = Instant::now();
         let mut last_change: Option<Instant> = None;
-        let mut known = images::changed(&record.images_before, &record.images_before);
 
         loop {
             let has_ended = running.has_ended()?;
-            let survey = self.survey(record).await?;
-            record.changes = images::changed(&record.images_before, &present_images(&survey, record));
-            if record.changes != known {
-                (known, last_change) = (record.changes.clone(), Some(Instant::now()));
+            if note_changes(record, &self.survey(record).await?, one_offs) {
+                last_change = Some(Instant::now());
             }
 
-            record.has_new_program |= !one_off_workloads(&survey).is_subset(one_offs);
             let has_switched = last_change.is_some_and(|last| last.elapsed() >= NEXT_IMAGE_WITHIN);
             if has_ended || has_switched || record.has_new_program {
                 return Ok(());
@@ -223,14 +219,15 @@ impl Update<'_> {
     }
 
     /// Returns the message that refuses the changes of `record`, if one of them is to an image that is older than the
-    /// data. `application` is as it was before them.
-    async fn refuse_downgrade(&self, application: &Application, record: &Record) -> Result<Option<String>> {
+    /// data.
+    async fn refuse_downgrade(&self, record: &Record) -> Result<Option<String>> {
         if self.keeps_data {
             return Ok(None);
         }
 
-        let planned = record.summary(None).changes;
-        let downgrade = changes::downgrade::find(self.api.kube(), application, &planned).await?;
+        let planned = with_renamed_images(record).summary(None).changes;
+        let downgrade =
+            changes::downgrade::find(self.api.kube(), &self.application(record).await?, &planned).await?;
         let repeat = advice::isopod(command!("update --keep-data -n", record.namespace, record.application));
         Ok(downgrade.map(|found| crate::deployer::refusal(&found, &format!("run: {repeat} -- COMMAND"))))
     }
@@ -276,6 +273,25 @@ impl Update<'_> {
 enum Started {
     Running(Running),
     Refused(String),
+}
+
+/// Records in `record` what the running command has done so far, and returns whether it has changed an image since the
+/// last call. `one_offs` are the namespace's Jobs and pods from before the command.
+fn note_changes(record: &mut Record, survey: &Survey, one_offs: &BTreeSet<String>) -> bool {
+    let earlier = with_renamed_images(record).changes;
+    record.changes = images::changed(&record.images_before, &present_images(survey, record));
+
+    // An image that is gone again has used the data too, as when Helm rolls a failed release back.
+    let is_image_gone = earlier.iter().any(|change| !record.changes.contains(change));
+    record.has_new_program |= is_image_gone || !one_off_workloads(survey).is_subset(one_offs);
+    with_renamed_images(record).changes != earlier
+}
+
+/// Returns `record` without the changes of tags that may have moved, whose old and new images have the same name.
+fn with_renamed_images(record: &Record) -> Record {
+    let mut renamed = record.clone();
+    renamed.changes.retain(|change| change.new != change.written);
+    renamed
 }
 
 fn present_images(survey: &Survey, record: &Record) -> Vec<Change> {

@@ -25,17 +25,22 @@ fn copies(records: &Records) -> io::Result<Vec<Replaced>> {
 }
 
 /// Fails unless `bytes` fit into the `room` for the new copy `draft`. Erases the earlier copies of its place that exceed
-/// [`COPIES_MAX`], and further ones if only that lets the new copy fit.
+/// [`COPIES_MAX`], and further ones if only that lets the new copy fit. The first copy of the last day stays, because the
+/// later ones may all be of attempts to repair a release that has migrated the data.
 pub(super) fn make_room(node: &dyn Node, draft: &Replaced, room: &Room, bytes: u64) -> io::Result<()> {
     let mut earlier = copies(&Records::of(node))?;
     earlier.retain(|copy| copy.site.key() == draft.site.key());
+
+    let first_of_day = earlier.iter().position(|copy| age_of(copy) < KEPT_AT_LEAST);
+    let kept = first_of_day.map(|position| earlier.remove(position));
+    let erasable_max = COPIES_MAX - usize::from(kept.is_some());
 
     // Copies with reflinks need no room, and erasing them may free none.
     let erasable = if bytes == 0 { 0 } else { earlier.iter().map(|copy| copy.bytes).sum() };
     room.require_after_freeing(bytes, erasable)?;
 
     for (position, copy) in earlier.iter().enumerate() {
-        if earlier.len() - position >= COPIES_MAX || room.require(bytes).is_err() {
+        if earlier.len() - position >= erasable_max || room.require(bytes).is_err() {
             erase(node, &copy.name)?;
         }
     }
@@ -58,7 +63,7 @@ pub fn clean_up(node: &dyn Node) -> io::Result<bool> {
 }
 
 fn erase_if_due(node: &dyn Node, mut copy: Replaced) -> io::Result<()> {
-    let age = Duration::from_millis(now().saturating_sub(copy.began).try_into().unwrap_or(0));
+    let age = age_of(&copy);
     let is_half_erased = !copy.is_exact;
     if age < KEPT_AT_LEAST && !is_half_erased {
         return Ok(());
@@ -82,6 +87,10 @@ fn erase_if_due(node: &dyn Node, mut copy: Replaced) -> io::Result<()> {
         );
     }
     Ok(())
+}
+
+fn age_of(copy: &Replaced) -> Duration {
+    Duration::from_millis(now().saturating_sub(copy.began).try_into().unwrap_or(0))
 }
 
 fn is_disk_low(node: &dyn Node, copy: &Replaced) -> io::Result<bool> {
