@@ -141,9 +141,13 @@ impl Item {
 
     /// Whether an undo without `--change` skips this change when it looks for the last one. It skips a removal that the
     /// next command has reversed, such as a Compose `down` before an `up`, and that next command only if the two
-    /// together have changed nothing. It also skips a restore that was one step of a command which the journal lacks.
+    /// together have changed nothing. It also skips a restore that was one step of a command which the journal lacks,
+    /// and an update whose wrapped command has written nothing.
     pub fn is_passed_over(&self) -> bool {
         match &self.entry {
+            Some(entry) if self.update().is_some_and(|update| update.wrapped_run.is_some()) => {
+                self.writes.is_empty() && entry.is_finished()
+            }
             Some(entry) => {
                 entry.own_step().is_some_and(|step| !step.is_reversible())
                     && self.change.kind == ChangeKind::Restore

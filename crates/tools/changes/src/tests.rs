@@ -359,6 +359,12 @@ fn an_update_owns_the_unstamped_writes_of_its_wrapped_command_and_no_later_ones(
     let [_, update, edit] = &changes[..] else { panic!("{changes:?}") };
     assert_eq!((&*update.id, update.revisions.len()), ("wrapped", 2));
     assert_eq!((edit.kind, edit.revisions.len()), (ChangeKind::Objects, 1));
+
+    project.entry("idle", held_update("shop"), |_| {});
+    let end = last_revision(&project.stage);
+    project.records[1].update.as_mut().unwrap()["wrappedRun"] =
+        serde_json::json!({"after": end, "until": end});
+    assert!(project.stamped_changes().is_last(&edit.id), "an update without writes hides no change");
 }
 
 #[test]

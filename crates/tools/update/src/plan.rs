@@ -222,6 +222,7 @@ impl Plan {
             self.data = data;
             self.backups = Some(backups);
         } else if !data.is_empty() {
+            self.backups = Some(backups);
             self.warnings.push(
                 "the data cannot return, because no backup is made. So the old images return only with --keep-data, once a new one has started".into(),
             );
@@ -355,7 +356,10 @@ impl Plan {
         }
         steps.extend(self.wrapped_step.clone());
         steps.push("Start the new images, and watch that the application answers.".into());
-        steps.push(format!("If it does not, restore the old images{data}."));
+        steps.push(match self.backups {
+            Some(Backups::Declined) => "If it does not, restore the old images only with --keep-data.".into(),
+            _ => format!("If it does not, restore the old images{data}."),
+        });
         steps
     }
 }

@@ -168,9 +168,10 @@ fn a_place_keeps_three_copies_for_thirty_days_unless_its_disk_is_nearly_full() {
     let mut node = TestNode::with("echo a >a");
     let copies: Vec<Replaced> = (0..4).map(|_| node.save(&volume(), &[], "").unwrap()).collect();
     let names = |copies: &[Replaced]| copies.iter().map(|copy| copy.name.clone()).collect::<Vec<_>>();
-    assert_eq!(names(&node.kept()), names(&copies[1..]));
+    let first_and_last_two = [names(&copies[..1]), names(&copies[2..])].concat();
+    assert_eq!(names(&node.kept()), first_and_last_two, "the first copy of the day outlasts later attempts");
 
-    node.age(&copies[1], 30);
+    node.age(&copies[0], 30);
     node.age(&copies[2], 29);
     assert!(update_copy::clean_up(&node).unwrap());
     assert_eq!(names(&node.kept()), names(&copies[2..]));

@@ -9,7 +9,6 @@ use anyhow::{Context, Result};
 use application::Workload;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
 use image_name::ImageName;
-use image_name::ImageName;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
 

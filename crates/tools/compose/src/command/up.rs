@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use application::Workload;
 use application::check::{Check, Promise};
 use futures::future::BoxFuture;
+use history::ChangeKind;
 use journal::updates::ImageChange;
 use serde_json::{Value, json};
 use terminal::{Consent, Steps, WithoutTerminal, print_line, printable};
@@ -223,7 +224,12 @@ impl<R> Prepared<R> {
             let revision = *first_write?.get()?;
             let changes = changes::of(kube, project).await.ok()?;
             let own = changes.into_iter().find(|change| change.revisions.contains(&revision))?;
-            Some(format!("To undo this up, which {}, run: {}", printable(&own.summary), own.undo_command?))
+            let verb = if own.kind == ChangeKind::Update { "is an " } else { "" };
+            Some(format!(
+                "To undo this up, which {verb}{}, run: {}",
+                printable(&own.summary),
+                own.undo_command?
+            ))
         })
     }
 

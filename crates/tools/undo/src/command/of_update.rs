@@ -21,10 +21,17 @@ pub async fn revert_writes(
     id: String,
 ) -> Result<()> {
     let changes = changes::of(kube.clone(), application.clone()).await?;
-    let own = changes.iter().filter(|change| change.id == id);
-    let Some(&revision) = own.flat_map(|change| &change.revisions).min() else { return Ok(()) };
+    let Some(change) = changes.into_iter().find(|change| change.id == id) else { return Ok(()) };
+    let Some(&revision) = change.revisions.iter().min() else { return Ok(()) };
 
-    let reversal = Reversal { id, revision, may_overwrite_undo: true, ..Reversal::default() };
+    let reversal = Reversal {
+        id,
+        kind: change.kind,
+        began: change.time,
+        revision,
+        only: None,
+        may_overwrite_undo: true,
+    };
     let target = Target { reversal: Some(reversal), ..Target::application(application) };
     let api = JsonApi::new(kube.clone());
     let mut plan = plan_when_settled(kube, &api, &target).await?;
