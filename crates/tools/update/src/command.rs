@@ -295,7 +295,11 @@ impl Arguments {
             None => {
                 let mut record = Record::new(application, plan.changes, plan.data);
                 if work.is_some() {
-                    let answers = context.check(&survey, &[application], Extent::Digests).await.answers;
+                    let answers = if wrapped::images::needs_registry(application) {
+                        context.check(&survey, &[application], Extent::Digests).await.answers
+                    } else {
+                        Answers::new()
+                    };
                     record.images_before = wrapped::images::before_command(&survey, application, &answers);
                     record.is_delegated = true;
                 }

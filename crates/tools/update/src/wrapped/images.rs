@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use application::image_names::{digest_in, pinned};
-use application::{Application, Workload};
+use application::{Application, ContainerImage, Workload};
 
 use crate::record::Change;
 use crate::registry::Answers;
@@ -37,9 +37,7 @@ pub fn before_command(survey: &Survey, application: &Application, answers: &Answ
     let mut changes = present(survey, application);
     for image in survey.images_of(application) {
         let container = image.container;
-        let may_move = pull_policy(image.workload, &container.container) == "Always"
-            && digest_in(&container.image).is_none()
-            && image.state(answers) != State::Current;
+        let may_move = pulls_tag(image.workload, container) && image.state(answers) != State::Current;
 
         let is_own =
             |change: &&mut Change| change.is_of(image.workload) && change.container == container.container;
@@ -50,6 +48,17 @@ pub fn before_command(survey: &Survey, application: &Application, answers: &Answ
         }
     }
     changes
+}
+
+/// Whether [`before_command`] needs the registry's answers. A registry that is out of reach would delay the update.
+pub fn needs_registry(application: &Application) -> bool {
+    let mut workloads = application.workloads.iter();
+    workloads.any(|workload| workload.images.iter().any(|container| pulls_tag(workload, container)))
+}
+
+/// Whether the container pulls a tag at every start.
+fn pulls_tag(workload: &Workload, container: &ContainerImage) -> bool {
+    pull_policy(workload, &container.container) == "Always" && digest_in(&container.image).is_none()
 }
 
 /// Returns the containers of `before` that have another image `now`, or whose tag may have moved.
@@ -98,6 +107,7 @@ mod tests {
 
             let found: Vec<_> = changes.iter().map(|change| (&*change.old, &*change.new)).collect();
             assert_eq!(found, Vec::from_iter(expected), "{case}");
+            assert_eq!(needs_registry(&earlier.listing.applications[0]), policy == "Always", "{case}");
         }
     }
 }
