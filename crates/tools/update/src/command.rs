@@ -390,7 +390,7 @@ impl Arguments {
 
         let planned: Vec<ImageChange> = plan.changes.iter().map(Change::summary).collect();
         if !self.keep_data
-            && let Some(found) = downgrade::find(context.api.kube(), application, &planned).await?
+            && let Some(found) = downgrade::find(context.api.kube(), application, &planned, None).await?
         {
             plan.refuse(format!("nothing was changed: {}", deployer::refusal(&found, "add --keep-data")));
             return Ok(plan);

@@ -84,7 +84,7 @@ impl Switch {
             return Ok(None);
         }
         if !risks.keep_data
-            && let Some(found) = downgrade::find(api.kube(), application, changes).await?
+            && let Some(found) = downgrade::find(api.kube(), application, changes, None).await?
         {
             bail!("nothing was changed: {}", refusal(&found, "add --keep-data"));
         }

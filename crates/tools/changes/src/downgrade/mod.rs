@@ -30,15 +30,22 @@ pub use self::saved::{SavedData, saved_at};
 
 /// Finds a `planned` image that is older than an image which has used the application's present data. The application's
 /// data includes that of its databases. `None` if it has no data.
+///
+/// If the workloads have the `planned` images already, `set_by` is the ID of the journal's entry that has set them.
 pub async fn find(
     kube: &kube::Client,
     application: &Application,
     planned: &[ImageChange],
+    set_by: Option<&str>,
 ) -> anyhow::Result<Option<Downgrade>> {
     let journal = crate::read_journal(&JsonApi::new(kube.clone())).await?;
     let usage = Usage::read(kube, &journal, application, planned).await?;
 
-    let Some(downgrade) = usage.downgrade(planned) else { return Ok(None) };
+    let found = match set_by.and_then(|id| journal.entry(id)) {
+        Some(entry) => usage.downgrade_set_after(planned, entry.began),
+        None => usage.downgrade(planned),
+    };
+    let Some(downgrade) = found else { return Ok(None) };
     let undo_command = usage.undo_command(application, planned);
     Ok(Some(Downgrade { undo_command, ..downgrade }))
 }
@@ -108,6 +115,12 @@ impl Usage {
     /// Finds a `planned` image that is older than one which has used the present data.
     pub fn downgrade(&self, planned: &[ImageChange]) -> Option<Downgrade> {
         self.downgrade_at(planned, Timestamp::MAX)
+    }
+
+    /// As [`Usage::downgrade`], for images that were set after `time`. Their pods may have started since, while their
+    /// database was stopped, which must not count as the user's choice of these images for this data.
+    fn downgrade_set_after(&self, planned: &[ImageChange], time: Timestamp) -> Option<Downgrade> {
+        self.downgrade_at(planned, time).or_else(|| self.downgrade(planned))
     }
 
     /// Finds a `planned` image that is older than one which had used the data as it was at `time`. Of several such newer

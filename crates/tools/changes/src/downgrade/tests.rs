@@ -73,6 +73,14 @@ fn an_image_is_refused_only_on_data_that_a_newer_one_has_used() {
 }
 
 #[test]
+fn an_older_image_is_not_excused_by_its_start_during_the_change_that_sets_it() {
+    let usage = usage("a:1 a:2 a:1");
+
+    assert!(usage.downgrade_set_after(&planned("a:1"), at(25)).is_some());
+    assert_eq!(usage.downgrade_set_after(&planned("a:1"), at(35)), None);
+}
+
+#[test]
 fn an_application_without_data_has_no_downgrade() {
     assert_eq!(Usage { places: Vec::new(), ..usage("a:1 a:2") }.downgrade(&planned("a:1")), None);
 }

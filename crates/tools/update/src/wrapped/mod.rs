@@ -226,8 +226,9 @@ impl Update<'_> {
         }
 
         let planned = with_renamed_images(record).summary(None).changes;
+        let application = self.application(record).await?;
         let downgrade =
-            changes::downgrade::find(self.api.kube(), &self.application(record).await?, &planned).await?;
+            changes::downgrade::find(self.api.kube(), &application, &planned, Some(&self.entry.id())).await?;
         let repeat = advice::isopod(command!("update --keep-data -n", record.namespace, record.application));
         Ok(downgrade.map(|found| crate::deployer::refusal(&found, &format!("run: {repeat} -- COMMAND"))))
     }
