@@ -7,7 +7,8 @@ const READING_VERBS: [&str; 9] =
 
 /// The advised commands that change something. A command follows a colon or is indented, and ends with its line.
 pub fn commands(printed: &str) -> Vec<String> {
-    let advised = printed.lines().filter_map(|line| {
+    // A plan begins with `Cluster: isopod on this machine`.
+    let advised = printed.lines().filter(|line| !line.starts_with("Cluster: ")).filter_map(|line| {
         let indented = line.starts_with(' ').then_some(line);
         let after_colons = line.match_indices(": ").map(|(at, _)| &line[at + 1..]);
         indented.into_iter().chain(after_colons).map(str::trim).find(|rest| is_command(rest))
