@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use api::value::Read;
 use application::compose::SEED_CONTAINER;
+use application::image_names::digest_in;
 use application::{Application, Data, Storage, databases};
 use client::JsonApi;
 use erased::Sort;
@@ -159,7 +160,25 @@ async fn read_templates(
         let writes = read_entries(records, writes_to(kind, &application.namespace, name)).await?;
         templates.extend(templates_of(&writes, live, records.begins));
     }
+    templates.iter_mut().for_each(|template| add_running_digest(template, application));
     Ok(templates)
+}
+
+/// Names the image of a present template by the digest that its pods run. Otherwise a tag that has moved under the
+/// pull policy `Always` would pass for the image that it meant before.
+pub(super) fn add_running_digest(template: &mut Template, application: &Application) {
+    let Template { run, written } = template;
+    let workloads = application.workloads.iter().filter(|workload| workload.object.name == run.workload);
+    let mut containers = workloads.flat_map(|workload| &workload.images);
+    let container = containers.find(|own| own.container == run.container && own.image == *written);
+
+    if run.period.end == Timestamp::MAX
+        && digest_in(&run.image).is_none()
+        && let Some(container) = container.filter(|container| container.digests.len() == 1)
+        && let Some(digest) = container.digests.first()
+    {
+        run.image = format!("{}@{digest}", run.image);
+    }
 }
 
 /// Returns the images that one workload has named since the history `begins`. `writes` are the workload's, the oldest

@@ -1,7 +1,7 @@
 use history::Action;
 use serde_json::{Value, json};
 
-use super::read::{Pods, templates_of};
+use super::read::{Pods, add_running_digest, templates_of};
 use super::*;
 use crate::images::REPLACED_IMAGES;
 use crate::testing::{at, entry};
@@ -131,6 +131,25 @@ fn a_tag_from_before_an_update_has_the_digest_that_the_update_recorded() {
     let found: Vec<_> =
         templates.iter().map(|own| (own.run.image.as_str(), own.run.period.clone())).collect();
     assert_eq!(found, [("a:x@sha256:2", at(20)..Timestamp::MAX), ("a:x@sha256:1", at(10)..at(20))]);
+}
+
+#[test]
+fn a_tag_that_has_moved_under_its_pods_is_newer_than_its_earlier_digest() {
+    let writes = [entry(20, Action::Changed, &workload("a:x", None))];
+    let live = workload("a:x", Some(r#"{"a:x": "a:x@sha256:1"}"#));
+    let mut templates = templates_of(&writes, Some(live), at(0));
+
+    let spec = json!({"containers": [{"name": "main", "image": "a:x"}]});
+    let object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
+        "spec": {"selector": {}, "template": {"spec": spec}}});
+    let mut application =
+        application::derive(&application::Objects::from_values([&object])).applications.remove(0);
+    application.workloads[0].images[0].digests.insert("sha256:2".into());
+    templates.iter_mut().for_each(|template| add_running_digest(template, &application));
+
+    let runs = templates.into_iter().map(|template| template.run).collect();
+    let usage = Usage { runs, places: vec![Vec::new()], saved: Vec::new() };
+    assert_eq!(usage.downgrade(&planned("a:x@sha256:1")).unwrap().newer, "a:x@sha256:2");
 }
 
 #[test]
