@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     ));
     tests.extend(seeded("random_disasters_lose_nothing", &steps::default_seeds(), sequences::run));
     tests.extend(seeded("applications_return_after_power_cuts", "1", power_cuts::run));
-    tests.extend(seeded("the_tools_leave_applications_answering", "11855", tools::run));
+    tests.extend(seeded("the_tools_leave_applications_answering", "1241", tools::run));
     tests.extend(failover::tests());
 
     runner::main(tests)
