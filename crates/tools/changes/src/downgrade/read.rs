@@ -26,6 +26,8 @@ use crate::story::read::{KINDS, writes_to};
 
 /// The creation time of an object has whole seconds, so it may be this much too early.
 const ROUNDING: SignedDuration = SignedDuration::from_secs(1);
+/// A pod that is created this soon after its template counts as the template's first pod.
+const FIRST_POD_WITHIN: SignedDuration = SignedDuration::from_secs(3);
 
 /// Returns the containers that get another image if the workload `live` becomes `planned`. Without `live`, that is all
 /// containers. Empty for other objects than workloads.
@@ -274,10 +276,11 @@ async fn read_pods(
 
 impl Pods {
     /// Returns the periods in which pods ran the image of `template`. Where pods may be missing, the template's own
-    /// period stands in for them, unless all known pods have failed to start the image.
+    /// period stands in for them, unless its first pod and all later ones have failed to start the image.
     pub(super) fn runs_of(&self, template: &Template) -> Vec<Run> {
         let Run { workload, container, period, .. } = &template.run;
         let (mut lives, mut has_pods): (Vec<Range<Timestamp>>, bool) = (Vec::new(), false);
+        let mut has_first_pod = false;
 
         for (pod, deleted) in &self.all {
             let created: Timestamp = pod.text("metadata.creationTimestamp").parse().unwrap_or(period.start);
@@ -291,11 +294,14 @@ impl Pods {
                 && *deleted > period.start
             {
                 has_pods = true;
+                has_first_pod |= created <= period.start + FIRST_POD_WITHIN;
                 lives.extend(has_started(pod, container).then(|| created.max(period.start)..*deleted));
             }
         }
 
-        if period.start <= self.known_since && (!has_pods || !lives.is_empty()) {
+        // An update stops the old pod before it changes the template, and that pod's successor never starts.
+        let lacks_first_pod = period.start < self.known_since && !has_first_pod;
+        if lacks_first_pod || period.start <= self.known_since && (!has_pods || !lives.is_empty()) {
             lives
                 .push(period.start..period.end.min(if has_pods { self.known_since } else { Timestamp::MAX }));
         }

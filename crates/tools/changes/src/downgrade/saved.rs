@@ -98,7 +98,9 @@ impl Usage {
             return None;
         }
 
-        let state = match self.saved.last() == Some(saved) && !is_restored_since {
+        // Without pods, a later change may have removed the workloads, as `compose down` does.
+        let has_pods = self.runs.iter().any(|run| run.period.end == Timestamp::MAX);
+        let state = match self.saved.last() == Some(saved) && !is_restored_since && has_pods {
             true => command!("--change", saved.change),
             false => command!("--to", crate::timeline::local(saved.time - SignedDuration::from_millis(1))),
         };

@@ -153,6 +153,17 @@ fn a_tag_that_has_moved_under_its_pods_is_newer_than_its_earlier_digest() {
 }
 
 #[test]
+fn the_pod_that_waits_during_an_update_does_not_hide_that_the_old_image_has_run() {
+    let waiting = json!({"metadata": {"name": "web-0", "creationTimestamp": at(95)},
+        "spec": {"containers": [{"name": "main", "image": "a:1"}]}});
+    let writes = [entry(100, Action::Changed, &workload("a:1", None))];
+    let templates = templates_of(&writes, Some(workload("a:2", None)), at(0));
+
+    let runs = Pods { all: vec![(waiting, at(101))], known_since: at(99) }.runs_of(&templates[1]);
+    assert_eq!(runs.iter().map(|run| run.period.clone()).collect::<Vec<_>>(), [at(0)..at(99)]);
+}
+
+#[test]
 fn an_image_has_used_nothing_unless_a_pod_has_started_it_or_pods_are_unknown() {
     let pod = |id: &str| {
         json!({"metadata": {"name": "web-1", "creationTimestamp": at(20)},

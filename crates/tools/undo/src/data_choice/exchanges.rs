@@ -44,8 +44,9 @@ impl DataSurvey<'_> {
             match exchanges.iter_mut().find(|known| known.application.scope() == application.scope()) {
                 Some(known) => known.images.extend(images),
                 None => {
-                    let is_deleted =
-                        present.is_none_or(|own| own.workloads.is_empty()) || plan.recovers_files();
+                    // A Compose project that is down has kept its volumes.
+                    let is_gone = |own: &Application| own.workloads.is_empty() && own.project.is_none();
+                    let is_deleted = present.is_none_or(is_gone) || plan.recovers_files();
                     let obstacle = is_deleted.then_some(DELETED);
                     exchanges.push(Exchange { application: application.clone(), images, obstacle });
                 }
