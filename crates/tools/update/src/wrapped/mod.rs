@@ -258,6 +258,9 @@ impl Update<'_> {
         let reverting = undo::revert_writes(self.api.kube(), check, application, self.entry.id());
         Box::pin(reverting).await.context("restore the objects that the command has changed")?;
 
+        let passed = Record { changes: record.passing_changes.clone(), ..record.clone() };
+        workloads::end_pods(self.api, &passed, Ending::New).await?;
+
         let survey = self.survey(record).await?;
         let mut remaining = record.clone();
         remaining.changes.retain(|change| workloads::present_image(&survey, change) != Some(&change.old));
@@ -282,9 +285,10 @@ fn note_changes(record: &mut Record, survey: &Survey, one_offs: &BTreeSet<String
     let earlier = with_renamed_images(record).changes;
     record.changes = images::changed(&record.images_before, &present_images(survey, record));
 
-    // An image that is gone again has used the data too, as when Helm rolls a failed release back.
-    let is_image_gone = earlier.iter().any(|change| !record.changes.contains(change));
-    record.has_new_program |= is_image_gone || !one_off_workloads(survey).is_subset(one_offs);
+    let gone: Vec<Change> =
+        earlier.iter().filter(|change| !record.changes.contains(change)).cloned().collect();
+    record.has_new_program |= !gone.is_empty() || !one_off_workloads(survey).is_subset(one_offs);
+    record.passing_changes.extend(gone);
     with_renamed_images(record).changes != earlier
 }
 
