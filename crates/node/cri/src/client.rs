@@ -11,9 +11,10 @@ use tonic::transport::{Endpoint, Uri};
 use crate::api::*;
 use crate::cni_cache;
 use crate::labels::POD_UID_LABEL;
-use crate::writable_layers::GC_ROOT_LABEL;
 
 pub(crate) const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
+/// Protects a snapshot that no record names from containerd's garbage collector.
+pub(crate) const GC_ROOT_LABEL: &str = "containerd.io/gc.root";
 /// The snapshotter that containerd uses unless it is configured otherwise.
 const DEFAULT_SNAPSHOTTER: &str = "overlayfs";
 

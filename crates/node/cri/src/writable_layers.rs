@@ -6,14 +6,12 @@
 use std::time::Duration;
 
 use crate::api::*;
-use crate::client::{Cri, Result, SNAPSHOTS};
+use crate::client::{Cri, GC_ROOT_LABEL, Result, SNAPSHOTS};
 use crate::image_store::Snapshot;
 use crate::native::CONTAINERS;
 
 /// On a kept layer: the ID of the container that uses it, or was the last to.
 pub const USER_LABEL: &str = "isopod.io/container";
-/// Protects a snapshot that no record names from containerd's garbage collector.
-pub(crate) const GC_ROOT_LABEL: &str = "containerd.io/gc.root";
 
 /// The layer that takes longest is the likeliest cause of a full disk. Without its size, other pods would be evicted.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(600);

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::image::Digest;
-use crate::runtime::run_ctr;
+use crate::run_ctr::run_ctr;
 
 /// Both files must fit into one answer.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -22,6 +22,7 @@ mod image;
 mod inspection;
 mod node;
 mod protocol;
+mod run_ctr;
 mod runtime;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,6 @@
 //! The images in one container runtime.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use tokio::process::{ChildStdin, Command};
 use crate::accounts;
 use crate::image::{Blob, Digest, Variant, full_name};
 use crate::protocol::{Call, Inventory, PART_BYTES, STALL_LIMIT, Stored, UNPACK_LIMIT, Upload, within};
+use crate::run_ctr::run_ctr;
 
 pub const CONTAINERD: &str = "containerd";
 const BUFFER_BYTES: u64 = 256 << 10;
@@ -167,15 +167,6 @@ impl Runtime {
         }
         bail!("the runtime does not show the change of {name}")
     }
-}
-
-/// Runs `ctr` on the runtime at `socket`, and fails with its message.
-pub async fn run_ctr(socket: &Path, arguments: &[&str]) -> Result<()> {
-    let mut command = Command::from(ctr::command(socket));
-    let output = within(STALL_LIMIT, command.args(arguments).kill_on_drop(true).output()).await;
-    let output = output.context("run ctr, which comes with containerd")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(())
 }
 
 fn stored(image: cri::api::Image) -> Stored {

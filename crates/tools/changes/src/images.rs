@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use application::compose::FAILED_IMAGES;
-use recovery::object::{annotation, copy, remove};
+use application::compose::{FAILED_IMAGES, SEED_CONTAINER};
+use journal::updates::ImageChange;
+use recovery::object::{annotation, copy, kind, name, remove};
 use recovery::update_copy::CopyName;
 use serde_json::Value;
 use terminal::command;
@@ -63,6 +64,20 @@ pub fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
         state["metadata"]["annotations"][FAILED_IMAGES] = Vec::from_iter(failed).join(" ").into();
     }
     state
+}
+
+/// Returns the containers that get another image if the workload `live` becomes `planned`. Without `live`, that is all
+/// containers. Empty for other objects than workloads.
+pub fn exchanged_images(live: Option<&Value>, planned: &Value) -> Vec<ImageChange> {
+    let present = live.map(by_container).unwrap_or_default();
+    let changes = by_container(planned).into_iter().map(|(container, image)| ImageChange {
+        kind: kind(planned).1.to_owned(),
+        name: name(planned).to_owned(),
+        container: container.to_owned(),
+        old: present.get(container).copied().unwrap_or_default().to_owned(),
+        new: image.to_owned(),
+    });
+    changes.filter(|change| change.old != change.new && change.container != SEED_CONTAINER).collect()
 }
 
 pub fn images(workload: &Value) -> BTreeSet<String> {

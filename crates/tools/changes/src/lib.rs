@@ -19,6 +19,7 @@ pub mod downgrade;
 mod error;
 pub mod images;
 mod item;
+mod journal_reading;
 mod list;
 pub mod records;
 pub mod story;
@@ -42,10 +43,10 @@ use futures::future::BoxFuture;
 use history::{Change, Entry, Query};
 use jiff::Timestamp;
 use journal::Journal;
-use recovery::error::cannot;
 
 pub use self::choice::{Choice, Reversal};
 pub use self::error::Error;
+pub use self::journal_reading::read_journal;
 pub use self::list::Changes;
 use self::records::Records;
 pub use self::story::read::project_in;
@@ -68,13 +69,6 @@ pub fn of(kube: kube::Client, application: Application) -> BoxFuture<'static, Re
 pub fn of_id(journal: &Journal, id: &str) -> Option<Change> {
     let changes = Changes::of_journal(journal);
     changes.shown().into_iter().nth(changes.find(id)?)
-}
-
-/// Reads the journal, or returns an empty one if the user may not read it.
-pub async fn read_journal(api: &JsonApi) -> Result<Journal, Error> {
-    Ok(Journal::read_if_allowed(api)
-        .await
-        .map_err(cannot("read the journal of restores and updates".into()))?)
 }
 
 impl Changes {

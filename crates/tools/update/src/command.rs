@@ -18,14 +18,16 @@ use terminal::{Consent, Output, Undecided, command};
 
 use crate::check::{Extent, Findings};
 use crate::entry::{Interrupted, ONLY_ADMINISTRATORS, UpdateEntry};
-use crate::execute::{Finished, Update};
+use crate::execute::Finished;
 use crate::plan::{Choice, Plan};
 use crate::record::{Change, Phase, Record};
 use crate::registry::Answers;
+use crate::session::Update;
 use crate::survey::Survey;
 use crate::watch::Patience;
-use crate::wrapped::{self, Work};
-use crate::{Config, UserLogins, deployer, helm, listing, notices, saving, tag_advice, workloads};
+use crate::work::Work;
+use crate::{Config, UserLogins, helm, listing, notices, saving, tag_advice, workloads};
+use crate::{way_back, wrapped};
 
 // The arguments of `isopod update`. Clap would take a doc comment for the command's own.
 #[derive(Debug, clap::Args)]
@@ -392,7 +394,10 @@ impl Arguments {
         if !self.keep_data
             && let Some(found) = downgrade::find(context.api.kube(), application, &planned, None).await?
         {
-            plan.refuse(format!("nothing was changed: {}", deployer::refusal(&found, "add --keep-data")));
+            plan.refuse(format!(
+                "nothing was changed: {}",
+                way_back::downgrade_refusal(&found, "add --keep-data")
+            ));
             return Ok(plan);
         }
 

@@ -11,7 +11,7 @@ use application::check::Check;
 use application::verdict::Unfinished;
 use application::{Application, advice};
 use backup::Members;
-use changes::downgrade::{self, Downgrade};
+use changes::downgrade;
 use client::JsonApi;
 use journal::updates::{ImageChange, UpdateOutcome};
 use recovery::connection::Connection;
@@ -28,6 +28,7 @@ use crate::plan::Plan;
 use crate::record::{Change, Phase, Record};
 use crate::saving::{self, Saving};
 use crate::survey::Survey;
+use crate::way_back::downgrade_refusal;
 
 // The risks to its data that the user accepts with a new image. Clap would take a doc comment for the command's own.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -86,7 +87,7 @@ impl Switch {
         if !risks.keep_data
             && let Some(found) = downgrade::find(api.kube(), application, changes, None).await?
         {
-            bail!("nothing was changed: {}", refusal(&found, "add --keep-data"));
+            bail!("nothing was changed: {}", downgrade_refusal(&found, "add --keep-data"));
         }
         if risks.no_backup {
             return Ok(None);
@@ -222,14 +223,4 @@ impl Switch {
         arguments.with_shared_databases = true;
         Box::pin(arguments.run(client::connect(kube.clone())?, &config, async |_| Ok(false))).await
     }
-}
-
-/// Returns the message that refuses a downgrade, with the user's choices. `to_keep_data` says how to go on all the same.
-pub(crate) fn refusal(downgrade: &Downgrade, to_keep_data: &str) -> String {
-    let mut lines = vec![format!("{downgrade}. Your choices:")];
-    if let Some(undo) = &downgrade.undo_command {
-        lines.push(format!("To return to that image with the data that it had, run: {undo}"));
-    }
-    lines.push(format!("To start it on the data as it is now, {to_keep_data}"));
-    lines.join("\n")
 }

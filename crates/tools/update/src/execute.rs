@@ -7,46 +7,26 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use application::advice;
 use application::check::{Check, Promise, STEADY_FOR};
 use backup::restore::{Caller, UpdateRestore};
-use client::JsonApi;
 use journal::updates::UpdateOutcome;
 use recovery::connection::Connection;
 use recovery::wait::Wait;
 use terminal::{CommandLine, Consent, StandardStreams, Terminal, Undecided, command, note, print_line};
 use tokio::task::block_in_place;
 
-use crate::entry::UpdateEntry;
 use crate::notices::{FAILED, NOT_UPDATED, STILL_WORKING, UNDECIDED, UNDONE, UNFINISHED, UPDATED};
 use crate::pull::{self, Wanted};
 use crate::record::{Change, Phase, Record};
+use crate::session::Update;
 use crate::survey::Survey;
 use crate::watch::{self, Outcome, Patience};
 use crate::way_back::{self, WayBack};
 use crate::workloads::{self, Ending, Version};
-use crate::wrapped::{Ran, Work};
-use crate::{Config, jobs, notices};
+use crate::wrapped::Ran;
+use crate::{jobs, notices};
 
 /// The longest wait for the unchanged workloads to start again after an update's backup, before the update runs its
 /// first Job, such as a migration. A Job may need them without naming them as dependencies.
 const RESTART_PATIENCE: Duration = Duration::from_secs(60);
-
-/// An approved update that is being carried out, with its open journal entry and the user's options.
-pub struct Update<'a> {
-    pub config: &'a Config,
-    pub api: &'a JsonApi,
-    pub entry: UpdateEntry,
-    pub consent: Consent,
-    pub patience: Patience,
-    /// True if a failure sets only the old images again, and does not restore the data.
-    pub keeps_data: bool,
-    /// The age of a continued update's backup, such as `3 days old`, if it is outdated (see
-    /// [`Record::outdated_backup`]). Restoring such a backup needs the user's consent again, which `--yes` does not
-    /// give.
-    pub outdated_backup: Option<String>,
-    /// True if the user has asked to undo the update, whether or not the new images work.
-    pub is_given_up: bool,
-    /// The command that changes the application, if the update wraps one.
-    pub work: Option<Work>,
-}
 
 /// How an update has ended, so that its journal entry can be closed. The strings are messages for the user. An update
 /// that stops with an error has no such value.

@@ -46,6 +46,7 @@ mod reference;
 mod registry;
 mod saving;
 mod services;
+mod session;
 mod survey;
 mod switch;
 mod tag_advice;
@@ -54,6 +55,7 @@ mod testing;
 pub mod undo_unfinished;
 mod watch;
 mod way_back;
+mod work;
 mod workloads;
 mod wrapped;
 

@@ -16,10 +16,10 @@ use recovery::wait::Wait;
 use terminal::print_line;
 use tokio::task::block_in_place;
 
-use crate::execute::Update;
 use crate::pull::{self, Wanted};
 use crate::record::{Baseline, Phase, Record};
 use crate::saving::{self, Saving};
+use crate::session::Update;
 use crate::survey::Survey;
 use crate::workloads::{self, Ending};
 use crate::{UserLogins, declarations, jobs, watch};

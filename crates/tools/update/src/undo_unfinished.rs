@@ -10,8 +10,8 @@ use recovery::connection::Connection;
 
 use crate::Config;
 use crate::entry::{Interrupted, UpdateEntry};
-use crate::execute::Update;
 use crate::plan::Plan;
+use crate::session::Update;
 use crate::watch::Patience;
 
 /// Undoes the application's unfinished update, if the user agrees. Returns false, and changes nothing, if the

@@ -4,12 +4,13 @@
 use anyhow::{Context, Result};
 use application::{Application, advice};
 use backup::restore::{SavedDataState, saved_data_state};
+use changes::downgrade::Downgrade;
 use k8s_openapi::api::core::v1::ContainerStatus;
 use terminal::{Consent, StandardStreams, Terminal, command};
 use tokio::task::block_in_place;
 
-use crate::execute::Update;
 use crate::record::Record;
+use crate::session::Update;
 use crate::survey::{Survey, statuses};
 use crate::watch::runs;
 use crate::workloads::Version;
@@ -117,6 +118,16 @@ pub fn refusal(record: &Record, reason: &str, change: Option<&str>) -> String {
         advice::isopod(command!("why -n", namespace, name))
     ));
     lines.push(format!("To start the old images on the data as it is now, run: {undo} --keep-data"));
+    lines.join("\n")
+}
+
+/// Returns the message that refuses a downgrade, with the user's choices. `to_keep_data` says how to go on all the same.
+pub fn downgrade_refusal(downgrade: &Downgrade, to_keep_data: &str) -> String {
+    let mut lines = vec![format!("{downgrade}. Your choices:")];
+    if let Some(undo) = &downgrade.undo_command {
+        lines.push(format!("To return to that image with the data that it had, run: {undo}"));
+    }
+    lines.push(format!("To start it on the data as it is now, {to_keep_data}"));
     lines.join("\n")
 }
 

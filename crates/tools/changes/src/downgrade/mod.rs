@@ -25,7 +25,7 @@ use terminal::printable;
 
 pub use self::files::find_on_files;
 pub use self::order::is_lower_version;
-pub use self::read::{exchanged_images, images_at};
+pub use self::read::images_at;
 pub use self::saved::{SavedData, saved_at};
 
 /// Finds a `planned` image that is older than an image which has used the application's present data. The application's

@@ -14,7 +14,7 @@ use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use journal::updates::{ImageChange, UpdateOutcome};
 use journal::{Journal, Source, Step, Work};
-use recovery::object::{core, kind, name, uid};
+use recovery::object::{core, name, uid};
 use serde_json::{Value, json};
 
 use super::saved::{SavedData, saved_at};
@@ -28,20 +28,6 @@ use crate::story::read::{KINDS, writes_to};
 const ROUNDING: SignedDuration = SignedDuration::from_secs(1);
 /// A pod that is created this soon after its template counts as the template's first pod.
 const FIRST_POD_WITHIN: SignedDuration = SignedDuration::from_secs(3);
-
-/// Returns the containers that get another image if the workload `live` becomes `planned`. Without `live`, that is all
-/// containers. Empty for other objects than workloads.
-pub fn exchanged_images(live: Option<&Value>, planned: &Value) -> Vec<ImageChange> {
-    let present = live.map(by_container).unwrap_or_default();
-    let changes = by_container(planned).into_iter().map(|(container, image)| ImageChange {
-        kind: kind(planned).1.to_owned(),
-        name: name(planned).to_owned(),
-        container: container.to_owned(),
-        old: present.get(container).copied().unwrap_or_default().to_owned(),
-        new: image.to_owned(),
-    });
-    changes.filter(|change| change.old != change.new && change.container != SEED_CONTAINER).collect()
-}
 
 /// Returns the containers of an application that had another image at `time`, with that image as the new one.
 pub async fn images_at(

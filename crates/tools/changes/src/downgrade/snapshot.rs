@@ -10,9 +10,9 @@ use recovery::object::{Id, POD, controller, copy, kind, name, namespace, uid};
 use recovery::recreate::outcome::is_workload;
 use serde_json::Value;
 
-use super::read::{exchanged_images, has_started};
+use super::read::has_started;
 use super::{Downgrade, order};
-use crate::images::{UPDATE_RECORDS, copy_images};
+use crate::images::{UPDATE_RECORDS, copy_images, exchanged_images};
 
 /// The stored resources that [`keep_newer_images`] needs.
 pub const RESOURCES: [&str; 12] = [

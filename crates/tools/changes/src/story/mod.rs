@@ -25,8 +25,7 @@ use serde_json::Value;
 
 use self::additions::Additions;
 use self::revert::Revert;
-use crate::downgrade::exchanged_images;
-use crate::images::{UPDATE_RECORDS, with_replaced_images};
+use crate::images::{UPDATE_RECORDS, exchanged_images, with_replaced_images};
 use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION};
 
 /// The field manager of `isopod update`, which the history records as the client of its writes.

@@ -2,7 +2,8 @@
 
 use anyhow::Result;
 use application::{Application, Listing, ObjectRef, Objects};
-use changes::downgrade::{self, exchanged_images};
+use changes::downgrade;
+use changes::images::exchanged_images;
 use journal::updates::ImageChange;
 use recovery::object::{kind, name, namespace};
 use recovery::recreate::outcome::is_workload;

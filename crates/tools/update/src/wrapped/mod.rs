@@ -8,7 +8,6 @@
 //! were written meanwhile to their earlier state, since a chart changes more than images.
 
 pub mod images;
-mod work;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,14 +22,13 @@ use recovery::wait::Wait;
 use terminal::{command, note};
 use tokio::task::block_in_place;
 
-use self::work::Running;
-pub use self::work::Work;
 use crate::Config;
 use crate::entry::Interrupted;
-use crate::execute::Update;
 use crate::record::{Change, Phase, Record};
 use crate::saving;
+use crate::session::Update;
 use crate::survey::Survey;
+use crate::work::{Running, Work};
 use crate::workloads::{self, Ending};
 
 /// How long the pods stay stopped for a command that changes no image and goes on, such as an editor.
@@ -230,7 +228,8 @@ impl Update<'_> {
         let downgrade =
             changes::downgrade::find(self.api.kube(), &application, &planned, Some(&self.entry.id())).await?;
         let repeat = advice::isopod(command!("update --keep-data -n", record.namespace, record.application));
-        Ok(downgrade.map(|found| crate::deployer::refusal(&found, &format!("run: {repeat} -- COMMAND"))))
+        Ok(downgrade
+            .map(|found| crate::way_back::downgrade_refusal(&found, &format!("run: {repeat} -- COMMAND"))))
     }
 
     /// Records that the command has ended, and which images it has changed.

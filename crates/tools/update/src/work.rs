@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use application::check::Check;
@@ -10,6 +11,9 @@ use client::JsonApi;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
+
+/// How long a command may take to end after SIGTERM.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What changes the application in place of the update.
 pub enum Work {
@@ -42,7 +46,7 @@ impl Work {
         }
     }
 
-    pub(super) async fn start(&self, api: &JsonApi, check: &Check) -> Result<Running> {
+    pub async fn start(&self, api: &JsonApi, check: &Check) -> Result<Running> {
         let mut running = Running { process: None, status: None, name: String::new() };
         match self {
             Work::Restart(restart) => restart.begin_rollouts(api, check).await?,
@@ -81,7 +85,7 @@ impl Running {
         if let Some(id) = process.id() {
             kill(Pid::from_raw(id.cast_signed()), Signal::SIGTERM).context("stop the command")?;
         }
-        if tokio::time::timeout(super::STOP_MAX, process.wait()).await.is_err() {
+        if tokio::time::timeout(EXIT_TIMEOUT, process.wait()).await.is_err() {
             process.kill().await.context("kill the command")?;
         }
         Ok(())
