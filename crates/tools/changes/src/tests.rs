@@ -485,6 +485,7 @@ fn undoing_the_undo_of_an_update_offers_the_data_that_it_has_replaced() {
     project.entry("update", held_update("shop"), |stage| stage.update("app@2", UPDATE_BACKUP));
     project.undo("back", "update", |stage| stage.write(UNDO_MANAGER, &web("app@1")));
     let mut step = Record { id: "step".into(), part_of: Some("back".into()), ..files(Kind::Step, "data") };
+    step.source = Some("before-update".into());
     step.backup.as_mut().unwrap().name = "replaced".into();
     project.records.push(step);
 

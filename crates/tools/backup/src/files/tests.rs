@@ -322,6 +322,8 @@ fn spooled_changes_make_an_exact_tree_although_the_files_have_changed_again() {
     let script = "mkdir many old gone; seq 300 | split -l 1 - many/; echo a >old/a; echo b >gone/b; echo c >gone-not; \
         echo 1 >db; echo d >linked; ln linked split; echo e >owned";
     let Some(setup) = Setup::with(script) else { return };
+    // The times of a file that has just been written prove nothing, so it would be sent again.
+    std::thread::sleep(WRITE_DURATION_MAX);
     let Saved(first, content) = setup.save();
     let (restic, root, directory) = (&setup.restic, &setup.root, &setup.path("spool"));
     let catalog = Catalog::read(restic).unwrap();

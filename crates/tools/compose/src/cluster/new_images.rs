@@ -72,8 +72,9 @@ mod tests {
     fn service(name: &str, image: &str, claim: &str) -> Workload {
         let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]);
         let spec = json!({"containers": [{"name": name, "image": image}], "volumes": volumes});
-        let metadata = json!({"name": name, "annotations": {REVISION: format!("{image} {claim}")}});
-        testing::workload(json!({"metadata": metadata, "spec": {"template": {"spec": spec}}}))
+        let template =
+            json!({"metadata": {"annotations": {REVISION: format!("{image} {claim}")}}, "spec": spec});
+        testing::workload(json!({"metadata": {"name": name}, "spec": {"template": template}}))
     }
 
     #[test]
