@@ -12,6 +12,7 @@ use crate::sandbox::path_with;
 const COMPOSE: &str = r#"#!/bin/sh
 case "$*" in
   *version*) echo 2.40.0 ;;
+  "image inspect"*registry.test/*) echo "No such image" >&2; exit 1 ;;
   volume*|ps*|inspect*) eval "$ENGINE" ;;
   *--services) echo "$SERVICES" ;;
   *) printf %s "$PROJECT" ;;
