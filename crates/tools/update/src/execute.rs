@@ -171,7 +171,7 @@ impl Update<'_> {
         Finished { result, notice, remarks, keeps_new_images }
     }
 
-    /// Takes the update to its end. If the new images do not pass, `reasons` gets the lines that tell a notification why.
+    /// Takes the update to its end. If the new images do not pass, `reasons` gets the lines for the notification.
     async fn advance(&self, check: &Check, record: &mut Record, reasons: &mut Vec<String>) -> Result<Ended> {
         let is_continued = record.phase != Phase::Preparing;
         check.cover(&record.namespace).await?;

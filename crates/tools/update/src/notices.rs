@@ -1,4 +1,4 @@
-//! Tells the cluster's notifier how an update has ended, and which versions are new. A notice never quotes the
+//! Reports to the cluster's notifier how an update has ended, and which versions are new. A notice never quotes the
 //! cause of an error or a diagnosis, because these may contain lines of a log.
 
 use std::collections::BTreeSet;

@@ -222,7 +222,7 @@ impl<'a> Upload<'a> {
     }
 }
 
-/// Tells the user if the last changes cannot be set aside.
+/// Prints a note if the last changes cannot be set aside.
 fn unless_failed<T>(outcome: Result<T>) -> Option<T> {
     outcome
         .inspect_err(|error| {

@@ -204,7 +204,10 @@ impl Remainder {
 
     /// Locks the remainder at `path`. Waits for a command that is saving it. `None` if there is nothing to save.
     fn take_over(path: PathBuf) -> Result<Option<Remainder>> {
-        let Ok(lock) = File::open(&path) else { return Ok(None) };
+        let lock = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
         if lock.try_lock().is_err() {
             if !path.join(MANIFEST).exists() {
                 return Ok(None);

@@ -1,7 +1,7 @@
 //! The data to which an update can return, of either kind: a backup in the repository, or a copy on the nodes.
 //!
-//! A command that can reach the repository makes a backup, and any other makes a copy. The name of the saved data tells
-//! the kinds apart. Callers go through the same phases for both. Everything here blocks.
+//! A command that can reach the repository makes a backup, and any other makes a copy. The name of the saved data shows
+//! its kind. Callers go through the same phases for both. Everything here blocks.
 
 mod originals;
 mod restore;

@@ -212,7 +212,7 @@ fn runs_in_journal(journal: &Journal, application: &Application, begins: Timesta
     let mut runs = Vec::new();
     for entry in journal.entries().filter(|entry| entry.began < begins) {
         let Some(update) = entry.update() else { continue };
-        if update.namespace != application.namespace || update.application != application.name {
+        if !update.is_of(&application.namespace, &application.name) {
             continue;
         }
 

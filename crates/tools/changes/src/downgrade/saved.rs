@@ -31,8 +31,7 @@ impl SavedData {
             let name = match &entry.work {
                 Work::Update { backup, .. } => {
                     let update = entry.update().filter(|_| entry.has_changed())?;
-                    let is_own =
-                        update.namespace == application.namespace && update.application == application.name;
+                    let is_own = update.is_of(&application.namespace, &application.name);
                     backup.clone().filter(|_| is_own)?
                 }
                 Work::Undo { .. } if entry.scopes.contains(&application.scope()) => {

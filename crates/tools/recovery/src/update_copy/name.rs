@@ -5,6 +5,7 @@ use std::fmt;
 use jiff::Timestamp;
 use journal::{Journal, Step};
 
+use crate::latest_backup::NAME_FORMAT;
 use crate::volumes::short_hash;
 
 const MARK: &str = ".copy";
@@ -22,11 +23,11 @@ pub struct CopyName {
 }
 
 impl CopyName {
-    /// `owner` tells apart the copies that begin in the same second.
+    /// `owner` distinguishes the copies that begin in the same second.
     pub(super) fn new(began: Timestamp, owner: &str, places: usize) -> CopyName {
         let unique = short_hash(&[owner, &began.to_string()]);
         CopyName {
-            text: format!("{}-{unique:.4}{MARK}{places}", began.strftime("%Y%m%d-%H%M%S")),
+            text: format!("{}-{unique:.4}{MARK}{places}", began.strftime(NAME_FORMAT)),
             places,
             parts: Vec::new(),
         }

@@ -117,7 +117,10 @@ impl DataSurvey<'_> {
     async fn choose_by_images(&self) -> Result<DataChoice> {
         let listing = match application::list(self.api, None).await {
             Err(error) if error.code() == Some(403) && !self.target.scope().is_empty() => {
-                application::list(self.api, Some(self.target.scope())).await.unwrap_or_default()
+                match application::list(self.api, Some(self.target.scope())).await {
+                    Err(error) if error.code() == Some(403) => Listing::default(),
+                    listing => listing?,
+                }
             }
             listing => listing?,
         };
