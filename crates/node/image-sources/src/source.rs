@@ -28,6 +28,9 @@ pub trait ImageSource: Send + Sync {
     /// Whether garbage collection must leave the image with this name.
     fn keeps(&self, name: &str) -> bool;
 
+    /// Returns when an image has been loaded since the last call returned. Only one task may wait.
+    async fn next_load(&self);
+
     /// Answers an authorized `POST /loadedImages`.
     async fn serve(self: std::sync::Arc<Self>, request: Request<Incoming>) -> Response<Bytes>;
 }

@@ -282,6 +282,10 @@ async fn of_two_loads_of_one_name_at_once_the_one_that_is_bound_last_runs() {
     for archive in [&first, &second] {
         server.bind(&archive.images[0]).await;
         machine.node.answer(&Call::Confirm(NAME.into())).await.unwrap();
+        assert!(
+            futures::FutureExt::now_or_never(machine.node.next_load()).is_some(),
+            "pods hear of the load"
+        );
         machine.assert_runs(archive).await;
     }
     assert_eq!(machine.runtime.id(id(&first)).await.unwrap(), None);

@@ -23,7 +23,8 @@
 //! A worker's modules `plan`, `state` and `status` are pure. The worker acts on the resources that are allocated to
 //! the pod. After a resize, the spec's new resources replace them once `pod::resize_admission` accepts the resize.
 //! `pod::starts` completes the runtime calls that must not be cancelled. No container starts while the pod's cgroup
-//! holds a container that the runtime has lost track of (`pod::forgotten`).
+//! holds a container that the runtime has lost track of (`pod::forgotten`). A postStart hook is an action of its own,
+//! which the next kubelet repeats if it has not ended (`pod::post_start`).
 //!
 //! The first container of a member of a group (see `pod-options`) has the opposite of the usual lifetimes: its writable
 //! layer outlasts the pod (`pod::own_files`), and its tmpfs mounts last for one run (`pod::tmpfs`).
@@ -356,6 +357,7 @@ async fn run_with(
 
     tasks.spawn(forward_runtime_events(cri, pods, node, memory_limits, shutdown()));
     tasks.spawn(pod::sources::run(workers.clone()));
+    tasks.spawn(pod::arrivals::run(workers.clone()));
     tasks.spawn(node::eviction::run(reclaim.clone()));
     tasks.spawn(node::eviction::trash::run(reclaim.clone()));
     tasks.spawn(node::gc::run(reclaim));

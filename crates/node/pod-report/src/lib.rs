@@ -33,3 +33,7 @@ pub use collect::Sources;
 pub use progress::{Progress, Underway};
 pub use query::{InvalidQuery, PARAMETER, Query};
 pub use report::*;
+
+/// The waiting message of a container whose program runs, but whose postStart hook has not ended. The pod's status has
+/// no other field that tells such a container from one that has not started.
+pub const POST_START_RUNS: &str = "the container has started, and its postStart hook has not ended";

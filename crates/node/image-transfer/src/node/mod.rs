@@ -51,6 +51,8 @@ pub struct Node {
     turns: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// The IDs of received images that a load may still bind, even if another load has taken their name.
     unconfirmed: Mutex<HashMap<String, Instant>>,
+    /// Notified when a load has ended on this node.
+    loaded: tokio::sync::Notify,
 }
 
 #[async_trait::async_trait]
@@ -84,6 +86,10 @@ impl ImageSource for Node {
         self.records.read(|state| state.names.contains_key(name))
     }
 
+    async fn next_load(&self) {
+        self.loaded.notified().await;
+    }
+
     async fn serve(self: Arc<Self>, request: http::Request<Incoming>) -> http::Response<Bytes> {
         service::serve(self, request).await
     }
@@ -99,6 +105,7 @@ impl Node {
             records: Records::open(config.record_file),
             turns: Mutex::default(),
             unconfirmed: Mutex::default(),
+            loaded: tokio::sync::Notify::new(),
         }
     }
 

@@ -87,7 +87,10 @@ impl Node {
     pub(crate) async fn answer(&self, call: &Call) -> Result<Bytes> {
         match call {
             Call::Confirm(name) => match self.provide(name, false).await {
-                Provided::Present => self.release_replaced(name).await,
+                Provided::Present => {
+                    self.loaded.notify_one();
+                    self.release_replaced(name).await;
+                }
                 Provided::Unknown | Provided::PresentAs(_) => {
                     bail!("it cannot look the image up. Do all servers run, and the same release?")
                 }

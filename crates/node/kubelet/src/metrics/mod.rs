@@ -275,8 +275,13 @@ impl Metrics {
     pub fn container_started(&self, kind: Kind, failure: Option<&str>) {
         self.started_containers.inc(&[container_type(kind)]);
         if let Some(reason) = failure {
-            self.failed_containers.inc(&[container_type(kind), reason]);
+            self.container_failed_to_start(kind, reason);
         }
+    }
+
+    /// Counts the failure of a start that [`Self::container_started`] has counted.
+    pub fn container_failed_to_start(&self, kind: Kind, reason: &str) {
+        self.failed_containers.inc(&[container_type(kind), reason]);
     }
 
     /// Updates the metrics for a change of pod status.

@@ -14,6 +14,8 @@ use super::quantity::Resources;
 #[derive(Default)]
 pub struct NodeState {
     pub name: String,
+    /// The Node's UID. `None` until the Node has been read.
+    pub uid: Mutex<Option<String>>,
     /// The addresses that the kubelet was given or has detected.
     pub own_ips: Vec<String>,
     /// Has the Node, if a cloud provider sets its addresses.
@@ -52,9 +54,10 @@ impl NodeState {
     /// For events about the node.
     pub fn reference(&self) -> ObjectReference {
         ObjectReference {
+            api_version: Some("v1".into()),
             kind: Some("Node".into()),
             name: Some(self.name.clone()),
-            uid: Some(self.name.clone()),
+            uid: self.uid.lock().clone(),
             ..ObjectReference::default()
         }
     }

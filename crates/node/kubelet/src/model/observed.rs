@@ -35,6 +35,8 @@ pub struct Instance {
     pub message_policy: String,
     /// The kubelet stopped it before its work was done, so its exit code is no sign of success.
     pub interrupted: bool,
+    /// The instance runs, and its postStart hook has yet to succeed.
+    pub awaits_post_start: bool,
     /// The restart of all containers that it was started after. See `plan::last_reset`.
     pub reset: Option<i64>,
     /// The container's and the pod's resources when the container was created. `None` if its annotations lack them.

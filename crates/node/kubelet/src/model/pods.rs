@@ -33,6 +33,8 @@ pub struct PodHandle {
     pub runtime_changed: AtomicBool,
     /// An API object that a volume projects has changed.
     pub volume_objects_changed: AtomicBool,
+    /// The node has got something that a start of the pod may have lacked. See [`Pods::retry_starts`].
+    pub has_arrival: AtomicBool,
     /// Counts both, so it is odd while a backup has frozen the pod.
     pub freezes_and_thaws: AtomicU32,
     /// Set once the pod has terminated and its volumes are removed.
@@ -118,6 +120,7 @@ impl PodHandle {
             wake: Notify::new(),
             runtime_changed: AtomicBool::new(true),
             volume_objects_changed: AtomicBool::new(false),
+            has_arrival: AtomicBool::new(false),
             freezes_and_thaws: AtomicU32::new(0),
             cleaned: CancellationToken::new(),
             progress: Default::default(),
@@ -298,9 +301,12 @@ impl PodHandle {
     /// A container's status as last computed, as JSON.
     pub fn container_status(&self, container: &str) -> Option<serde_json::Value> {
         let status = self.status()?;
-        let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
-        let mut all = lists.iter().flat_map(|list| status[*list].as_array().into_iter().flatten());
-        all.find(|status| status["name"] == container).cloned()
+        container_statuses(&status).find(|status| status["name"] == container).cloned()
+    }
+
+    fn has_waiting_container(&self) -> bool {
+        let Some(status) = self.status() else { return false };
+        container_statuses(&status).any(|container| container["state"]["waiting"].is_object())
     }
 
     /// The instance whose log is asked for. The previous one is that of the status' `lastState`.
@@ -321,6 +327,12 @@ impl PodHandle {
     pub fn decode(&self) -> Option<Pod> {
         self.encoded().decode().ok()
     }
+}
+
+/// The statuses of all kinds of containers in a pod's status.
+fn container_statuses(status: &serde_json::Value) -> impl Iterator<Item = &serde_json::Value> {
+    let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
+    lists.into_iter().flat_map(|list| status[list].as_array().into_iter().flatten())
 }
 
 /// All pods by UID, and an index from container IDs to pods.
@@ -354,6 +366,15 @@ impl Pods {
 
     pub fn list(&self) -> Vec<Arc<PodHandle>> {
         self.by_uid.read().values().cloned().collect()
+    }
+
+    /// Has the pods with a waiting container repeat their failed starts at once, because the node has got something
+    /// that they may have lacked.
+    pub fn retry_starts(&self) {
+        for pod in self.list().iter().filter(|pod| pod.has_waiting_container()) {
+            pod.has_arrival.store(true, Ordering::Release);
+            pod.notify();
+        }
     }
 
     pub fn insert(&self, handle: Arc<PodHandle>) {

@@ -1,7 +1,9 @@
 //! Properties of a pod's spec.
 
 use const_fnv1a_hash::fnv1a_hash_str_32;
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, EphemeralContainer, Pod, PodSpec, Volume};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerState, ContainerStatus, EphemeralContainer, Pod, PodSpec, Volume,
+};
 
 /// A container's role in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -165,6 +167,12 @@ pub fn reported<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     let lists =
         [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
     lists.into_iter().flatten().flatten().find(|status| status.name == name)
+}
+
+/// Whether a container's state in the API says that its program runs, which includes the wait for its postStart hook.
+pub fn is_reported_running(state: &ContainerState) -> bool {
+    let message = state.waiting.as_ref().and_then(|waiting| waiting.message.as_deref());
+    state.running.is_some() || message == Some(pod_report::POST_START_RUNS)
 }
 
 /// Whether the API has a termination of the container that it lets no status take back.

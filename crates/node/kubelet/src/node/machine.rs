@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::Result;
+use apimachinery::quantity::Format;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sys::statvfs::statvfs;
 
@@ -79,7 +80,8 @@ impl Machine {
             ("pods".to_owned(), Quantity(self.pods_max(config).to_string())),
         ]);
         if config.local_storage_capacity_isolation {
-            out.insert("ephemeral-storage".to_owned(), Quantity(format!("{}Ki", self.disk_bytes / 1024)));
+            let bytes = apimachinery::quantity::Quantity::new(self.disk_bytes as i64, Format::DecimalSi);
+            out.insert("ephemeral-storage".to_owned(), Quantity(bytes.to_string()));
         }
         for (kb, bytes) in &self.hugepages {
             let value = if *bytes == 0 { "0".into() } else { format!("{}Ki", bytes / 1024) };
@@ -155,5 +157,11 @@ mod tests {
             let amounts = ["memory", "ephemeral-storage"].map(|name| allocatable[name].0.as_str());
             assert_eq!(amounts, want, "{threshold}");
         }
+    }
+
+    #[test]
+    fn the_capacity_of_the_disk_is_in_bytes() {
+        let machine = Machine { disk_bytes: 4096, ..Machine::default() };
+        assert_eq!(machine.capacity(&Config::new("n", "/d", "/r"))["ephemeral-storage"].0, "4096");
     }
 }

@@ -42,7 +42,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Registers the node unless `register_node` is off, and renews its lease and updates its status until the kubelet
 /// stops.
 pub async fn run(deps: Arc<StatusDependencies>) {
-    deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
     let mut is_registered = !deps.config.register_node || registration::register(&deps).await;
     // The Node may exist although admission fails the request, and without a lease it would lose its pods.
     let lease = deps.tasks.spawn(lease::keep(deps.clone()));
@@ -98,7 +97,6 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
     let (mut announced, mut unschedulable) = (false, false);
     let mut runtime = status::RuntimeHealth::default();
     let mut unready_checks = 0u32;
-    let mut known_uid: Option<String> = None;
     let mut _labelling = tokio::task::JoinSet::new();
     // Restarts of the runtime run as a task: one may take minutes, and the status must be updated meanwhile.
     let mut revival = tokio::task::JoinSet::new();
@@ -111,9 +109,13 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 answered(deps, nodes.get_opt(&deps.config.node_name)).await.ok().flatten().unwrap_or_default()
             }
         };
-        if let Some(uid) = &old.metadata.uid
-            && known_uid.replace(uid.clone()).is_none_or(|was| was != *uid)
-        {
+        if old.metadata.uid.is_some() && *deps.node.uid.lock() != old.metadata.uid {
+            let earlier_uid = std::mem::replace(&mut *deps.node.uid.lock(), old.metadata.uid.clone());
+            // `kubectl describe node` shows only the events that have the Node's UID.
+            if earlier_uid.is_none() {
+                deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
+            }
+
             let enter = crate::volumes::csi::registration::enter_again(deps.csi.clone());
             deps.tasks.spawn(deps.tasks.shutdown.clone().run_until_cancelled_owned(enter));
             _labelling = registration::update(deps, &old).await;

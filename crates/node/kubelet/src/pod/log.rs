@@ -53,6 +53,7 @@ fn action_begins(action: &Action, observed: &Observed) {
             last_exit_code = observed.newest(name).filter(|last| last.exited()).map(|last| last.exit_code),
             "starting the container"
         ),
+        Action::PostStart { name, .. } => debug!(container = name, "running the postStart hook"),
         Action::Kill { name, message, grace, .. } => {
             debug!(container = name, reason = message, grace_seconds = grace, "stopping the container");
         }

@@ -1,5 +1,6 @@
 //! Pods: where they come from, and for each a worker that plans and executes operations and reports its status.
 
+pub mod arrivals;
 pub mod cdi;
 pub mod container;
 pub mod container_edits;
@@ -16,6 +17,7 @@ mod own_files;
 pub mod plan;
 #[cfg(test)]
 mod plan_tests;
+mod post_start;
 mod preemption;
 mod probes;
 pub mod resize;

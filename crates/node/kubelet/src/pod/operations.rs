@@ -30,7 +30,7 @@ use crate::model::spec::{self, Kind};
 use crate::model::{env, env_file, security_context};
 use crate::runtime::images::credentials;
 use crate::runtime::observer::{Observer, message_host_path};
-use crate::runtime::{lifecycle, log_links, pod_logs};
+use crate::runtime::{log_links, pod_logs};
 use crate::volumes::objects::Kind as ObjectKind;
 use crate::volumes::{self, PodVolumes, subpath};
 
@@ -78,7 +78,7 @@ pub enum Error {
 
 /// The delay before a container that failed to be created or started is tried again. Failed image pulls and crashes
 /// have back-offs of their own.
-const RETRY: SignedDuration = SignedDuration::from_secs(10);
+pub(super) const RETRY: SignedDuration = SignedDuration::from_secs(10);
 /// How often a container's start is tried again while it waits for the pod whose network it shares.
 const SHARED_NETWORK_RETRY: SignedDuration = SignedDuration::from_secs(2);
 /// How often a container's start is tried again while it waits for the files of a pod that is ending.
@@ -597,8 +597,8 @@ impl PodContext {
         Ok(Some(Created { id, steady_volumes }))
     }
 
-    /// Creates and starts a container, and runs its postStart hook. `restarts` is the new instance's restart count. If
-    /// the hook fails, the container is killed.
+    /// Creates and starts a container. `restarts` is the new instance's restart count. The pod's next plan runs the
+    /// container's postStart hook.
     pub async fn start(
         &self,
         kind: Kind,
@@ -612,7 +612,7 @@ impl PodContext {
         let Some((_, spec_container)) = spec::find(&self.pod, name) else {
             return Err(error("CreateContainerConfigError", format!("container {name} is not in the pod")));
         };
-        let (container, pod_ips) = (&spec_container, self.pod_ips(observed));
+        let container = &spec_container;
         let reference = container_reference(&self.pod, kind, name);
 
         self.stop_forgotten(observed).await.map_err(|e| error("RunContainerError", e.to_string()))?;
@@ -632,6 +632,9 @@ impl PodContext {
             return Ok(());
         };
         let prepare = async {
+            if spec::has_post_start(container) {
+                self.write_post_start_marker(&id).await.map_err(|failure| failure.to_string())?;
+            }
             self.uncover_volumes(&id, name).await.map_err(|failure| failure.to_string())?;
             self.apply_options(&id, name).await.map_err(|failure| format!("{failure:#}"))?;
             self.claim_files(&id, name, observed).await.map_err(|failure| format!("{failure:#}"))
@@ -695,26 +698,6 @@ impl PodContext {
                 %error,
                 "failed to create the container's log symlink; log collectors may miss its log"
             );
-        }
-
-        if let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
-            tracing::debug!(container = name, "running the postStart hook");
-            self.handle.observe_again();
-            let ip = pod_ips.first().map(String::as_str);
-            if let Err(failure) = lifecycle::run(&deps.cri, &id, container, ip, hook).await {
-                let text = failure.to_string();
-                tracing::info!(container = name, error = text, "postStart hook failed");
-                deps.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
-                let log_path = log.to_string_lossy().into_owned();
-                let instance = Instance { id, name: name.to_owned(), log_path, ..Instance::default() };
-                // A hook also fails when its container exits first, which the runtime shows a moment later.
-                tokio::time::sleep(super::stops::PAUSE).await;
-                let status = deps.cri.container_status(&instance.id).await;
-                if !status.is_ok_and(|status| status.state() == ContainerState::Exited) {
-                    self.kill(&instance, "FailedPostStartHook", None).await;
-                }
-                return Err(error("PostStartHookError", text));
-            }
         }
 
         if container.stdin_once == Some(true) {
@@ -825,7 +808,8 @@ impl PodContext {
         if let Err(error) = blocking(move || pod_logs::remove_of_instance(&log)).await {
             tracing::warn!(log = instance.log_path, %error, "failed to remove an old container log");
         }
-        Ok(self.deps.cri.remove_container(&instance.id).await.or_else(CriError::unless_not_found)?)
+        self.deps.cri.remove_container(&instance.id).await.or_else(CriError::unless_not_found)?;
+        Ok(self.remove_post_start_marker(&instance.id).await?)
     }
 
     /// Removes a sandbox from the runtime. It is stopped first, unless this worker has stopped it already.
@@ -910,7 +894,7 @@ impl PodContext {
 }
 
 /// Writes a file that containers mount. The file is overwritten in place, and gets `mode` regardless of the umask.
-async fn write_file(path: PathBuf, content: Vec<u8>, mode: u32) -> std::io::Result<()> {
+pub(super) async fn write_file(path: PathBuf, content: Vec<u8>, mode: u32) -> std::io::Result<()> {
     blocking(move || {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         std::fs::write(&path, content).map_err(at(&path))?;

@@ -73,6 +73,8 @@ pub enum Action {
     ResetSandbox,
     /// Creates and starts an instance of a container. `restarts` is the restart count of the new instance.
     Start { kind: Kind, name: String, restarts: u32 },
+    /// Runs the postStart hook of a running instance.
+    PostStart { id: String, name: String },
     /// Stops a running instance. `grace` is the grace period in seconds; `None` means the pod's.
     Kill { id: String, name: String, message: String, grace: Option<i64> },
     /// Terminates the pod, because its containers have finished or one of its init containers has failed for good.
@@ -135,7 +137,7 @@ pub fn is_past(run: &Instance, reset: i64) -> bool {
 /// running nor a terminated container.
 fn forgotten_exit(pod: &Pod, name: &str) -> Option<i32> {
     let state = spec::reported(pod, name)?.state.as_ref()?;
-    state.terminated.as_ref().map(|ended| ended.exit_code).or(state.running.as_ref().map(|_| 137))
+    state.terminated.as_ref().map(|ended| ended.exit_code).or(spec::is_reported_running(state).then_some(137))
 }
 
 /// The restart count of a container's next instance.
@@ -299,22 +301,32 @@ impl Context<'_> {
         let earlier = spec::spec(self.pod).containers.iter().take_while(|c| c.name != name);
         earlier.filter(|c| spec::has_post_start(c) && !self.know.not_before.contains_key(&c.name)).any(|c| {
             self.know.busy.contains(&c.name)
-                || plan.actions.iter().any(|a| matches!(a, Action::Start { name, .. } if *name == c.name))
+                || plan.actions.iter().any(|action| {
+                    matches!(action, Action::Start { name, .. } | Action::PostStart { name, .. } if *name == c.name)
+                })
         })
     }
 
     /// Plans to start a container, unless it has an operation under way, waits for an earlier postStart hook, or has
     /// failed to start recently.
     fn start(&self, kind: Kind, name: &str, plan: &mut Plan) {
-        if self.know.busy.contains(name) || kind == Kind::Main && self.awaits_hook(name, plan) {
-            return;
-        }
-        if let Some(at) = self.know.not_before.get(name).filter(|at| **at > self.know.now) {
-            plan.wake(*at);
+        if kind == Kind::Main && self.awaits_hook(name, plan) {
             return;
         }
         let restarts = next_restarts(self.pod, self.observed, name);
-        plan.actions.push(Action::Start { kind, name: name.to_owned(), restarts });
+        self.attempt(name, Action::Start { kind, name: name.to_owned(), restarts }, plan);
+    }
+
+    /// Plans `action` for the container `name`, unless that has an operation under way, or has failed to start
+    /// recently.
+    fn attempt(&self, name: &str, action: Action, plan: &mut Plan) {
+        if self.know.busy.contains(name) {
+            return;
+        }
+        match self.know.not_before.get(name).filter(|at| **at > self.know.now) {
+            Some(at) => plan.wake(*at),
+            None => plan.actions.push(action),
+        }
     }
 
     /// Plans to restart a container that is not running, and advances its back-off. If the container is in
@@ -357,19 +369,19 @@ impl Context<'_> {
         self.start(kind, name, plan);
     }
 
-    /// Plans to kill a running container that is unhealthy or differs from its spec. Returns whether it is either.
-    fn kill_if_unhealthy_or_outdated(
-        &self,
-        container: &Container,
-        running: &Instance,
-        plan: &mut Plan,
-    ) -> bool {
+    /// Plans to kill a running container that is unhealthy or differs from its spec, or else to run its outstanding
+    /// postStart hook. Returns whether the container needs either.
+    fn kill_or_run_hook(&self, container: &Container, running: &Instance, plan: &mut Plan) -> bool {
         let (message, grace) = if let Some(unhealthy) = self.know.unhealthy.get(&running.id) {
             (unhealthy.message.clone(), unhealthy.grace)
         } else if running.is_outdated(container) {
             (format!("Container {} definition changed", container.name), None)
         } else {
-            return false;
+            if running.awaits_post_start {
+                let hook = Action::PostStart { id: running.id.clone(), name: running.name.clone() };
+                self.attempt(&running.name, hook, plan);
+            }
+            return running.awaits_post_start;
         };
         self.kill(running, message, grace, plan);
         true
@@ -406,7 +418,7 @@ impl Context<'_> {
                 // Init containers other than sidecars run to their end, even if their spec changes.
                 ContainerState::Running => {
                     sidecar
-                        && !self.kill_if_unhealthy_or_outdated(container, instance, plan)
+                        && !self.kill_or_run_hook(container, instance, plan)
                         && (self.know.started)(container, instance)
                 }
                 ContainerState::Unknown => false,
@@ -448,7 +460,7 @@ impl Context<'_> {
         }
         match instance.state {
             ContainerState::Running => {
-                self.kill_if_unhealthy_or_outdated(container, instance, plan);
+                self.kill_or_run_hook(container, instance, plan);
                 true
             }
             ContainerState::Exited => {

@@ -86,9 +86,9 @@ impl Operation {
         match self {
             Operation::Planned(action) => match action {
                 plan::Action::CreateSandbox { .. } | plan::Action::ResetSandbox => Target::Sandbox,
-                plan::Action::Start { name, .. } | plan::Action::Kill { name, .. } => {
-                    Target::Container(name.clone())
-                }
+                plan::Action::Start { name, .. }
+                | plan::Action::PostStart { name, .. }
+                | plan::Action::Kill { name, .. } => Target::Container(name.clone()),
                 plan::Action::RemoveInstance { id } | plan::Action::RemoveSandbox { id } => {
                     Target::Instance(id.clone())
                 }
@@ -112,6 +112,7 @@ impl Operation {
                 plan::Action::CreateSandbox { .. } => "create the pod's sandbox",
                 plan::Action::ResetSandbox => "stop unusable sandboxes",
                 plan::Action::Start { .. } => "start a container",
+                plan::Action::PostStart { .. } => "run a postStart hook",
                 plan::Action::Kill { .. } => "stop a container",
                 plan::Action::RemoveInstance { .. } => "remove a container",
                 plan::Action::RemoveSandbox { .. } => "remove a sandbox",
@@ -185,8 +186,10 @@ pub struct View<'a> {
     pub unhealthy: &'a HashMap<String, Unhealthy>,
     /// `None` while a volume operation is in progress.
     pub volumes: Option<Volumes>,
-    /// An API object that a volume projects has changed, or a restore has released a volume.
+    /// An API object that the pod uses has changed, or a restore has released a volume.
     pub objects_changed: bool,
+    /// The node has got something that a start may have lacked, such as an image or a driver.
+    pub has_arrival: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -357,7 +360,7 @@ impl State {
         }
     }
 
-    /// Whether the container is being started, which includes its postStart hook.
+    /// Whether the container is being started.
     pub fn is_starting(&self, container: &str) -> bool {
         let operation = self.operations.get(&Target::Container(container.to_owned()));
         matches!(operation, Some(Operation::Planned(plan::Action::Start { .. })))
@@ -365,9 +368,8 @@ impl State {
 
     /// Whether the container's postStart hook, or its time to finish before a client attaches, is under way. Until then
     /// it is neither started nor probed.
-    pub fn is_settling(&self, container: &Container) -> bool {
-        (spec::has_post_start(container) || container.stdin_once == Some(true))
-            && self.is_starting(&container.name)
+    pub fn is_settling(&self, container: &Container, instance: &Instance) -> bool {
+        instance.awaits_post_start || container.stdin_once == Some(true) && self.is_starting(&container.name)
     }
 
     fn is_free(&self, target: &Target) -> bool {
@@ -392,11 +394,7 @@ impl State {
         self.retry_at = self.retry_at.filter(|at| *at > now);
         actions.extend(self.retry_at.map(Action::WakeAt));
         self.volumes_outdated |= view.objects_changed;
-        if view.objects_changed && self.awaits_volumes {
-            // The change may be what the volumes have lacked, such as the end of a restore's hold.
-            self.sandbox_failures = 0;
-            self.not_before.remove("");
-        }
+        self.end_back_offs(view, now);
         if self.verdict.is_none() {
             self.verdict = view.verdict.map(|(verdict, _)| verdict.clone());
         }
@@ -440,6 +438,23 @@ impl State {
         };
         if uses_volumes {
             self.refresh_volumes(view, now, actions);
+        }
+    }
+
+    /// Makes failed starts due at once if what they lacked may have come, such as a Secret, an image or the end of a
+    /// restore's hold. The back-offs of crashes and of pulls still apply.
+    fn end_back_offs(&mut self, view: &View<'_>, now: Timestamp) {
+        if view.has_arrival || view.objects_changed && self.awaits_volumes {
+            self.sandbox_failures = 0;
+            self.not_before.remove("");
+        }
+        if view.has_arrival || view.objects_changed {
+            for name in self.waiting.keys() {
+                // The entry stays, because a container that has failed holds up no later container.
+                if let Some(at) = self.not_before.get_mut(name) {
+                    *at = now;
+                }
+            }
         }
     }
 
@@ -711,7 +726,10 @@ impl State {
                 self.sandbox_failures += 1;
                 self.not_before.insert(String::new(), now + delays.after(self.sandbox_failures));
             }
-            (Operation::Planned(plan::Action::Start { name, .. }), result) => {
+            (
+                Operation::Planned(plan::Action::Start { name, .. } | plan::Action::PostStart { name, .. }),
+                result,
+            ) => {
                 actions.push(Action::Observe);
                 self.not_before.remove(&name);
                 match result {

@@ -81,6 +81,7 @@ impl World {
             unhealthy: &HashMap::new(),
             volumes: Some(Volumes { mounted: 1, refresh_at: None }),
             objects_changed: std::mem::take(&mut self.objects_changed),
+            has_arrival: false,
         };
         step(&mut self.state, Event::Observed(view), self.now)
     }

@@ -77,7 +77,8 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let reset = unfinished_reset(i);
     let phase = phase_with_restarts(i, phase(pod, &init, &main, i.terminating), reset);
     let running = |s: &ContainerStatus| s.state.as_ref().is_some_and(|s| s.running.is_some());
-    let any_running = init.iter().chain(&main).any(running);
+    let any_running =
+        init.iter().chain(&main).any(running) || i.observed.instances.iter().any(|run| run.awaits_post_start);
     let ReportedPhase { phase, reason, message } = reported_phase(i, phase, any_running);
 
     let ended = is_terminal(phase);
@@ -212,7 +213,8 @@ fn pod_conditions(
         Some(sandbox) if !sandbox.ready => "pod sandbox is not ready",
         Some(_) => "",
     };
-    conditions.put("PodReadyToStartContainers", obstacle.is_empty(), "", obstacle.to_owned());
+    let reason = if obstacle.is_empty() { "" } else { "PodSandboxNotReady" };
+    conditions.put("PodReadyToStartContainers", obstacle.is_empty(), reason, obstacle.to_owned());
     let (status, why, text) = initialized(pod, init, main, phase);
     conditions.put("Initialized", status, why, text);
 
@@ -666,7 +668,7 @@ fn status_without_instance(
         return status;
     }
 
-    if was.is_some_and(|s| s.running.is_some()) {
+    if was.is_some_and(spec::is_reported_running) {
         if kind == Kind::Ephemeral || !spec::restarts(i.pod, container, 137) {
             return ContainerStatus { state: Some(lost_state(None)), ..status };
         }
@@ -773,6 +775,10 @@ fn status_from_instance(
     }
 
     status.state = Some(match instance.state {
+        // A terminating pod has given up its hooks.
+        RuntimeState::Running if instance.awaits_post_start && !i.terminating => {
+            waiting_state("ContainerCreating".into(), Some(pod_report::POST_START_RUNS.into()))
+        }
         RuntimeState::Running => ContainerState {
             running: Some(ContainerStateRunning { started_at: time(instance.started_at) }),
             ..ContainerState::default()

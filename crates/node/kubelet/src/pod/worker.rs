@@ -225,6 +225,7 @@ impl Worker {
             unhealthy: &self.probes.unhealthy(&pod, &observed),
             volumes,
             objects_changed: self.handle().volume_objects_changed.swap(false, Ordering::AcqRel),
+            has_arrival: self.handle().has_arrival.swap(false, Ordering::AcqRel),
         };
 
         // Decide, and begin the operations. They run in tasks, whose end causes another round.
@@ -245,8 +246,7 @@ impl Worker {
 
         let terminating = state.stage != Stage::Running || shutting_down;
         let handle = self.handle().clone();
-        self.probes
-            .sync(&deps, &handle, &pod, &observed, terminating, &|container| state.is_settling(container));
+        self.probes.sync(&deps, &handle, &pod, &observed, terminating, &|c, i| state.is_settling(c, i));
 
         // Report the status.
         let (object, patch) = self.status(&state, &observed, &update, &old);
@@ -274,6 +274,7 @@ impl Worker {
         self.handle().progress.succeeded(OBSERVING);
 
         self.context.mark_unusable_sandboxes(&mut observed).await;
+        self.context.note_post_start_markers(&mut observed);
         log::runtime_changed(self.observed.as_deref(), &observed);
         if let Some(recorder) = deps.config.evidence.as_ref().filter(|recorder| recorder.is_on())
             && !deps.node.going_down.load(Ordering::Acquire)
@@ -515,8 +516,8 @@ impl Worker {
         let deps = &self.context.deps;
         let pod = &*self.context.pod;
         let uid = &self.context.handle.uid;
-        let started = |c: &Container, i: &Instance| !state.is_settling(c) && self.probes.started(c, i);
-        let ready = |c: &Container, i: &Instance| !state.is_settling(c) && self.probes.ready(c, i);
+        let started = |c: &Container, i: &Instance| !state.is_settling(c, i) && self.probes.started(c, i);
+        let ready = |c: &Container, i: &Instance| !state.is_settling(c, i) && self.probes.ready(c, i);
         let resources =
             |c: &Container, i: &Instance| state.applied.get(&i.id).cloned().or_else(|| c.resources.clone());
         let devices = |c: &Container| {
@@ -694,6 +695,11 @@ async fn execute_planned(context: &PodContext, observed: &Observed, action: plan
             let reason = started.as_ref().err().map(|error| error.reason);
             context.deps.metrics.container_started(kind, reason);
             started.map_err(Failure::Start)?;
+        }
+        plan::Action::PostStart { id, .. } => {
+            if let Some(instance) = observed.by_id(&id) {
+                context.post_start(instance, observed).await.map_err(Failure::Start)?;
+            }
         }
         plan::Action::Kill { id, message, grace, .. } => {
             if let Some(instance) = observed.by_id(&id) {

@@ -131,6 +131,7 @@ fn instance(container: api::Container, status: api::ContainerStatus) -> Instance
             .filter_map(|mount| mount.recursive_read_only.then_some(mount.container_path))
             .collect(),
         interrupted: false,
+        awaits_post_start: false,
         id: status.id,
     }
 }

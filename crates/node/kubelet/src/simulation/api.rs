@@ -39,6 +39,8 @@ pub struct Api {
     /// Requests whose body contains this text are never answered.
     pub hangs_for: Option<&'static str>,
     pub lease_writes: u32,
+    /// The events that were created for the node.
+    pub node_events: Vec<Value>,
     /// The answer for any secret.
     pub secret: Value,
     /// The answer for any RuntimeClass.
@@ -144,7 +146,7 @@ impl World {
         }
 
         self.api.revision += 1;
-        node["metadata"]["uid"] = json!(NODE);
+        node["metadata"]["uid"] = json!("uid-of-node");
         node["metadata"]["resourceVersion"] = json!(self.api.revision.to_string());
         if !self.api.node_watch_hangs {
             self.announce("nodes", 0, SourceEvent::Applied(encoded(&node)));
@@ -236,6 +238,10 @@ impl World {
                 ::api::strategy("", "pods").prepare_for_create(&mut mirror);
                 self.store(&name, mirror.clone(), false);
                 (201, mirror)
+            }
+            ("POST", [.., "events"]) if object()["involvedObject"]["kind"] == "Node" => {
+                self.api.node_events.push(object());
+                (200, json!({}))
             }
             (_, [.., "events"] | [.., "events", _]) => (200, json!({})),
             ("POST" | "PUT", _) => (200, object()),

@@ -24,6 +24,7 @@ mod runtime;
 mod seeds;
 mod static_pods;
 mod volumes;
+mod waits;
 mod world;
 
 use std::path::PathBuf;

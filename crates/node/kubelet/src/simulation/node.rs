@@ -203,3 +203,14 @@ fn the_status_does_not_wait_for_a_list_of_images_that_hangs() {
     sim.run(10_000);
     assert!(is_ready(&sim));
 }
+
+#[test]
+fn the_nodes_events_have_its_uid_from_the_start() {
+    let mut sim = Simulation::new(0);
+    sim.run(3000);
+    let api = &sim.world().api;
+    assert_eq!(api.node_events[0]["reason"], "Starting");
+    for event in &api.node_events {
+        assert_eq!(event["involvedObject"]["uid"], api.node["metadata"]["uid"], "{event}");
+    }
+}

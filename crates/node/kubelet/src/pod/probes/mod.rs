@@ -118,7 +118,7 @@ impl Probes {
         pod: &Pod,
         observed: &Observed,
         terminating: bool,
-        is_settling: &dyn Fn(&Container) -> bool,
+        is_settling: &dyn Fn(&Container, &Instance) -> bool,
     ) {
         let mut wanted: HashSet<(String, Kind)> = HashSet::new();
         for instance in observed.running() {
@@ -130,7 +130,8 @@ impl Probes {
                     Kind::Liveness => started && !terminating,
                     Kind::Readiness => started,
                 };
-                let Some(probe) = kind.of(&container).filter(|_| due && !is_settling(&container)) else {
+                let Some(probe) = kind.of(&container).filter(|_| due && !is_settling(&container, instance))
+                else {
                     continue;
                 };
                 let key = (instance.id.clone(), kind);

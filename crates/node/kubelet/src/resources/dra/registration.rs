@@ -100,6 +100,7 @@ async fn connect(registrar: &Arc<Registrar>, info: &PluginInfo) -> Result<(), Er
     };
     registrar.dra.plugins.lock().0.entry(info.name.clone()).or_default().push(instance);
     tracing::info!(driver = info.name, "a DRA driver has registered");
+    registrar.pods.retry_starts();
     let connection = follow_connection(registrar.clone(), info.name.clone(), endpoint, plugin.clone());
     registrar.tasks.spawn(stop.clone().run_until_cancelled_owned(connection));
     let (dra, pods) = (registrar.dra.clone(), registrar.pods.clone());

@@ -24,6 +24,9 @@ use crate::host::locks::Locks;
 use crate::model::events::go_duration;
 
 const BACKOFF: Backoff = Backoff::exact(Duration::from_secs(10), Duration::from_secs(300));
+/// How often the node is searched for an image during the back-off of its pull. Other programs, such as `ctr`, import
+/// images without telling the kubelet.
+const LOOK_AGAIN: SignedDuration = SignedDuration::from_secs(10);
 /// How long a pull waits for others without an event.
 const QUIET_WAIT: Duration = Duration::from_secs(5);
 
@@ -35,10 +38,15 @@ pub struct ImageError {
     pub retry_at: Timestamp,
 }
 
+/// A pod's last failed pull of an image.
 struct Failed {
     delay: Duration,
     until: Timestamp,
     message: String,
+    /// The logins of the pod's pull secrets. Other logins end the back-off.
+    logins: Vec<AuthConfig>,
+    /// Whether this back-off has had its event.
+    is_reported: bool,
 }
 
 pub struct Images {
@@ -218,13 +226,19 @@ impl Images {
             }
         }
         let key = format!("{}/{name}", crate::model::spec::uid(pod));
+        let logins: Vec<AuthConfig> = credentials.iter().map(|credential| credential.login.clone()).collect();
         // A back-off that has grown was set by a clock that has gone back since.
-        if let Some(failed) =
-            self.failed.lock().get(&key).filter(|f| f.until > now && f.until <= now + f.delay)
+        if let Some(failed) = self.failed.lock().get_mut(&key)
+            && failed.until > now
+            && failed.until <= now + failed.delay
+            && failed.logins == logins
         {
             let message = format!("Back-off pulling image \"{wanted}\"");
-            self.events.normal(reference, "BackOff", message.clone());
-            return Err(error("ImagePullBackOff", format!("{message}: {}", failed.message), failed.until));
+            if !std::mem::replace(&mut failed.is_reported, true) {
+                self.events.normal(reference, "BackOff", message.clone());
+            }
+            let retry_at = failed.until.min(now + LOOK_AGAIN);
+            return Err(error("ImagePullBackOff", format!("{message}: {}", failed.message), retry_at));
         }
         let mut of_node = self.docker_config.logins(&name);
         of_node.extend(self.plugins.ask(&name).await);
@@ -305,10 +319,8 @@ impl Images {
                 self.events.warning(reference, "Failed", "Error: ErrImagePull");
                 let mut failed = self.failed.lock();
                 let delay = BACKOFF.following(failed.get(&key).map_or(Duration::ZERO, |f| f.delay));
-                failed.insert(
-                    key,
-                    Failed { delay, until: now + delay, message: format!("ErrImagePull: {full}") },
-                );
+                let message = format!("ErrImagePull: {full}");
+                failed.insert(key, Failed { delay, until: now + delay, message, logins, is_reported: false });
                 // Retry soon, so that the status changes to ImagePullBackOff.
                 Err(error("ErrImagePull", full, now + SignedDuration::from_secs(2)))
             }

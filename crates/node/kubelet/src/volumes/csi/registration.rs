@@ -50,6 +50,7 @@ async fn connect(csi: &Csi, info: &PluginInfo) -> Result<(), Error> {
     let root = csi.paths.root_named_by(Path::new(&info.endpoint)).await;
     csi.drivers.lock().insert(info.name.clone(), Driver { plugin, capabilities, root });
     tracing::info!(driver = info.name, "a CSI driver has registered");
+    csi.pods.retry_starts();
     Ok(())
 }
 
