@@ -92,9 +92,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             });
     let c = collector.clone();
     ctx.subscribe(&definitions, move |delta| {
-        if let Delta::Added(definition) = delta {
-            c.resources.announce(definition.name());
-        }
+        c.resources.definition_changed(delta);
         c.discovery.add_after((), REDISCOVER_AFTER[0]);
     });
     let queue = collector.discovery.clone();
@@ -121,7 +119,7 @@ impl Collector {
         };
         // Subscribing queues objects, so every resource must be known first: any may hold their dependents.
         let (added, removed) = self.resources.update(&self.ctx.client, &discovery);
-        let unchanged = added.is_empty() && removed.is_empty() && !self.resources.are_announced();
+        let unchanged = added.is_empty() && removed.is_empty() && !self.resources.are_undiscovered();
         for served in added {
             let Some(informer) = &served.informer else { continue };
             let (collector, kind) = (Arc::downgrade(&self), served.kind());

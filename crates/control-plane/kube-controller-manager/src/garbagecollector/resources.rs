@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Client, RawInformer, Resource, Selection};
+use client::{Client, Delta, RawInformer, Resource, Selection};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionCondition;
 use parking_lot::{Mutex, RwLock};
+use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::support::discovery::{Discovered, Discovery};
@@ -27,8 +29,42 @@ pub(super) struct Served {
 #[derive(Default)]
 pub(super) struct Resources {
     served: RwLock<HashMap<Kind, Arc<Served>>>,
-    /// Since when a CRD exists that discovery does not show yet, by its name.
-    announced: Mutex<HashMap<String, Instant>>,
+    /// The CRDs that can have objects now, by name, with the time since which they can.
+    definitions: Mutex<HashMap<String, Instant>>,
+}
+
+/// The parts of a CRD that say whether it can have objects.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Definition {
+    spec: DefinitionSpec,
+    status: DefinitionStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DefinitionSpec {
+    versions: Vec<DefinitionVersion>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DefinitionVersion {
+    served: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DefinitionStatus {
+    conditions: Option<Vec<CustomResourceDefinitionCondition>>,
+}
+
+impl Definition {
+    fn is_served(&self) -> bool {
+        let mut conditions = self.status.conditions.iter().flatten();
+        conditions.any(|condition| condition.type_ == "Established" && condition.status == "True")
+            && self.spec.versions.iter().any(|version| version.served)
+    }
 }
 
 pub(super) fn kind(api_version: &str, kind: &str) -> Kind {
@@ -94,27 +130,41 @@ impl Resources {
                 served
             });
         }
-        let mut announced = self.announced.lock();
-        announced.retain(|_, since| since.elapsed() < LIST_PATIENCE);
-        for served in all.values() {
-            announced.remove(&served.found.resource.to_string());
-        }
         (added, removed)
     }
 
-    /// Objects of a new CRD can exist before the next discovery.
-    pub(super) fn announce(&self, definition: &str) {
-        self.announced.lock().insert(definition.to_owned(), Instant::now());
+    /// Follows the informer of CRDs.
+    pub(super) fn definition_changed(&self, delta: &Delta) {
+        let definition = delta.object();
+        let is_served = !matches!(delta, Delta::Deleted(_))
+            && definition.decode::<Definition>().is_ok_and(|definition| definition.is_served());
+
+        let mut definitions = self.definitions.lock();
+        if is_served {
+            definitions.entry(definition.name().to_owned()).or_insert_with(Instant::now);
+        } else {
+            definitions.remove(definition.name());
+        }
     }
 
-    pub(super) fn are_announced(&self) -> bool {
-        self.announced.lock().values().any(|since| since.elapsed() < LIST_PATIENCE)
+    /// Whether a new CRD may have objects, although discovery does not show its resource yet.
+    pub(super) fn are_undiscovered(&self) -> bool {
+        let mut recent = self.definitions.lock().clone();
+        recent.retain(|_, since| since.elapsed() < LIST_PATIENCE);
+        if recent.is_empty() {
+            return false;
+        }
+
+        for served in self.served.read().values() {
+            recent.remove(&served.found.resource.to_string());
+        }
+        !recent.is_empty()
     }
 
     /// Whether dependents may be unknown because a resource is still being listed.
     pub(super) fn are_listing(&self) -> bool {
         let is_listing = |served: &Arc<Served>| served.informer.as_ref().is_some_and(|i| !i.has_synced());
-        self.are_announced()
+        self.are_undiscovered()
             || self
                 .served
                 .read()

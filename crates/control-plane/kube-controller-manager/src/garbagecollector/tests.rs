@@ -1,11 +1,11 @@
 //! The collector against an API server that the test plays.
 
-use client::Resource;
+use client::{Delta, Resource};
 use serde_json::{Value, json};
 
 use super::resources::Resources;
 use crate::support::discovery::{Discovered, Discovery};
-use crate::support::fake_api::{FakeApi, Request};
+use crate::support::fake_api::{FakeApi, Request, encoded};
 
 struct Cluster {
     api: FakeApi,
@@ -123,11 +123,32 @@ async fn orphaning_waits_for_the_last_list_while_other_garbage_is_collected() {
     }
 }
 
+fn definition(established: &str, served: bool) -> std::sync::Arc<apimachinery::object::Encoded> {
+    encoded(&json!({"metadata": {"name": "widgets.example.com"}, "spec": {"versions": [{"served": served}]},
+        "status": {"conditions": [{"type": "Established", "status": established}]}}))
+}
+
+#[tokio::test]
+async fn a_definition_holds_up_deletions_only_while_it_can_have_objects() {
+    let resources = Resources::default();
+    let updated = |new| Delta::Updated { old: definition("False", true), new };
+    for (case, delta, want) in [
+        ("its names conflict", Delta::Added(definition("False", true)), false),
+        ("it is established", updated(definition("True", true)), true),
+        ("it serves no version", updated(definition("True", false)), false),
+        ("it serves a version again", updated(definition("True", true)), true),
+        ("it is deleted", Delta::Deleted(definition("True", true)), false),
+    ] {
+        resources.definition_changed(&delta);
+        assert_eq!(resources.are_listing(), want, "{case}");
+    }
+}
+
 #[tokio::test]
 async fn a_new_definition_counts_as_unlisted_until_discovery_shows_it() {
     let (api, resources) = (FakeApi::with(Vec::new()).await, Resources::default());
     let mut discovery = Discovery::default();
-    resources.announce("widgets.example.com");
+    resources.definition_changed(&Delta::Added(definition("True", true)));
     resources.update(&api.ctx.client, &discovery);
     assert!(resources.are_listing());
     let resource = Resource::new("example.com", "v1", "widgets");
