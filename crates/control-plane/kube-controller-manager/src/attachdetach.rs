@@ -418,7 +418,7 @@ impl Controller {
                         .collect();
                     for pod in users.get(&(node, volume.clone())).into_iter().flatten() {
                         let cause = multi_attach_cause(pod, &others);
-                        let text = format!("Multi-Attach error for volume {volume:?} {cause}");
+                        let text = format!("Waiting for detach for volume {volume:?} {cause}");
                         self.recorder.warning(&reference(pod), "FailedAttachVolume", text);
                     }
                 }
@@ -612,7 +612,7 @@ fn multi_attach_cause(pod: &Pod, users: &[&Pod]) -> String {
     let names: Vec<&str> = near.map(|user| pods::name(user)).collect();
     let who = match (names.len(), users.len() - names.len()) {
         (0, 0) => {
-            return "Volume is already exclusively attached to one node and can't be attached to another"
+            return "Volume is already exclusively attached to one node, waiting on detach before it can be attached to another node"
                 .into();
         }
         (0, far) => format!("{far} pod(s) in different namespaces"),
@@ -896,7 +896,10 @@ mod tests {
         };
         let (a, b, far) = (pod("here", "a"), pod("here", "b"), pod("there", "c"));
         for (users, want) in [
-            (vec![], "exclusively attached to one node and can't be attached to another"),
+            (
+                vec![],
+                "exclusively attached to one node, waiting on detach before it can be attached to another node",
+            ),
             (vec![&a, &b], "used by pod(s) a, b"),
             (vec![&far], "used by 1 pod(s) in different namespaces"),
             (vec![&a, &far], "used by pod(s) a and 1 pod(s) in different namespaces"),

@@ -232,7 +232,8 @@ fn sandbox(chain: &mut Chain<'_>, pod: &Value) -> Flow {
                 between(message, "for volume \"", "\"").map_or("A volume".into(), |v| format!("Volume {v}"));
             broken("mount-failed", source, format!("{volume} cannot be mounted on node {node}."))
         }
-        "FailedAttachVolume" if message.contains("Multi-Attach") => broken(
+        // Controllers before Kubernetes v1.37 say "Multi-Attach".
+        "FailedAttachVolume" if message.contains("Waiting for detach") || message.contains("Multi-Attach") => broken(
             "volume-in-use",
             source,
             "The pod's volume is attached to another node.",

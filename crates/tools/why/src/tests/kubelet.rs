@@ -149,7 +149,11 @@ async fn report(client: &kube::Client, pod: &Value, number: usize) -> kube::Resu
             (container, has_sandbox) = (waiting("ContainerCreating", ""), false);
         }
     }
-    if image == "unmounted:1" {
+    if image == "attached-elsewhere:1" {
+        let text = "Waiting for detach for volume \"data\" Volume is already used by pod(s) old";
+        events.push(("FailedAttachVolume", text.into()));
+    }
+    if matches!(image, "unmounted:1" | "attached-elsewhere:1") {
         (container, has_sandbox) = (waiting("ContainerCreating", ""), false);
     }
     for (reason, message) in events {
