@@ -406,7 +406,22 @@ impl Extender {
         Ok(scores.into_iter().filter_map(score).collect())
     }
 
-    pub async fn bind(&self, pod: &Pod, node: &str) -> kube::Result<()> {
+    /// Returns `None` if the extender has failed and is ignorable, so that the scheduler binds the pod itself.
+    pub async fn bind(&self, pod: &Pod, node: &str) -> Option<kube::Result<()>> {
+        match self.ask_to_bind(pod, node).await {
+            Err(error) if self.config.ignorable => {
+                tracing::warn!(
+                    extender = self.config.url_prefix,
+                    %error,
+                    "failed to bind a pod through the scheduler extender; skipping it because it is ignorable"
+                );
+                None
+            }
+            outcome => Some(outcome),
+        }
+    }
+
+    async fn ask_to_bind(&self, pod: &Pod, node: &str) -> kube::Result<()> {
         let arguments =
             json!({"PodName": pod.name, "PodNamespace": pod.namespace, "PodUID": pod.uid, "Node": node});
         let answer = lowered(self.ask(&self.config.bind_verb, &arguments).await?);

@@ -230,15 +230,18 @@ impl Reporter {
     /// Binds the pod to `node` in the API, and records the `Scheduled` event. A request that failed but took effect
     /// counts as a success.
     async fn bind_pod(&self, pod: &Pod, node: &str) -> Result<(), BindError> {
-        if let Err(error) = self.send_binding(pod, node).await {
-            // The failed request may still arrive, which no read can rule out. A second binding to the same node
-            // settles it.
-            let is_repeated = self.binder.is_none()
-                && failed_binding::may_be_in_flight(&error)
-                && self.send_binding(pod, node).await.is_ok();
+        let by_extender = match &self.binder {
+            Some(binder) => binder.bind(pod, node).await,
+            None => None,
+        };
+        let outcome = match by_extender {
+            Some(outcome) => outcome,
+            None => failed_binding::repeat(|| self.send_binding(pod, node)).await,
+        };
 
+        if let Err(error) = outcome {
             let pods = self.client.namespaced(&pod.namespace);
-            if !is_repeated && !Box::pin(failed_binding::took_effect(&pods, pod, node, &error)).await {
+            if !Box::pin(failed_binding::took_effect(&pods, pod, node, &error)).await {
                 return Err(BindError::Rejected(error));
             }
         }
@@ -247,14 +250,8 @@ impl Reporter {
         Ok(())
     }
 
-    /// Sends one binding request: to the extender that binds this pod, if there is one, and otherwise to the API
-    /// server.
+    /// Sends one binding request to the API server.
     async fn send_binding(&self, pod: &Pod, node: &str) -> Result<(), kube::Error> {
-        if let Some(binder) = &self.binder {
-            binder.bind(pod, node).await?;
-            return Ok(());
-        }
-
         let binding = Binding {
             metadata: ObjectMeta {
                 name: Some(pod.name.clone()),

@@ -8,13 +8,34 @@ use k8s_openapi::api::core::v1::Pod as ApiPod;
 
 use crate::pod::Pod;
 
+/// The pauses before a binding's third and fourth request.
+const BETWEEN_REPEATS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
+/// Requests that fail slowly are not repeated further, because a shutdown waits for them.
+const REPEATS_WITHIN: Duration = Duration::from_secs(5);
 const BETWEEN_READS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// A few seconds in all: a shutdown waits for them.
 const READS_MAX: u32 = 6;
 
 /// Whether the API server may still be writing a binding whose request ended with `error`.
-pub(super) fn may_be_in_flight(error: &kube::Error) -> bool {
+fn may_be_in_flight(error: &kube::Error) -> bool {
     !matches!(error, kube::Error::Api(status) if status.code < 500)
+}
+
+/// Sends a binding until the API server accepts or refuses it, a few times at most. A failure is the first request's.
+///
+/// A failed request may still arrive, which no read can rule out. A second binding to the same node settles it, and
+/// is therefore sent at once. Further bindings bridge a short outage, which would cost the pod a back-off.
+pub(super) async fn repeat<F: Future<Output = kube::Result<()>>>(send: impl Fn() -> F) -> kube::Result<()> {
+    let first = send().await;
+    if !first.as_ref().is_err_and(may_be_in_flight) {
+        return first;
+    }
+
+    let last = retry::repeat(send, |outcome, tried| {
+        let pause = BETWEEN_REPEATS.get(tried.attempts as usize - 1).copied();
+        pause.filter(|_| outcome.as_ref().is_err_and(may_be_in_flight) && tried.elapsed < REPEATS_WITHIN)
+    });
+    last.await.or(first)
 }
 
 /// Whether the pod is on `node` in spite of `error`.

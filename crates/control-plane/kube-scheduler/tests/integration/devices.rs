@@ -219,6 +219,47 @@ fn devices_in_use_are_left_alone() {
 }
 
 #[test]
+fn a_claim_for_all_devices_waits_for_each_device_that_is_large_enough() {
+    let ask = |mode: &str, amount: &str| {
+        json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "any", "allocationMode": mode,
+            "capacity": {"requests": {"memory": amount}}}}]})
+    };
+    let device = |name: &str, size: &str| json!({"name": name, "allowMultipleAllocations": true, "capacity": {"memory": {"value": size}}});
+    let mut shared = inventory(json!([device("a", "10"), device("b", "10"), device("small", "1")]));
+    let first = [claim("first", ask("ExactCount", "8"))];
+    let found = allocate(&mut shared, &first, "n").unwrap();
+    shared.assume(&first[0], &found[0]);
+
+    assert_eq!(
+        allocate(&mut shared, &[claim("five", ask("All", "5"))], "n").unwrap_err(),
+        "cannot allocate all claims"
+    );
+    assert_eq!(names(&allocate(&mut shared, &[claim("two", ask("All", "2"))], "n").unwrap()), "r=a r=b");
+}
+
+#[test]
+fn a_configuration_is_listed_once_and_names_no_requests_if_it_is_for_all() {
+    let exactly = |name: &str, class: &str| json!({"name": name, "exactly": {"deviceClassName": class}});
+    let alternatives = json!({"name": "z", "firstAvailable": [
+        {"name": "absent", "deviceClassName": "none"}, {"name": "present", "deviceClassName": "gpu"}]});
+    let lists =
+        [json!(["x", "y"]), json!(["x", "y", "z"]), json!(["x", "y", "z/present"]), json!(["z/absent"])];
+    let config =
+        lists.map(|requests| json!({"requests": requests, "opaque": {"driver": DRIVER, "parameters": {}}}));
+
+    for (class, of_class) in [("gpu", json!(null)), ("any", json!(["y", "z/present"]))] {
+        let spec =
+            json!({"requests": [exactly("x", class), exactly("y", "gpu"), alternatives], "config": config});
+        let mut inventory = inventory(json!([{"name": "a"}, {"name": "b"}, {"name": "c"}]));
+        let found = allocate(&mut inventory, &[claim("c", spec)], "n").unwrap();
+
+        let listed = found[0].devices.iter().flat_map(|devices| devices.config.iter().flatten());
+        let requests: Vec<Value> = listed.map(|config| json!(config.requests)).collect();
+        assert_eq!(requests, [of_class, json!(["x", "y"]), json!(null), json!(null)], "{class}");
+    }
+}
+
+#[test]
 fn devices_are_shared_and_cut_as_their_pool_allows() {
     let ask = |amount: &str| {
         json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "any",

@@ -238,9 +238,11 @@ impl<'a> Search<'a, '_> {
             }
             let mut all = Vec::new();
             for device in 0..self.found.pools.devices.len() {
-                if self.meets(claim, request, alternative, device)?
-                    && self.amounts(claim, request, alternative, device).is_some()
-                {
+                // A device that is large enough counts even while others use it up. The claim then waits.
+                let wanted = self.found.wants[claim][request][alternative].capacity;
+                let capacity = self.found.pools.devices[device].device.capacity.as_ref();
+                let is_large_enough = capacity::fits(wanted, capacity, &[]).is_some();
+                if self.meets(claim, request, alternative, device)? && is_large_enough {
                     all.push(device);
                 }
             }

@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use super::allocator::{Found, Taken, spec};
+use super::allocator::{Found, Taken, Want, spec};
 
 /// The allocation of claim number `claim` on `node`.
 pub fn allocation(found: &Found<'_>, claim: usize, object: &ResourceClaim, node: &str) -> AllocationResult {
@@ -67,21 +67,29 @@ fn config(found: &Found<'_>, claim: usize, object: &ResourceClaim) -> Vec<Device
         }));
         classes.insert(want.class.name(), first..out.len());
     }
+
     for config in spec(object).iter().flat_map(|s| s.config.iter().flatten()) {
         let requests = config.requests.as_deref().unwrap_or_default();
-        let names = |want: &&&super::allocator::Want<'_>| {
-            let base = want.name.split('/').next();
-            requests.iter().any(|r| *r == want.name || Some(r.as_str()) == base)
-        };
-        let times = if requests.is_empty() { 1 } else { chosen.iter().filter(names).count() };
-        let entry = DeviceAllocationConfiguration {
-            source: "FromClaim".into(),
-            requests: config.requests.clone(),
-            opaque: config.opaque.clone(),
-        };
-        out.extend(std::iter::repeat_n(entry, times));
+        if requests.is_empty() || chosen.iter().any(|want| is_named(want, requests)) {
+            out.push(DeviceAllocationConfiguration {
+                source: "FromClaim".into(),
+                requests: config.requests.clone(),
+                opaque: config.opaque.clone(),
+            });
+        }
+    }
+
+    // Parameters without a list of requests apply to all requests.
+    for config in &mut out {
+        config.requests.take_if(|requests| chosen.iter().all(|want| is_named(want, requests)));
     }
     out
+}
+
+/// Whether `requests` has the chosen alternative, such as `gpu/large`, or its request, `gpu`.
+fn is_named(want: &Want<'_>, requests: &[String]) -> bool {
+    let request = want.name.split('/').next();
+    requests.iter().any(|name| *name == want.name || Some(name.as_str()) == request)
 }
 
 /// The nodes that can access the devices; `None` means all nodes.

@@ -59,6 +59,18 @@ async fn a_binding_that_may_still_arrive_is_repeated_and_keeps_its_room() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_binding_outlasts_a_short_outage_without_a_back_off() {
+    let cluster = Cluster::start().await;
+    cluster.apply("pods", &pod("p", 0)).await;
+    cluster.expect("POST pods/p/binding").fail(503).await;
+    for code in [500, 503] {
+        cluster.expect("POST pods/p/binding").fail(code).await;
+        sleep(std::time::Duration::from_millis(300)).await;
+    }
+    cluster.expect_binding("p", "a");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_change_of_a_pod_during_its_binding_counts_for_the_next_attempt() {
     let cluster = Cluster::start().await;
     cluster.apply("pods", &pod("p", 0)).await;
