@@ -8,8 +8,8 @@ use anyhow::Context;
 use component::feature_gates::{Component, EmulatedVersion, FeatureGates};
 use ipnet::IpNet;
 
+use crate::node_port_addresses::NodePortAddresses;
 use crate::ruleset::LocalTraffic;
-use crate::table::NodePortAddresses;
 
 pub(crate) const HEALTHZ_PORT: u16 = 10256;
 pub(crate) const METRICS_PORT: u16 = 10249;
@@ -144,10 +144,10 @@ pub struct Flags {
     /// Masquerade everything sent to cluster IPs.
     #[arg(long)]
     pub masquerade_all: bool,
-    /// CIDR ranges whose local addresses accept node ports, or "primary".
+    /// The local addresses that accept node ports: CIDR ranges, "primary", "localhost" or "all".
     #[arg(long, value_delimiter = ',')]
     pub nodeport_addresses: Vec<String>,
-    /// Let node ports answer on 127.0.0.1, unless --nodeport-addresses is set.
+    /// Let node ports answer on 127.0.0.1, unless --nodeport-addresses leaves it out.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     pub iptables_localhost_nodeports: bool,
     /// The minimum interval between updates of the rules.
@@ -210,14 +210,8 @@ impl Flags {
             )?),
             other => anyhow::bail!("--detect-local-mode {other:?} is not supported"),
         };
-        let node_port_addresses = match self.nodeport_addresses.as_slice() {
-            [] => NodePortAddresses::All,
-            [one] if one == "primary" => NodePortAddresses::Primary,
-            cidrs => {
-                let cidrs: Result<Vec<IpNet>, _> = cidrs.iter().map(|c| c.parse()).collect();
-                NodePortAddresses::Cidrs(cidrs.context("--nodeport-addresses")?)
-            }
-        };
+        let node_port_addresses =
+            NodePortAddresses::parse(&self.nodeport_addresses).context("--nodeport-addresses")?;
         let address = |text: &str, flag: &str, port: u16| -> anyhow::Result<Option<SocketAddr>> {
             match text {
                 "" => Ok(None),
@@ -232,8 +226,7 @@ impl Flags {
             local_traffic,
             masquerade_all: self.masquerade_all,
             min_sync_period: self.iptables_min_sync_period,
-            localhost_node_ports: self.iptables_localhost_nodeports
-                && node_port_addresses == NodePortAddresses::All,
+            localhost_node_ports: self.iptables_localhost_nodeports && node_port_addresses.has_localhost(),
             node_port_addresses,
             healthz_bind_address: address(&self.healthz_bind_address, "healthz-bind-address", HEALTHZ_PORT)?,
             metrics_bind_address: address(&self.metrics_bind_address, "metrics-bind-address", METRICS_PORT)?,
@@ -295,6 +288,8 @@ pub(crate) mod tests {
             ("--iptables-localhost-nodeports", true),
             ("--iptables-localhost-nodeports=false", false),
             ("--nodeport-addresses=primary", false),
+            ("--nodeport-addresses=primary,localhost", true),
+            ("--nodeport-addresses=all --iptables-localhost-nodeports=false", false),
         ] {
             assert_eq!(flags(line).into_config("node").unwrap().localhost_node_ports, want, "{line}");
         }

@@ -14,6 +14,7 @@ mod health;
 mod host;
 mod metrics;
 mod model;
+mod node_port_addresses;
 mod proxier;
 mod ruleset;
 mod table;
@@ -22,6 +23,6 @@ mod tests;
 
 pub use cleanup::cleanup;
 pub use config::{Config, Flags};
+pub use node_port_addresses::NodePortAddresses;
 pub use proxier::{run, run_avoiding};
 pub use ruleset::LocalTraffic;
-pub use table::NodePortAddresses;

@@ -30,7 +30,7 @@ use crate::host::{ROUTE_LOCALNET, local_ips, set_parameter};
 use crate::metrics::Metrics;
 use crate::model::{HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice, service_reference};
 use crate::ruleset::{CLUSTER_IPS, Context, Frontend, service_rules};
-use crate::table::{Base, NodePortAddresses, TABLE, Table};
+use crate::table::{Base, TABLE, Table};
 
 const FAMILIES: [IpFamily; 2] = [IpFamily::V4, IpFamily::V6];
 /// How many Services are decoded at a time, which bounds the memory of a sync.
@@ -505,19 +505,14 @@ impl Proxier {
 
     /// The settings for the rules of one IP family that belong to no Service.
     fn base(&self, family: IpFamily) -> Base {
-        let of_family = |ips: Vec<IpAddr>| ips.into_iter().filter(|ip| IpFamily::of(*ip) == family).collect();
+        let selected = self.config.node_port_addresses.select(&self.context.node_ips, local_ips);
         Base {
             family,
             local_traffic: self.config.local_traffic.clone(),
             masquerade_all: self.config.masquerade_all,
             masquerade_mark: 0x4000,
-            node_port_ips: match &self.config.node_port_addresses {
-                NodePortAddresses::All => None,
-                NodePortAddresses::Primary => Some(of_family(self.context.node_ips.clone())),
-                NodePortAddresses::Cidrs(cidrs) => Some(of_family(
-                    local_ips().into_iter().filter(|ip| cidrs.iter().any(|c| c.contains(ip))).collect(),
-                )),
-            },
+            node_port_ips: selected
+                .map(|ips| ips.into_iter().filter(|ip| IpFamily::of(*ip) == family).collect()),
             localhost_node_ports: self.config.localhost_node_ports,
             service_cidrs: self.config.service_cidrs.clone(),
         }

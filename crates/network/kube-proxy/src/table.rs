@@ -11,16 +11,6 @@ use crate::ruleset::*;
 
 pub const TABLE: &str = "kube-proxy";
 
-/// The addresses that serve node ports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodePortAddresses {
-    /// The addresses the node object names.
-    Primary,
-    Cidrs(Vec<IpNet>),
-    /// Every address of this node.
-    All,
-}
-
 /// The inputs to the base rules, which belong to no service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
