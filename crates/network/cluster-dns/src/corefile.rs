@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::resolver::TLS_PREFIX;
+use crate::rewrites::Rewrite;
 
 /// The nesting of a server block, a plugin and its options.
 const DEPTH_MAX: usize = 3;
@@ -13,7 +14,9 @@ pub struct Custom {
     pub hosts: Vec<String>,
     /// Domains with their resolvers; `.` stands for all other names.
     pub forwards: Vec<(String, Vec<String>)>,
-    /// Names, each with the name that answers for it.
+    /// The rules of `rewrite`, in their order.
+    pub(crate) rewrite_rules: Vec<Rewrite>,
+    /// Of a whole Corefile, the rules that can be carried over: names, each with the name that answers for it.
     pub rewrites: Vec<(String, String)>,
     /// What was left out.
     pub problems: Vec<String>,
@@ -100,6 +103,11 @@ impl Custom {
                 custom.add_server(&server, &BTreeMap::new());
             }
         }
+
+        custom.rewrites = custom.rewrite_rules.iter().filter_map(Rewrite::exact_names).collect();
+        if custom.rewrites.len() < custom.rewrite_rules.len() {
+            custom.problems.push("only a \"rewrite\" of an exact name can be carried over".into());
+        }
         custom
     }
 
@@ -133,17 +141,18 @@ impl Custom {
                 self.add_forward(from, resolvers, &plugin.block, zones)
             }
             ["hosts", ..] => self.add_hosts(plugin, zones, files),
-            ["rewrite", "stop", rule @ ..] | ["rewrite", rule @ ..] => match rule {
-                ["name", "exact", from, to]
-                | ["name", "exact", from, to, "answer", "auto"]
-                | ["name", from, to] => {
-                    if zones.iter().any(|zone| is_within(from, zone)) {
-                        self.rewrites.push((from.to_string(), to.to_string()));
-                    }
-                }
-                _ => self.leave_out(&plugin.words),
-            },
+            ["rewrite", ..] => self.add_rewrite(plugin, zones),
             words => self.leave_out(words),
+        }
+    }
+
+    fn add_rewrite(&mut self, plugin: &Directive<'_>, zones: &[&str]) {
+        // The lines of a block continue the rule.
+        let lines = std::iter::once(plugin).chain(&plugin.block);
+        let words: Vec<&str> = lines.flat_map(|line| line.words.iter().copied()).collect();
+        match Rewrite::parse(&words[1..], zones) {
+            Some(rule) => self.rewrite_rules.push(rule),
+            None => self.leave_out(&words),
         }
     }
 
@@ -206,7 +215,7 @@ mod tests {
 
         assert_eq!(custom.problems, [""; 0]);
         assert_eq!(custom.hosts, ["192.0.2.2 x.a.test", "192.0.2.4 b.test"]);
-        assert_eq!(custom.rewrites, [("d.test".to_owned(), "e.test".to_owned())]);
+        assert_eq!(custom.rewrite_rules[0].exact_names(), Some(("d.test".to_owned(), "e.test".to_owned())));
         let forwards: Vec<_> =
             custom.forwards.iter().map(|(domain, to)| format!("{domain} {}", to[0])).collect();
         assert_eq!(forwards, ["a.test 192.0.2.1", "b.test 192.0.2.1", "c.test 192.0.2.3:54"]);
@@ -216,7 +225,15 @@ mod tests {
     fn everything_that_is_left_out_is_named() {
         for (key, text, want) in [
             ("a.override", "log", "a.override: \"log\" is not supported"),
-            ("a.override", "rewrite name regex (.*).a {1}.b", "rewrite name regex"),
+            ("a.override", "rewrite name regex (.*.a {1}.b", "rewrite name regex"),
+            ("a.override", "rewrite continue name a b", "rewrite continue"),
+            ("a.override", "rewrite name suffix .a .b answer value a b", "answer value"),
+            (
+                "a.override",
+                r"rewrite name regex (.*)\.svc\.cluster\.local {1}.b",
+                "within the cluster's domain",
+            ),
+            ("a.override", "rewrite name a..b c", "a..b is no name"),
             ("a.override", "rewrite name a.cluster.local b", "within the cluster's domain"),
             ("a.override", "forward a 192.0.2.1 { force_tcp }", "force_tcp"),
             ("a.override", "hosts /srv/hosts", "/srv/hosts is not in this ConfigMap"),
@@ -230,5 +247,12 @@ mod tests {
                 crate::coredns_custom_problems(&[(key.into(), text.into())].into(), "cluster.local");
             assert!(problems.len() == 1 && problems[0].contains(want), "{text}: {problems:?}");
         }
+    }
+
+    #[test]
+    fn a_rewrite_that_cannot_be_carried_over_from_a_corefile_is_a_problem() {
+        let custom = Custom::of_corefile(".:53 {\n rewrite name a b\n rewrite name suffix .c .d\n}");
+        assert_eq!(custom.rewrites, [("a".to_owned(), "b".to_owned())]);
+        assert_eq!(custom.problems.len(), 1);
     }
 }

@@ -3,18 +3,17 @@
 use std::net::IpAddr;
 
 use hashbrown::HashMap;
-use hickory_proto::rr::rdata::{CNAME, PTR};
-use hickory_proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::rr::rdata::PTR;
+use hickory_proto::rr::{Name, RData, RecordType};
 use k8s_openapi::api::core::v1::Node;
 
-use crate::zone::{Answer, Lookup, TTL_S, addresses, one, reverse_address};
+use crate::zone::{Answer, Lookup, addresses, one, reverse_address};
 
 #[derive(Debug, Default)]
 pub struct Hosts {
     addresses: HashMap<Name, Vec<IpAddr>>,
     /// The first name of each address.
     names: HashMap<IpAddr, Name>,
-    aliases: HashMap<Name, Name>,
 }
 
 /// A host name, or with `*` as its first label a wildcard.
@@ -47,10 +46,6 @@ impl Hosts {
         }
     }
 
-    pub fn add_alias(&mut self, name: Name, target: Name) {
-        self.aliases.entry(name).or_insert(target);
-    }
-
     /// The name's own addresses, or those of the longest wildcard that it is within.
     fn find(&self, name: &Name) -> Option<&Vec<IpAddr>> {
         self.addresses.get(name).or_else(|| {
@@ -62,12 +57,6 @@ impl Hosts {
 
     /// `None` leaves the query to others. A name here hides all of its addresses elsewhere, of both families.
     pub fn lookup(&self, name: &Name, kind: RecordType, turn: usize) -> Option<Lookup> {
-        if let Some(target) = self.aliases.get(name) {
-            let records = vec![Record::from_rdata(name.clone(), TTL_S, RData::CNAME(CNAME(target.clone())))];
-            let chase = (kind != RecordType::CNAME).then(|| target.clone());
-            return Some(Lookup::Found(Answer { records, chase, ..Answer::default() }));
-        }
-
         if self.addresses.is_empty() {
             return None;
         }

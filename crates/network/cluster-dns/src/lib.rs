@@ -22,6 +22,7 @@ mod networks;
 mod outage;
 mod relayed;
 mod resolver;
+mod rewrites;
 mod server;
 mod settings;
 #[cfg(test)]

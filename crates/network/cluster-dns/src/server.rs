@@ -230,6 +230,7 @@ impl Shared {
     ) -> First {
         let encode =
             |request: &Request, reply| self.encode(request, reply).map_or(First::Nothing, First::Reply);
+        let mut is_rewritten = false;
         for _ in 0..CHASES_MAX {
             let (turn, serial) = (self.turn.fetch_add(1, Ordering::Relaxed), self.serial());
             let (name, kind) = (&query.name, query.query_type);
@@ -237,6 +238,13 @@ impl Shared {
                 crate::containers::lookup(&self.zone, &self.index.read(), request.client, name, kind, turn);
             let mut found =
                 container.unwrap_or_else(|| self.zone.lookup(&self.index.read(), name, kind, serial, turn));
+            // The target of a rewrite is not rewritten again, although it may match the same rule.
+            if !std::mem::take(&mut is_rewritten)
+                && found == Lookup::Foreign
+                && let Some(rewritten) = crate::rewrites::lookup(&self.settings.read().rewrites, name, kind)
+            {
+                (found, is_rewritten) = (rewritten, true);
+            }
             if found == Lookup::Foreign {
                 let host = self.settings.read().hosts.lookup(name, kind, turn);
                 found = host.or_else(|| self.nodes.read().lookup(name, kind, turn)).unwrap_or(found);

@@ -9,6 +9,7 @@ use hickory_proto::rr::Name;
 use crate::corefile::Custom;
 use crate::hosts::{self, Hosts};
 use crate::resolver::{Resolver, TLS_PREFIX};
+use crate::rewrites::Rewrite;
 use crate::zone::Zone;
 
 pub const NAMESPACE: &str = "kube-system";
@@ -28,6 +29,7 @@ pub fn coredns_custom_problems(data: &BTreeMap<String, String>, cluster_domain: 
 #[derive(Debug, Default)]
 pub struct Settings {
     pub hosts: Hosts,
+    pub rewrites: Vec<Rewrite>,
     /// Resolvers by domain; the root stands for all other names. Without any, the domain's names fail.
     resolvers: Vec<(Name, Arc<[Resolver]>)>,
     /// The entries that were left out.
@@ -89,11 +91,10 @@ impl Settings {
                 self.resolvers.pop_if(|(domain, addresses)| domain.is_root() && addresses.is_empty());
             }
         }
-        for (from, to) in &custom.rewrites {
-            match (self.name(from, zone, false), hosts::name(to)) {
-                (Some(from), Some(to)) => self.hosts.add_alias(from, to),
-                (_, None) => self.problems.push(format!("{to} is no name")),
-                (None, _) => {}
+        for rule in custom.rewrite_rules {
+            match rule.problem(zone) {
+                Some(problem) => self.problems.push(problem),
+                None => self.rewrites.push(rule),
             }
         }
 

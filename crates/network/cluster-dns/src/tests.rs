@@ -296,11 +296,21 @@ async fn extra_hosts_go_before_nodes_and_stub_domains_before_resolvers() {
     let stubs = json!({"example.com": [resolver().await]}).to_string();
     let data = [("hosts".to_owned(), "192.0.2.9 two".to_owned()), ("stubDomains".to_owned(), stubs)];
     *shared.settings.write() = settings::Settings::read(&data.into(), &shared.zone, &[]);
-    let custom =
-        [("a.override".to_owned(), "rewrite name shop.test web.default.svc.cluster.local".to_owned())];
+    let rules = "rewrite name shop.test web.default.svc.cluster.local
+        rewrite stop {
+            name regex (.*)[.]apps[.]test {1}.default.svc.cluster.local
+            answer name (.*)[.]default[.]svc[.]cluster[.]local {1}.apps.test
+        }
+        rewrite name suffix .lan .in.lan
+        hosts {
+            192.0.2.7 nas.in.lan
+        }";
+    let custom = [("a.override".to_owned(), rules.to_owned())];
     shared.settings.write().add_custom(&custom.into(), &shared.zone, &[]);
     for (name, want) in [
         ("shop.test", "No Error web.default.svc.cluster.local.,10.96.0.7"),
+        ("web.apps.test", "No Error web.default.svc.cluster.local.,10.96.0.7"),
+        ("nas.lan", "No Error nas.in.lan.,192.0.2.7"),
         ("one", "No Error 192.0.2.1"),
         ("two", "No Error 192.0.2.9"),
         ("web.default.svc.cluster.local", "No Error 10.96.0.7"),
