@@ -2,8 +2,9 @@
 //! count as problems for minutes after a reboot.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use backoff::Backoff;
 use client::Client;
 use erased::Sort;
 use k8s_openapi::api::core::v1::Event;
@@ -12,10 +13,23 @@ use kube::api::{ListParams, ObjectMeta, PostParams};
 
 use crate::config::failures::{CLEARED, Cause};
 
+/// How long a refused list of events is repeated. In a new cluster, the proxy serves before the server has created its
+/// role.
+const ROLE_WITHIN: Duration = Duration::from_secs(60);
+const ROLE_PAUSES: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+
 /// `started` is when the node's present proxy began. Continues after a failure, as in a namespace that is being deleted,
 /// and returns the first error.
 pub async fn clear_stale_reports(client: &Client, node: &str, started: SystemTime) -> kube::Result<()> {
-    let events = client.all::<Event>().list(&ListParams::default().fields("source=ingress")).await?;
+    let (api, of_proxies) = (client.all::<Event>(), ListParams::default().fields("source=ingress"));
+    let listing = retry::repeat(
+        || api.list(&of_proxies),
+        |outcome, tried| {
+            let is_forbidden = matches!(outcome, Err(kube::Error::Api(status)) if status.code == 403);
+            (is_forbidden && tried.elapsed < ROLE_WITHIN).then(|| ROLE_PAUSES.after(tried.attempts))
+        },
+    );
+    let events = listing.await?;
 
     let mut outcome = Ok(());
     for event in withdrawals(&events.items, node, started) {
@@ -66,8 +80,6 @@ fn withdrawal(report: &Event) -> Event {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use serde_json::json;
 
     use super::*;
@@ -94,6 +106,20 @@ mod tests {
         let client = Client::from_config(kube::Config::new(api.url.parse().unwrap()), "test").unwrap();
         assert!(clear_stale_reports(&client, "a", SystemTime::now()).await.is_err());
         assert!(posted.try_iter().any(|path| path.contains("/second/")));
+    }
+
+    #[tokio::test]
+    async fn the_list_of_reports_waits_for_the_proxys_role() {
+        let has_role = std::sync::atomic::AtomicBool::new(false);
+        let api = fixtures::Service::http(move |_| {
+            match has_role.swap(true, std::sync::atomic::Ordering::Relaxed) {
+                true => fixtures::Answer::json(&json!({"metadata": {}, "items": []})),
+                false => fixtures::Answer::code(403),
+            }
+        });
+
+        let client = Client::from_config(kube::Config::new(api.url.parse().unwrap()), "test").unwrap();
+        clear_stale_reports(&client, "a", SystemTime::now()).await.unwrap();
     }
 
     #[test]
