@@ -10,6 +10,7 @@ mod response_headers;
 mod run;
 mod size;
 pub(super) mod syntax;
+mod variables;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub use self::run::{Reply, Run, Stop};
 use self::syntax::Directive;
 use crate::config::access::Sources;
 use crate::config::headers::{is_always_sent, is_framing, is_hop_by_hop};
-use crate::config::template::Template;
+use crate::config::template::{OwnVariables, Template};
 
 /// What a `server-snippet` does to a host's requests before they are matched to rules.
 #[derive(Debug)]
@@ -63,10 +64,17 @@ pub struct Snippets {
     pub equivalents: Equivalents,
     /// The variables of `auth_request_set`, with the headers that they stand for.
     auth_variables: HashMap<String, HeaderName>,
+    variables: OwnVariables,
     notes: Notes,
 }
 
 impl Snippets {
+    /// Prepares for adding `texts`, the snippets of an Ingress in `namespace`. Each may use the variables of the others.
+    pub fn new<'a>(namespace: &str, texts: impl Iterator<Item = &'a str>) -> Snippets {
+        let directives: Vec<Directive> = texts.filter_map(|text| parse(text).ok()).flatten().collect();
+        Snippets { variables: variables::declared(namespace, &directives), ..Snippets::default() }
+    }
+
     /// Adds a `server-snippet`. Returns the names of its directives that have no effect.
     pub fn add_server(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
         let mut block = Block::default();
@@ -116,7 +124,7 @@ impl Snippets {
         if directive.block.is_none() && self.add_setting(&words).is_some() {
             return Ok(());
         }
-        block.add(directive, &mut self.notes)
+        block.add(directive, &self.variables, &mut self.notes)
     }
 
     /// `None` if the directive is not a setting for all of the Ingress's requests.
@@ -135,7 +143,10 @@ impl Snippets {
                 own.read_within = Some(syntax::duration(time)?)
             }
             ["proxy_redirect", from, to] if own.location.is_none() && !from.starts_with('~') => {
-                own.location = Some((Template::parse(from).ok()?, Template::parse(to).ok()?));
+                own.location = Some((
+                    Template::parse_with(from, &self.variables).ok()?,
+                    Template::parse_with(to, &self.variables).ok()?,
+                ));
             }
             ["access_log", "off"] => own.is_logged = Some(false),
             ["auth_request_set", variable, value] => {
@@ -151,7 +162,7 @@ impl Snippets {
             ["more_clear_input_headers", ref names @ ..] => {
                 names.iter().try_for_each(|name| self.set_request_header(name, ""))?;
             }
-            _ => self.response_headers.add(words)?,
+            _ => self.response_headers.add(words, &self.variables)?,
         }
         Some(())
     }
@@ -165,7 +176,7 @@ impl Snippets {
         } else if value.is_empty() && is_always_sent(&name) {
             self.notes.ineffective(&format!("the removal of {name}"));
         } else {
-            self.request_headers.push((name, syntax::header_value(value)?));
+            self.request_headers.push((name, syntax::header_value(value, &self.variables)?));
         }
         Some(())
     }

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 
 use http::{HeaderValue, StatusCode, Uri};
+use percent_encoding::utf8_percent_encode;
 
 use crate::config::access::Access;
 use crate::config::paths;
 use crate::config::routes::{HostSnippet, Routes, Rule};
-use crate::config::snippet::{Reply, ResponseHeaders, Run, Stop};
+use crate::config::snippet::{Block, Reply, ResponseHeaders, Run, Stop};
 use crate::config::template::{Arrival, Variables};
 
 /// How often a request may be routed anew, as in nginx.
@@ -57,16 +58,52 @@ pub fn steer<'a>(
         return (rule, None);
     }
 
+    let (reached, course) = steer_as_spelt(routes, server, rule, request);
+
+    // No spelling may get a path past a refusal. A condition that only sets a variable does not know whether that will
+    // allow or refuse the request, so the snippets are followed once for each spelling.
+    let scripts =
+        [rule, reached].into_iter().flatten().filter_map(|rule| rule.script()).map(|script| &**script);
+    if scripts.chain(server.map(|server| &server.snippet.block)).any(Block::sets_variables) {
+        for uri in other_spellings(request.uri) {
+            let (reached, course) =
+                steer_as_spelt(routes, server, rule, &Variables { uri: &uri, ..*request });
+            if matches!(&course.action, Action::Reply(reply) if reply.is_refusal()) {
+                return (reached, Some(course));
+            }
+        }
+    }
+    (reached, Some(course))
+}
+
+/// The other paths that a backend may take the path of `uri` for, each with the same query.
+fn other_spellings(uri: &Uri) -> Vec<Uri> {
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    paths::readings(uri.path())
+        .iter()
+        .map(|reading| utf8_percent_encode(reading, paths::ESCAPED).to_string())
+        .filter(|path| path != uri.path())
+        .filter_map(|path| Uri::builder().path_and_query(path + query.as_str()).build().ok())
+        .collect()
+}
+
+fn steer_as_spelt<'a>(
+    routes: &'a Routes,
+    server: Option<&'a HostSnippet>,
+    rule: Option<&'a Arc<Rule>>,
+    request: &Variables<'_>,
+) -> (Option<&'a Arc<Rule>>, Box<Course>) {
     let arrival = Arrival::of(request.uri);
     let run = Run::new(Variables { arrival: Some(&arrival), ..*request });
     let mut steering = Steering { routes, server, rule, run };
     let action = steering.follow();
 
-    let Steering { rule, run: Run { uri, mut headers, .. }, .. } = steering;
-    if request.allowance.is_exhausted() {
-        headers = ResponseHeaders::default();
-    }
-    (rule, Some(Box::new(Course { arrival, uri, action, headers })))
+    let (action, headers) = match steering.run.headers.render(&steering.run.variables(), None) {
+        Ok(headers) => (action, headers),
+        Err(why) => (Action::Reply(why.into()), ResponseHeaders::default()),
+    };
+    let Steering { rule, run: Run { uri, .. }, .. } = steering;
+    (rule, Box::new(Course { arrival, uri, action, headers }))
 }
 
 struct Steering<'a, 'r> {
@@ -119,7 +156,7 @@ impl Steering<'_, '_> {
     fn reply_of_server(&mut self, reply: Reply) -> Action {
         self.rule = None;
         if let Some(server) = self.server {
-            let outer = match server.snippet.headers.render(&self.run.variables(), None) {
+            let outer = match server.snippet.headers.render_except_own(&self.run.variables(), None) {
                 Ok(outer) => outer,
                 Err(why) => return Action::Reply(why.into()),
             };

@@ -1,7 +1,12 @@
 //! Text with nginx's variables, such as `https://$host$request_uri`. What a variable stands for is never read for
 //! variables again. Pure.
 
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::sync::Arc;
+
 use http::{HeaderMap, HeaderName, Method, Uri, header};
+use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use regex_automata::util::captures::Captures;
 
@@ -36,6 +41,34 @@ enum Piece {
     Header(HeaderName),
     Cookie(String),
     Parameter(String),
+    Own(OwnVariable),
+}
+
+/// A variable that a snippet gives its value with `set`. It is written `namespace/name`, so that the snippets of one
+/// namespace cannot decide the conditions of another.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct OwnVariable(Arc<str>);
+
+/// The variables that the snippets of one Ingress set, by their names in lower case.
+#[derive(Default)]
+pub struct OwnVariables(BTreeMap<String, OwnVariable>);
+
+impl OwnVariables {
+    /// Adds the variable `name`, which is without its `$`, unless the proxy has a variable of that name.
+    pub fn declare(&mut self, namespace: &str, name: &str) {
+        let name = name.to_ascii_lowercase();
+        let is_valid = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        if is_valid && variable(&name).is_none() {
+            let own = OwnVariable(format!("{namespace}/{name}").into());
+            self.0.insert(name, own);
+        }
+    }
+
+    /// `name` is without its `$`.
+    pub fn get(&self, name: &str) -> Option<OwnVariable> {
+        self.0.get(&name.to_ascii_lowercase()).cloned()
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -45,16 +78,18 @@ pub struct Template(Vec<Piece>);
 #[error("has the unknown variable ${0}")]
 pub struct UnknownVariable(pub String);
 
-/// What stays the same for a request, however it is rewritten.
+/// What stays with a request, however it is rewritten.
 pub struct Arrival {
     uri: Uri,
     id: u128,
+    /// The values that snippets have set. Any other of their variables is empty.
+    values: Mutex<HashMap<OwnVariable, String>>,
 }
 
 impl Arrival {
     /// For a request that has come with this path and query.
     pub fn of(uri: &Uri) -> Arrival {
-        Arrival { uri: uri.clone(), id: rand::random() }
+        Arrival { uri: uri.clone(), id: rand::random(), values: Mutex::default() }
     }
 }
 
@@ -90,6 +125,21 @@ impl Variables<'_> {
                 out.push_str(if name == header::COOKIE { "; " } else { ", " });
             }
             out.push_str(&String::from_utf8_lossy(value.as_bytes()));
+        }
+    }
+
+    /// Gives a snippet's variable its value, for the rest of the request.
+    pub fn set(&self, variable: &OwnVariable, value: String) {
+        if let Some(arrival) = self.arrival {
+            arrival.values.lock().insert(variable.clone(), value);
+        }
+    }
+
+    fn write_own(&self, variable: &OwnVariable, out: &mut String) {
+        if let Some(arrival) = self.arrival
+            && let Some(value) = arrival.values.lock().get(variable)
+        {
+            out.push_str(value);
         }
     }
 
@@ -199,6 +249,11 @@ fn variable(name: &str) -> Option<Piece> {
 
 impl Template {
     pub fn parse(text: &str) -> Result<Template, UnknownVariable> {
+        Template::parse_with(text, &OwnVariables::default())
+    }
+
+    /// Reads text of a snippet, which may have the snippets' `own` variables too.
+    pub fn parse_with(text: &str, own: &OwnVariables) -> Result<Template, UnknownVariable> {
         let mut parts = text.split('$');
         let mut pieces = vec![Piece::Text(parts.next().unwrap_or_default().to_owned())];
         for part in parts {
@@ -209,7 +264,8 @@ impl Template {
                     part.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(part.len()),
                 ),
             };
-            pieces.push(variable(name).ok_or_else(|| UnknownVariable(name.to_owned()))?);
+            let piece = variable(name).or_else(|| own.get(name).map(Piece::Own));
+            pieces.push(piece.ok_or_else(|| UnknownVariable(name.to_owned()))?);
             pieces.push(Piece::Text(rest.to_owned()));
         }
         Ok(Template(pieces))
@@ -238,10 +294,36 @@ impl Template {
 
     /// Spends the length of the result, and of the text that is searched for it, from the request's allowance.
     pub fn render_with(&self, of: &Variables<'_>, groups: Option<&Groups>) -> Result<String, Exhausted> {
-        let mut out = String::new();
+        self.render_pieces(0..self.0.len(), of, groups)
+    }
+
+    /// Fills in all but the snippets' own variables, which a later `set` may still change.
+    pub fn render_except_own(
+        &self,
+        of: &Variables<'_>,
+        groups: Option<&Groups>,
+    ) -> Result<Template, Exhausted> {
+        let (mut pieces, mut start) = (vec![], 0);
         for (index, piece) in self.0.iter().enumerate() {
+            if matches!(piece, Piece::Own(_)) {
+                pieces.extend([Piece::Text(self.render_pieces(start..index, of, groups)?), piece.clone()]);
+                start = index + 1;
+            }
+        }
+        pieces.push(Piece::Text(self.render_pieces(start..self.0.len(), of, groups)?));
+        Ok(Template(pieces))
+    }
+
+    fn render_pieces(
+        &self,
+        pieces: Range<usize>,
+        of: &Variables<'_>,
+        groups: Option<&Groups>,
+    ) -> Result<String, Exhausted> {
+        let mut out = String::new();
+        for index in pieces {
             let before = out.len();
-            let searched = match piece {
+            let searched = match self.0[index] {
                 Piece::Cookie(_) => of.headers.get_all(header::COOKIE).iter().map(|line| line.len()).sum(),
                 Piece::Parameter(_) => of.uri.query().map_or(0, str::len),
                 // How a group is escaped depends on the text before it.
@@ -275,6 +357,7 @@ impl Template {
                 let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
                 pairs.find(|(own, _)| own.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
             }
+            Piece::Own(variable) => return of.write_own(variable, out),
             Piece::Header(name) => return of.write_header(name, out),
             Piece::AnyRequestId if of.headers.contains_key(REQUEST_ID) => {
                 return of.write_header(&REQUEST_ID, out);

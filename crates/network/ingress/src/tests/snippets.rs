@@ -83,6 +83,10 @@ async fn a_snippet_that_cannot_be_followed_in_full_closes_its_ingress_and_says_w
             "an Ingress with this path",
         ),
         (with("b", "if ($a) { return 403; }"), "`if ($a)`, but the proxy has no variable $a"),
+        (with("b", "set $args a=1;"), "`set $args a=1`, which is not supported"),
+        (with("b", "set $proxy_upstream_name a;"), "`set $proxy_upstream_name a`, which is not supported"),
+        (with("b", "set $a $b;"), "no variable $b"),
+        (with("b", "auth_request_set $a $upstream_http_a; set $a b;"), "`set $a b`, which is not supported"),
         (with("b", "sub_filter secret '';"), "may restrict access"),
         (with("b", "location /a { proxy_set_header Upgrade ''; }"), "`proxy_set_header Upgrade"),
         (with("b", "more_set_input_headers 'Content-Length: 1';"), "`more_set_input_headers Content-Length"),
@@ -324,4 +328,28 @@ async fn a_server_snippet_sets_no_request_header_and_says_so() {
     assert_eq!(running.annotate(&api, &forgotten), "UnsupportedAnnotation");
     let response = running.get("a.test", "/", "").await;
     assert_eq!((status(&response), header(body(&response), "authorization").as_str()), ("200", ""));
+}
+
+#[tokio::test]
+async fn a_variable_belongs_to_its_namespace_and_the_hosts_refusals_hold_for_all() {
+    let (running, api) = with_backend().await;
+    let of_host = "set $open 1; if ($arg_a) { set $shut 1; } if ($shut) { return 410; }";
+    let of_rule = "if ($arg_key = k) { set $open 1; } if ($open != 1) { return 403; } return 204;";
+    let mut foreign = annotated("b", json!([path("/b", "one")]), &[("configuration-snippet", of_rule)]);
+    foreign.metadata.namespace = Some("other".into());
+    running.apply(
+        vec![annotated("a", json!([path("/", "one")]), &[("server-snippet", of_host)]), foreign],
+        &api,
+    );
+
+    for (path, want) in [("/b", "403"), ("/b?key=k", "204"), ("/b?key=k&a=1", "410")] {
+        assert_eq!(status(&running.get("a.test", path, "").await), want, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_variable_cannot_grow_beyond_the_requests_allowance() {
+    let (running, api) = with_backend().await;
+    running.annotate(&api, &[("configuration-snippet", &format!("set $a x; {}", "set $a $a$a;".repeat(60)))]);
+    assert_eq!(status(&running.get("a.test", "/", "").await), "400");
 }

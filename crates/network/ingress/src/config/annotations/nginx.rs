@@ -311,7 +311,8 @@ impl<'a> Reader<'a> {
     }
 
     fn snippets(&mut self) -> Snippets {
-        let mut snippets = Snippets::default();
+        let texts = ["server-snippet", "configuration-snippet"].map(|name| self.text(name));
+        let mut snippets = Snippets::new(self.namespace, texts.into_iter().flatten());
         self.snippet("server-snippet", |text| snippets.add_server(text));
         self.snippet("configuration-snippet", |text| snippets.add_configuration(text));
         snippets

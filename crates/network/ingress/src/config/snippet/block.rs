@@ -1,4 +1,4 @@
-//! The directives that decide about each request: `rewrite`, `return`, `if`, `location`, `allow` and `deny`.
+//! The directives that decide about each request: `rewrite`, `return`, `set`, `if`, `location`, `allow` and `deny`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::syntax::Directive;
 use crate::config::access::Sources;
 use crate::config::pattern::Pattern;
 use crate::config::settings::{ranges, within};
-use crate::config::template::Template;
+use crate::config::template::{OwnVariable, OwnVariables, Template};
 
 /// What is gathered from all blocks of an Ingress's snippets.
 #[derive(Default)]
@@ -113,11 +113,12 @@ pub(super) enum Flag {
 pub(super) enum Step {
     Rewrite(Pattern, Template, Flag),
     Return(StatusCode, Template),
+    Set(OwnVariable, Template),
     If(Condition, Block),
 }
 
 impl Step {
-    fn rewrite(words: &[&str]) -> Option<Step> {
+    fn rewrite(words: &[&str], own: &OwnVariables) -> Option<Step> {
         let [_, _, target, ref flags @ ..] = *words else { return None };
         let flag = match flags {
             ["permanent"] => Flag::Redirect(StatusCode::MOVED_PERMANENTLY),
@@ -130,10 +131,15 @@ impl Step {
             ["break"] => Flag::Break,
             _ => return None,
         };
-        Some(Step::Rewrite(pattern(words)?, Template::parse(target).ok()?, flag))
+        Some(Step::Rewrite(pattern(words)?, Template::parse_with(target, own).ok()?, flag))
     }
 
-    fn reply(words: &[&str]) -> Option<Step> {
+    fn set(words: &[&str], own: &OwnVariables) -> Option<Step> {
+        let [_, variable, value] = *words else { return None };
+        Some(Step::Set(own.get(variable.strip_prefix('$')?)?, Template::parse_with(value, own).ok()?))
+    }
+
+    fn reply(words: &[&str], own: &OwnVariables) -> Option<Step> {
         let (code, text) = match *words {
             [_, url] if is_url(url) => ("302", url),
             [_, code] => (code, ""),
@@ -141,7 +147,7 @@ impl Step {
             _ => return None,
         };
         let status = code.parse().ok().filter(|status: &StatusCode| !status.is_informational())?;
-        Some(Step::Return(status, Template::parse(text).ok()?))
+        Some(Step::Return(status, Template::parse_with(text, own).ok()?))
     }
 }
 
@@ -171,11 +177,11 @@ pub struct Block {
 }
 
 impl Block {
-    fn read(content: &[Directive], notes: &mut Notes) -> Result<Block, Unsupported> {
+    fn read(content: &[Directive], own: &OwnVariables, notes: &mut Notes) -> Result<Block, Unsupported> {
         // The block's other directives would only distract from what has to be replaced.
         if let Some(pass) = content.iter().find(|directive| directive.words().first() == Some(&"proxy_pass"))
         {
-            return Err(Unsupported::of(pass));
+            return Err(Unsupported::of(pass, own));
         }
 
         let has_no_body =
@@ -187,19 +193,24 @@ impl Block {
                 ["try_files", .., "=404"] => {}
                 ["add_header", name, "0", ..]
                     if has_no_body && name.eq_ignore_ascii_case("content-length") => {}
-                _ => block.add(directive, notes)?,
+                _ => block.add(directive, own, notes)?,
             }
         }
         Ok(block)
     }
 
-    pub(super) fn add(&mut self, directive: &Directive, notes: &mut Notes) -> Result<(), Unsupported> {
-        let unsupported = || Unsupported::of(directive);
+    pub(super) fn add(
+        &mut self,
+        directive: &Directive,
+        own: &OwnVariables,
+        notes: &mut Notes,
+    ) -> Result<(), Unsupported> {
+        let unsupported = || Unsupported::of(directive, own);
         let words = directive.words();
         match (&words[..], &directive.block) {
             (["location", ..], Some(content)) => {
                 let place = Place::read(&words).ok_or_else(unsupported)?;
-                let location = Location { place, block: Block::read(content, notes)? };
+                let location = Location { place, block: Block::read(content, own, notes)? };
                 let is_idle = location.block == Block::default();
                 // It is meant for the backend. Left out, it cannot hide another location's refusal either.
                 if is_idle && has_directive(content, "proxy_") && !has_directive(content, "try_files") {
@@ -209,7 +220,7 @@ impl Block {
                 // Any other may be there to hide the backend, or be a mistake. An empty one can only mean 404.
                 let is_unclear = is_idle && !content.is_empty() && !has_directive(content, "try_files");
                 let only_sets_headers = !location.block.headers.is_empty()
-                    && location.block.steps.is_empty()
+                    && location.block.steps.iter().all(|step| matches!(step, Step::Set(..)))
                     && !location.lets_through();
                 if is_unclear || only_sets_headers {
                     return Err(Unsupported::WithoutBackend(words.join(" ")));
@@ -217,16 +228,17 @@ impl Block {
                 self.locations.push(location);
             }
             (["if", rest @ ..], Some(content)) => {
-                let condition = Condition::read(rest).ok_or_else(unsupported)?;
-                let block = Block::read(content, notes)?;
+                let condition = Condition::read(rest, own).ok_or_else(unsupported)?;
+                let block = Block::read(content, own, notes)?;
                 if !block.locations.is_empty() || !block.clients.0.is_empty() {
                     return Err(Unsupported::Syntax);
                 }
                 self.steps.push(Step::If(condition, block));
             }
             (_, Some(_)) => return Err(unsupported()),
-            (["rewrite", ..], _) => self.steps.push(Step::rewrite(&words).ok_or_else(unsupported)?),
-            (["return", ..], _) => self.steps.push(Step::reply(&words).ok_or_else(unsupported)?),
+            (["rewrite", ..], _) => self.steps.push(Step::rewrite(&words, own).ok_or_else(unsupported)?),
+            (["set", ..], _) => self.steps.push(Step::set(&words, own).ok_or_else(unsupported)?),
+            (["return", ..], _) => self.steps.push(Step::reply(&words, own).ok_or_else(unsupported)?),
             ([verb @ ("allow" | "deny"), range], _) => {
                 let ranges =
                     if *range == "all" { None } else { Some(ranges(range).ok_or_else(unsupported)?) };
@@ -234,7 +246,7 @@ impl Block {
             }
             _ if directives::is_default(&words) => {}
             ([name, ..], _) if directives::is_dispensable(&words) => notes.ineffective(name),
-            _ => self.headers.add(&words).ok_or_else(unsupported)?,
+            _ => self.headers.add(&words, own).ok_or_else(unsupported)?,
         }
         Ok(())
     }
@@ -242,6 +254,17 @@ impl Block {
     /// Whether it may answer with an error.
     pub(super) fn refuses(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, Step::Return(status, _) if status.as_u16() >= 400))
+    }
+
+    /// Whether it has a `set`, at any depth.
+    pub fn sets_variables(&self) -> bool {
+        let is_or_has_set = |step: &Step| match step {
+            Step::Set(..) => true,
+            Step::If(_, inner) => inner.sets_variables(),
+            Step::Rewrite(..) | Step::Return(..) => false,
+        };
+        self.steps.iter().any(is_or_has_set)
+            || self.locations.iter().any(|location| location.block.sets_variables())
     }
 
     /// What [`Block::locate`] costs of a request's allowance, at most.

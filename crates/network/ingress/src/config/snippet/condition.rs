@@ -5,7 +5,7 @@ use percent_encoding::utf8_percent_encode;
 use crate::config::allowance::Exhausted;
 use crate::config::paths::{self, ESCAPED};
 use crate::config::pattern::Pattern;
-use crate::config::template::{Groups, Template, Variables};
+use crate::config::template::{Groups, OwnVariables, Template, Variables};
 
 #[derive(Debug, PartialEq)]
 enum Subject {
@@ -52,16 +52,16 @@ pub fn expression(words: &[&str]) -> Option<String> {
 
 impl Condition {
     /// Reads the words after `if`.
-    pub fn read(words: &[&str]) -> Option<Condition> {
+    pub fn read(words: &[&str], own: &OwnVariables) -> Option<Condition> {
         let terms = terms(words)?;
         let subject = match *terms.first().filter(|variable| variable.starts_with('$'))? {
             "$uri" | "${uri}" => Subject::Path,
-            variable @ "$request_uri" => Subject::Target(Template::parse(variable).ok()?),
-            variable => Subject::Other(Template::parse(variable).ok()?),
+            variable @ "$request_uri" => Subject::Target(Template::parse_with(variable, own).ok()?),
+            variable => Subject::Other(Template::parse_with(variable, own).ok()?),
         };
         let test = match terms[1..] {
             [] => Test::IsSet,
-            ["=" | "!=", text] => Test::Equals(Template::parse(text).ok()?),
+            ["=" | "!=", text] => Test::Equals(Template::parse_with(text, own).ok()?),
             _ => Test::Matches(Pattern::anywhere(&expression(words)?).ok()?),
         };
 

@@ -4,7 +4,7 @@ use super::condition;
 use super::size::ITEMS_MAX;
 use super::syntax::Directive;
 use crate::config::pattern::Pattern;
-use crate::config::template::Template;
+use crate::config::template::{OwnVariables, Template};
 
 /// Directives that tune nginx. They neither refuse nor divert a request, and hide nothing from anybody.
 const TUNING: &[&str] = &[
@@ -119,7 +119,7 @@ pub enum Unsupported {
 
 impl Unsupported {
     /// The most specific reason for which a directive is not followed.
-    pub(super) fn of(directive: &Directive) -> Unsupported {
+    pub(super) fn of(directive: &Directive, own: &OwnVariables) -> Unsupported {
         let words = directive.words();
         let text = words.join(" ");
         if let Some((_, replacement)) = REPLACEMENTS.iter().find(|(name, _)| words.first() == Some(name)) {
@@ -129,8 +129,17 @@ impl Unsupported {
             return Unsupported::Expression(text);
         }
 
+        if let ["set", variable, _] = words[..]
+            && variable.strip_prefix('$').and_then(|name| own.get(name)).is_none()
+        {
+            return Unsupported::Replaced(
+                text,
+                "a variable that neither nginx nor another directive defines",
+            );
+        }
+
         // The `$` at the end of an expression looks like a variable without a name.
-        let mut unknown = words.iter().filter_map(|word| Template::parse(word).err());
+        let mut unknown = words.iter().filter_map(|word| Template::parse_with(word, own).err());
         match unknown.find(|variable| !variable.0.is_empty()) {
             Some(variable) => Unsupported::Variable(text, variable.0),
             None => Unsupported::Other(text),

@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue, Response};
 use super::syntax;
 use crate::config::allowance::Exhausted;
 use crate::config::headers::is_framing;
-use crate::config::template::{Groups, Template, Variables};
+use crate::config::template::{Groups, OwnVariables, Template, Variables};
 
 /// What `expires max` stands for: ten years.
 const MAX_AGE_MAX: u64 = 315_360_000;
@@ -35,16 +35,18 @@ impl<V> Default for ResponseHeaders<V> {
 
 impl ResponseHeaders<Template> {
     /// `None` if the directive is not a supported one for response headers.
-    pub(super) fn add(&mut self, words: &[&str]) -> Option<()> {
+    pub(super) fn add(&mut self, words: &[&str], own: &OwnVariables) -> Option<()> {
         match *words {
-            ["add_header", name, value] => self.give(name, value, Source::AddHeader { with_errors: false }),
-            ["add_header", name, value, "always"] => {
-                self.give(name, value, Source::AddHeader { with_errors: true })
+            ["add_header", name, value] => {
+                self.give(name, value, Source::AddHeader { with_errors: false }, own)
             }
-            ["default_type", value] => self.give(CONTENT_TYPE.as_str(), value, Source::DefaultType),
+            ["add_header", name, value, "always"] => {
+                self.give(name, value, Source::AddHeader { with_errors: true }, own)
+            }
+            ["default_type", value] => self.give(CONTENT_TYPE.as_str(), value, Source::DefaultType, own),
             ["more_set_headers", ref lines @ ..] => lines.iter().try_for_each(|line| {
                 let (name, value) = syntax::header_line(line);
-                self.give(name, value, Source::MoreSetHeaders)
+                self.give(name, value, Source::MoreSetHeaders, own)
             }),
             ["proxy_hide_header" | "more_clear_headers", ref names @ ..] => {
                 names.iter().try_for_each(|name| {
@@ -57,7 +59,7 @@ impl ResponseHeaders<Template> {
                 // It goes first, so that `add_header` adds to it wherever that stands.
                 self.given.insert(
                     0,
-                    (CACHE_CONTROL, syntax::header_value(&cache_control(time)?)?, Source::Expires),
+                    (CACHE_CONTROL, syntax::header_value(&cache_control(time)?, own)?, Source::Expires),
                 );
                 Some(())
             }
@@ -65,15 +67,29 @@ impl ResponseHeaders<Template> {
         }
     }
 
-    fn give(&mut self, name: &str, value: &str, source: Source) -> Option<()> {
+    fn give(&mut self, name: &str, value: &str, source: Source, own: &OwnVariables) -> Option<()> {
         let name = syntax::header_name(name).filter(|name| !is_framing(name))?;
-        self.given.push((name, syntax::header_value(value)?, source));
+        self.given.push((name, syntax::header_value(value, own)?, source));
         Some(())
     }
 
     /// Whether no header is changed.
     pub fn is_empty(&self) -> bool {
         self.removed.is_empty() && self.given.is_empty()
+    }
+
+    /// The headers of a block that a request enters. The snippets' own variables stay, because nginx reads them only
+    /// for the response.
+    pub fn render_except_own(
+        &self,
+        request: &Variables<'_>,
+        groups: Option<&Groups>,
+    ) -> Result<Self, Exhausted> {
+        let mut given = vec![];
+        for (name, template, source) in &self.given {
+            given.push((name.clone(), template.render_except_own(request, groups)?, *source));
+        }
+        Ok(ResponseHeaders { removed: self.removed.clone(), given })
     }
 
     /// The headers for one request.
@@ -101,18 +117,19 @@ fn cache_control(expires: &str) -> Option<String> {
     Some(format!("max-age={seconds}"))
 }
 
-impl ResponseHeaders<HeaderValue> {
+impl<V> ResponseHeaders<V> {
     /// Adds the headers of an inner block. As in nginx, one `add_header` there replaces all of the outer ones.
-    pub fn nest(&mut self, inner: ResponseHeaders<HeaderValue>) {
-        let is_added =
-            |(.., source): &(HeaderName, HeaderValue, Source)| matches!(source, Source::AddHeader { .. });
+    pub fn nest(&mut self, inner: ResponseHeaders<V>) {
+        let is_added = |(.., source): &(HeaderName, V, Source)| matches!(source, Source::AddHeader { .. });
         if inner.given.iter().any(is_added) {
             self.given.retain(|header| !is_added(header));
         }
         self.removed.extend(inner.removed);
         self.given.extend(inner.given);
     }
+}
 
+impl ResponseHeaders<HeaderValue> {
     /// Changes a response, which `is_reply` if a snippet has made it.
     pub fn apply<B>(self, response: &mut Response<B>, is_reply: bool) {
         let is_error = response.status().as_u16() >= 400;

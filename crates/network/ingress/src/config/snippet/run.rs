@@ -1,6 +1,6 @@
 //! Follows the blocks of snippets for one request.
 
-use http::{HeaderValue, StatusCode, Uri};
+use http::{StatusCode, Uri};
 
 use super::block::{Block, Flag, Location, Place, Step};
 use super::response_headers::ResponseHeaders;
@@ -55,7 +55,7 @@ pub struct Run<'a> {
     /// What `$1` to `$9` stand for.
     pub groups: Option<Groups>,
     /// Those of the locations and conditions that were entered.
-    pub headers: ResponseHeaders<HeaderValue>,
+    pub headers: ResponseHeaders<Template>,
 }
 
 impl<'a> Run<'a> {
@@ -70,9 +70,9 @@ impl<'a> Run<'a> {
         Variables { uri: &self.uri, ..self.request }
     }
 
-    /// Follows the block's `rewrite`, `return` and `if` in their order.
+    /// Follows the block's `rewrite`, `return`, `set` and `if` in their order.
     pub fn steps(&mut self, block: &Block) -> Result<(), Stop> {
-        let headers = block.headers.render(&self.variables(), self.groups.as_ref())?;
+        let headers = block.headers.render_except_own(&self.variables(), self.groups.as_ref())?;
         self.headers.nest(headers);
 
         for step in &block.steps {
@@ -80,6 +80,9 @@ impl<'a> Run<'a> {
             match step {
                 Step::Return(status, text) => {
                     return Err(self.reply(*status, text.render_with(&request, self.groups.as_ref())?));
+                }
+                Step::Set(variable, value) => {
+                    request.set(variable, value.render_with(&request, self.groups.as_ref())?)
                 }
                 Step::Rewrite(pattern, target, flag) => {
                     request.allowance.spend(pattern.cost(request.uri.path().as_bytes()))?;
@@ -105,16 +108,33 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Follows only the block's errors, for a request that it may neither rewrite nor redirect.
-    pub fn refusals(&self, block: &Block) -> Result<(), Stop> {
-        let request = self.variables();
-        block.steps.iter().try_for_each(|step| match step {
-            Step::Return(status, text) if status.as_u16() >= 400 => {
-                Err(self.reply(*status, text.render_with(&request, None)?))
+    /// Follows only the block's errors, and the variables that they may depend on, for a request that the block may
+    /// neither rewrite nor redirect.
+    pub fn refusals(&mut self, block: &Block) -> Result<(), Stop> {
+        for step in &block.steps {
+            let request = Variables { uri: &self.uri, ..self.request };
+            match step {
+                Step::Return(status, text) if status.as_u16() >= 400 => {
+                    return Err(self.reply(*status, text.render_with(&request, None)?));
+                }
+                Step::Set(variable, value) => {
+                    request.set(variable, value.render_with(&request, self.groups.as_ref())?)
+                }
+                Step::If(condition, inner) => {
+                    let holds = if inner.sets_variables() && !inner.refuses() {
+                        condition.holds(&request)?
+                    } else {
+                        condition.holds_in_any_reading(&request)?
+                    };
+                    condition.capture(&request, &mut self.groups)?;
+                    if holds {
+                        self.refusals(inner)?;
+                    }
+                }
+                Step::Return(..) | Step::Rewrite(..) => {}
             }
-            Step::If(condition, inner) if condition.holds_in_any_reading(&request)? => self.refusals(inner),
-            _ => Ok(()),
-        })
+        }
+        Ok(())
     }
 
     fn rewrite(&mut self, target: &Template, flag: Flag) -> Result<(), Stop> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
 
-use crate::config::template::Template;
+use crate::config::template::{OwnVariables, Template};
 
 const DEPTH_MAX: usize = 4;
 const DAY: u64 = 24 * 60 * 60;
@@ -123,8 +123,8 @@ pub fn header_name(text: &str) -> Option<HeaderName> {
 }
 
 /// A value that is spread over several lines becomes one line.
-pub fn header_value(text: &str) -> Option<Template> {
+pub fn header_value(text: &str, own: &OwnVariables) -> Option<Template> {
     let text = text.trim().lines().map(str::trim).collect::<Vec<_>>().join(" ");
     HeaderValue::from_bytes(text.as_bytes()).ok()?;
-    Template::parse(&text).ok()
+    Template::parse_with(&text, own).ok()
 }

@@ -263,6 +263,7 @@ impl Proxy {
         };
 
         let none = Options::default();
+        let seen = Seen { arrival: Some(&course.arrival), ..seen };
         Ok(self.pass_on(request, None, &seen, &rule, rule.options.as_deref().unwrap_or(&none), target).await)
     }
 }

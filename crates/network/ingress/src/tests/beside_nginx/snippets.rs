@@ -109,6 +109,25 @@ const CASES: &[(&str, &str, &[Visit])] = &[
         ("GET a.test / X-B:forged", "200 one /; x-a: outer", SAME),
         ("GET a.test / X-C:c", "200 one /; x-a: outer; x-b: c", SAME),
     ]),
+    ("", "if ($http_origin ~* ^https://(app|admin)[.]test$) { set $cors $1; } \
+          if ($request_method = OPTIONS) { set $cors \"${cors}-asks\"; } \
+          if ($cors = app) { add_header X-A $http_origin; } \
+          if ($CORS = 'app-asks') { add_header X-A $late; set $late $cors; return 204; }", &[
+        ("GET a.test / Origin:https://app.test", "200 one /; x-a: https://app.test", SAME),
+        ("GET a.test / Origin:https://other.test", "200 one /", SAME),
+        ("OPTIONS a.test / Origin:https://app.test", "204; x-a: app-asks", SAME),
+        ("GET a.test /", "200 one /", SAME),
+    ]),
+    ("set $who guest; if ($arg_as) { set $who $arg_as; }", "proxy_set_header X-B $who; add_header X-A is-$who;", &[
+        ("GET a.test /", "200 one /; x-a: is-guest; x-b: guest", SAME),
+        ("GET a.test /?as=b", "200 one /?as=b; x-a: is-b; x-b: b", SAME),
+    ]),
+    ("if ($request_uri ~ ^/admin) { set $shut 1; }", "if ($arg_key = k) { set $shut ''; } if ($shut) { return 403; }", &[
+        ("GET a.test /admin", "403", SAME),
+        ("GET a.test /admin?key=k", "200 one /admin?key=k", SAME),
+        ("GET a.test /a%20b", "200 one /a%20b", SAME),
+        ("GET a.test /%61dmin", "403", SPELLING),
+    ]),
 ];
 
 fn request(visit: &str) -> String {
