@@ -124,8 +124,8 @@ fn add_commands(items: &mut Vec<Item>, story: &Story) {
     }
 }
 
-/// Adds the writes of undos and restores to `items`. An undo without a journal entry is dropped if it has left no object
-/// different. An undo has no entry if it was of a single object, or if its user may not write the journal.
+/// Adds the writes of undos and restores to `items`. An undo without a journal entry is dropped if it has left no
+/// object different. An undo has no entry if it was of a single object, or if its user may not write the journal.
 fn add_undos(items: &mut Vec<Item>, story: &Story) {
     for (position, write) in story.entries.iter().enumerate().filter(|(_, write)| is_by_undo(write)) {
         item_of(items, story, write, ChangeKind::Undo).add_write(story, position);

@@ -169,8 +169,8 @@ pub fn goal<'a>(
     }
 }
 
-/// Returns the first of the changes that one stamped command has made in a row to the object of `last`. An update writes
-/// a workload several times, as when it stops the workload, gives it an image and starts it.
+/// Returns the first of the changes that one stamped command has made in a row to the object of `last`. An update
+/// writes a workload several times, as when it stops the workload, gives it an image and starts it.
 fn first_of_command<'a>(entries: &'a [Entry], last: &'a Entry) -> &'a Entry {
     let earlier = entries
         .iter()

@@ -75,8 +75,9 @@ pub fn backup_of(config: &Config, namespace: &str, claims: &[&str]) -> String {
     found.unwrap_or_else(|| "latest".to_owned())
 }
 
-/// Undoes an update together with its data, as a failed update does itself. It restores `returning`, and calls `revert` to
-/// set the old images while the pods are stopped, so that neither version sees the other's data. Fails without `entry`, the journal's record of the undo.
+/// Undoes an update together with its data, as a failed update does itself. It restores `returning`, and calls `revert`
+/// to set the old images while the pods are stopped, so that neither version sees the other's data. Fails without
+/// `entry`, the journal's record of the undo.
 pub fn roll_back_update(
     config: &Config,
     check: &Check,

@@ -22,7 +22,8 @@ use crate::plan::volumes::Directory;
 use crate::plan::{Plan, Revert};
 
 /// Fails if Pod Security would refuse one of the plan's workloads, as it does to a user who is limited to a namespace.
-/// Otherwise the undo would stop after it has removed or changed other objects. All other errors are left to the writes.
+/// Otherwise the undo would stop after it has removed or changed other objects. All other errors are left to the
+/// writes.
 pub async fn check_pod_security(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
     let creations =
         plan.objects.iter().filter(|object| is_workload(object)).cloned().map(history::for_applying);

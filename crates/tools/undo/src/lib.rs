@@ -1,10 +1,11 @@
 //! `isopod undo`: recreates deleted objects, and undoes changes.
 //!
-//! The command runs in the client, with the user's rights. `command` chooses a change from the application's list, which
-//! the crate [`changes`] reads. `survey` gathers the past and the present state of the objects, `plan` decides from these
-//! facts, and `execute` carries the plan out, for the most part through [`recovery::recreate`]. `data_choice` decides
-//! whether saved data returns too, `data` has the parts that change files, and `entry` writes the undo's own entry in the journal. Only [`secrets`] runs in a server: it keeps the
-//! earlier values of Secrets, which the history leaves out.
+//! The command runs in the client, with the user's rights. `command` chooses a change from the application's list,
+//! which the crate [`changes`] reads. `survey` gathers the past and the present state of the objects, `plan` decides
+//! from these facts, and `execute` carries the plan out, for the most part through [`recovery::recreate`].
+//! `data_choice` decides whether saved data returns too, `data` has the parts that change files, and `entry` writes the
+//! undo's own entry in the journal. Only [`secrets`] runs in a server: it keeps the earlier values of Secrets, which
+//! the history leaves out.
 //!
 //! An object that an undo has not finished writing is marked by the undo's field manager, so a repeated command can
 //! also continue without the journal entry.

@@ -49,7 +49,8 @@ pub struct Deletion {
     /// The applications that the same command has deleted, but that the target application does not use. They are not
     /// recreated, and only cause a warning.
     pub others: Vec<Application>,
-    /// The kinds of workloads that the user may not list, such as `statefulsets`. The history hides their deletions too.
+    /// The kinds of workloads that the user may not list, such as `statefulsets`. The history hides their deletions
+    /// too.
     pub unlisted: Vec<String>,
 }
 

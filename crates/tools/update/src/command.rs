@@ -50,7 +50,8 @@ pub struct Arguments {
     /// The namespace [default: all]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Back up and restore the data of this application of the namespace too, such as a shared database; may be repeated
+    /// Back up and restore the data of this application of the namespace too, such as a shared database; may be
+    /// repeated
     #[arg(long, value_name = "APPLICATION", requires = "application")]
     with: Vec<String>,
     /// Save no data, so that a failed update is undone only with --keep-data

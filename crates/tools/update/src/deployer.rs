@@ -55,8 +55,8 @@ impl Switch {
     /// Plans to save the data of the application `name` before its images change. `None` if it has no data, or with
     /// `--no-backup`. Fails if the data cannot be saved, or if one of the images is older than the data.
     ///
-    /// `absent_workloads` are those that the deployer is about to create. Without them, the files that a stopped project
-    /// only reads would count as its data.
+    /// `absent_workloads` are those that the deployer is about to create. Without them, the files that a stopped
+    /// project only reads would count as its data.
     pub async fn plan(
         config: Config,
         namespace: &str,
@@ -114,8 +114,8 @@ impl Switch {
         self.plan.saving_lines()
     }
 
-    /// Saves the data, runs `switch` while no pod can use that data, and then runs `start`. After `switch`, no pod of an
-    /// old image may be left, and none of a new image may have started.
+    /// Saves the data, runs `switch` while no pod can use that data, and then runs `start`. After `switch`, no pod of
+    /// an old image may be left, and none of a new image may have started.
     pub async fn run(
         &self,
         check: &Check,

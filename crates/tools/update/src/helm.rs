@@ -42,8 +42,8 @@ struct ChartMetadata {
     version: String,
 }
 
-/// Returns a sentence with the command that saves the data and has Helm apply `changes`. `None` if there are no changes, or if the
-/// application was not installed with Helm's command line.
+/// Returns a sentence with the command that saves the data and has Helm apply `changes`. `None` if there are no
+/// changes, or if the application was not installed with Helm's command line.
 pub async fn advice(api: &JsonApi, application: &Application, changes: &[Change]) -> Option<String> {
     let deployer = application.deployer.as_ref().filter(|deployer| deployer.kind == DeployerKind::Helm)?;
     let (name, namespace) = (deployer.name.as_deref()?, deployer.namespace.as_deref()?);

@@ -1,8 +1,8 @@
 //! `isopod update`: finds newer images, and installs them in a way that can be undone.
 //!
 //! `survey` finds the images that applications run, and `registry` asks where their tags point now, and which other
-//! tags there are. [`application::newer_tags`] chooses the newer versions among these tags, `check` stores the result, and `listing`
-//! prints it.
+//! tags there are. [`application::newer_tags`] chooses the newer versions among these tags, `check` stores the result,
+//! and `listing` prints it.
 //!
 //! For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, `switch` saves
 //! the data and exchanges the images with the pods stopped, `jobs` runs a project's migrations, and `watch` judges the

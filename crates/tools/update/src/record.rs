@@ -121,8 +121,8 @@ pub struct Record {
     /// image, although they are not among `changes`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_new_program: bool,
-    /// The images that the wrapped command has set and replaced again, as Helm does when it rolls a failed release back.
-    /// Their pods can outlast the command.
+    /// The images that the wrapped command has set and replaced again, as Helm does when it rolls a failed release
+    /// back. Their pods can outlast the command.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub passing_changes: Vec<Change>,
 }

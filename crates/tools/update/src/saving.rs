@@ -18,8 +18,8 @@ use crate::Config;
 use crate::plan::{Backups, Plan};
 use crate::survey::Survey;
 
-/// Adds to `plan` which data of the `members` is saved and where, or why the update is refused. `is_declined` stands for
-/// `--no-backup`.
+/// Adds to `plan` which data of the `members` is saved and where, or why the update is refused. `is_declined` stands
+/// for `--no-backup`.
 pub fn add_to_plan(
     plan: &mut Plan,
     config: &Config,
@@ -79,8 +79,8 @@ pub struct Saved<T> {
 impl Saving<'_> {
     /// Saves the data while the pods run, stops the pods, and saves their last changes. It blocks.
     ///
-    /// `before_stop` returns the UIDs of the pods that keep running. `while_stopped` gets the name of the saved data. The
-    /// pods start again when it returns, unless it fails after it has marked the step as changed.
+    /// `before_stop` returns the UIDs of the pods that keep running. `while_stopped` gets the name of the saved data.
+    /// The pods start again when it returns, unless it fails after it has marked the step as changed.
     pub fn run<T>(
         self,
         before_stop: impl FnOnce() -> Result<BTreeSet<String>>,

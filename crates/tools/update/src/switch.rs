@@ -1,8 +1,9 @@
 //! Takes an update from the user's consent to the moment at which the new images may start.
 //!
-//! The backup is in the repository, or else a copy on the nodes. With a backup, the pods that use the data are stopped for the backup's last part. They stay stopped until every
-//! workload has its new image and no old pod is left, so the backup has every write that the old version has
-//! acknowledged. Without a backup, nothing is stopped, and each workload rolls by its own strategy.
+//! The backup is in the repository, or else a copy on the nodes. With a backup, the pods that use the data are stopped
+//! for the backup's last part. They stay stopped until every workload has its new image and no old pod is left, so the
+//! backup has every write that the old version has acknowledged. Without a backup, nothing is stopped, and each
+//! workload rolls by its own strategy.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -237,8 +237,8 @@ pub fn runs(pod: &Pod, change: &Change, version: Version) -> bool {
     }
 }
 
-/// Returns the outcome of a `watch` that has ended with `faults`, the problems that the health check has observed. Their
-/// texts are followed by the diagnosis of `isopod why`, which has to run while the failing pods still exist.
+/// Returns the outcome of a `watch` that has ended with `faults`, the problems that the health check has observed.
+/// Their texts are followed by the diagnosis of `isopod why`, which has to run while the failing pods still exist.
 async fn after_faults(api: &JsonApi, watch: &Watch, faults: Vec<Fault>) -> Outcome {
     let mut lines: Vec<String> = faults.iter().map(|fault| fault.text.clone()).collect();
     if let Some(work) = watch.unfinished_work() {

@@ -65,8 +65,8 @@ impl Update<'_> {
 }
 
 impl SavedData<'_> {
-    /// Asks the user whether to restore the data. `--yes` agrees without a question, unless the data is outdated: then a
-    /// person must answer.
+    /// Asks the user whether to restore the data. `--yes` agrees without a question, unless the data is outdated: then
+    /// a person must answer.
     fn ask(&self, terminal: &impl Terminal, consent: Consent) -> Result<WayBack> {
         let name = recovery::update_copy::describe(self.name);
         let loss = match (&self.state, self.age) {
@@ -121,7 +121,8 @@ pub fn refusal(record: &Record, reason: &str, change: Option<&str>) -> String {
     lines.join("\n")
 }
 
-/// Returns the message that refuses a downgrade, with the user's choices. `to_keep_data` says how to go on all the same.
+/// Returns the message that refuses a downgrade, with the user's choices. `to_keep_data` says how to go on all the
+/// same.
 pub fn downgrade_refusal(downgrade: &Downgrade, to_keep_data: &str) -> String {
     let mut lines = vec![format!("{downgrade}. Your choices:")];
     if let Some(undo) = &downgrade.undo_command {

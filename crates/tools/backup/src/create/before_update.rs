@@ -1,15 +1,16 @@
-//! The backup to which a failed update returns. Its data is as of a moment at which the application's pods were stopped.
+//! The backup to which a failed update returns. Its data is as of a moment at which the application's pods were
+//! stopped.
 //!
 //! The files are uploaded while the pods run, so that the outage lasts only as long as it takes to save the remainder.
 //! That first copy of the files goes into a _draft_: a backup without an index, which is not listed and is deleted
 //! afterwards. Places that an undo leaves alone, such as a shared media folder, are saved only once.
 //!
 //! While the pods are stopped, the changes since the draft are only [set aside](super::remainder) on the server's disk.
-//! Restic saves them once the pods have been released. Where that is impossible, as without FUSE or without room, restic
-//! saves them during the stop.
+//! Restic saves them once the pods have been released. Where that is impossible, as without FUSE or without room,
+//! restic saves them during the stop.
 //!
-//! Hooks need running pods, so they run for the draft. If a post hook deletes a dump again, only the draft has the dump.
-//! The draft then stays as a backup of its own.
+//! Hooks need running pods, so they run for the draft. If a post hook deletes a dump again, only the draft has the
+//! dump. The draft then stays as a backup of its own.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -165,8 +166,8 @@ impl<'a> Upload<'a> {
         Ok(self.run.backup.name.clone())
     }
 
-    /// Frees the volumes for the new pods. A thread then brings the last changes into the repository, records the backup
-    /// as the application's newest, and deletes the draft.
+    /// Frees the volumes for the new pods. A thread then brings the last changes into the repository, records the
+    /// backup as the application's newest, and deletes the draft.
     pub fn clean_up(self) -> Completing {
         let Upload {
             run,

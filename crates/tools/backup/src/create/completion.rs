@@ -19,7 +19,8 @@ use crate::index::Index;
 use crate::restic::Restic;
 use crate::status::Status;
 
-/// What is left of an [`Upload`](super::Upload), whose fields these are. It borrows nothing, so that a thread can take it.
+/// What is left of an [`Upload`](super::Upload), whose fields these are. It borrows nothing, so that a thread can take
+/// it.
 pub(super) struct Completion {
     pub config: Config,
     pub api: Connection,

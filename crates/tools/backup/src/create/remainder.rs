@@ -1,9 +1,9 @@
 //! The last changes of the backup before an update, from the stop of the pods until the repository has them.
 //!
-//! They wait in a directory of the server, `backup-state/remainders/BACKUP`, as [spools](crate::files::Spooler) on top of
-//! the backup's draft. The [`Manifest`] is written last, and before any pod may start again. From then on, the directory
-//! and the draft are all that the backup needs. If the update is killed, the next command on this server that opens the
-//! repository completes the backup. Until then the backup has no index, so nothing restores a part of it.
+//! They wait in a directory of the server, `backup-state/remainders/BACKUP`, as [spools](crate::files::Spooler) on top
+//! of the backup's draft. The [`Manifest`] is written last, and before any pod may start again. From then on, the
+//! directory and the draft are all that the backup needs. If the update is killed, the next command on this server that
+//! opens the repository completes the backup. Until then the backup has no index, so nothing restores a part of it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -123,8 +123,8 @@ impl Usage {
         self.downgrade_at(planned, time).or_else(|| self.downgrade(planned))
     }
 
-    /// Finds a `planned` image that is older than one which had used the data as it was at `time`. Of several such newer
-    /// images, the result has the first.
+    /// Finds a `planned` image that is older than one which had used the data as it was at `time`. Of several such
+    /// newer images, the result has the first.
     pub fn downgrade_at(&self, planned: &[ImageChange], time: Timestamp) -> Option<Downgrade> {
         let mut found = Vec::new();
         for change in planned.iter().filter(|change| !self.has_run_last(change, time)) {
@@ -154,8 +154,8 @@ impl Usage {
         })
     }
 
-    /// Whether the new image of `change` was the last to start on the data as it was at `time`. The user has then chosen
-    /// that image for this data before, and starting it again does no new harm.
+    /// Whether the new image of `change` was the last to start on the data as it was at `time`. The user has then
+    /// chosen that image for this data before, and starting it again does no new harm.
     fn has_run_last(&self, change: &ImageChange, time: Timestamp) -> bool {
         let last = self.users(change, time).max_by_key(|run| run.period.start);
         last.is_some_and(|run| order::is_same(&run.image, &change.new))

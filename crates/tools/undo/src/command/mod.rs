@@ -1,5 +1,5 @@
-//! `isopod undo`: its arguments, and the choice of what to undo. `objects` runs an undo of objects, for which `proposal`
-//! has what the user approves, and `outcome` what is checked and printed afterwards.
+//! `isopod undo`: its arguments, and the choice of what to undo. `objects` runs an undo of objects, for which
+//! `proposal` has what the user approves, and `outcome` what is checked and printed afterwards.
 
 mod objects;
 mod of_update;
@@ -25,7 +25,8 @@ use crate::{Config, data, entry};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Arguments {
-    /// What was deleted or changed: an application such as blog, or an object such as namespace/shop or configmap/settings
+    /// What was deleted or changed: an application such as blog, or an object such as namespace/shop or
+    /// configmap/settings
     #[arg(value_name = "APPLICATION|KIND/NAME", required_unless_present = "change")]
     object: Option<String>,
     #[arg(hide = true)]

@@ -111,8 +111,8 @@ impl Arguments {
         Ok(())
     }
 
-    /// Makes the plan for the objects, and decides about the data. Leaves a Helm release to Helm, unless Isopod has made
-    /// the change, or Helm would start an older image on newer data.
+    /// Makes the plan for the objects, and decides about the data. Leaves a Helm release to Helm, unless Isopod has
+    /// made the change, or Helm would start an older image on newer data.
     async fn plan_with_data(
         &self,
         kube: &kube::Client,

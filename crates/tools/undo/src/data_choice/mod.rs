@@ -223,7 +223,8 @@ impl DataSurvey<'_> {
         Ok(refusal.into_choice(&self.options.command))
     }
 
-    /// Whether `saved` is from the changes that are undone. Earlier data would take away more than the user has asked for.
+    /// Whether `saved` is from the changes that are undone. Earlier data would take away more than the user has asked
+    /// for.
     fn is_recent(&self, saved: &SavedData) -> bool {
         Some(saved.ended) >= self.plan.since
             || self.target.reversal.as_ref().is_some_and(|own| own.id == saved.change)

@@ -250,8 +250,8 @@ impl Update<'_> {
         Ok(changes.iter().any(|change| change.id == self.entry.id() && !change.revisions.is_empty()))
     }
 
-    /// Returns the objects that the wrapped command has written to their earlier state. The result is `record` with only
-    /// the changes whose old images are not back yet, as for a tag that has moved.
+    /// Returns the objects that the wrapped command has written to their earlier state. The result is `record` with
+    /// only the changes whose old images are not back yet, as for a tag that has moved.
     pub async fn revert_wrapped_writes(&self, check: &Check, record: &Record) -> Result<Record> {
         let application = self.application(record).await?;
         let reverting = undo::revert_writes(self.api.kube(), check, application, self.entry.id());
