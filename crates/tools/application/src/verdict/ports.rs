@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
 use super::{IGNORE, PAGE_CAUSE, ignores};
-use crate::addresses::{Address, AddressKind};
+use crate::addresses::{Address, AddressKind, WEB_PORTS};
 use crate::browser::{Standing, Url};
 use crate::model::Application;
 use crate::object_ref::{ObjectRef, annotation, name_of};
@@ -127,6 +127,11 @@ impl Port {
         Some(Standing::of(self.status()?, self.redirected_to.is_some() && self.is_visitors_reply()))
     }
 
+    /// Whether the port's number is usual for a web site, so that its silence does not suggest another protocol.
+    pub(super) fn is_web_port(&self) -> bool {
+        WEB_PORTS.contains(&self.number.into())
+    }
+
     /// Whether the pod itself expects TLS on this port, so that the page can be requested only at the published
     /// address.
     pub(super) fn speaks_tls(&self) -> bool {
@@ -144,10 +149,11 @@ impl Port {
     }
 
     /// Whether the port's page was not seen as a visitor gets it, although nothing is known to be wrong: no request was
-    /// possible, or the route's address refuses this machine.
+    /// possible, a usual web port has not answered in time, or the route's address refuses this machine.
     pub(super) fn is_unchecked(&self) -> bool {
         match self.reply {
             Reply::Unknown => true,
+            Reply::Silent if self.is_web_port() => true,
             Reply::Open if self.is_published && self.speaks_tls() => self.reply_of_address == Reply::Unknown,
             _ => self.is_routed && self.is_refused(),
         }

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use super::ports::{Port, Reply};
-use crate::addresses::WEB_PORTS;
 
 /// The protocol that a port was found to speak.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +50,7 @@ pub(super) fn set(port: &Port, protocol: Protocol) {
 pub(super) fn learn(port: &Port, reply: Reply) {
     let protocol = match reply {
         Reply::Unknown | Reply::Closed => return,
-        Reply::Silent if WEB_PORTS.contains(&port.number.into()) => return,
+        Reply::Silent if port.is_web_port() => return,
         Reply::Silent | Reply::Open => Protocol::Other { connected_pod: None },
         Reply::Status(_) | Reply::Misdirected(_) => Protocol::Http,
     };

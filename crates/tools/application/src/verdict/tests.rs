@@ -90,7 +90,7 @@ fn the_state_claims_no_more_than_was_seen() {
         (Unknown, "Not checked", "Not checked"),
         (Open, "Running", "Running"),
         (Closed, "No answer", "Running"),
-        (Silent, "No answer", "Running"),
+        (Silent, "No answer", "Not checked"),
         (Status(302), "Answers", "Answers"),
         (Status(404), "Answers 404", "Answers 404"),
         (Status(501), "Answers 501", "Answers 501"),
@@ -116,7 +116,7 @@ fn a_port_must_work_as_well_as_it_did_before() {
         (Status(404), Status(404), "Answers 404"),
         (Status(401), Status(403), "Answers 403"),
         (Open, Closed, "No answer"),
-        (Silent, Silent, "Running"),
+        (Silent, Silent, "Not checked"),
         (Closed, Closed, "Running"),
     ] {
         let working = Site::replying(before).unrouted().working_ports();
