@@ -94,7 +94,7 @@ impl Changes {
                 Some(saved) => format!(
                     "The undo of the change {} also restores the data as it was at {}{}",
                     change.id,
-                    local(saved.time),
+                    local(saved.state_time),
                     if saved.has_others {
                         ", and needs --with for a database that others use too"
                     } else {

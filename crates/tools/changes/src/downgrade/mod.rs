@@ -26,7 +26,7 @@ use terminal::printable;
 pub use self::files::find_on_files;
 pub use self::order::is_lower_version;
 pub use self::read::images_at;
-pub use self::saved::{SavedData, saved_at};
+pub use self::saved::{SavedData, saved_at, state_time};
 
 /// Finds a `planned` image that is older than an image which has used the application's present data. The application's
 /// data includes that of its databases. `None` if it has no data.

@@ -18,6 +18,8 @@ pub struct SavedData {
     pub change: String,
     /// When that change began. No image that it installed has used the saved data.
     pub time: Timestamp,
+    /// The [`state_time`] of the data.
+    pub state_time: Timestamp,
     /// When that change ended.
     pub ended: Timestamp,
     /// True if the data includes that of other applications, such as a database's.
@@ -45,6 +47,7 @@ impl SavedData {
             };
             let has_others = entry.scopes.len() > 1;
             Some(SavedData {
+                state_time: state_time(journal, &name).unwrap_or(entry.began),
                 name,
                 change: entry.id.clone(),
                 time: entry.began,
@@ -59,11 +62,7 @@ impl SavedData {
 /// Returns the time from which the files called `name` are. That is the name of a backup, of an update's copy, or of
 /// replaced files in the trash. `None` if neither the journal nor the name says so.
 pub fn saved_at(journal: &Journal, name: &str) -> Option<Timestamp> {
-    let has_replaced = |step: &Step| {
-        step.id == name
-            || step.backup.as_ref().is_some_and(|backup| backup.name == name)
-            || step.names_in_trash().contains(&name)
-    };
+    let has_replaced = |step: &Step| has_replaced(step, name);
     let has_saved =
         |entry: &&Entry| matches!(entry.work, Work::Update { .. }) && entry.backup() == Some(name);
     if let Some(update) = journal.entries().find(has_saved) {
@@ -76,6 +75,25 @@ pub fn saved_at(journal: &Journal, name: &str) -> Option<Timestamp> {
     // A failed update replaces the files that its new images have used, and an undo those from before its own images.
     let step = entry.steps().find(|step| has_replaced(step))?;
     Some(if matches!(entry.work, Work::Update { .. }) { step.time } else { entry.began })
+}
+
+/// As [`saved_at`], but for users to read. An update or undo saves the files as they are while its pods are stopped,
+/// which can be long after it has begun.
+pub fn state_time(journal: &Journal, name: &str) -> Option<Timestamp> {
+    let stop_in = |entry: &Entry| {
+        let is_saving = |step: &&Step| match step.action {
+            Action::ExchangeImages => entry.backup() == Some(name),
+            _ => has_replaced(step, name),
+        };
+        entry.steps().rfind(is_saving).map(|step| step.time)
+    };
+    journal.entries().find_map(stop_in).or_else(|| saved_at(journal, name))
+}
+
+fn has_replaced(step: &Step, name: &str) -> bool {
+    step.id == name
+        || step.backup.as_ref().is_some_and(|backup| backup.name == name)
+        || step.names_in_trash().contains(&name)
 }
 
 impl Usage {

@@ -91,6 +91,7 @@ fn the_newest_data_that_suits_the_image_returns() {
         name: second.to_string(),
         change: format!("change-{second}"),
         time: at(second),
+        state_time: at(second + 1),
         ended: at(second + 2),
         has_others: false,
     };
@@ -108,6 +109,23 @@ fn the_newest_data_that_suits_the_image_returns() {
         assert_eq!(command.is_some(), flag.is_some(), "{image}");
         assert!(command.zip(flag).is_none_or(|(command, flag)| command.contains(flag)), "{image}");
     }
+}
+
+#[test]
+fn an_updates_data_is_shown_as_of_the_stop_of_its_pods() {
+    let work = journal::Work::Update { record: json!({}), backup: Some("before".into()) };
+    let mut update = journal::Entry::new(work, Vec::new(), Default::default());
+    (update.id, update.began) = ("change-1".into(), at(10));
+    let mut stop = journal::Step::new(journal::Action::ExchangeImages, Vec::new(), Vec::new());
+    (stop.id, stop.part_of) = ("step-1".into(), Some(update.id.clone()));
+
+    let mut journal = journal::Journal::default();
+    journal.put(&update);
+    assert_eq!(state_time(&journal, "before"), Some(at(10)), "no stop is recorded");
+
+    journal.put_step(&stop, &update.scopes);
+    assert_eq!(state_time(&journal, "before"), Some(journal.step("step-1").unwrap().time));
+    assert_eq!(saved_at(&journal, "before"), Some(at(10)), "no image of the update has used the data");
 }
 
 fn workload(image: &str, replaced: Option<&str>) -> Value {

@@ -8,7 +8,7 @@ use anyhow::Result;
 use application::databases::Wiring;
 use application::{Application, Listing, Objects};
 use backup::{ApplicationData, Members, UnsavedData};
-use changes::downgrade::{self, Downgrade, SavedData, Usage, saved_at};
+use changes::downgrade::{self, Downgrade, SavedData, Usage, saved_at, state_time};
 use changes::timeline::local;
 use client::JsonApi;
 use jiff::Timestamp;
@@ -265,8 +265,13 @@ impl DataSurvey<'_> {
         warnings.extend(left_out.into_iter().map(|place| format!("this data stays as it is: {place}")));
 
         let scopes = members.all.iter().map(|member| member.scope()).collect();
-        let mut returning =
-            DataReturn { name: name.to_owned(), time: saved_at(self.journal, name), data, scopes, warnings };
+        let mut returning = DataReturn {
+            name: name.to_owned(),
+            time: state_time(self.journal, name),
+            data,
+            scopes,
+            warnings,
+        };
         if self.is_administrator() {
             let config = self.config.backups.as_ref().filter(|_| is_backup(name));
             let unsaved =

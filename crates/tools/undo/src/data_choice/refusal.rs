@@ -4,7 +4,7 @@ use anyhow::Result;
 use application::{Application, advice};
 use backup::restore::{SavedDataState, find_backup_of_data, saved_data_state};
 use backup::{ApplicationData, Members};
-use changes::downgrade::saved_at;
+use changes::downgrade::state_time;
 use changes::timeline::local;
 use journal::Entry;
 use journal::updates::ImageChange;
@@ -155,7 +155,7 @@ impl DataSurvey<'_> {
         let backups = self.config.backups.as_ref().filter(|_| needs_other_backup);
         let search = |config| find_backup_of_data(config, &self.connect()?, &returning.data, suits);
         if let Some(Ok(Some(name))) = backups.map(|config| block_in_place(|| search(config))) {
-            let time = saved_at(self.journal, &name).map(local).unwrap_or_default();
+            let time = state_time(self.journal, &name).map(local).unwrap_or_default();
             let command = advice::isopod(command!(
                 ..undo.clone(),
                 "--data-from",
