@@ -133,14 +133,15 @@ impl Update<'_> {
         one_offs: &BTreeSet<String>,
         mut running: Running,
     ) -> Result<Ran> {
+        let mut judged = with_renamed_images(record).changes;
         loop {
             let has_ended = running.has_ended()?;
 
-            // A failed look must not end the update, which would kill its command.
-            if let Ok(survey) = self.survey(record).await
-                && note_changes(record, &survey, one_offs)
-                && let Some(refusal) = self.refuse_downgrade(record).await?
-            {
+            // A failed look must not end the update, which would kill its command. A later one makes up for it.
+            if let Ok(survey) = self.survey(record).await {
+                note_changes(record, &survey, one_offs);
+            }
+            if let Ok(Some(refusal)) = self.refuse_new_downgrade(record, &mut judged).await {
                 running.kill().await?;
                 self.end_run(record).await?;
                 return Ok(Ran::Failed(refusal));
@@ -150,7 +151,11 @@ impl Update<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL * 2).await;
         }
+
         self.end_run(record).await?;
+        if let Some(refusal) = self.refuse_new_downgrade(record, &mut judged).await? {
+            return Ok(Ran::Failed(refusal));
+        }
 
         let Some(failure) = running.failure() else { return Ok(Ran::Succeeded) };
         let has_effect = record.may_have_used_data() || self.has_written(record).await?;
@@ -232,6 +237,22 @@ impl Update<'_> {
             .map(|found| crate::way_back::downgrade_refusal(&found, &format!("run: {repeat} -- COMMAND"))))
     }
 
+    /// As [`Update::refuse_downgrade`], unless the changes are still the `judged` ones.
+    async fn refuse_new_downgrade(
+        &self,
+        record: &Record,
+        judged: &mut Vec<Change>,
+    ) -> Result<Option<String>> {
+        let changes = with_renamed_images(record).changes;
+        if changes == *judged {
+            return Ok(None);
+        }
+
+        let refusal = self.refuse_downgrade(record).await?;
+        *judged = changes;
+        Ok(refusal)
+    }
+
     /// Records that the command has ended, and which images it has changed.
     async fn end_run(&self, record: &mut Record) -> Result<()> {
         let now = present_images(&self.survey(record).await?, record);
@@ -263,6 +284,12 @@ impl Update<'_> {
         let survey = self.survey(record).await?;
         let mut remaining = record.clone();
         remaining.changes.retain(|change| workloads::present_image(&survey, change) != Some(&change.old));
+        if !with_renamed_images(&remaining).changes.is_empty() {
+            note!(
+                "warning: the history lacks writes of the command. The old images return, but check whether it has \
+                 changed anything else"
+            );
+        }
         Ok(remaining)
     }
 
