@@ -19,14 +19,13 @@ pub type StoredObjects = BTreeMap<String, Value>;
 /// The objects that a restore stores differently than its snapshot has them, by their keys. `None` leaves one out.
 pub type Edits = BTreeMap<String, Option<Value>>;
 
-/// Reads these `resources` from the stopped server's store. Empty if there is no store, or it cannot be read: a
-/// restore must work then most of all.
-pub fn present_objects(config: &Config, resources: &[&str]) -> StoredObjects {
+/// Reads these `resources` from the stopped server's store. Empty if there is no store.
+pub fn present_objects(config: &Config, resources: &[&str]) -> Result<StoredObjects> {
     let data_dir = &config.data_dir;
     if !data_dir.join(life::STORE).exists() || membership::store_version(data_dir).is_none() {
-        return StoredObjects::new();
+        return Ok(StoredObjects::new());
     }
-    read(data_dir, resources).unwrap_or_default()
+    read(data_dir, resources)
 }
 
 /// Reads these `resources` from a snapshot, which is unpacked among the temporary files.

@@ -41,8 +41,10 @@ pub async fn run(
     let protections = Protections::foresee(&path, &config);
     let is_foreign = !protections.keeps_ca() && snapshots::has_other_authority(&path, data_dir);
     let mut steps = steps(file, data_dir, life::has_cluster(data_dir), is_foreign, options);
-    let kept =
-        if is_foreign || options.rehearse { KeptImages::default() } else { kept_images(&path, &config)? };
+    let kept = match is_foreign || options.rehearse {
+        true => KeptImages::default(),
+        false => kept_images(&path, &config, &mut steps)?,
+    };
     steps.extend(
         kept.downgrades.iter().map(|downgrade| {
             format!("Keep a present image in place of the snapshot's, because {downgrade}.")
@@ -92,8 +94,15 @@ pub async fn run(
 }
 
 /// Finds the workloads that keep their present images, because the snapshot's must not start on the present files.
-fn kept_images(snapshot: &Path, config: &Config) -> Result<KeptImages> {
-    let present = snapshots::present_objects(config, &RESOURCES);
+/// A damaged store only adds a warning to `steps`, because a restore must work then most of all.
+fn kept_images(snapshot: &Path, config: &Config, steps: &mut Vec<String>) -> Result<KeptImages> {
+    let present = snapshots::present_objects(config, &RESOURCES).unwrap_or_else(|error| {
+        steps.push(format!(
+            "WARNING: an application that was updated after the snapshot starts its older image on the newer data, \
+             because the present images cannot be read: {error:#}"
+        ));
+        Default::default()
+    });
     if present.is_empty() {
         return Ok(KeptImages::default());
     }

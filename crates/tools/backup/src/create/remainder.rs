@@ -227,7 +227,17 @@ impl Remainder {
 /// Completes the backups whose last changes an update has left on this server. A failure gets a warning, and the next
 /// command tries again.
 pub(crate) fn save_remainders(restic: &Restic) {
-    for entry in fs::read_dir(restic.remainders_dir()).into_iter().flatten().flatten() {
+    let directory = restic.remainders_dir();
+    let entries = match fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+        Err(error) => {
+            terminal::note!("warning: cannot complete the backups in {}: {error}", directory.display());
+            return;
+        }
+    };
+
+    for entry in entries {
         if let Err(error) = save_left(restic, entry.path()) {
             terminal::note!("warning: cannot complete backup {}: {error:#}", entry.file_name().display());
         }
@@ -280,5 +290,15 @@ mod tests {
 
         assert_eq!((backup.name.as_str(), backup.owner()), ("20270101-120000-ab12", Some(("home", "blog"))));
         assert!(complete.join("pvc-1.log").exists() && !broken_off.exists());
+    }
+
+    #[test]
+    fn a_remainder_that_cannot_be_opened_is_not_taken_for_absent() {
+        let state = tempfile::tempdir().unwrap();
+        let looping = state.path().join("looping");
+        std::os::unix::fs::symlink(&looping, &looping).unwrap();
+
+        assert!(Remainder::take_over(looping).is_err());
+        assert!(Remainder::take_over(state.path().join("absent")).unwrap().is_none());
     }
 }
