@@ -10,7 +10,7 @@ use client::JsonApi;
 use journal::{Entry, Step};
 use k8s_openapi::api::core::v1::PodSpec;
 use recovery::connection::Connection;
-use recovery::object::{kind, name, namespace};
+use recovery::object::{JOB, kind, name, namespace};
 use recovery::restore_from_trash::{self, LargerCommand, Return};
 use recovery::rollout;
 use recovery::wait::Wait;
@@ -97,6 +97,18 @@ pub fn roll_back_update(
             revert,
         )
     })
+}
+
+/// Points the plan at the present Jobs. Stopping the pods has replaced each running Job of a Compose service with a
+/// copy, which the plan would take for somebody else's and leave on its newer image.
+pub fn follow_replaced_jobs(api: &JsonApi, plan: &mut Plan) -> Result<()> {
+    let planned = plan.removals.iter_mut().chain(plan.reverts.iter_mut().map(|revert| &mut revert.live));
+    for job in planned.filter(|object| kind(object) == JOB) {
+        if let Some(live) = api.live(job).wait()?.filter(|live| images::images(live) == images::images(job)) {
+            *job = live;
+        }
+    }
+    Ok(())
 }
 
 /// For the undo of an update with its data: ends the pods that still run an image which the plan has removed from their

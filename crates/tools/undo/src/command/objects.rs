@@ -87,6 +87,7 @@ impl Arguments {
                     let plan = RefCell::new(&mut plan);
                     let revert = || {
                         let plan = &mut **plan.borrow_mut();
+                        data::follow_replaced_jobs(&api, plan)?;
                         carry_out(config, &api, check, plan, recorded).wait()?;
                         data::end_new_pods(&api, plan)
                     };
