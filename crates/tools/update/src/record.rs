@@ -49,6 +49,9 @@ pub struct Baseline {
     /// Where the front pages ended, and which data was in use. If that changes, the update is undecided.
     #[serde(default, skip_serializing_if = "Footprint::is_empty")]
     pub footprint: Footprint,
+    /// True if each route and published Service of the updated application led to a pod.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_intact_links: bool,
     /// The Services that worked. Only a stored record without `ports` has these and `addresses`.
     pub services: BTreeSet<String>,
     pub addresses: BTreeSet<String>,

@@ -48,7 +48,7 @@ pub enum Outcome {
 /// the applications that are backed up with it.
 pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baseline> {
     let now = Observation::make(api, &Scope::new(Some(&members[0].namespace), Depth::Ports)).await?;
-    let mut baseline = Baseline::default();
+    let mut baseline = Baseline { has_intact_links: members[0].dead_ends.is_empty(), ..Baseline::default() };
     let mut ports = Vec::new();
 
     for (application, verdict) in
@@ -160,6 +160,9 @@ async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<Loo
             let workload = application.workloads.iter().find(|workload| workload.object == fault.object);
             let counts = match &fault.port {
                 Some(port) => record.baseline.includes(port),
+                None if application.dead_ends.contains_key(&fault.object) => {
+                    watches_links(record, application)
+                }
                 None => workload.is_some_and(|workload| is_watched(workload, record, version)),
             };
 
@@ -191,6 +194,11 @@ async fn observe(api: &JsonApi, record: &Record, version: Version) -> Result<Loo
         sample.follow_release(&now, &changed_workloads(record), &record.baseline.ports);
     }
     Ok(Look { now, survey, sample, earlier_faults })
+}
+
+/// Whether a broken link of `application` counts. A wrapped command can break one, but a new image cannot.
+fn watches_links(record: &Record, application: &Application) -> bool {
+    record.wrapped_run.is_some() && record.baseline.has_intact_links && application.name == record.application
 }
 
 fn is_watched(workload: &Workload, record: &Record, version: Version) -> bool {
