@@ -33,7 +33,7 @@ impl Labels {
     }
 
     /// Returns the version label of an image whose reference ends with a digest, if the label agrees with the tag.
-    fn version_of(&self, image: &str) -> Option<&str> {
+    pub fn version_of(&self, image: &str) -> Option<&str> {
         self.version_under(image, digest_in(image)?)
     }
 

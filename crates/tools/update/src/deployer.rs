@@ -189,7 +189,7 @@ impl Switch {
         let error = match outcome {
             Ok(()) => {
                 let undo = advice::isopod(command!("undo -n", namespace, name, "--change", id));
-                print_line!("To return to the earlier images with their data, run: {undo}");
+                print_line!("To undo the update, run: {undo}");
                 return Ok(());
             }
             Err(error) if Undecided::is_cause_of(&error) => error,

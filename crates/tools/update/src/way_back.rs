@@ -126,9 +126,13 @@ pub fn refusal(record: &Record, reason: &str, change: Option<&str>) -> String {
 pub fn downgrade_refusal(downgrade: &Downgrade, to_keep_data: &str) -> String {
     let mut lines = vec![format!("{downgrade}. Your choices:")];
     if let Some(undo) = &downgrade.undo_command {
-        lines.push(format!("To return to that image with the data that it had, run: {undo}"));
+        lines.push(format!(
+            "To return to the earlier data and images, after which you can repeat this command, run: {undo}"
+        ));
     }
-    lines.push(format!("To start it on the data as it is now, {to_keep_data}"));
+    lines.push(format!(
+        "To start it on the data as it is now, as after restoring that yourself, {to_keep_data}"
+    ));
     lines.join("\n")
 }
 

@@ -17,7 +17,7 @@ use std::fmt;
 use std::ops::Range;
 
 use application::Application;
-use application::image_version::short_name;
+use application::image_version::{Labels, short_name};
 use client::JsonApi;
 use jiff::Timestamp;
 use journal::updates::ImageChange;
@@ -46,7 +46,9 @@ pub async fn find(
         None => usage.downgrade(planned),
     };
     let Some(downgrade) = found else { return Ok(None) };
-    let undo_command = usage.undo_command(application, planned);
+
+    let changes = crate::Changes::read(kube, &journal, application).await?.shown();
+    let undo_command = usage.undo_command(application, planned, &changes);
     Ok(Some(Downgrade { undo_command, ..downgrade }))
 }
 
@@ -82,6 +84,7 @@ pub struct Usage {
     places: Vec<Vec<Reset>>,
     /// The earlier states of the data that can return, the oldest first.
     saved: Vec<SavedData>,
+    labels: Labels,
 }
 
 /// A period in which a container ran an image, or may have.
@@ -165,8 +168,8 @@ impl Usage {
         self.runs.iter().filter(|run| run.workload == change.name && run.container == change.container)
     }
 
-    /// Whether the new image of `change` is older than `other`. Their tags decide if they can. Otherwise the image that
-    /// started first is the older, so an image that has never run is not.
+    /// Whether the new image of `change` is older than `other`. Their tags and version labels decide if they can.
+    /// Otherwise the image that started first is the older, so an image that has never run is not.
     fn is_older(&self, change: &ImageChange, other: &str) -> bool {
         let first_start = |image: &str| {
             self.runs_of(change)
@@ -175,7 +178,8 @@ impl Usage {
                 .min()
         };
 
-        match order::by_version(&change.new, other) {
+        let by_release = || order::by_release(&self.labels, &change.new, other);
+        match order::by_version(&change.new, other).or_else(by_release) {
             Some(order) => order.is_lt(),
             None if order::is_same(&change.new, other) => false,
             None => first_start(&change.new).is_some_and(|start| Some(start) < first_start(other)),

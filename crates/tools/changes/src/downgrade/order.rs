@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use application::compose::LOCAL_PREFIX;
+use application::image_version::Labels;
 use application::newer_tags;
 use image_name::ImageName;
 
@@ -36,6 +37,25 @@ pub(super) fn by_version(one: &str, other: &str) -> Option<Ordering> {
         None => return None,
     };
     order.is_ne().then_some(order)
+}
+
+/// Orders two images of one repository whose tags differ in form, as `latest` and `1.2` do, by the numbers in their
+/// version labels or else their tags. Major versions that are far apart say nothing, because one of them may be a date,
+/// or the label of a base image.
+pub(super) fn by_release(labels: &Labels, one: &str, other: &str) -> Option<Ordering> {
+    let release = |image: &str| numbers_of(labels.version_of(image).or(ImageName::new(image).tag())?);
+    let (own, theirs) = (release(one)?, release(other)?);
+    if own[0].abs_diff(theirs[0]) > 1 || !is_same_repository(ImageName::new(one), ImageName::new(other)) {
+        return None;
+    }
+
+    own.iter().zip(&theirs).map(|(own, theirs)| own.cmp(theirs)).find(|order| order.is_ne())
+}
+
+/// The numbers with which a version such as `v1.27.3-alpine` begins. There is at least one.
+fn numbers_of(version: &str) -> Option<Vec<u64>> {
+    let dotted = version.trim_start_matches('v').split(['-', '_', '+']).next()?;
+    dotted.split('.').map(|number| number.parse().ok()).collect()
 }
 
 fn is_same_repository(one: ImageName<'_>, other: ImageName<'_>) -> bool {

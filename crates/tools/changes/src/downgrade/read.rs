@@ -77,6 +77,7 @@ impl Usage {
             runs: templates.iter().map(|template| template.run.clone()).collect(),
             places: Vec::new(),
             saved: SavedData::of(journal, application),
+            labels: application::versions::read_labels(api, &application.namespace).await,
         };
         let mut earlier_runs = runs_in_journal(journal, application, records.begins);
         usage.runs.extend(earlier_runs.iter().cloned());
@@ -92,12 +93,14 @@ impl Usage {
             return Ok(usage);
         }
 
-        for data in read_data(api, application).await? {
+        let Holdings { data, workloads_without_data } = read_holdings(api, application).await?;
+        for data in data {
             usage.places.extend(read_resets(api, journal, application, &data).await?);
         }
         let pods = read_pods(api, records, &application.namespace, &templates).await?;
         usage.runs =
             templates.iter().flat_map(|template| pods.runs_of(template)).chain(earlier_runs).collect();
+        usage.runs.retain(|run| !workloads_without_data.contains(&run.workload));
         Ok(usage)
     }
 }
@@ -306,8 +309,15 @@ pub(super) fn has_started(pod: &Value, container: &str) -> bool {
     })
 }
 
-/// Returns the claims and host paths that the application and its databases write to.
-async fn read_data(api: &JsonApi, application: &Application) -> Result<Vec<Data>, Error> {
+/// What an application's images can migrate.
+struct Holdings {
+    /// The claims and host paths that the application and its databases write to.
+    data: Vec<Data>,
+    /// The names of the workloads that reach none of the `data`.
+    workloads_without_data: BTreeSet<String>,
+}
+
+async fn read_holdings(api: &JsonApi, application: &Application) -> Result<Holdings, Error> {
     let listing = match application::list(api, None).await {
         Err(error) if error.code() == Some(403) => {
             application::list(api, Some(&application.namespace)).await?
@@ -324,7 +334,12 @@ async fn read_data(api: &JsonApi, application: &Application) -> Result<Vec<Data>
         owners.iter().flat_map(|owner| &owner.data).filter(|data| data.is_written()).cloned().collect();
     data.order_by(|one, other| one.storage.cmp(&other.storage));
     data.dedup_by(|one, other| one.storage == other.storage);
-    Ok(data)
+
+    let workloads_without_data = match live {
+        Some(live) => databases::workloads_without_data(api, &listing, live).await?,
+        None => BTreeSet::new(),
+    };
+    Ok(Holdings { data, workloads_without_data })
 }
 
 /// Returns the resets of one claim or host path, the oldest first. `None` for a claim that does not exist.

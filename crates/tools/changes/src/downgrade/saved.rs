@@ -1,6 +1,7 @@
 //! The earlier states of an application's data that the journal names. Pure.
 
 use application::{Application, advice};
+use history::Change;
 use jiff::{SignedDuration, Timestamp};
 use journal::updates::ImageChange;
 use journal::{Action, Entry, Journal, Step, Work};
@@ -107,20 +108,37 @@ impl Usage {
         self.saved.iter().rev().filter(move |saved| self.downgrade_at(planned, saved.time).is_none())
     }
 
-    /// The command that undoes the change which has replaced the `planned` images, if that change has saved the data.
-    pub(super) fn undo_command(&self, application: &Application, planned: &[ImageChange]) -> Option<String> {
+    /// The command that returns to the newest saved data that suits the `planned` images, and to the images that have
+    /// used it. `changes` is the application's list of changes.
+    pub(super) fn undo_command(
+        &self,
+        application: &Application,
+        planned: &[ImageChange],
+        changes: &[Change],
+    ) -> Option<String> {
         let saved = self.saved_data_for(planned).next()?;
         let is_restored_since = self.places.iter().flatten().any(|reset| reset.time > saved.ended);
-        if !planned.iter().any(|change| self.has_run_last(change, saved.time)) {
-            return None;
-        }
 
         // Without pods, a later change may have removed the workloads, as `compose down` does.
         let has_pods = self.runs.iter().any(|run| run.period.end == Timestamp::MAX);
-        let state = match self.saved.last() == Some(saved) && !is_restored_since && has_pods {
-            true => command!("--change", saved.change),
-            false => command!("--to", crate::timeline::local(saved.time - SignedDuration::from_millis(1))),
+        let is_undoable =
+            changes.iter().any(|change| change.id == saved.change && change.undo_command.is_some());
+        let state = if self.saved.last() == Some(saved) && !is_restored_since && has_pods && is_undoable {
+            command!("--change", saved.change)
+        } else {
+            let time = self.end_of_use(saved, planned, changes) - SignedDuration::from_millis(1);
+            command!("--to", crate::timeline::local(time))
         };
         Some(advice::isopod(command!("undo -n", application.namespace, application.name, ..state)))
+    }
+
+    /// When the change began that ended the pods on the `saved` data. That is an earlier change than the saving one if
+    /// the application was down by then, and a return to a time without workloads would restore nothing.
+    fn end_of_use(&self, saved: &SavedData, planned: &[ImageChange], changes: &[Change]) -> Timestamp {
+        let runs = planned.iter().flat_map(|change| self.users(change, saved.time));
+        let last_end = runs.map(|run| run.period.end).max().filter(|end| *end < saved.time);
+        let ending = last_end
+            .and_then(|end| changes.iter().map(|change| change.time).filter(|began| *began <= end).max());
+        ending.unwrap_or(saved.time)
     }
 }

@@ -1,3 +1,6 @@
+use std::cmp::Ordering;
+
+use application::image_version::Label;
 use history::Action;
 use serde_json::{Value, json};
 
@@ -35,7 +38,7 @@ fn usage(events: &str) -> Usage {
             }
         }
     }
-    Usage { runs, places: vec![resets], saved: Vec::new() }
+    Usage { runs, places: vec![resets], ..Usage::default() }
 }
 
 #[test]
@@ -81,8 +84,36 @@ fn an_older_image_is_not_excused_by_its_start_during_the_change_that_sets_it() {
 }
 
 #[test]
+fn tags_of_different_forms_are_ordered_by_their_release() {
+    let label = |digest: &str, version: &str| Label { digest: digest.into(), version: Some(version.into()) };
+    let labels = Labels(vec![label("sha256:aa", "v1.2.0"), label("sha256:bb", "24.04")]);
+
+    for (one, other, expected) in [
+        ("app:1.1", "app:latest@sha256:aa", Some(Ordering::Less)),
+        ("app:1.3-alpine", "app:1@sha256:aa", Some(Ordering::Greater)),
+        ("app:1.2", "app:latest@sha256:aa", None),
+        ("app:1.1", "app:latest@sha256:bb", None),
+        ("app:1.1", "app:latest@sha256:cc", None),
+        ("fork:1.1", "app:latest@sha256:aa", None),
+        ("postgres:15.4", "postgres:16-alpine", Some(Ordering::Less)),
+        ("app:3.0", "app:2024.1.5", None),
+    ] {
+        assert_eq!(order::by_release(&labels, one, other), expected, "{one} {other}");
+    }
+}
+
+#[test]
 fn an_application_without_data_has_no_downgrade() {
     assert_eq!(Usage { places: Vec::new(), ..usage("a:1 a:2") }.downgrade(&planned("a:1")), None);
+}
+
+fn change(second: i64, can_be_undone: bool) -> history::Change {
+    history::Change {
+        id: format!("change-{second}"),
+        time: at(second),
+        undo_command: can_be_undone.then(String::new),
+        ..Default::default()
+    }
 }
 
 #[test]
@@ -95,20 +126,46 @@ fn the_newest_data_that_suits_the_image_returns() {
         ended: at(second + 2),
         has_others: false,
     };
-    let usage = Usage { saved: vec![saved(19), saved(29)], ..usage("a:1 a:2 a:3") };
+    let usage = Usage { saved: vec![saved(19), saved(29)], ..usage("a:1 a:3 a:5") };
 
     for (image, name, flag) in [
-        ("a:2", Some("29"), Some("--change change-29")),
+        ("a:4", Some("29"), Some("--change change-29")),
+        ("a:3", Some("29"), Some("--change change-29")),
         ("a:1", Some("19"), Some("--to")),
         ("a:0", None, None),
     ] {
         let planned = planned(image);
         assert_eq!(usage.saved_data_for(&planned).next().map(|saved| saved.name.as_str()), name, "{image}");
 
-        let command = usage.undo_command(&Application::default(), &planned);
+        let command = usage.undo_command(&Application::default(), &planned, &[change(29, true)]);
         assert_eq!(command.is_some(), flag.is_some(), "{image}");
         assert!(command.zip(flag).is_none_or(|(command, flag)| command.contains(flag)), "{image}");
     }
+
+    let after_later_edit = usage.undo_command(&Application::default(), &planned("a:3"), &[change(29, false)]);
+    assert!(after_later_edit.unwrap().contains("--to"));
+}
+
+#[test]
+fn the_way_back_leads_to_before_the_down_that_preceded_an_update() {
+    let mut usage = usage("a:1 a:2");
+    (usage.runs[0].period.end, usage.runs[1].period.end) = (at(14), at(30));
+    usage.saved = vec![SavedData {
+        name: "before".into(),
+        change: "change-1".into(),
+        time: at(19),
+        state_time: at(19),
+        ended: at(21),
+        has_others: false,
+    }];
+
+    let command = usage.undo_command(
+        &Application::default(),
+        &planned("a:1"),
+        &[9, 12, 19, 29].map(|second| change(second, true)),
+    );
+    let before_down = crate::timeline::local(at(12) - jiff::SignedDuration::from_millis(1));
+    assert!(command.as_ref().is_some_and(|command| command.ends_with(&before_down)), "{command:?}");
 }
 
 #[test]
@@ -166,7 +223,7 @@ fn a_tag_that_has_moved_under_its_pods_is_newer_than_its_earlier_digest() {
     templates.iter_mut().for_each(|template| add_running_digest(template, &application));
 
     let runs = templates.into_iter().map(|template| template.run).collect();
-    let usage = Usage { runs, places: vec![Vec::new()], saved: Vec::new() };
+    let usage = Usage { runs, places: vec![Vec::new()], ..Usage::default() };
     assert_eq!(usage.downgrade(&planned("a:x@sha256:1")).unwrap().newer, "a:x@sha256:2");
 }
 
