@@ -18,6 +18,7 @@ pub fn are_undone_with_their_data(cluster: &Cluster) {
     lab.push("3", "3", &format!("{MIGRATES}exit 1\n"), PAGE);
 
     compose_up_saves_first_and_refuses_a_lower_tag(&lab);
+    a_service_that_never_restarts_returns_with_its_data_after_a_down(&lab);
     a_wrapped_command_is_undone_if_its_image_fails_or_is_older(&lab);
 }
 
@@ -40,6 +41,32 @@ fn compose_up_saves_first_and_refuses_a_lower_tag(lab: &Lab<'_>) {
 
     lab.program(crate::sandbox::isopod(), "undo blog --yes").unwrap();
     assert_eq!(lab.page(8081), "1 1");
+}
+
+fn a_service_that_never_restarts_returns_with_its_data_after_a_down(lab: &Lab<'_>) {
+    let compose = |tag: &str, command: &str| {
+        let project = json!({"name": "once", "networks": {"default": {"name": "once_default"}},
+            "volumes": {"data": {"name": "once_data"}}, "services": {"web": {
+            "image": format!("registry.test/busybox:{tag}"), "command": ["/start"],
+            "stop_grace_period": "1s", "networks": {"default": null}, "ports": [{"target": 80, "published": "8082"}],
+            "volumes": [{"type": "volume", "source": "data", "target": "/data"}]}}});
+        compose_lab::run(lab.cluster, &project, &[command])
+    };
+    let follow_advice = || {
+        let refusal = compose("1", "up").unwrap_err();
+        let undo = refusal.lines().find_map(|line| line.split_once("run: isopod ")).expect(&refusal).1;
+        lab.program(crate::sandbox::isopod(), &format!("{undo} --yes")).unwrap();
+        until_true("the earlier page", || lab.page(8082) == "1 1");
+    };
+
+    compose("1", "up").unwrap();
+    compose("2", "up").unwrap();
+    follow_advice();
+
+    for command in ["down", "up", "down"] {
+        compose("2", command).unwrap();
+    }
+    follow_advice();
 }
 
 fn a_wrapped_command_is_undone_if_its_image_fails_or_is_older(lab: &Lab<'_>) {
@@ -70,6 +97,12 @@ fn a_wrapped_command_is_undone_if_its_image_fails_or_is_older(lab: &Lab<'_>) {
     assert_eq!(lab.page(30080), "2 2");
 
     assert!(set_tag("1", "").unwrap_err().contains("is older than"));
+    assert_eq!(lab.page(30080), "2 2");
+
+    let typo = r#"kubectl patch service wiki -p {"spec":{"selector":{"app":"typo"}}}"#;
+    let broken =
+        lab.program(crate::sandbox::isopod(), &format!("update wiki --yes --wait-timeout 10s -- {typo}"));
+    assert!(broken.unwrap_err().contains("the update was undone"));
     assert_eq!(lab.page(30080), "2 2");
 
     assert!(set_tag("3", "--wait-timeout 30s").unwrap_err().contains("the update was undone"));
