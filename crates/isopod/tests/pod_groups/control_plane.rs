@@ -114,12 +114,17 @@ impl ControlPlane {
     }
 
     /// Each controller may do what its own role allows.
-    pub fn start_controllers(&self, feature_gates: &str) {
+    pub fn start_controllers(&self) {
+        self.start_controllers_with(FeatureGates::default());
+    }
+
+    /// Like [`ControlPlane::start_controllers`], with other feature gates than the default.
+    pub fn start_controllers_with(&self, feature_gates: FeatureGates) {
         let address = self.address;
         let config = kube_controller_manager::Config {
             controllers: CONTROLLERS.map(|(name, _)| name.to_owned()).to_vec(),
             leader_elect: false,
-            feature_gates: FeatureGates::of(feature_gates),
+            feature_gates,
             credentials: Some(kube_controller_manager::Credentials(Arc::new(move |account| {
                 let known = CONTROLLERS.iter().any(|(_, name)| *name == account);
                 connect(address, if known { account } else { "admin" })

@@ -14,7 +14,7 @@ const LIMITS: [&str; 2] = ["requests.example.com/gpu", "requests.deviceclass.res
 #[tokio::test(flavor = "multi_thread")]
 async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
     let plane = ControlPlane::start(&[], Features::default()).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     let post = PostParams::default();
     let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "example.com/gpu"}});
     Api::<DeviceClass>::all(plane.client.clone()).create(&post, &typed(&class).unwrap()).await.unwrap();
@@ -52,7 +52,7 @@ async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quota_on_an_extended_resource_works_without_the_api_of_claims() {
     let plane = ControlPlane::start(&[("resource.k8s.io/v1", false)], Features::default()).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     let quota = json!({"metadata": {"name": "gpus"}, "spec": {"hard": {LIMITS[0]: "3", LIMITS[1]: "3"}}});
     plane.create::<ResourceQuota>(quota).await;
     plane.usage_becomes("gpus", &LIMITS, "0").await;

@@ -44,7 +44,7 @@ async fn rules_work_where_only_their_beta_version_is_served() {
 async fn try_a_rule(serves_v1: bool) {
     let versions = [("resource.k8s.io/v1beta2", true), ("resource.k8s.io/v1/devicetaintrules", serves_v1)];
     let plane = ControlPlane::start(&versions, Features::default()).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     create_for_all::<DeviceClass>(&plane, json!({"metadata": {"name": "gpu"}, "spec": {}})).await;
     let slice = json!({"metadata": {"name": "slice"}, "spec": {"driver": "gpu.example.com", "nodeName": "node",
         "pool": {"name": "node", "generation": 1, "resourceSliceCount": 1},

@@ -118,7 +118,7 @@ where
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pod_gets_its_own_claims_though_its_group_comes_later() {
     let plane = ControlPlane::with_groups(Features::default()).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     let request = json!({"name": "gpu", "exactly": {"deviceClassName": "gpu"}});
     let template =
         json!({"metadata": {"name": "one-gpu"}, "spec": {"spec": {"devices": {"requests": [request]}}}});
@@ -136,7 +136,7 @@ async fn a_pod_gets_its_own_claims_though_its_group_comes_later() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_pods_of_a_group_share_a_device() {
     let plane = ControlPlane::with_groups(Features { devices: true, ..Features::default() }).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     create_for_all::<DeviceClass>(&plane, json!({"metadata": {"name": "gpu"}, "spec": {}})).await;
     let slice = json!({"metadata": {"name": "slice"}, "spec": {"driver": "gpu.example.com", "nodeName": "node",
         "pool": {"name": "node", "generation": 1, "resourceSliceCount": 1}, "devices": [{"name": "gpu-0"}]}});

@@ -13,6 +13,8 @@ mod standalone;
 mod volume_binder;
 
 use api::features::Features;
+use apimachinery::version::Minor;
+use component::accepted::FeatureGates;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
@@ -87,7 +89,7 @@ async fn scheduling_group_is_dropped_when_pod_groups_are_disabled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_group_stays_until_its_last_pod_has_ended() {
     let plane = ControlPlane::with_groups(Features::default()).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     plane.create_group(json!({"basic": {}})).await;
     plane.create_members(&["a"]).await;
     plane.pods_become(&["a: node"]).await;
@@ -106,7 +108,7 @@ async fn a_deleted_group_stays_until_its_last_pod_has_ended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_whose_pods_run_together_are_gangs_if_that_is_switched_on() {
     let plane = ControlPlane::with_groups(Features::default()).await;
-    plane.start_controllers("WorkloadWithJob=true");
+    plane.start_controllers_with(FeatureGates::of("WorkloadWithJob=true").emulating(Minor::PREVIOUS));
     plane.create_pod("blocker", "2", json!({})).await;
     plane.pods_become(&["blocker: node"]).await;
     let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": "1"}}});

@@ -9,7 +9,7 @@ use crate::control_plane::ControlPlane;
 
 async fn with_quota(spec: Value, limit: &str) -> ControlPlane {
     let plane = ControlPlane::start(&[], Features::default()).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     plane.create::<ResourceQuota>(json!({"metadata": {"name": "quota"}, "spec": spec})).await;
     plane.usage_becomes("quota", &[limit], "0").await;
     plane

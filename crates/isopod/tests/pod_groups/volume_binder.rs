@@ -28,7 +28,7 @@ fn phase_is(phase: &'static str) -> impl Fn(&Value) -> bool {
 /// Starts with the volume `v`, bound to the claim `first`.
 async fn start() -> (ControlPlane, Api<PersistentVolume>) {
     let plane = ControlPlane::with_groups(Features::default()).await;
-    plane.start_controllers("");
+    plane.start_controllers();
     let volumes: Api<PersistentVolume> = Api::all(plane.client.clone());
     create_volume(&volumes, "v", Value::Null).await;
     create_claim(&plane, "first").await;

@@ -93,6 +93,8 @@ pub(super) struct Gate {
     pub(super) removed: bool,
     pub(super) locked: bool,
     pub(super) support: Support,
+    /// What Isopod does under emulation. It differs from `support` if the gate has changed its meaning.
+    pub(super) previous_support: Support,
     pub(super) guard: Option<Guard>,
 }
 
@@ -105,6 +107,7 @@ pub(super) const fn gate(name: &'static str, stage: Stage, default: bool, suppor
         removed: false,
         locked: false,
         support,
+        previous_support: support,
         guard: None,
     }
 }
@@ -119,6 +122,10 @@ impl Gate {
         self.was(Stage::Alpha, false)
     }
 
+    pub(super) const fn previously(self, support: Support) -> Gate {
+        Gate { previous_support: support, ..self }
+    }
+
     pub(super) const fn removed(self) -> Gate {
         Gate { removed: true, ..self }
     }
@@ -128,7 +135,13 @@ impl Gate {
         if version == Minor::CURRENT {
             return self;
         }
-        Gate { stage: self.previous.0, default: self.previous.1, removed: false, ..self }
+        Gate {
+            stage: self.previous.0,
+            default: self.previous.1,
+            support: self.previous_support,
+            removed: false,
+            ..self
+        }
     }
 
     pub(super) const fn locked(self) -> Gate {

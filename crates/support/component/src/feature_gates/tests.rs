@@ -106,10 +106,10 @@ fn the_flag_may_be_repeated_and_is_checked_when_it_is_parsed() {
         "program",
         "--feature-gates",
         "TopologyAwareWorkloadScheduling=true",
-        "--feature-gates=WorkloadWithJob=true",
+        "--feature-gates=DRAWorkloadResourceClaims=true",
     ];
     let gates = Flags::parse_from(words).gates;
-    assert!(gates.is_on("TopologyAwareWorkloadScheduling") && gates.is_on("WorkloadWithJob"));
+    assert!(gates.is_on("TopologyAwareWorkloadScheduling") && gates.is_on("DRAWorkloadResourceClaims"));
     assert!(Flags::try_parse_from(["program", "--feature-gates"]).is_ok());
     let error = Flags::try_parse_from(["program", "--feature-gates=A=true"]).err().unwrap();
     assert!(error.to_string().contains("unrecognized feature gate: A"), "{error}");
@@ -164,6 +164,17 @@ fn settings_that_upstream_has_since_removed_or_locked_are_accepted() {
     assert_eq!(names, ["ClusterTrustBundle", "DRAPrioritizedList"]);
 }
 
+#[test]
+fn a_gate_whose_new_meaning_is_missing_is_a_switch_only_under_emulation() {
+    let current = gates("WorkloadWithJob=true");
+    assert!(!current.is_on("WorkloadWithJob"));
+    assert_eq!(current.check(Component::ControllerManager).unwrap().len(), 1);
+
+    let previous = current.emulating(Minor::PREVIOUS);
+    assert!(previous.is_on("WorkloadWithJob"));
+    assert_eq!(previous.check(Component::ControllerManager).unwrap(), []);
+}
+
 fn row(gate: &Gate) -> String {
     let stage = match gate.stage {
         _ if gate.removed => "removed",
@@ -172,13 +183,17 @@ fn row(gate: &Gate) -> String {
         Stage::Stable => "GA",
         Stage::Deprecated => "deprecated",
     };
-    let support = match gate.support {
+    let describe = |support: Support| match support {
         Support::Always => "always on".to_owned(),
         Support::Switch(components) => format!("**switch** of {}", super::gate::names(components)),
         Support::Partly => "API only".to_owned(),
         Support::Missing => "missing".to_owned(),
         Support::NotApplicable => "not applicable".to_owned(),
         Support::Group => format!("sets the {stage} switches"),
+    };
+    let support = match gate.previous_support {
+        same if same == gate.support => describe(same),
+        other => format!("{} (in {}: {})", describe(gate.support), Minor::PREVIOUS, describe(other)),
     };
     let stops = match gate.guard {
         None => String::new(),
