@@ -1,12 +1,13 @@
 //! Webhook configurations and admission policies.
 
+use apimachinery::url::{Url, UrlErrorKind};
 use serde_json::{Value, json};
 
 use crate::check::{self, Report};
 use crate::features::Features;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::{DEFAULT, Errors, Rules, SPEC_AND_METADATA, STATUS};
+use crate::strategy::{DEFAULT, Errors, Gated, Rules, SPEC_AND_METADATA, STATUS};
 use crate::value::{Read, Write};
 
 pub const GROUP: &str = "admissionregistration.k8s.io";
@@ -32,26 +33,39 @@ fn refuse_reserved_name(new: &Value, old: Option<&Value>, features: Features) ->
     errors
 }
 
+const MUTATING_WEBHOOKS: Rules = Rules {
+    resource: "mutatingwebhookconfigurations",
+    revalidates: true,
+    unconditional_update: false,
+    validate: validate_webhooks,
+    validate_update: |new, _| validate_webhooks(new),
+    defaults: |c| webhooks(c, true),
+    generation: &["webhooks"],
+    ..BASE
+};
+
+const VALIDATING_WEBHOOKS: Rules = Rules {
+    resource: "validatingwebhookconfigurations",
+    defaults: |c| webhooks(c, false),
+    ..MUTATING_WEBHOOKS
+};
+
 pub static RULES: &[Rules] = &[
     Rules {
-        resource: "mutatingwebhookconfigurations",
-        revalidates: true,
-        unconditional_update: false,
-        validate: validate_webhooks,
-        validate_update: |new, _| validate_webhooks(new),
-        defaults: |c| webhooks(c, true),
-        generation: &["webhooks"],
-        ..BASE
+        warnings: |new, _| rules_for_reviews(new),
+        gated: Some(Gated {
+            is_on: |features| features.webhooks_skip_reviews,
+            otherwise: &MUTATING_WEBHOOKS,
+        }),
+        ..MUTATING_WEBHOOKS
     },
     Rules {
-        resource: "validatingwebhookconfigurations",
-        revalidates: true,
-        unconditional_update: false,
-        validate: validate_webhooks,
-        validate_update: |new, _| validate_webhooks(new),
-        defaults: |c| webhooks(c, false),
-        generation: &["webhooks"],
-        ..BASE
+        warnings: |new, _| rules_for_reviews(new),
+        gated: Some(Gated {
+            is_on: |features| features.webhooks_skip_reviews,
+            otherwise: &VALIDATING_WEBHOOKS,
+        }),
+        ..VALIDATING_WEBHOOKS
     },
     Rules {
         resource: "validatingadmissionpolicies",
@@ -59,12 +73,7 @@ pub static RULES: &[Rules] = &[
         first_status: "{}",
         defaults: policy,
         validate: validate_policy,
-        validate_status_update: |new, _| {
-            let mut errors = Errors::new();
-            let status = Path::new("status");
-            meta::conditions(&mut errors, new.list("status.conditions"), &status.child("conditions"));
-            errors
-        },
+        validate_status_update: |new, _| validate_policy_status(new),
         validate_update: |new, _| validate_policy(new),
         generation: &["spec"],
         unconditional_update: false,
@@ -147,81 +156,128 @@ fn binding(binding: &mut Value) {
     }
 }
 
-fn validate_webhooks(configuration: &Value) -> Errors {
-    let mut errors = Errors::new();
-    let list = Path::new("webhooks");
-    let mut names: Vec<&str> = vec![];
+/// Whether a resource is a token or access review, for which no admission policy or webhook is called.
+pub fn is_review(group: &str, resource: &str) -> bool {
+    matches!(
+        (group, resource),
+        ("authentication.k8s.io", "selfsubjectreviews" | "tokenreviews")
+            | (
+                "authorization.k8s.io",
+                "localsubjectaccessreviews"
+                    | "selfsubjectaccessreviews"
+                    | "selfsubjectrulesreviews"
+                    | "subjectaccessreviews"
+            )
+    )
+}
+
+/// Warns about the rules of webhooks that name a review. A rule with a wildcard is not meant for reviews in particular.
+fn rules_for_reviews(configuration: &Value) -> Vec<String> {
+    let mut warnings = Vec::new();
     for (i, webhook) in configuration.list("webhooks").iter().enumerate() {
-        let path = list.index(i);
-        let name = webhook.text("name");
-        check::fully_qualified_name(&mut errors, &path.child("name"), name, 3);
-        if !name.is_empty() && names.contains(&name) {
-            errors.duplicate(&path.child("name"), name);
-        }
-        names.push(name);
         for (j, rule) in webhook.list("rules").iter().enumerate() {
-            let rules = path.child("rules");
-            self::rule(&mut errors, rule, &rules.index(j));
-        }
-        for (member, supported) in [
-            ("failurePolicy", ["Fail", "Ignore"]),
-            ("matchPolicy", ["Equivalent", "Exact"]),
-            ("reinvocationPolicy", ["IfNeeded", "Never"]),
-        ] {
-            if webhook.has(member) {
-                errors.one_of(&path.child(member), webhook.text(member), &supported);
+            let (groups, resources) = (rule.list("apiGroups"), rule.list("resources"));
+            if groups.iter().chain(resources).any(|name| name == "*") {
+                continue;
             }
-        }
-        if webhook.has("sideEffects") {
-            let effects = webhook.text("sideEffects");
-            errors.one_of(&path.child("sideEffects"), effects, &["None", "NoneOnDryRun"]);
-        } else {
-            errors.required(&path.child("sideEffects"), "must specify one of None, NoneOnDryRun");
-        }
-        if let Some(seconds) = webhook.maybe_int("timeoutSeconds").filter(|s| !(1..=30).contains(s)) {
-            errors.invalid(
-                &path.child("timeoutSeconds"),
-                seconds,
-                "the timeout value must be between 1 and 30 seconds",
-            );
-        }
-        for member in ["namespaceSelector", "objectSelector"] {
-            meta::label_selector(&mut errors, webhook.at(member), &path.child(member));
-        }
-        client_config(&mut errors, webhook.at("clientConfig"), &path.child("clientConfig"));
-        let versions = webhook.list("admissionReviewVersions");
-        let path = path.child("admissionReviewVersions");
-        if versions.is_empty() {
-            errors.required(&path, "must specify one of v1, v1beta1");
-        }
-        for (j, version) in versions.iter().enumerate() {
-            let text = version.as_str().unwrap_or_default();
-            if versions[..j].contains(version) {
-                errors.invalid(&path.index(j), text, "duplicate version");
-            } else {
-                errors.invalid_each(&path.index(j), text, check::dns1035_label(text));
+
+            for group in groups.iter().filter_map(Value::as_str) {
+                for resource in resources.iter().filter_map(Value::as_str).filter(|r| is_review(group, r)) {
+                    let warning = format!(
+                        "webhooks[{i}].rules[{j}]: {resource}.{group} is excluded from admission webhooks; \
+                         this rule will have no effect"
+                    );
+                    if !warnings.contains(&warning) {
+                        warnings.push(warning);
+                    }
+                }
             }
-        }
-        if !versions.is_empty() && !versions.iter().any(|v| v == "v1" || v == "v1beta1") {
-            errors.invalid(&path, versions.to_vec(), "must include at least one of v1, v1beta1");
         }
     }
-    match_conditions(&mut errors, configuration);
+    warnings
+}
+
+fn validate_webhooks(configuration: &Value) -> Errors {
+    let mut errors = Errors::new();
+    let (webhooks, list) = (configuration.list("webhooks"), Path::new("webhooks"));
+    for (i, one) in webhooks.iter().enumerate() {
+        let (path, name) = (list.index(i), one.text("name"));
+        webhook(&mut errors, one, &path);
+        review_versions(
+            &mut errors,
+            one.list("admissionReviewVersions"),
+            &path.child("admissionReviewVersions"),
+        );
+        if !name.is_empty() && webhooks[..i].iter().any(|before| before.text("name") == name) {
+            errors.duplicate(&path.child("name"), name);
+        }
+    }
     errors
 }
 
-fn match_conditions(errors: &mut Errors, configuration: &Value) {
-    const MAX: usize = 64;
-    for (i, webhook) in configuration.list("webhooks").iter().enumerate() {
-        let list = Path::new("webhooks");
-        let webhook_path = list.index(i);
-        conditions(errors, webhook.list("matchConditions"), MAX, &webhook_path.child("matchConditions"));
+fn webhook(errors: &mut Errors, webhook: &Value, path: &Path<'_>) {
+    let name = webhook.text("name");
+    let wrong = check::dns1123_subdomain(name);
+    if name.is_empty() || wrong.is_empty() {
+        check::fully_qualified_name(errors, &path.child("name"), name, 3);
+    } else {
+        errors.invalid(&path.child("name"), name, wrong.join(","));
+    }
+    for (i, one) in webhook.list("rules").iter().enumerate() {
+        rule(errors, one, &path.child("rules").index(i));
+    }
+
+    for (member, supported) in
+        [("failurePolicy", ["Fail", "Ignore"]), ("matchPolicy", ["Equivalent", "Exact"])]
+    {
+        if webhook.has(member) {
+            errors.one_of(&path.child(member), webhook.text(member), &supported);
+        }
+    }
+    if webhook.has("sideEffects") {
+        errors.one_of(&path.child("sideEffects"), webhook.text("sideEffects"), &["None", "NoneOnDryRun"]);
+    } else {
+        errors.required(&path.child("sideEffects"), "must specify one of None, NoneOnDryRun");
+    }
+    if let Some(seconds) = webhook.maybe_int("timeoutSeconds").filter(|s| !(1..=30).contains(s)) {
+        let why = "the timeout value must be between 1 and 30 seconds";
+        errors.invalid(&path.child("timeoutSeconds"), seconds, why);
+    }
+    for member in ["namespaceSelector", "objectSelector"] {
+        meta::label_selector(errors, webhook.at(member), &path.child(member));
+    }
+    if webhook.has("reinvocationPolicy") {
+        let policy = webhook.text("reinvocationPolicy");
+        errors.one_of(&path.child("reinvocationPolicy"), policy, &["IfNeeded", "Never"]);
+    }
+
+    client_config(errors, webhook.at("clientConfig"), &path.child("clientConfig"));
+    conditions(errors, webhook.list("matchConditions"), &path.child("matchConditions"));
+}
+
+fn review_versions(errors: &mut Errors, versions: &[Value], path: &Path<'_>) {
+    if versions.is_empty() {
+        errors.required(path, "must specify one of v1, v1beta1");
+        return;
+    }
+
+    for (i, version) in versions.iter().enumerate() {
+        let text = version.as_str().unwrap_or_default();
+        if versions[..i].contains(version) {
+            errors.invalid(&path.index(i), text, "duplicate version");
+        } else {
+            errors.invalid_each(&path.index(i), text, check::dns1035_label(text));
+        }
+    }
+    if !versions.iter().any(|v| v == "v1" || v == "v1beta1") {
+        errors.invalid(path, versions.to_vec(), "must include at least one of v1, v1beta1");
     }
 }
 
-fn conditions(errors: &mut Errors, conditions: &[Value], max: usize, path: &Path<'_>) {
-    if conditions.len() > max {
-        errors.too_many(path, conditions.len(), max);
+fn conditions(errors: &mut Errors, conditions: &[Value], path: &Path<'_>) {
+    const MAX: usize = 64;
+    if conditions.len() > MAX {
+        errors.too_many(path, conditions.len(), MAX);
     }
     let mut names: Vec<&str> = vec![];
     for (i, condition) in conditions.iter().enumerate() {
@@ -248,6 +304,14 @@ pub fn client_config(errors: &mut Errors, config: &Value, path: &Path<'_>) {
     match (config.has("url"), config.has("service")) {
         (true, false) => {
             let (text, path) = (config.text("url"), path.child("url"));
+            // Unlike the URL of a request, this one may be empty or relative, and have a fragment.
+            if let Err(error) = Url::parse(text.split('#').next().unwrap_or_default())
+                && !matches!(error.kind, UrlErrorKind::Empty | UrlErrorKind::Relative)
+            {
+                errors.required(&path, format!("url must be a valid URL: {error}{FORM}"));
+                return;
+            }
+
             let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
             if scheme != "https" {
                 errors.invalid(&path, scheme, format!("'https' is the only allowed URL scheme{FORM}"));
@@ -352,27 +416,22 @@ fn rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
             errors.required(&at, "");
             continue;
         }
+        // Upstream compares a resource only with the wildcards before it.
         if let Some((name, sub)) = resource.split_once('/') {
-            if name != "*" && sub != "*" && resources.contains(&format!("{name}/*").as_str()) {
-                errors.invalid(
-                    &at,
-                    *resource,
-                    format!("if '{name}/*' is present, must not specify {resource}"),
-                );
-            }
-            if name != "*" && sub != "*" && resources.contains(&format!("*/{sub}").as_str()) {
-                errors.invalid(
-                    &at,
-                    *resource,
-                    format!("if '*/{sub}' is present, must not specify {resource}"),
-                );
+            for wildcard in [format!("{name}/*"), format!("*/{sub}")] {
+                if resources[..i].contains(&wildcard.as_str()) {
+                    let why = format!("if '{wildcard}' is present, must not specify {resource}");
+                    errors.invalid(&at, *resource, why);
+                }
             }
         }
     }
     if resources.len() > 1 && resources.contains(&"*/*") {
         errors.invalid(&at, resources.clone(), "if '*/*' is present, must not specify other resources");
     }
-    if resources.contains(&"*") && resources.iter().any(|r| *r != "*" && !r.contains('/')) {
+    // Upstream looks only at the last resource without a subresource, so it accepts `[pods, "*"]`.
+    let last_plain = resources.iter().rfind(|resource| !resource.is_empty() && !resource.contains('/'));
+    if resources.contains(&"*") && last_plain.is_some_and(|resource| *resource != "*") {
         errors.invalid(
             &at,
             resources,
@@ -385,8 +444,6 @@ fn rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
 }
 
 fn validate_policy(policy: &Value) -> Errors {
-    const MAX_CONDITIONS: usize = 64;
-    const MAX_ANNOTATIONS: usize = 20;
     let mut errors = Errors::new();
     let path = Path::new("spec");
     let spec = policy.at("spec");
@@ -409,17 +466,17 @@ fn validate_policy(policy: &Value) -> Errors {
     if mutates {
         mutable_operations(&mut errors, spec.at("matchConstraints"), &constraints);
     }
-    conditions(&mut errors, spec.list("matchConditions"), MAX_CONDITIONS, &path.child("matchConditions"));
+    conditions(&mut errors, spec.list("matchConditions"), &path.child("matchConditions"));
     for (i, variable) in spec.list("variables").iter().enumerate() {
         let list = path.child("variables");
-        for name in ["name", "expression"] {
-            if variable.text(name).trim().is_empty() {
-                errors.required(&list.index(i).child(name), format!("{name} is not specified"));
-            }
+        let (at, name) = (list.index(i), variable.text("name"));
+        if name.trim().is_empty() {
+            errors.required(&at.child("name"), "name is not specified");
+        } else if !expression::is_identifier(name) {
+            errors.invalid(&at.child("name"), name, "must be a valid CEL identifier");
         }
-        let name = variable.text("name");
-        if !name.trim().is_empty() && !expression::is_identifier(name) {
-            errors.invalid(&list.index(i).child("name"), name, "must be a valid CEL identifier");
+        if variable.text("expression").trim().is_empty() {
+            errors.required(&at.child("expression"), "expression is not specified");
         }
     }
     if mutates {
@@ -447,48 +504,79 @@ fn validate_policy(policy: &Value) -> Errors {
                 "validations or auditAnnotations must contain at least one item",
             );
         }
-        for (i, validation) in validations.iter().enumerate() {
-            let list = path.child("validations");
-            let path = list.index(i);
-            let expression = validation.text("expression").trim();
-            if expression.is_empty() {
-                errors.required(&path.child("expression"), "expression is not specified");
-            }
-            let message = validation.text("message");
-            if validation.has("message") && message.trim().is_empty() {
-                errors.invalid(&path.child("message"), message, "must be non-empty if specified");
-            } else if message.contains('\n') {
-                errors.invalid(&path.child("message"), message, "message must not contain line breaks");
-            } else if expression.contains('\n') && message.trim().is_empty() {
-                errors.required(
-                    &path.child("message"),
-                    "message must be specified if expression contains line breaks",
-                );
-            }
-            if validation.has("reason") {
-                let reasons = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
-                errors.one_of(&path.child("reason"), validation.text("reason"), &reasons);
-            }
+        for (i, one) in validations.iter().enumerate() {
+            validation(&mut errors, one, &path.child("validations").index(i));
         }
-        let annotations = spec.list("auditAnnotations");
-        let list = path.child("auditAnnotations");
-        if annotations.len() > MAX_ANNOTATIONS {
-            let why = format!("must not have more than {MAX_ANNOTATIONS} auditAnnotations");
-            errors.invalid(&list, annotations.to_vec(), why);
-        }
-        for (i, annotation) in annotations.iter().enumerate() {
-            let path = list.index(i);
-            let name = annotation.text("key");
-            let key = format!("{}/{name}", policy.text("metadata.name"));
-            errors.invalid_each(&path.child("key"), &key, check::qualified_name(&key));
-            if annotation.text("valueExpression").trim().is_empty() {
-                errors.required(&path.child("valueExpression"), "valueExpression is not specified");
-            }
-            if annotations[..i].iter().any(|before| before.text("key") == name) {
-                errors.duplicate(&path.child("key"), name);
-            }
+        let name = policy.text("metadata.name");
+        audit_annotations(&mut errors, spec.list("auditAnnotations"), name, &path.child("auditAnnotations"));
+    }
+    errors
+}
+
+/// Validates one of a policy's `validations`. An expression of several lines needs no message: upstream documents that
+/// rule, but does not apply it.
+fn validation(errors: &mut Errors, validation: &Value, path: &Path<'_>) {
+    if validation.text("expression").trim().is_empty() {
+        errors.required(&path.child("expression"), "expression is not specified");
+    }
+    for member in ["messageExpression", "message"] {
+        let text = validation.text(member);
+        if !text.is_empty() && text.trim().is_empty() {
+            errors.invalid(&path.child(member), text, "must be non-empty if specified");
         }
     }
+
+    let message = validation.text("message");
+    if message.trim().contains(['\n', '\r']) {
+        errors.invalid(&path.child("message"), message, "must not contain line breaks");
+    }
+    if validation.has("reason") {
+        let reasons = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
+        errors.one_of(&path.child("reason"), validation.text("reason"), &reasons);
+    }
+}
+
+fn audit_annotations(errors: &mut Errors, annotations: &[Value], policy_name: &str, list: &Path<'_>) {
+    const MAX: usize = 20;
+    const EXPRESSION_BYTES_MAX: usize = 5 << 10;
+    if annotations.len() > MAX {
+        errors.invalid(list, annotations.to_vec(), format!("must not have more than {MAX} auditAnnotations"));
+    }
+
+    for (i, annotation) in annotations.iter().enumerate() {
+        let (path, key) = (list.index(i), annotation.text("key"));
+        if policy_name.is_empty() {
+            errors.invalid(&path.child("key"), key, "requires metadata.name be non-empty");
+        } else {
+            let qualified = format!("{policy_name}/{key}");
+            errors.invalid_each(&path.child("key"), &qualified, check::qualified_name(&qualified));
+        }
+
+        let (at, source) = (path.child("valueExpression"), annotation.text("valueExpression").trim());
+        if source.is_empty() {
+            errors.required(&at, "valueExpression is not specified");
+        } else if source.len() > EXPRESSION_BYTES_MAX {
+            errors.required(&at, format!("must not exceed {EXPRESSION_BYTES_MAX} bytes in length"));
+        }
+        if annotations[..i].iter().any(|before| before.text("key") == key) {
+            errors.duplicate(&path.child("key"), key);
+        }
+    }
+}
+
+fn validate_policy_status(policy: &Value) -> Errors {
+    let mut errors = Errors::new();
+    let list = Path::new("status.typeChecking.expressionWarnings");
+    for (i, warning) in policy.list("status.typeChecking.expressionWarnings").iter().enumerate() {
+        if warning.text("warning").is_empty() {
+            errors.required(&list.index(i).child("warning"), "");
+        }
+        if warning.text("fieldRef").trim().is_empty() {
+            errors.required(&list.index(i).child("fieldRef"), "");
+        }
+    }
+
+    meta::conditions(&mut errors, policy.list("status.conditions"), &Path::new("status.conditions"));
     errors
 }
 
@@ -559,6 +647,9 @@ fn mutation(errors: &mut Errors, mutation: &Value, path: &Path<'_>) {
 }
 
 fn match_resources(errors: &mut Errors, matching: &Value, path: &Path<'_>) {
+    if matching.has("matchPolicy") {
+        errors.one_of(&path.child("matchPolicy"), matching.text("matchPolicy"), &["Equivalent", "Exact"]);
+    }
     for member in ["namespaceSelector", "objectSelector"] {
         meta::label_selector(errors, matching.at(member), &path.child(member));
     }
@@ -577,9 +668,6 @@ fn match_resources(errors: &mut Errors, matching: &Value, path: &Path<'_>) {
             }
             self::rule(errors, rule, &path);
         }
-    }
-    if matching.has("matchPolicy") {
-        errors.one_of(&path.child("matchPolicy"), matching.text("matchPolicy"), &["Equivalent", "Exact"]);
     }
 }
 
@@ -642,4 +730,96 @@ fn validate_binding(binding: &Value) -> Errors {
         }
     }
     errors
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The message of the first error, or an empty text.
+    fn first(errors: &Errors) -> &str {
+        errors.first().map_or("", |error| &error.detail)
+    }
+
+    fn rule_for(group: &str, resources: &[&str]) -> Value {
+        json!({"apiGroups": [group], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": resources})
+    }
+
+    fn policy_with(field: &str, entry: Value) -> Value {
+        let constraints = json!({"resourceRules": [rule_for("", &["pods"])]});
+        json!({"metadata": {"name": "p"}, "spec": {"matchConstraints": constraints, field: [entry]}})
+    }
+
+    #[test]
+    fn only_a_line_break_within_a_message_is_refused() {
+        for (validation, want) in [
+            (json!({"expression": "true &&\ntrue"}), ""),
+            (json!({"expression": "true", "message": "folded by YAML\n"}), ""),
+            (json!({"expression": "true", "message": "two\nlines"}), "must not contain line breaks"),
+            (json!({"expression": "true", "message": "two\rlines"}), "must not contain line breaks"),
+            (json!({"expression": "true", "message": "\n"}), "must be non-empty if specified"),
+            (json!({"expression": "true", "messageExpression": " "}), "must be non-empty if specified"),
+        ] {
+            let errors = validate_policy(&policy_with("validations", validation.clone()));
+            assert_eq!(first(&errors), want, "{validation}");
+        }
+    }
+
+    #[test]
+    fn the_expression_of_an_audit_annotation_is_limited_to_5_kib() {
+        for (length, want) in [(5118, ""), (5119, "must not exceed 5120 bytes in length")] {
+            let annotation = json!({"key": "k", "valueExpression": format!("'{}'\n", "a".repeat(length))});
+            assert_eq!(first(&validate_policy(&policy_with("auditAnnotations", annotation))), want);
+        }
+    }
+
+    #[test]
+    fn a_wildcard_conflicts_only_with_the_resources_after_it() {
+        for (resources, is_valid) in [
+            (["pods", "*"], true),
+            (["*", "pods"], false),
+            (["pods/log", "pods/*"], true),
+            (["pods/*", "pods/log"], false),
+            (["pods/*", "pods/*"], false),
+            (["pods/status", "*/status"], true),
+            (["*/status", "pods/status"], false),
+            (["*", "pods/log"], true),
+        ] {
+            let mut errors = Errors::new();
+            rule(&mut errors, &rule_for("", &resources), &Path::ROOT);
+            assert_eq!(errors.is_empty(), is_valid, "{resources:?}");
+        }
+    }
+
+    #[test]
+    fn a_webhook_needs_a_name_without_a_final_dot_and_a_url_that_parses() {
+        for (name, url, want) in [
+            ("a.example.com", "https://example.com:8443/a", ""),
+            ("a.example.com.", "https://example.com", "a lowercase RFC 1123 subdomain"),
+            ("a.example.com", "https://example.com:port", "url must be a valid URL"),
+        ] {
+            let one = json!({"name": name, "sideEffects": "None", "clientConfig": {"url": url}});
+            let mut errors = Errors::new();
+            webhook(&mut errors, &one, &Path::ROOT);
+            assert!(first(&errors).starts_with(want) && errors.is_empty() == want.is_empty(), "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn a_webhook_rule_that_names_a_review_gets_a_warning_if_reviews_are_skipped() {
+        let rules = [
+            rule_for("", &["pods"]),
+            rule_for("authentication.k8s.io", &["tokenreviews", "tokenreviews"]),
+            rule_for("authorization.k8s.io", &["subjectaccessreviews", "*"]),
+        ];
+        let configuration = json!({"webhooks": [{"rules": rules}]});
+
+        for resource in ["mutatingwebhookconfigurations", "validatingwebhookconfigurations"] {
+            let strategy = crate::strategy(GROUP, resource);
+            let warnings = strategy.warnings(&configuration, None);
+            assert_eq!(warnings.len(), 1);
+            assert!(warnings[0].starts_with("webhooks[0].rules[1]: tokenreviews.authentication.k8s.io is"));
+            assert_eq!(strategy.with_features(Features::default()).warnings(&configuration, None), [""; 0]);
+        }
+    }
 }

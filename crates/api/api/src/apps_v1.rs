@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::core_v1::{persistent_volume, pod};
 use crate::scale;
-use crate::strategy::{DEFAULT, Rules, WITH_STATUS};
+use crate::strategy::{DEFAULT, Gated, Rules, WITH_STATUS};
 use crate::value::{Read, Write};
 use crate::warnings;
 
@@ -14,6 +14,33 @@ pub const GROUP: &str = "apps";
 
 /// Rules shared by all resources except ControllerRevisions.
 const BASE: Rules = Rules { group: GROUP, ..WITH_STATUS };
+
+const MAX_UNAVAILABLE: &str = "spec.updateStrategy.rollingUpdate.maxUnavailable";
+
+const STATEFUL_SETS: Rules = Rules {
+    resource: "statefulsets",
+    template: "spec.template",
+    warnings: warnings::of_stateful_set,
+    first_status: r#"{"replicas":0,"availableReplicas":0}"#,
+    defaults: stateful_set_defaults,
+    name: crate::meta::label_name,
+    validate: validation::stateful_set,
+    validate_update: validation::stateful_set_update,
+    validate_status_update: validation::stateful_set_status,
+    generation: &["spec"],
+    scale: Some(&scale::WORKLOAD),
+    ..BASE
+};
+
+const STATEFUL_SETS_WITHOUT_MAX_UNAVAILABLE: Rules = Rules {
+    prepare_for_create: |set| drop(set.remove(MAX_UNAVAILABLE)),
+    prepare_for_update: |new, old| {
+        if !old.has(MAX_UNAVAILABLE) {
+            new.remove(MAX_UNAVAILABLE);
+        }
+    },
+    ..STATEFUL_SETS
+};
 
 pub static RULES: &[Rules] = &[
     Rules {
@@ -45,25 +72,17 @@ pub static RULES: &[Rules] = &[
         ..BASE
     },
     Rules {
-        resource: "statefulsets",
-        template: "spec.template",
-        warnings: warnings::of_stateful_set,
-        first_status: r#"{"replicas":0,"availableReplicas":0}"#,
-        defaults: stateful_set_defaults,
-        name: crate::meta::label_name,
-        // The feature is off by default.
-        prepare_for_create: |set| drop(set.remove("spec.updateStrategy.rollingUpdate.maxUnavailable")),
-        prepare_for_update: |new, old| {
-            if !old.has("spec.updateStrategy.rollingUpdate.maxUnavailable") {
-                new.remove("spec.updateStrategy.rollingUpdate.maxUnavailable");
+        defaults: |set| {
+            stateful_set_defaults(set);
+            if has_rolling_update(set) {
+                set.put_default(MAX_UNAVAILABLE, 1);
             }
         },
-        validate: validation::stateful_set,
-        validate_update: validation::stateful_set_update,
-        validate_status_update: validation::stateful_set_status,
-        generation: &["spec"],
-        scale: Some(&scale::WORKLOAD),
-        ..BASE
+        gated: Some(Gated {
+            is_on: |features| features.stateful_max_unavailable,
+            otherwise: &STATEFUL_SETS_WITHOUT_MAX_UNAVAILABLE,
+        }),
+        ..STATEFUL_SETS
     },
     Rules {
         resource: "daemonsets",
@@ -112,14 +131,17 @@ fn replica_set_defaults(set: &mut Value) {
     template(set);
 }
 
+fn has_rolling_update(set: &Value) -> bool {
+    set.text("spec.updateStrategy.type") == "RollingUpdate" && set.has("spec.updateStrategy.rollingUpdate")
+}
+
 fn stateful_set_defaults(set: &mut Value) {
     set.put_default_text("spec.podManagementPolicy", "OrderedReady");
     if set.text("spec.updateStrategy.type").is_empty() {
         set.put("spec.updateStrategy.type", "RollingUpdate");
         set.put_default("spec.updateStrategy.rollingUpdate", json!({}));
     }
-    if set.text("spec.updateStrategy.type") == "RollingUpdate" && set.has("spec.updateStrategy.rollingUpdate")
-    {
+    if has_rolling_update(set) {
         set.put_default("spec.updateStrategy.rollingUpdate.partition", 0);
     }
     for path in ["whenDeleted", "whenScaled"] {

@@ -256,6 +256,10 @@ fn rules(errors: &mut Errors, rules: &Value, path: &Path<'_>) {
 fn validate_status(new: &Value, _: &Value) -> Errors {
     let mut errors = Errors::new();
     let path = Path::new("status");
+    for (i, condition) in new.list("status.conditions").iter().enumerate() {
+        let generation = condition.int("observedGeneration");
+        errors.not_negative(&path.child("conditions").index(i).child("observedGeneration"), generation);
+    }
     for name in ["currentReplicas", "desiredReplicas"] {
         errors.not_negative(&path.child(name), new.at("status").int(name));
     }
@@ -282,6 +286,14 @@ mod tests {
             let want: Vec<String> =
                 want.iter().map(|why| format!("spec.minReplicas: Invalid value: {min}: {why}")).collect();
             assert_eq!(errors.iter().map(ToString::to_string).collect::<Vec<_>>(), want, "{min} {old:?}");
+        }
+    }
+
+    #[test]
+    fn a_condition_cannot_have_observed_a_negative_generation() {
+        for (generation, want) in [(0, 0), (-1, 1)] {
+            let new = json!({"status": {"conditions": [{"type": "AbleToScale", "observedGeneration": generation}]}});
+            assert_eq!(validate_status(&new, &Value::Null).len(), want);
         }
     }
 }

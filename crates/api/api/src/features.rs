@@ -29,6 +29,8 @@ pub struct Features {
     pub webhooks_skip_reviews: bool,
     /// `WatchListCompression`: a watch that begins with a list can be compressed.
     pub watch_list_compression: bool,
+    /// `MaxUnavailableStatefulSet`: a StatefulSet can replace several pods at once.
+    pub stateful_max_unavailable: bool,
 }
 
 impl Features {
@@ -46,6 +48,7 @@ impl Features {
             unsafe_deletion: is_on("AllowUnsafeMalformedObjectDeletion"),
             webhooks_skip_reviews: is_on("ExcludeAdmissionWebhookVirtualResources"),
             watch_list_compression: is_on("WatchListCompression"),
+            stateful_max_unavailable: is_on("MaxUnavailableStatefulSet"),
             ..Features::default()
         }
     }

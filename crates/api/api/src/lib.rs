@@ -54,6 +54,7 @@ pub mod path;
 #[cfg(test)]
 mod path_tests;
 pub mod policy_v1;
+pub mod previous_wording;
 pub mod rbac_v1;
 pub mod resource_v1;
 pub mod scale;
@@ -62,6 +63,7 @@ pub mod scheduling_v1alpha2;
 pub mod storage_v1;
 pub mod storagemigration_v1;
 pub mod strategy;
+mod sys_admin;
 pub mod table;
 mod unserved_sources;
 pub mod value;

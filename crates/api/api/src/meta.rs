@@ -147,20 +147,19 @@ pub fn annotations(errors: &mut Errors, annotations: &Value, path: &Path<'_>) {
 
 fn owners(errors: &mut Errors, meta: &Value, path: &Path<'_>) {
     let mut controller: Option<String> = None;
-    for owner in meta.list("ownerReferences") {
+    for (i, owner) in meta.list("ownerReferences").iter().enumerate() {
+        let at = path.index(i);
         let (api_version, kind) = (owner.text("apiVersion"), owner.text("kind"));
-        if api_version.rsplit('/').next().unwrap_or_default().is_empty()
-            || api_version.matches('/').count() > 1
-        {
-            errors.invalid(&path.child("apiVersion"), api_version, "version must not be empty");
+        if api_version.ends_with('/') || api_version.matches('/').count() > 1 {
+            errors.invalid(&at.child("apiVersion"), api_version, "must be <group>/<version> or <version>");
         }
-        for name in ["kind", "name", "uid"] {
+        for name in ["apiVersion", "kind", "name", "uid"] {
             if owner.text(name).is_empty() {
-                errors.invalid(&path.child(name), "", "must not be empty");
+                errors.required(&at.child(name), "must not be empty");
             }
         }
         if api_version == "v1" && kind == "Event" {
-            errors.invalid(path, owner.clone(), "/v1, Kind=Event is disallowed from being an owner");
+            errors.invalid(&at, owner.clone(), "/v1, Kind=Event is disallowed from being an owner");
         }
         if owner.flag("controller") {
             let this = format!("{kind}/{}", owner.text("name"));
@@ -195,9 +194,9 @@ fn finalizers(errors: &mut Errors, finalizers: &[Value], path: &Path<'_>) {
 fn managed_fields(errors: &mut Errors, entries: &[Value], path: &Path<'_>) {
     for (i, entry) in entries.iter().enumerate() {
         let path = path.index(i);
-        let operation = entry.text("operation");
-        if !matches!(operation, "Apply" | "Update") {
-            errors.invalid(&path.child("operation"), operation, "must be `Apply` or `Update`");
+        match entry.text("operation") {
+            "" => errors.required(&path.child("operation"), "must not be empty"),
+            operation => errors.one_of(&path.child("operation"), operation, &["Apply", "Update"]),
         }
         let fields_type = entry.text("fieldsType");
         if !fields_type.is_empty() && fields_type != "FieldsV1" {
@@ -308,16 +307,27 @@ pub fn conditions(errors: &mut Errors, conditions: &[Value], path: &Path<'_>) {
         let (kind, status, reason) =
             (condition.text("type"), condition.text("status"), condition.text("reason"));
         if kinds.contains(&kind) {
-            errors.duplicate(&path.child("type"), kind);
+            errors.duplicate(&path, kind);
         }
         kinds.push(kind);
         if kind.is_empty() {
-            errors.required(&path.child("type"), "must be set");
+            errors.required(&path.child("type"), "is required");
         } else {
             errors.invalid_each(&path.child("type"), kind, check::qualified_name(kind));
         }
-        errors.one_of(&path.child("status"), status, &["False", "True", "Unknown"]);
-        errors.not_negative(&path.child("observedGeneration"), condition.int("observedGeneration"));
+        if status.is_empty() {
+            errors.required(&path.child("status"), "");
+        } else {
+            errors.one_of(&path.child("status"), status, &["False", "True", "Unknown"]);
+        }
+        let generation = condition.int("observedGeneration");
+        if generation < 0 {
+            errors.invalid(
+                &path.child("observedGeneration"),
+                generation,
+                "must be greater than or equal to zero",
+            );
+        }
         if condition.text("lastTransitionTime").is_empty() {
             errors.required(&path.child("lastTransitionTime"), "");
         }
@@ -367,7 +377,7 @@ mod tests {
             (json!({"name": "a"}), Some("metadata.namespace: Required value")),
             (
                 json!({"name": "a", "namespace": "b", "ownerReferences": [{"kind": "A", "name": "b", "uid": "u"}]}),
-                Some("metadata.ownerReferences.apiVersion: Invalid value: \"\": version must not be empty"),
+                Some("metadata.ownerReferences[0].apiVersion: Required value: must not be empty"),
             ),
             (
                 json!({"name": "a", "namespace": "b", "finalizers": ["a/b/c"]}),

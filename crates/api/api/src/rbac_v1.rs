@@ -150,7 +150,7 @@ fn validate_binding(binding: &Value) -> Errors {
 fn validate_binding_update(new: &Value, old: &Value) -> Errors {
     let mut errors = validate_binding(new);
     if !crate::equality::same_at(new, old, "roleRef") {
-        errors.invalid(&Path::new("roleRef"), new.at("roleRef").clone(), "cannot change roleRef");
+        errors.invalid(&Path::new("roleRef"), new.at("roleRef").clone(), crate::check::IMMUTABLE);
     }
     errors
 }

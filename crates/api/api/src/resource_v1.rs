@@ -53,6 +53,8 @@ pub static RULES: &[Rules] = &[
     },
     Rules {
         resource: "devicetaintrules",
+        unconditional_update: false,
+        unconditional_in: &["v1beta2", "v1alpha3"],
         first_status: "{}",
         prepare_for_create: taint_rule::prepare,
         stamp: Some(taint_rule::stamp),
@@ -246,14 +248,20 @@ fn one_request(errors: &mut Errors, request: &Value, path: &Path<'_>) {
 }
 
 fn selectors(errors: &mut Errors, holder: &Value, path: &Path<'_>) {
+    const EXPRESSION_BYTES_MAX: usize = 10 << 10;
     for (i, selector) in holder.list("selectors").iter().enumerate() {
         let list = path.child("selectors");
         let item = list.index(i);
         let path = item.child("cel");
+        let source = selector.text("cel.expression");
         if !selector.has("cel") {
             errors.required(&path, "");
-        } else if selector.text("cel.expression").is_empty() {
+        } else if source.is_empty() {
             errors.required(&path.child("expression"), "");
+        } else if source.len() > EXPRESSION_BYTES_MAX {
+            errors.too_long(&path.child("expression"), EXPRESSION_BYTES_MAX);
+        } else if let Err(why) = expression::devices::Selector::check_new(source) {
+            errors.invalid(&path.child("expression"), source, why.to_string());
         }
     }
 }
@@ -805,6 +813,20 @@ mod tests {
             requests(&mut claim, "spec.devices.requests");
             let got: Vec<String> = validate_claim(&claim).iter().map(ToString::to_string).collect();
             assert_eq!(got, Vec::from_iter(want), "{claim}");
+        }
+    }
+
+    #[test]
+    fn a_new_device_selector_must_compile() {
+        let rules = crate::strategy(GROUP, "deviceclasses");
+        let class = |source: &str| serde_json::json!({"metadata": {"name": "a"}, "spec": {"selectors": [{"cel": {"expression": source}}]}});
+        assert_eq!(rules.validate(&class("device.attributes['example.com'].bright")), []);
+
+        let too_long = format!("device.driver == '{}'", "a".repeat(10 << 10));
+        for source in ["device.nothing", "device.driver", "device.driver.includes('a')", &too_long] {
+            let class = class(source);
+            assert_eq!(rules.validate(&class).len(), 1, "{source}");
+            assert_eq!(rules.validate_update(&class, &class), [], "{source}");
         }
     }
 }

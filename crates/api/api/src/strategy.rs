@@ -74,7 +74,10 @@ pub struct Rules {
     /// The path of the pod template, for kinds that have one.
     pub template: &'static str,
     pub create_on_update: bool,
+    /// Whether an update may leave out the resource version.
     pub unconditional_update: bool,
+    /// The API versions in which it may, although `unconditional_update` is false.
+    pub unconditional_in: &'static [&'static str],
     pub garbage_collection: GarbageCollection,
     /// Validates a name or, with `true`, a `generateName` prefix.
     pub name: fn(&str, bool) -> Vec<String>,
@@ -154,6 +157,7 @@ pub const DEFAULT: Rules = Rules {
     template: "",
     create_on_update: false,
     unconditional_update: true,
+    unconditional_in: &[],
     garbage_collection: GarbageCollection::DeleteDependents,
     name: crate::meta::subdomain_name,
     defaults: |_| {},
@@ -269,6 +273,9 @@ impl Rules {
             let mut stored = (self.validate)(old);
             stored.extend((self.validate_status_update)(old, old));
             errors.retain(|error| !stored.contains(error));
+
+            let pod = if self.template.is_empty() { old } else { old.at(self.template) };
+            crate::sys_admin::tolerate(&mut errors, pod);
         }
         errors
     }
@@ -445,6 +452,11 @@ impl Rules {
     /// the resource. `Some(0)` removes it at once. `requested` is the one in the DeleteOptions.
     pub fn graceful_deletion(&self, object: &Value, requested: Option<i64>) -> Option<i64> {
         (self.graceful_deletion)(object, requested)
+    }
+
+    /// Whether an update in this API version, such as `v1`, may leave out the resource version.
+    pub fn allows_unconditional_update(&self, version: &str) -> bool {
+        self.unconditional_update || self.unconditional_in.contains(&version)
     }
 
     pub fn has_status(&self) -> bool {

@@ -49,7 +49,9 @@ impl Allowance {
         let depth = depth + 1;
         match value {
             Value::List(List::Json(items, _)) => items.iter().try_for_each(|item| self.json(0, item, depth)),
-            Value::List(List::Owned(items)) => items.iter().try_for_each(|item| self.value(item, depth)),
+            Value::List(List::Owned(items) | List::Union(items, _)) => {
+                items.iter().try_for_each(|item| self.value(item, depth))
+            }
             Value::Map(Map::Json(members, _)) => {
                 members.iter().try_for_each(|(name, member)| self.json(name.len(), member, depth))
             }

@@ -32,10 +32,12 @@ pub fn check(
     ids: usize,
     variables: &[(String, Type)],
     open: bool,
+    is_new: bool,
 ) -> Result<Facts, Vec<Problem>> {
     let mut checker = Checker {
         variables,
         open,
+        is_new,
         scopes: Vec::new(),
         solved: Vec::new(),
         facts: Facts { types: vec![Type::Error; ids + 1], ..Facts::default() },
@@ -59,6 +61,8 @@ const TYPE_PARTS_MAX: usize = 512;
 struct Checker<'a> {
     variables: &'a [(String, Type)],
     open: bool,
+    /// Whether the expression is being added, and so must not use [`Overload::is_only_for_stored`] overloads.
+    is_new: bool,
     scopes: Vec<(String, Type)>,
     /// Bindings of type variables, by number.
     solved: Vec<Option<Type>>,
@@ -313,8 +317,13 @@ impl Checker<'_> {
         self.resolve(expr, found);
     }
 
+    fn allows(&self, overload: &Overload) -> bool {
+        !(self.is_new && overload.is_only_for_stored())
+    }
+
     fn resolve(&mut self, expr: &Expr, found: Option<&'static Function>) {
         let Kind::Call { function, target, args } = &expr.kind else { return };
+        let found = found.filter(|found| found.overloads.iter().any(|overload| self.allows(overload)));
         let Some(found) = found else {
             self.problem(expr.at, format!("undeclared reference to '{function}' (in container '')"));
             self.set(expr, Type::Error);
@@ -337,7 +346,10 @@ impl Checker<'_> {
         let mut result: Option<Type> = None;
         let mut chosen = Overloads::new();
         for overload in &found.overloads {
-            if overload.member != target.is_some() || overload.args.len() != arg_types.len() {
+            if overload.member != target.is_some()
+                || overload.args.len() != arg_types.len()
+                || !self.allows(overload)
+            {
                 continue;
             }
             let mut bound: SmallVec<(char, Type), 2> = SmallVec::new();

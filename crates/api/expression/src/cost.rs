@@ -331,7 +331,14 @@ impl Estimator<'_> {
                 (self.size_or_unknown(arg).scaled(TRAVERSE), None)
             }
             ("in_list", _, [_, list]) => (self.size_or_unknown(list).scaled(1.0), None),
-            ("matches_string", Some(target), [pattern]) => (self.cost_of_pattern(target, pattern), None),
+            ("matches_string", Some(text), [pattern]) | ("matches", None, [text, pattern]) => {
+                (self.cost_of_pattern(text, pattern), None)
+            }
+            (id, None, [left, right]) if id.starts_with("list_sets_") => {
+                let pairs = self.size_or_unknown(left).times(self.size_or_unknown(right));
+                let passes = if id == "list_sets_equivalent_list" { 2.0 } else { 1.0 };
+                (pairs.scaled(passes).plus(Range::ONE), None)
+            }
             ("contains_string", Some(target), [part]) => {
                 let text = self.size_or_unknown(target).scaled(TRAVERSE);
                 (text.times(self.size_or_unknown(part).scaled(TRAVERSE)), None)
@@ -529,6 +536,8 @@ impl Estimator<'_> {
                     _ => None,
                 }
             }
+            // A part of a URL is no longer than the URL.
+            _ if is_part_of_url(function) => Some((Range::ONE, Some(self.size_or_unknown(target?)))),
             _ if is_accessor(function) => no_size(Range::ONE),
             _ => None,
         }
@@ -626,13 +635,11 @@ fn is_accessor(function: &str) -> bool {
             | "major"
             | "minor"
             | "patch"
-            | "getScheme"
-            | "getHostname"
-            | "getHost"
-            | "getPort"
-            | "getEscapedPath"
-            | "getQuery"
     )
+}
+
+fn is_part_of_url(function: &str) -> bool {
+    matches!(function, "getScheme" | "getHostname" | "getHost" | "getPort" | "getEscapedPath" | "getQuery")
 }
 
 fn cost_of_selector(length: Range) -> Range {
@@ -706,19 +713,19 @@ pub fn of_call(function: &str, overload: &str, args: &[Value<'_>], result: &Valu
                 return 1;
             }
         }
-        _ if is_accessor(function) => return 1,
+        _ if is_accessor(function) || is_part_of_url(function) => return 1,
         _ => {}
     }
     match overload {
-        "starts_with_string" | "ends_with_string" | "string_to_bytes" | "bytes_to_string"
-        | "strings_quote" | "string_format" => scaled(of(0), TRAVERSE),
+        "starts_with_string" | "ends_with_string" => scaled(of(1), TRAVERSE),
+        "string_to_bytes" | "bytes_to_string" | "strings_quote" | "string_format" => scaled(of(0), TRAVERSE),
         "in_list" => of(1),
         "equals" | "not_equals" => scaled(of(0).min(of(1)), TRAVERSE),
         id if is_order(id) && (id.ends_with("_string") || id.ends_with("_bytes")) => {
             scaled(of(0).min(of(1)), TRAVERSE)
         }
         "add_string" | "add_bytes" => scaled(of(0) + of(1), TRAVERSE),
-        "matches_string" => scaled(of(0) + 1, TRAVERSE) * scaled(of(1), PATTERN),
+        "matches" | "matches_string" => scaled(of(0) + 1, TRAVERSE) * scaled(of(1), PATTERN),
         "contains_string" => scaled(of(0), TRAVERSE) * scaled(of(1), TRAVERSE),
         _ => 1,
     }

@@ -15,6 +15,13 @@ pub struct Overload {
     pub generic: bool,
 }
 
+impl Overload {
+    /// Whether new expressions are refused this overload. v1.36 lacks `includes`, and v1.37 has removed `duration(int)`.
+    pub fn is_only_for_stored(&self) -> bool {
+        matches!(self.id, "list_includes_dyn_dyn" | "int64_to_duration")
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Function {
     pub overloads: Vec<Overload>,

@@ -73,8 +73,18 @@ pub enum MatchError {
 }
 
 impl Selector {
+    /// Compiles a selector that is already stored.
     pub fn compile(source: &str) -> Result<Selector, InvalidSelector> {
-        let program = Program::compile(source, &ENVIRONMENT)?;
+        Selector::compile_in(source, &ENVIRONMENT)
+    }
+
+    /// Checks a selector that a write adds.
+    pub fn check_new(source: &str) -> Result<(), InvalidSelector> {
+        Selector::compile_in(source, &ENVIRONMENT.clone().for_new_expression()).map(drop)
+    }
+
+    fn compile_in(source: &str, environment: &Environment) -> Result<Selector, InvalidSelector> {
+        let program = Program::compile(source, environment)?;
         match program.output() {
             Type::Bool | Type::Dyn => Ok(Selector(program)),
             other => Err(InvalidSelector::NotBool { found: other.to_string() }),

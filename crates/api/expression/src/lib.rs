@@ -23,6 +23,7 @@ mod library;
 mod parser;
 pub mod rules;
 pub mod schema;
+mod stored;
 mod syntax;
 mod types;
 mod value;
@@ -32,6 +33,7 @@ use std::sync::Arc;
 pub use cost::Range as Cost;
 pub use declarations::{AUTHORIZER, DECISION, GROUP_CHECK, PATH_CHECK, RESOURCE_CHECK};
 pub use eval::{Lazy, Variables};
+pub use stored::Stored;
 pub use syntax::CompileError;
 pub use types::{Decl, DeclKind, ListType, Object, ObjectField, Type, escape, is_identifier, unescape};
 pub use value::semver::SemverError;
@@ -51,6 +53,7 @@ pub struct Environment {
     variables: Vec<(String, Type)>,
     open_messages: bool,
     bindings: bool,
+    is_new: bool,
 }
 
 impl Environment {
@@ -58,6 +61,18 @@ impl Environment {
     pub fn variable(mut self, name: &str, ty: Type) -> Environment {
         self.variables.retain(|(n, _)| n != name);
         self.variables.push((name.to_owned(), ty));
+        self
+    }
+
+    /// Removes the variable `name`, and the variables below it, such as `name.part`.
+    pub fn without_variable(mut self, name: &str) -> Environment {
+        self.variables.retain(|(declared, _)| declared.split('.').next() != Some(name));
+        self
+    }
+
+    /// Hides the functions that only a [`Stored`] expression may use.
+    pub fn for_new_expression(mut self) -> Environment {
+        self.is_new = true;
         self
     }
 
@@ -91,7 +106,13 @@ impl Program {
     /// Parses and type-checks an expression. Errors are formatted like cel-go's, with source positions.
     pub fn compile(source: &str, environment: &Environment) -> Result<Program, CompileError> {
         let parser::Parsed { mut root, ids } = parser::parse(source, environment.bindings)?;
-        let checked = checker::check(&mut root, ids, &environment.variables, environment.open_messages);
+        let checked = checker::check(
+            &mut root,
+            ids,
+            &environment.variables,
+            environment.open_messages,
+            environment.is_new,
+        );
         let facts = checked.map_err(|problems| CompileError::Type(syntax::render(source, problems)))?;
         Ok(Program { root, facts })
     }

@@ -17,7 +17,7 @@ pub use field_path::{FieldPathError, resolve as resolve_field_path};
 use crate::schema::{declare, embedded};
 use crate::types::Decl;
 use crate::value::{Error, Value};
-use crate::{CALL_COST_MAX, Environment, Program, TOTAL_COST_MAX, Type, Variables};
+use crate::{CALL_COST_MAX, Environment, Program, Stored, TOTAL_COST_MAX, Type, Variables};
 
 /// The maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
@@ -48,7 +48,7 @@ struct Rule {
 }
 
 impl Rule {
-    fn new(rule: &Json, schema: &Json, decl: &Arc<Decl>) -> Rule {
+    fn new(rule: &Json, schema: &Json, decl: &Arc<Decl>, stored: &Stored<'_>) -> Rule {
         let text = |name: &str| rule[name].as_str().unwrap_or_default().to_owned();
         let optional_old = rule["optionalOldSelf"] == true;
         let old = if optional_old { Type::optional(decl.ty()) } else { decl.ty() };
@@ -57,8 +57,13 @@ impl Rule {
             if source.trim().is_empty() {
                 return None;
             }
+            let environment = if stored.contains(source) {
+                &environment
+            } else {
+                &environment.clone().for_new_expression()
+            };
             let program =
-                Program::compile(source, &environment).map_err(|e| format!("{what}compilation failed: {e}"));
+                Program::compile(source, environment).map_err(|e| format!("{what}compilation failed: {e}"));
             Some(
                 program.and_then(|p| if p.output().same(wanted) { Ok(p) } else { Err(otherwise.to_owned()) }),
             )
@@ -170,7 +175,9 @@ impl Node {
         let list = rules["x-kubernetes-validations"].as_array().filter(|l| !l.is_empty());
         let decl = list.and_then(|_| declare(schema, root, TYPE_NAME));
         let compiled: Vec<Rule> = match (&decl, list) {
-            (Some(decl), Some(list)) => list.iter().map(|r| Rule::new(r, schema, decl)).collect(),
+            (Some(decl), Some(list)) => {
+                list.iter().map(|r| Rule::new(r, schema, decl, &Stored::All)).collect()
+            }
             _ => Vec::new(),
         };
         let below = |name: &str| {

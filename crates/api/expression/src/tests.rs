@@ -163,6 +163,8 @@ fn fails_as_upstream_does() {
         ("object.spec.replicas + 'a'", "no such overload"),
         ("optional.none().value()", "optional.none() dereference"),
         ("[].min() == 1", "min called on empty list"),
+        ("lists.range(-1)", "lists.range: size must be non-negative, got -1"),
+        ("lists.range(1000001)", "lists.range: size 1000001 exceeds maximum allowed (1000000)"),
         ("'abc'.substring(5)", "index out of range: 5"),
         ("object.metadata.name.matches('(' + '')", "Illegal regex"),
         (
@@ -255,4 +257,16 @@ fn short_expressions_cannot_expand_to_huge_trees_or_types() {
     assert!(run(&macros).unwrap_err().contains("too large after expanding its macros"));
     let types = format!("false && [1]{}.size() == 1", ".map(v, {v: v})".repeat(40));
     assert_eq!(run(&types), Ok(json!(false)));
+}
+
+#[test]
+fn a_test_for_a_prefix_costs_by_the_length_of_the_prefix() {
+    let long = "a".repeat(1000);
+    let cost = |source: String| {
+        let program = Program::compile(&source, &environment()).unwrap();
+        program.evaluate(&Variables::default(), CALL_COST_MAX).cost
+    };
+
+    assert_eq!(cost(format!("'{long}'.startsWith('a')")), 1);
+    assert_eq!(cost(format!("'a'.endsWith('{long}')")), 100);
 }

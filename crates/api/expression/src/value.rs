@@ -96,6 +96,8 @@ pub enum Value<'a> {
 pub enum List<'a> {
     Json(&'a [Json], Option<&'a Decl>),
     Owned(Arc<Vec<Value<'a>>>),
+    /// The sum of a set or map list and another list, which has the list type of its left operand.
+    Union(Arc<Vec<Value<'a>>>, &'a ListType),
 }
 
 #[derive(Clone, Debug)]
@@ -371,7 +373,7 @@ impl<'a> List<'a> {
     pub fn len(&self) -> usize {
         match self {
             List::Json(items, _) => items.len(),
-            List::Owned(items) => items.len(),
+            List::Owned(items) | List::Union(items, _) => items.len(),
         }
     }
 
@@ -382,7 +384,7 @@ impl<'a> List<'a> {
     pub fn get(&self, i: usize) -> Option<Value<'a>> {
         match self {
             List::Json(items, decl) => items.get(i).map(|v| Value::from_json(v, element(*decl))),
-            List::Owned(items) => items.get(i).cloned(),
+            List::Owned(items) | List::Union(items, _) => items.get(i).cloned(),
         }
     }
 
@@ -390,8 +392,9 @@ impl<'a> List<'a> {
         (0..self.len()).filter_map(|i| self.get(i))
     }
 
-    fn list_type(&self) -> &ListType {
+    fn list_type(&self) -> &'a ListType {
         match self {
+            List::Union(_, kind) => kind,
             List::Json(_, Some(Decl { kind: DeclKind::List(_, kind), .. })) => kind,
             _ => &ListType::Atomic,
         }
@@ -412,10 +415,13 @@ impl<'a> List<'a> {
     }
 
     /// Concatenates two lists. Set and map lists append new elements and replace existing ones.
-    pub fn concat(&self, other: &List<'a>) -> Vec<Value<'a>> {
+    pub fn concat(&self, other: &List<'a>) -> List<'a> {
         let mut out: Vec<Value<'a>> = self.iter().collect();
         match self.list_type() {
-            ListType::Atomic => out.extend(other.iter()),
+            ListType::Atomic => {
+                out.extend(other.iter());
+                return List::Owned(Arc::new(out));
+            }
             ListType::Set => {
                 for value in other.iter() {
                     if !out.iter().any(|v| v.equals(&value)) {
@@ -425,14 +431,15 @@ impl<'a> List<'a> {
             }
             ListType::Map(keys) => {
                 for value in other.iter() {
-                    match out.iter_mut().find(|v| same_keys(v, &value, keys)) {
+                    // As in upstream, an element replaces only an element of the left list.
+                    match out[..self.len()].iter_mut().rfind(|v| same_keys(v, &value, keys)) {
                         Some(there) => *there = value,
                         None => out.push(value),
                     }
                 }
             }
         }
-        out
+        List::Union(Arc::new(out), self.list_type())
     }
 }
 

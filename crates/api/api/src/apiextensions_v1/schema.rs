@@ -21,8 +21,15 @@ const KEEPS_UNKNOWN: &str = "x-kubernetes-preserve-unknown-fields";
 const EMBEDDED: &str = "x-kubernetes-embedded-resource";
 const RULES: &str = "x-kubernetes-validations";
 
-/// `stored` means that the CRD already has this exact schema, so its expressions are not revalidated.
-pub fn check(errors: &mut Errors, schema: &Value, path: &Path<'_>, with_status: bool, stored: bool) {
+/// `stored` has the CRD's earlier expressions. It is `None` if the CRD already has this exact schema, whose expressions
+/// are then not revalidated.
+pub fn check(
+    errors: &mut Errors,
+    schema: &Value,
+    path: &Path<'_>,
+    with_status: bool,
+    stored: Option<&expression::Stored<'_>>,
+) {
     let before = errors.len();
     let kind = schema.text("type");
     if with_status && !kind.is_empty() && kind != "object" {
@@ -47,9 +54,9 @@ pub fn check(errors: &mut Errors, schema: &Value, path: &Path<'_>, with_status: 
     let mut found = Errors::new();
     let place = Place { root: true, in_metadata: false, defaults_forbidden: None };
     supported(&mut found, schema, &place, path, 0);
-    let rules = match sound && !stored {
-        true => expression::rules::check(schema, &FieldPath::new(&path.to_string()), &found),
-        false => Vec::new(),
+    let rules = match stored.filter(|_| sound) {
+        Some(stored) => expression::rules::check(schema, &FieldPath::new(&path.to_string()), &found, stored),
+        None => Vec::new(),
     };
     errors.extend(found);
     errors.extend(rules);
@@ -782,7 +789,7 @@ mod tests {
         ] {
             let mut errors = Errors::new();
             let schema = json!({"type": "object", "properties": properties});
-            check(&mut errors, &schema, &Path::new("s"), false, false);
+            check(&mut errors, &schema, &Path::new("s"), false, Some(&expression::Stored::All));
             let got: Vec<String> = errors.iter().map(ToString::to_string).collect();
             assert_eq!(got.join(", "), want, "{schema}");
         }
@@ -794,7 +801,7 @@ mod tests {
             "anyOf": [{"required": ["b"]}, {"properties": {"a": {"properties": {"c": {"minLength": 1}}}}}],
             "not": {"properties": {"b": {}}}});
         let mut errors = Errors::new();
-        check(&mut errors, &schema, &Path::new("s"), false, false);
+        check(&mut errors, &schema, &Path::new("s"), false, Some(&expression::Stored::All));
         let got: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(
             got,

@@ -179,8 +179,9 @@ fn before<'a>(version: &Value, old: &'a Value) -> &'a Value {
 fn schema(errors: &mut Errors, version: &Value, path: &Path<'_>, with_status: bool, old: &Value) {
     let given = version.at("schema.openAPIV3Schema");
     if !given.is_null() {
-        let stored = before(version, old).at("schema.openAPIV3Schema") == given;
-        schema::check(errors, given, &path.child("openAPIV3Schema"), with_status, stored);
+        let is_changed = before(version, old).at("schema.openAPIV3Schema") != given;
+        let stored = is_changed.then(|| expression::Stored::in_object(old));
+        schema::check(errors, given, &path.child("openAPIV3Schema"), with_status, stored.as_ref());
     }
 }
 

@@ -267,6 +267,14 @@ fn stateful_set_spec(set: &Value) -> Errors {
         }
         "RollingUpdate" => {
             not_negative(&mut errors, rolling, &["partition"], &path);
+            let (unavailable, path) = (rolling.at("maxUnavailable"), path.child("maxUnavailable"));
+            if !unavailable.is_null() {
+                number_or_percent(&mut errors, unavailable, &path);
+                if amount(unavailable) == 0 {
+                    errors.invalid(&path, unavailable.clone(), "cannot be 0");
+                }
+                at_most_all(&mut errors, unavailable, &path);
+            }
         }
         _ => errors.invalid(
             &strategy,
@@ -309,23 +317,14 @@ pub fn stateful_set_update(new: &Value, old: &Value) -> Errors {
         return Errors::new();
     }
     let mut errors = stateful_set_spec(new);
-    let mut spec = new.at("spec").clone();
-    for name in [
-        "replicas",
-        "ordinals",
-        "template",
-        "updateStrategy",
-        "revisionHistoryLimit",
-        "persistentVolumeClaimRetentionPolicy",
-        "minReadySeconds",
-    ] {
-        spec.copy_from(old.at("spec"), name);
+    let (spec, was) = (new.at("spec"), old.at("spec"));
+    errors.immutable(&SPEC.child("selector"), spec.at("selector"), was.at("selector"));
+    if !equality::same_at(spec, was, "volumeClaimTemplates") {
+        let claims = spec.at("volumeClaimTemplates").clone();
+        errors.invalid(&SPEC.child("volumeClaimTemplates"), claims, check::IMMUTABLE);
     }
-    if !equality::same(&spec, old.at("spec")) {
-        errors.forbidden(
-            &SPEC,
-            "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden",
-        );
+    for name in ["serviceName", "podManagementPolicy"] {
+        errors.immutable_text(&SPEC.child(name), spec.at(name), was.at(name));
     }
     errors
 }
@@ -517,7 +516,10 @@ mod tests {
         new["spec"]["replicas"] = json!(7);
         assert_eq!(texts(&stateful_set_update(&new, &old)), Vec::<String>::new());
         new["spec"]["serviceName"] = json!("x");
-        assert_eq!(stateful_set_update(&new, &old).len(), 1);
+        assert_eq!(
+            texts(&stateful_set_update(&new, &old)),
+            ["spec.serviceName: Invalid value: \"x\": field is immutable"]
+        );
         let old = workload("deployments", |_| {});
         let mut new = old.clone();
         new["spec"]["selector"]["matchLabels"] = json!({"c": "d"});
@@ -526,5 +528,39 @@ mod tests {
             texts(&deployment_update(&new, &old)),
             ["spec.selector: Invalid value: {\"matchLabels\":{\"c\":\"d\"}}: field is immutable"]
         );
+    }
+
+    #[test]
+    fn the_rolling_update_of_a_stateful_set_has_a_max_unavailable_of_one_by_default() {
+        for (given, want) in [
+            (Value::Null, json!({"partition": 0, "maxUnavailable": 1})),
+            (
+                json!({"rollingUpdate": {"maxUnavailable": "50%"}}),
+                json!({"partition": 0, "maxUnavailable": "50%"}),
+            ),
+            (json!({"type": "RollingUpdate"}), Value::Null),
+            (json!({"type": "OnDelete"}), Value::Null),
+        ] {
+            let mut set = workload("statefulsets", |set| set["spec"]["updateStrategy"] = given.clone());
+            strategy("apps", "statefulsets").prepare_for_create(&mut set);
+            assert_eq!(set["spec"]["updateStrategy"]["rollingUpdate"], want, "{given}");
+        }
+    }
+
+    #[test]
+    fn the_max_unavailable_of_a_stateful_set_is_above_zero_and_at_most_all() {
+        for (given, want) in [
+            (json!(7), ""),
+            (json!("100%"), ""),
+            (json!(0), "cannot be 0"),
+            (json!("0%"), "cannot be 0"),
+            (json!(-1), check::NOT_NEGATIVE),
+            (json!("200%"), "must not be greater than 100%"),
+        ] {
+            let update = json!({"rollingUpdate": {"maxUnavailable": given}});
+            let errors =
+                stateful_set(&workload("statefulsets", |set| set["spec"]["updateStrategy"] = update));
+            assert_eq!(errors.first().map_or("", |error| &error.detail), want, "{given}");
+        }
     }
 }

@@ -143,12 +143,10 @@ fn changes(new: &Value, old: &Value) -> Errors {
             "node updates may not change podCIDR except from \"\" to valid",
         );
     }
-    let was = old.text("spec.providerID");
-    if !was.is_empty() && was != new.text("spec.providerID") {
-        errors.forbidden(
-            &spec.child("providerID"),
-            "node updates may not change providerID except from \"\" to valid",
-        );
+    let (now, was) = (new.text("spec.providerID"), old.text("spec.providerID"));
+    if !was.is_empty() && was != now {
+        let change = if now.is_empty() { "cleared" } else { "modified" };
+        errors.invalid(&spec.child("providerID"), Value::Null, format!("field cannot be {change} once set"));
     }
     if new.text("spec.externalID") != old.text("spec.externalID") {
         errors.forbidden(&spec.child("externalID"), "may not be updated");

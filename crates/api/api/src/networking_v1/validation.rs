@@ -293,7 +293,7 @@ fn policy_port(errors: &mut Errors, port: &Value, path: &Path<'_>) {
             container::port_number(errors, number, &path.child("port"));
             if let Some(end) = end {
                 if end < number {
-                    errors.invalid(&path.child("endPort"), number, "must be greater than or equal to `port`");
+                    errors.invalid(&path.child("endPort"), end, "must be greater than or equal to `port`");
                 }
                 container::port_number(errors, end, &path.child("endPort"));
             }

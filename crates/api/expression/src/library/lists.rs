@@ -5,12 +5,15 @@ use std::cmp::Ordering;
 use crate::value::{Error, List, Value, fail, no_overload};
 
 /// The maximum length of a `lists.range` result.
-const RANGE_MAX: i64 = 1 << 20;
+const RANGE_MAX: i64 = 1_000_000;
 
 pub fn call<'a>(function: &str, args: &[Value<'a>]) -> Option<Result<Value<'a>, Error>> {
     if function == "lists.range" {
         return Some(match args {
-            [Value::Int(n)] if *n > RANGE_MAX => fail(format!("lists.range: {n} is more than {RANGE_MAX}")),
+            [Value::Int(n)] if *n > RANGE_MAX => {
+                fail(format!("lists.range: size {n} exceeds maximum allowed ({RANGE_MAX})"))
+            }
+            [Value::Int(n)] if *n < 0 => fail(format!("lists.range: size must be non-negative, got {n}")),
             [Value::Int(n)] => Ok(Value::list((0..*n).map(Value::Int).collect())),
             _ => no_overload(),
         });

@@ -85,7 +85,7 @@ pub fn arithmetic<'a>(op: &str, a: &Value<'a>, b: &Value<'a>) -> Result<Value<'a
             out.into()
         }
         (Bytes(a), Bytes(b)) if op == "_+_" => Bytes([&a[..], &b[..]].concat().into()),
-        (List(a), List(b)) if op == "_+_" => Value::list(a.concat(b)),
+        (List(a), List(b)) if op == "_+_" => List(a.concat(b)),
         _ => return no_overload(),
     })
 }

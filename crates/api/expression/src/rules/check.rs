@@ -5,6 +5,7 @@ use apimachinery::status::FieldError;
 use serde_json::Value as Json;
 
 use super::{Rule, TYPE_NAME, correlates, field_path};
+use crate::Stored;
 use crate::schema::{declare, embedded};
 
 /// The most one rule may cost.
@@ -65,8 +66,8 @@ pub fn check_texts(schema: &Json, path: &Path) -> Vec<FieldError> {
 
 /// Validates the rules of an `openAPIV3Schema`. Skips schemas with `known` errors, and their ancestors, because their
 /// types are uncertain.
-pub fn check(schema: &Json, path: &Path, known: &[FieldError]) -> Vec<FieldError> {
-    let mut checker = Checker { known, errors: Vec::new(), total: 0, expensive: Vec::new() };
+pub fn check(schema: &Json, path: &Path, known: &[FieldError], stored: &Stored<'_>) -> Vec<FieldError> {
+    let mut checker = Checker { known, stored, errors: Vec::new(), total: 0, expensive: Vec::new() };
     let scope = Scope { path, root: true, cardinality: Some(1), uncorrelated: None, depth: 0 };
     checker.programs(schema, &scope);
     if checker.total > SCHEMA_COST_MAX {
@@ -98,6 +99,7 @@ fn too_expensive(what: &str, cost: u64, limit: u64) -> String {
 
 struct Checker<'a> {
     known: &'a [FieldError],
+    stored: &'a Stored<'a>,
     errors: Vec<FieldError>,
     total: u64,
     expensive: Vec<(Path, u64)>,
@@ -160,7 +162,7 @@ impl Checker<'_> {
         };
         for (i, rule) in rules(schema).iter().enumerate() {
             let at = |field: &str| list.index(i).child(field);
-            let compiled = Rule::new(rule, schema, &decl);
+            let compiled = Rule::new(rule, schema, &decl, self.stored);
             match &compiled.program {
                 Some(Ok(program)) => {
                     let cost = program.estimate(Some(&decl)).max;

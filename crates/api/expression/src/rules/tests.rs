@@ -180,7 +180,7 @@ fn budget_ends_evaluation() {
 fn checked(schema: &Json) -> Vec<String> {
     let path = Path::new("schema");
     let mut errors = check_texts(&schema["properties"]["spec"], &path.child("properties").key("spec"));
-    let compiled = check(schema, &path, &errors);
+    let compiled = check(schema, &path, &errors, &Stored::in_object(&Json::Null));
     errors.extend(compiled);
     errors.iter().map(ToString::to_string).collect()
 }
@@ -364,4 +364,65 @@ fn estimates_of_rules_on_computed_values_equal_upstreams() {
         }
     }
     assert!(different.is_empty(), "{}", different.join("\n"));
+}
+
+#[test]
+fn a_part_of_a_url_is_estimated_to_be_as_long_as_the_url() {
+    let text = json!({"type": "string", "maxLength": 200});
+    let of_search = cost(&text, "self.matches('^[a-z.]+')");
+    let of_parsing = cost(&text, "self.lowerAscii().size() > 0") - cost(&text, "self.size() > 0");
+
+    for part in ["getScheme", "getHostname", "getHost", "getPort", "getEscapedPath"] {
+        let rule = format!("url(self).{part}().matches('^[a-z.]+')");
+        assert_eq!(cost(&text, &rule), of_parsing + 1 + of_search, "{part}");
+    }
+}
+
+#[test]
+fn both_forms_of_matches_have_the_same_estimate() {
+    let text = json!({"type": "string", "maxLength": 200});
+    assert_eq!(cost(&text, "matches(self, '^[a-z.]+')"), cost(&text, "self.matches('^[a-z.]+')"));
+}
+
+#[test]
+fn functions_of_sets_are_estimated_by_their_pairs_of_elements() {
+    let list = json!({"type": "array", "maxItems": 30, "items": {"type": "integer"}});
+    for (function, of_pairs) in [("contains", 900), ("intersects", 900), ("equivalent", 1800)] {
+        // The call and each variable cost one more.
+        assert_eq!(cost(&list, &format!("sets.{function}(self, oldSelf)")), of_pairs + 3, "{function}");
+    }
+}
+
+#[test]
+fn the_sum_of_a_set_or_map_list_keeps_its_list_type() {
+    let int = json!({"type": "integer"});
+    let keyed = json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["key"],
+        "items": {"type": "object", "properties": {"key": int}}});
+    let properties = json!({"set": {"type": "array", "x-kubernetes-list-type": "set", "items": int},
+        "list": {"type": "array", "items": int}, "keyed": keyed});
+    let spec = json!({"set": [1, 2], "list": [1, 2], "keyed": [{"key": 1}, {"key": 2}]});
+
+    for rule in [
+        "size(self.set + [3] + [3, 1]) == 3",
+        "self.set + [3] == [3, 2, 1]",
+        "size(self.keyed + self.keyed + self.keyed) == 2",
+        "self.list + self.set + [1] == [1, 2, 1, 2, 1]",
+    ] {
+        let schema = schema(properties.clone(), json!([{"rule": rule}]));
+        assert_eq!(errors(&schema, spec.clone(), None), [""; 0], "{rule}");
+    }
+}
+
+#[test]
+fn only_a_stored_rule_may_use_what_one_of_the_two_versions_lacks() {
+    for (rule, refusal) in [
+        ("[1].includes(1)", "undeclared reference to 'includes'"),
+        ("duration(5) > duration('1ns')", "found no matching overload for 'duration' applied to '(int)'"),
+    ] {
+        let schema = schema(json!({}), json!([{"rule": rule}]));
+
+        assert!(checked(&schema).join("\n").contains(refusal), "{rule}");
+        assert_eq!(check(&schema, &Path::new("schema"), &[], &Stored::in_object(&schema)), []);
+        assert_eq!(errors(&schema, json!({}), None), [""; 0], "{rule}");
+    }
 }

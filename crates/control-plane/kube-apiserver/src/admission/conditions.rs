@@ -104,18 +104,28 @@ pub(super) type Compiled = Result<Arc<Program>, CompileError>;
 
 static COMPILED: LazyLock<Mutex<HashMap<String, Compiled>>> = LazyLock::new(Mutex::default);
 
-pub(super) fn compile(source: &str, environment: &Environment) -> Compiled {
+fn compile(source: &str, environment: &Environment) -> Compiled {
     Program::compile(source, environment).map(Arc::new).map_err(|e| CompileError::Invalid(e.to_string()))
 }
 
-/// As [`compile`], checking that the result is one of `wanted`.
+/// Compiles a stored expression whose result is one of `wanted`, or is known only when it is evaluated.
 pub(super) fn compile_to(source: &str, environment: &Environment, wanted: &[Type]) -> Compiled {
     let program = compile(source, environment)?;
+    if matches!(program.output(), Type::Dyn) { Ok(program) } else { with_result(program, wanted) }
+}
+
+/// Compiles an expression that a write adds. Its result must be exactly one of `wanted`, unless that list is empty.
+pub(super) fn compile_new(source: &str, environment: Environment, wanted: &[Type]) -> Compiled {
+    with_result(compile(source, &environment.for_new_expression())?, wanted)
+}
+
+/// Returns the program if its result is one of `wanted`, or if that list is empty.
+fn with_result(program: Arc<Program>, wanted: &[Type]) -> Compiled {
     let output = program.output();
-    let fits = |t: &Type| t.to_string() == output.to_string() || matches!(output, Type::Dyn);
-    if wanted.iter().any(fits) {
+    if wanted.is_empty() || wanted.iter().any(|ty| ty.to_string() == output.to_string()) {
         return Ok(program);
     }
+
     let wanted = match wanted {
         [only] => only.to_string(),
         many => {

@@ -19,8 +19,7 @@ pub fn operation_name(operation: Operation) -> &'static str {
 /// Whether the request is a token or access review. A rule that refused them would stop other components from checking
 /// their callers.
 pub fn is_review(request: &AdmissionRequest<'_>) -> bool {
-    matches!(request.group, "authentication.k8s.io" | "authorization.k8s.io")
-        && request.resource.ends_with("reviews")
+    api::admissionregistration_v1::is_review(request.group, request.resource)
 }
 
 /// Admission configuration objects are exempt from stored webhooks and policies; otherwise a broken one could not be

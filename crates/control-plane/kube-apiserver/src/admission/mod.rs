@@ -361,6 +361,7 @@ impl Chain {
         options_annotation::check(request)?;
         pod_security::limited_users::check(&self.context, request).await?;
         pod_certificates::check_answer(&self.context, request)?;
+        policies::param_access::check(&self.context, request).await?;
         resource_claims::check(&self.context, request, self.granular_claim_status)?;
         self.run(Step::Validate, VALIDATING, request).await?;
 

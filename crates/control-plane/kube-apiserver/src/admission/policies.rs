@@ -1,6 +1,7 @@
 //! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: rules in CEL, bound to requests and parameters.
 
 mod compiled;
+pub(super) mod param_access;
 mod params;
 pub mod type_checking;
 
@@ -95,8 +96,8 @@ fn bound(policies: Vec<(String, Value)>, bindings: &[(String, Value)]) -> Vec<Po
 }
 
 /// Validates a policy's expressions on write.
-pub(super) fn check(spec: &Value, _resource: &str) -> Vec<FieldError> {
-    Expressions::new(spec, &Known::default()).errors()
+pub(super) fn check(spec: &Value, stored: expression::Stored<'_>) -> Vec<FieldError> {
+    Expressions::new(spec, &Known { stored, ..Known::default() }).errors()
 }
 
 /// Whether `matchConstraints` or `matchResources` select the request, and in which version.

@@ -34,6 +34,14 @@ impl PatchKind {
     }
 }
 
+/// Refuses a patch that is no JSON, before its object is read. Under emulation, applying the patch finds that error.
+pub fn check_syntax(patch: &[u8], is_emulating: bool) -> Result<(), Status> {
+    if is_emulating || serde_json::from_slice::<serde::de::IgnoredAny>(patch).is_ok() {
+        return Ok(());
+    }
+    Err(Status::bad_request("invalid JSON patch"))
+}
+
 /// Applies a patch of any kind but server-side apply.
 pub fn apply_patch(old: &Value, patch: &[u8], kind: PatchKind, shape: Shape<'_>) -> Result<Value, Status> {
     match (kind, shape.schema) {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::core_v1::pod;
 use apimachinery::status::Status;
 use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
@@ -10,6 +11,7 @@ use super::output::{Show, partial};
 use super::write::{Change, Write};
 use super::{Entry, Registry, component_status, eviction, meta, verbs};
 use crate::admission::versions::VersionsOf;
+use crate::aggregate::aggregate;
 use crate::encode::decoding::{self, Shape};
 use crate::encode::patching::{self, PatchKind};
 use crate::http::Body;
@@ -194,9 +196,11 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
         let kind = verbs::patch_kind(call, entry)?;
         call.check_patch_options(kind)?;
         let body = call.take_body().await?;
+        let is_emulating = registry.table.load().is_emulating();
         if kind == PatchKind::Apply {
             let force = call.query.flag("force");
-            let (applied, strict_errors) = decoding::decode_apply(&body, call.strictness()?, kind_of_scale)?;
+            let (applied, strict_errors) =
+                decoding::decode_apply(&body, call.strictness()?, kind_of_scale, is_emulating)?;
             call.report_strict_errors(call.strictness()?, strict_errors)?;
             verbs::check_namespace(&call.info, &applied)?;
             if !meta::text(&applied, "name").is_empty() {
@@ -224,6 +228,7 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
             })?;
             return Ok(respond::value(StatusCode::OK, &shown(&written.object)?, show.accept));
         }
+        patching::check_syntax(&body, is_emulating)?;
         Box::new(move |old| patching::apply_patch(old, &body, kind, kind_of_scale))
     };
     let info = call.info.clone();
@@ -294,64 +299,60 @@ async fn bind(
     call.absorb(&mut write);
     admitted?;
     let write = Write { entry: pods, subresource: "binding", ..write };
-    let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
-    let kind = binding["target"]["kind"].as_str().unwrap_or_default();
-    if node.is_empty() || !(kind.is_empty() || kind == "Node") {
-        let path = apimachinery::field_path::Path::new("target");
-        let error = if node.is_empty() {
-            apimachinery::status::FieldError::required(&path.child("name"), "")
-        } else {
-            apimachinery::status::FieldError::not_supported(&path.child("kind"), kind, &["Node", "<empty>"])
-        };
+    let errors = pod::binding::validate(&binding);
+    if !errors.is_empty() {
         // Upstream does not dress these up as an invalid object.
-        return Err(Status::unknown(error.to_string()));
+        return Err(Status::unknown(aggregate(&errors)));
     }
-    if let Some(why) = api::meta::subdomain_name(&node, false).pop() {
-        let path = apimachinery::field_path::Path::new("target").child("name");
-        return Err(Status::unknown(apimachinery::status::FieldError::invalid(&path, node, why).to_string()));
-    }
+
+    let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     let uid = meta::text(&binding, "uid").to_owned();
     let version = meta::text(&binding, "resourceVersion").to_owned();
     let now = registry.clock.now_rfc3339();
-    write
-        .amend(&namespace, &name, &|pod| {
-            let conflict = |why: String| Status::conflict("pods/binding", "", &name, why);
-            for (what, wanted) in [("UID", &uid), ("ResourceVersion", &version)] {
-                let field = if what == "UID" { "uid" } else { "resourceVersion" };
-                if !wanted.is_empty() && wanted != meta::text(pod, field) {
-                    let why = format!(
-                        "StorageError: invalid object, Code: 4, Key: /pods/{namespace}/{name}, ResourceVersion: 0, \
-                         AdditionalErrorMsg: Precondition failed: {what} in precondition: {wanted}, {what} in \
-                         object meta: {}",
-                        meta::text(pod, field)
-                    );
-                    return Err(Status::conflict("pods", "", &name, why));
-                }
+    let assign = |pod: &mut Value| {
+        let conflict = |why: String| Status::conflict("pods/binding", "", &name, why);
+        for (what, wanted) in [("UID", &uid), ("ResourceVersion", &version)] {
+            let field = if what == "UID" { "uid" } else { "resourceVersion" };
+            if !wanted.is_empty() && wanted != meta::text(pod, field) {
+                let why = format!(
+                    "StorageError: invalid object, Code: 4, Key: /pods/{namespace}/{name}, ResourceVersion: 0, \
+                     AdditionalErrorMsg: Precondition failed: {what} in precondition: {wanted}, {what} in \
+                     object meta: {}",
+                    meta::text(pod, field)
+                );
+                return Err(Status::conflict("pods", "", &name, why));
             }
-            if meta::is_deleting(pod) {
-                return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
-            }
-            let assigned = pod["spec"]["nodeName"].as_str().unwrap_or_default();
-            if !assigned.is_empty() {
-                return Err(conflict(format!("pod {name} is already assigned to node {assigned:?}")));
-            }
-            if pod["spec"]["schedulingGates"].as_array().is_some_and(|g| !g.is_empty()) {
-                return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
-            }
-            pod["spec"]["nodeName"] = node.as_str().into();
-            api::value::Write::remove(pod, "status.nominatedNodeName");
-            for what in ["labels", "annotations"] {
-                for (k, v) in binding["metadata"][what].as_object().into_iter().flatten() {
-                    pod["metadata"][what][k.as_str()] = v.clone();
-                }
-            }
-            set_condition(
-                pod,
-                json!({"type": "PodScheduled", "status": "True", "lastProbeTime": null, "lastTransitionTime": now}),
-            );
-            Ok(true)
-        })
-        .await?;
+        }
+        if meta::is_deleting(pod) {
+            return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
+        }
+        let assigned = pod["spec"]["nodeName"].as_str().unwrap_or_default();
+        if !assigned.is_empty() {
+            return Err(conflict(format!("pod {name} is already assigned to node {assigned:?}")));
+        }
+        if pod["spec"]["schedulingGates"].as_array().is_some_and(|g| !g.is_empty()) {
+            return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
+        }
+        pod["spec"]["nodeName"] = node.as_str().into();
+        api::value::Write::remove(pod, "status.nominatedNodeName");
+        let errors = pod::binding::copy_metadata(&binding, pod, pods.rules);
+        if !errors.is_empty() {
+            return Err(Status::invalid("Binding", "", "", errors));
+        }
+        set_condition(
+            pod,
+            json!({"type": "PodScheduled", "status": "True", "lastProbeTime": null, "lastTransitionTime": now}),
+        );
+        Ok(true)
+    };
+
+    // The validation of a pod's update may read any of its fields.
+    let has_entries = |field: &str| binding["metadata"][field].as_object().is_some_and(|map| !map.is_empty());
+    if has_entries("labels") || has_entries("annotations") {
+        write.amend_whole(&namespace, &name, &assign).await?;
+    } else {
+        write.amend(&namespace, &name, &assign).await?;
+    }
     let success = respond::status_value(&Status { code: 201, ..Status::success() });
     Ok(respond::value(StatusCode::CREATED, &success, call.accept(false)?))
 }

@@ -191,11 +191,15 @@ impl Write<'_> {
         stored.to_value_and_managed_fields().map_err(Status::internal)
     }
 
-    /// Fails with an `Invalid` status if there are any validation `errors`.
-    fn invalid(&self, name: &str, errors: Vec<FieldError>) -> Result<(), Status> {
+    /// Fails with an `Invalid` status if `object` has any validation `errors`.
+    fn invalid(&self, name: &str, object: &Value, mut errors: Vec<FieldError>) -> Result<(), Status> {
         if errors.is_empty() {
             return Ok(());
         }
+        if self.registry.table.load().is_emulating() {
+            errors = api::previous_wording::reword(errors, &self.entry.kind, object);
+        }
+
         // An Event is reported as belonging to the core group, through whichever API group it was sent.
         Err(Status::invalid(&self.entry.kind, &self.entry.storage_group, name, errors))
     }
@@ -206,7 +210,8 @@ impl Write<'_> {
         if !self.entry.rules.has_expressions {
             return;
         }
-        let found = crate::admission::configuration::errors(&self.entry.resource, object, old);
+        let stored = expression::Stored::in_object(old.unwrap_or(&Value::Null));
+        let found = crate::admission::configuration::errors(&self.entry.resource, object, old, stored);
         let fresh = |e: &FieldError| !errors.iter().any(|other| other.path == e.path);
         let fresh: Vec<FieldError> = found.into_iter().filter(fresh).collect();
         errors.extend(fresh);
@@ -425,7 +430,7 @@ impl Write<'_> {
         let name = meta::text(&object, "name").to_owned();
         let mut errors = entry.strategy.validate(&object);
         self.check_expressions(&object, None, &mut errors);
-        self.invalid(&name, errors)?;
+        self.invalid(&name, &object, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings("", &object, None));
 
         // A Service gets its addresses and ports here. They are released unless the write reaches the store.
@@ -786,7 +791,9 @@ impl Write<'_> {
 
         let current = meta::text(old, "resourceVersion").to_owned();
         match meta::text(&new, "resourceVersion") {
-            "" | "0" if entry.rules.unconditional_update || matches!(change, Change::Apply { .. }) => {}
+            "" | "0"
+                if entry.rules.allows_unconditional_update(&entry.version)
+                    || matches!(change, Change::Apply { .. }) => {}
             "" | "0" => {
                 let path = apimachinery::field_path::Path::new("metadata").child("resourceVersion");
                 let error = FieldError::invalid(&path, 0, "must be specified for an update");
@@ -848,7 +855,7 @@ impl Write<'_> {
             self.check_expressions(&new, Some(old), &mut errors);
         }
         self.notes.warnings.extend(warnings);
-        self.invalid(name, errors)?;
+        self.invalid(name, &new, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings(self.subresource, &new, Some(old)));
 
         *allocation = self.allocate(&mut new, Some(old)).await?;
@@ -881,10 +888,19 @@ impl Write<'_> {
         name: &str,
         change: &Amendment<'_>,
     ) -> Result<Arc<Encoded>, Status> {
-        if let Some(written) = self.amend_partially(namespace, name, change).await? {
-            return Ok(written);
+        match self.amend_partially(namespace, name, change).await? {
+            Some(written) => Ok(written),
+            None => self.amend_whole(namespace, name, change).await,
         }
+    }
 
+    /// Like [`Write::amend`], but `change` may also read the fields that the subresource declares as unread.
+    pub(super) async fn amend_whole(
+        &self,
+        namespace: &str,
+        name: &str,
+        change: &Amendment<'_>,
+    ) -> Result<Arc<Encoded>, Status> {
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
         let key = entry.key(namespace, name);

@@ -243,7 +243,7 @@ fn from_info(info: &'static ResourceInfo, cache: &Cache, features: Features, has
         cache.add(ResourceKind {
             prefix: format!("{}/", info.storage_prefix()),
             fields: Arc::new(|object| rules.selectable_fields(object)),
-            decoder: Some(Arc::new(BuiltInDecoder::new(info, storage_group))),
+            decoder: Some(Arc::new(BuiltInDecoder::new(info, storage_group).with_features(features))),
         })
     });
     let mut subresources: Vec<Subresource> = info

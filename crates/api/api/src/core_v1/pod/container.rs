@@ -624,12 +624,8 @@ fn security(errors: &mut Errors, context: &Value, host_users: bool, path: &Path<
                 "cannot set `allowPrivilegeEscalation` to false and `privileged` to true",
             );
         }
-        if context.list("capabilities.add").iter().any(|c| c == "CAP_SYS_ADMIN") {
-            errors.invalid(
-                path,
-                context.clone(),
-                "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN",
-            );
+        if crate::sys_admin::is_added(context) {
+            errors.invalid(path, context.clone(), crate::sys_admin::CONFLICT);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Pods.
 
 pub mod annotations;
+pub mod binding;
 pub mod container;
 pub mod defaults;
 pub(crate) mod pod_level;

@@ -8,7 +8,7 @@ use super::validation::{MAX_DEADLINE, metadata_and_spec};
 use crate::check::{self, Errors, Report};
 use crate::equality;
 use crate::path::Path;
-use crate::value::{Read, Write, same_quantity};
+use crate::value::{Read, Write, quantity, same_quantity};
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
@@ -307,6 +307,18 @@ fn claims_given(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
     }
 }
 
+/// Whether `name`, such as `claim:generated/request-0`, is a request of the claim that the scheduler made for an extended
+/// resource of `container`.
+fn is_of_extended_resource(name: &str, container: &Value, pod: &Value) -> bool {
+    let status = pod.at("status.extendedResourceClaimStatus");
+    status.list("requestMappings").iter().any(|mapping| {
+        let requested = container.at("resources.requests").get_or_null(mapping.text("resourceName"));
+        mapping.text("containerName") == container.text("name")
+            && name == format!("claim:{}/{}", status.text("resourceClaimName"), mapping.text("requestName"))
+            && quantity(requested).is_some_and(|amount| amount.sign() != 0)
+    })
+}
+
 /// Validates the device health in container statuses.
 fn health_of_resources(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
     const MESSAGE_MAX_BYTES: usize = 256;
@@ -328,9 +340,11 @@ fn health_of_resources(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
                     };
                     let (known, why) = if name.starts_with("claim:") {
                         (
-                            container.list("resources.claims").iter().any(of_claim),
-                            "must match one of the container's resource claims in a format \
-                             'claim:<claimName>/<request>' or 'claim:<claimName>' if request is empty",
+                            container.list("resources.claims").iter().any(of_claim)
+                                || is_of_extended_resource(name, container, pod),
+                            "must match one of the container's resource claims as \
+                             'claim:<claimName>/<requestName>' when container.resources.claims[*].request is set or \
+                             'claim:<claimName>' when it is empty",
                         )
                     } else {
                         let requested = container.at("resources.requests").get_or_null(name);
@@ -647,6 +661,29 @@ mod tests {
             let mut errors = Errors::new();
             resurrection(&mut errors, &new, &old, &Path::ROOT);
             assert_eq!(errors.is_empty(), accepted, "{name} {policy} {exit_code}");
+        }
+    }
+
+    #[test]
+    fn a_container_may_report_health_under_the_claim_for_its_own_extended_resource() {
+        for (name, owner, amount, is_accepted) in [
+            ("claim:made/first", "c", "1", true),
+            ("claim:made/second", "c", "1", false),
+            ("claim:other/first", "c", "1", false),
+            ("claim:made/first", "neighbour", "1", false),
+            ("claim:made/first", "c", "0", false),
+        ] {
+            let mapping =
+                json!({"containerName": owner, "resourceName": "example.com/gpu", "requestName": "first"});
+            let pod = json!({
+                "spec": {"containers": [{"name": "c", "resources": {"requests": {"example.com/gpu": amount}}}]},
+                "status": {"extendedResourceClaimStatus": {"resourceClaimName": "made", "requestMappings": [mapping]},
+                    "containerStatuses": [{"name": "c", "allocatedResourcesStatus": [{"name": name}]}]}});
+
+            let mut errors = Errors::new();
+            health_of_resources(&mut errors, &pod, &Path::ROOT);
+
+            assert_eq!(errors.is_empty(), is_accepted, "{name} {owner} {amount}");
         }
     }
 }

@@ -111,6 +111,10 @@ pub fn spec(errors: &mut Errors, spec: &Value, pod_name: &str, is_pod: bool, pat
     );
     meta::labels(errors, spec.at("nodeSelector"), &path.child("nodeSelector"));
     security(errors, spec, &path.child("securityContext"));
+    if spec.flag("shareProcessNamespace") && spec.flag("hostPID") {
+        let why = "ShareProcessNamespace and HostPID cannot both be enabled";
+        errors.invalid(&path.child("shareProcessNamespace"), true, why);
+    }
     scheduling::affinity(errors, spec.at("affinity"), &path.child("affinity"));
     dns(errors, spec, &path.child("dnsConfig"));
     for (i, gate) in spec.list("readinessGates").iter().enumerate() {
@@ -437,13 +441,6 @@ fn security(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
     for (i, group) in context.list("supplementalGroups").iter().enumerate() {
         container::user_id(errors, group, &path.child("supplementalGroups").index(i));
-    }
-    if spec.flag("shareProcessNamespace") && spec.flag("hostPID") {
-        errors.invalid(
-            &path.child("shareProcessNamespace"),
-            true,
-            "ShareProcessNamespace and HostPID cannot both be enabled",
-        );
     }
     sysctls(errors, spec, &path.child("sysctls"));
     for (name, supported) in [

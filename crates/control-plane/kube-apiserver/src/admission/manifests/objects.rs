@@ -117,7 +117,8 @@ fn validated(document: &Value, kinds: &[&str]) -> Result<Value> {
     let rules = api::strategy(GROUP, info.resource);
     rules.defaults(&mut object);
     config_file::aggregate(&rules.validate(&object))?;
-    config_file::aggregate(&configuration::errors(info.resource, &object, None))?;
+    // A file counts as stored, because stricter rules must not keep an upgraded server from starting.
+    config_file::aggregate(&configuration::errors(info.resource, &object, None, expression::Stored::All))?;
     ensure!(name(&object).ends_with(STATIC_SUFFIX), "the name must end with {STATIC_SUFFIX}");
 
     // Whoever could change a Service or a parameter through the API could lift the rule.

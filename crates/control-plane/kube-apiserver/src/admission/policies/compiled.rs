@@ -7,30 +7,18 @@ use std::sync::Arc;
 use apimachinery::field_path::Path;
 use apimachinery::status::FieldError;
 use expression::{
-    CALL_COST_MAX, Decl, DeclKind, Environment, Error, Lazy, Object, ObjectField, TOTAL_COST_MAX, Type,
-    Variables,
+    CALL_COST_MAX, Decl, DeclKind, Environment, Error, Lazy, Object, ObjectField, Stored, TOTAL_COST_MAX,
+    Type, Variables,
 };
 use serde_json::Value;
 
-use crate::admission::conditions::{self, CONDITIONS, Compiled, ExpressionError, compile, compile_to};
+use crate::admission::conditions::{self, CONDITIONS, Compiled, ExpressionError, compile_new, compile_to};
 use crate::admission::items;
 
 /// An expression and its compilation result.
 pub struct Expression {
     pub source: String,
     pub program: Compiled,
-}
-
-impl Expression {
-    fn new(source: &Value, environment: &Environment, wanted: &[Type]) -> Expression {
-        let source = source.as_str().unwrap_or_default().to_owned();
-        let program = if wanted.is_empty() {
-            compile(&source, environment)
-        } else {
-            compile_to(&source, environment, wanted)
-        };
-        Expression { source, program }
-    }
 }
 
 pub struct Validation {
@@ -55,15 +43,40 @@ pub struct Expressions {
     pub mutations: Vec<Mutation>,
 }
 
-/// The CEL types of `object` and `params`, where they are more specific than `dyn`.
+/// What is known of a policy besides its text.
 #[derive(Default)]
-pub struct Known {
+pub struct Known<'a> {
+    /// The CEL type of `object`, if it is more specific than `dyn`.
     pub object: Option<Type>,
+    /// The CEL type of `params`, if it is more specific than `dyn`.
     pub params: Option<Type>,
+    /// The expressions that are already stored. The others are held to stricter rules.
+    pub stored: Stored<'a>,
+}
+
+impl Known<'_> {
+    /// Compiles an expression whose result is one of `wanted`, or anything if that list is empty.
+    fn compile(&self, source: &Value, environment: &Environment, wanted: &[Type]) -> Expression {
+        let source = source.as_str().unwrap_or_default().to_owned();
+        let program = if self.stored.contains(&source) {
+            compile_to(&source, environment, wanted)
+        } else {
+            compile_new(&source, environment.clone(), wanted)
+        };
+        Expression { source, program }
+    }
+
+    /// Compiles a `messageExpression`. A new one cannot ask the authorizer.
+    fn compile_message(&self, source: &Value, environment: &Environment) -> Expression {
+        if self.stored.contains(source.as_str().unwrap_or_default()) {
+            return self.compile(source, environment, &[Type::String]);
+        }
+        self.compile(source, &environment.clone().without_variable("authorizer"), &[Type::String])
+    }
 }
 
 impl Expressions {
-    pub fn new(spec: &Value, known: &Known) -> Expressions {
+    pub fn new(spec: &Value, known: &Known<'_>) -> Expressions {
         let mut environment = CONDITIONS.clone();
         if let Some(object) = &known.object {
             environment =
@@ -73,27 +86,26 @@ impl Expressions {
             environment = environment.variable("params", known.params.clone().unwrap_or(Type::Dyn));
         }
         let conditions = items(spec, "matchConditions")
-            .map(|c| Expression::new(&c["expression"], &environment, &[Type::Bool]))
+            .map(|c| known.compile(&c["expression"], &environment, &[Type::Bool]))
             .collect();
         let mut variables: Vec<(String, Expression)> = Vec::new();
         let mut scope = environment.clone().variable("variables", members(&variables));
         for variable in items(spec, "variables") {
             let name = variable["name"].as_str().unwrap_or_default().to_owned();
-            variables.push((name, Expression::new(&variable["expression"], &scope, &[])));
+            variables.push((name, known.compile(&variable["expression"], &scope, &[])));
             scope = scope.variable("variables", members(&variables));
         }
         let validations = items(spec, "validations").map(|v| {
             let given = v["messageExpression"].as_str().is_some_and(|m| !m.trim().is_empty());
             Validation {
-                rule: Expression::new(&v["expression"], &scope, &[Type::Bool]),
-                message_rule: given
-                    .then(|| Expression::new(&v["messageExpression"], &scope, &[Type::String])),
+                rule: known.compile(&v["expression"], &scope, &[Type::Bool]),
+                message_rule: given.then(|| known.compile_message(&v["messageExpression"], &scope)),
                 message: v["message"].as_str().unwrap_or_default().trim().to_owned(),
                 reason: v["reason"].as_str().unwrap_or_default().to_owned(),
             }
         });
         let annotations = items(spec, "auditAnnotations").map(|a| {
-            let value = Expression::new(&a["valueExpression"], &scope, &[Type::String, Type::Null]);
+            let value = known.compile(&a["valueExpression"], &scope, &[Type::String, Type::Null]);
             (a["key"].as_str().unwrap_or_default().to_owned(), value)
         });
         let open = scope.clone().open_messages();
@@ -101,9 +113,9 @@ impl Expressions {
             let json_patch = m["patchType"] == "JSONPatch";
             let rule = if json_patch {
                 let wanted = Type::list(Type::Open("JSONPatch".into()));
-                Expression::new(&m["jsonPatch"]["expression"], &open, &[wanted])
+                known.compile(&m["jsonPatch"]["expression"], &open, &[wanted])
             } else {
-                Expression::new(&m["applyConfiguration"]["expression"], &open, &[Type::Open("Object".into())])
+                known.compile(&m["applyConfiguration"]["expression"], &open, &[Type::Open("Object".into())])
             };
             Mutation { json_patch, rule }
         });
@@ -147,12 +159,22 @@ impl Expressions {
     }
 }
 
+/// The type that a variable has for other expressions. As in upstream, objects and opaque values become `dyn`.
+fn type_of_variable(result: &Type) -> Type {
+    match result {
+        Type::List(element) => Type::list(type_of_variable(element)),
+        Type::Map(key, value) => Type::map(type_of_variable(key), type_of_variable(value)),
+        Type::Object(_) | Type::Open(_) | Type::Opaque(_) | Type::Optional(_) | Type::Type(_) => Type::Dyn,
+        plain => plain.clone(),
+    }
+}
+
 /// The type of `variables`: an object with a field for each.
 fn members(variables: &[(String, Expression)]) -> Type {
     let fields: BTreeMap<String, ObjectField> = variables
         .iter()
         .map(|(name, expression)| {
-            let ty = expression.program.as_ref().map_or(Type::Dyn, |p| p.output().clone());
+            let ty = expression.program.as_ref().map_or(Type::Dyn, |p| type_of_variable(p.output()));
             let decl = Decl { kind: DeclKind::Other(ty), nullable: true, max_elements: 0, min_size: 0 };
             (name.clone(), ObjectField { name: name.clone(), decl: Arc::new(decl) })
         })

@@ -64,6 +64,7 @@ pub fn warnings(spec: &Value, table: &Table) -> Vec<Value> {
         let known = Known {
             object: Some(object.ty()),
             params: params.as_ref().map(|p: &Arc<Decl>| -> Type { p.ty() }),
+            ..Known::default()
         };
         let expressions = Expressions::new(spec, &known);
         let gvk = format!("{}, Kind={}", entry.api_version(), entry.kind);

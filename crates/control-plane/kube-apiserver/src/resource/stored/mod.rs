@@ -5,6 +5,7 @@ mod retired;
 #[cfg(test)]
 mod tests;
 
+use api::features::Features;
 use api::strategy::Rules;
 use apimachinery::codec::partial::{self, Mask, write_fields, write_json};
 use apimachinery::codec::{self, Strictness, protobuf};
@@ -43,6 +44,12 @@ impl BuiltInDecoder {
             head: format!(r#"{{"kind":"{}","apiVersion":"{api_version}","#, info.kind),
             api_version,
         }
+    }
+
+    /// Leaves out the defaults of the features that are off.
+    #[must_use]
+    pub fn with_features(self, features: Features) -> BuiltInDecoder {
+        BuiltInDecoder { rules: self.rules.with_features(features), ..self }
     }
 
     fn unknown(&self, api_version: &str) -> ParseError {

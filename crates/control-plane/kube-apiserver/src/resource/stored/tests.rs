@@ -131,3 +131,18 @@ fn only_an_object_that_decoding_would_not_change_takes_the_quick_way() {
         assert_eq!(decoder.decode_if_current(&current[..current.len() - 1]), None);
     }
 }
+
+#[test]
+fn a_stored_stateful_set_gets_max_unavailable_only_if_the_feature_is_on() {
+    let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}});
+    let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db", "generation": 3},
+        "spec": {"updateStrategy": strategy}});
+
+    for (stateful_max_unavailable, want) in [(true, json!(1)), (false, Value::Null)] {
+        let features = Features { stateful_max_unavailable, ..Features::default() };
+        let read = read(&decoder("apps", "statefulsets").with_features(features), set.to_string());
+
+        assert_eq!(read["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"], want);
+        assert_eq!(read["metadata"]["generation"], 3);
+    }
+}

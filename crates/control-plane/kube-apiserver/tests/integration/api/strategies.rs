@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use storage::{Change, Expect, KeyRange, RangeRequest, WriteRequest};
 
 use crate::common::raw::ADMIN;
-use crate::common::{WAIT, cluster, previous_cluster};
+use crate::common::{WAIT, cluster, cluster_on, engine, previous_cluster};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
@@ -32,6 +32,11 @@ async fn features_that_are_new_in_this_version_are_off_under_emulation() {
         assert_eq!(pod["status"]["qosClass"] == "Guaranteed", is_on);
         let reply = cluster.merge(&format!("{PODS}/a"), json!({"spec": {"resources": null}})).await;
         assert_eq!(reply.json()["spec"]["resources"] == pod["spec"]["resources"], is_on);
+
+        let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [container]}});
+        let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template});
+        let set = cluster.add("/apis/apps/v1/namespaces/default/statefulsets", named(spec)).await;
+        assert_eq!(set["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"] == 1, is_on);
 
         let watch = format!(
             "GET {PODS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1"
@@ -154,4 +159,36 @@ async fn an_empty_patch_rewrites_an_object_of_an_older_version_once() {
     let stored: Value = serde_json::from_slice(&stored.kvs[0].value).unwrap();
     assert_eq!(stored["apiVersion"], "scheduling.k8s.io/v1", "{first}");
     assert_eq!(cluster.merge(path, json!({})).await.json(), first);
+}
+
+#[tokio::test]
+async fn only_a_beta_device_taint_rule_can_be_replaced_without_its_resource_version() {
+    let data = tempfile::tempdir().unwrap();
+    let beta = ("resource.k8s.io/v1beta2".to_owned(), true);
+    let cluster = cluster_on(engine(&data), |config| config.runtime_config.push(beta)).await;
+    let rule =
+        json!({"metadata": {"name": "a"}, "spec": {"taint": {"key": "broken", "effect": "NoSchedule"}}});
+    cluster.add("/apis/resource.k8s.io/v1/devicetaintrules", rule.clone()).await;
+
+    for (version, code) in [("v1", 422), ("v1beta2", 200)] {
+        let line = format!("PUT /apis/resource.k8s.io/{version}/devicetaintrules/a");
+        let reply = cluster.send(ADMIN, &line, &[], &rule).await;
+        assert_eq!(reply.code, code, "{}", reply.text);
+    }
+}
+
+#[tokio::test]
+async fn a_malformed_patch_is_refused_before_its_object_is_looked_up() {
+    let cluster = cluster().await;
+    for (media_type, want) in [
+        ("application/merge-patch+json", "invalid JSON patch"),
+        ("application/apply-patch+yaml", "error encoding patch: yaml: line 1"),
+    ] {
+        let request =
+            http::Request::patch(format!("{PODS}/absent?fieldManager=m")).header("content-type", media_type);
+        let error = cluster.client.request_text(request.body(b"a: [".to_vec()).unwrap()).await.unwrap_err();
+
+        let kube::Error::Api(status) = error else { panic!("{error}") };
+        assert!(status.code == 400 && status.message.starts_with(want), "{}", status.message);
+    }
 }
