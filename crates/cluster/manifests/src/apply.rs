@@ -9,6 +9,7 @@ use kube::core::GroupVersionKind;
 use kube::discovery::{ApiResource, Scope, pinned_kind};
 use serde_json::{Value, json};
 
+use crate::derived::DerivedFields;
 use crate::record::Applied;
 use crate::refusal::for_the_log;
 
@@ -74,6 +75,7 @@ pub async fn apply(
         api => api?,
     };
 
+    own_leftovers(&api, object, value).await?;
     let patch = Patch::Apply(without_instance(value));
     let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &patch).await;
     let applied = applied.map_err(|error| for_the_log(&object.kind, error))?;
@@ -83,6 +85,21 @@ pub async fn apply(
         patched.map_err(|error| for_the_log(&object.kind, error)).context("take its fields over from k3s")?;
     }
     Ok(applied.metadata.uid)
+}
+
+/// Takes over the fields that the API server has derived from lines which `value` no longer has, so that applying
+/// `value` removes them.
+async fn own_leftovers(api: &Api<DynamicObject>, object: &Applied, value: &Value) -> Result<()> {
+    let Some(derived) = DerivedFields::of_kind(&object.api_version, &object.kind) else { return Ok(()) };
+    let live = api.get_opt(&object.name).await.map_err(|error| for_the_log(&object.kind, error))?;
+
+    if let Some(live) = live
+        && let Some(patch) = derived.ownership_patch(MANAGER, &serde_json::to_value(live)?, value)
+    {
+        let patched = api.patch(&object.name, &PatchParams::default(), &Patch::Merge(patch)).await;
+        patched.map_err(|error| for_the_log(&object.kind, error)).context("take over its derived fields")?;
+    }
+    Ok(())
 }
 
 /// The object without [`INSTANCE_FIELDS`], which the API server would take for preconditions or refuse.

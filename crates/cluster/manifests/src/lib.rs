@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod apply;
+mod derived;
 mod directory;
 mod editions;
 mod prune;

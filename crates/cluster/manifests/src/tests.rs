@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 
 use cluster_settings::formats::manifest;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::DeleteParams;
+use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use two_servers::TwoServers;
 
@@ -241,7 +241,7 @@ async fn a_line_that_k3s_applied_can_be_removed() {
     let servers = TwoServers::start().await;
     let map = apimachinery::object::typed(&json!({"metadata": {"name": "a"}, "data": {"a": "A", "b": "B"}}))
         .unwrap();
-    let as_k3s = kube::api::PostParams { field_manager: Some("deploy@one".into()), dry_run: false };
+    let as_k3s = PostParams { field_manager: Some("deploy@one".into()), dry_run: false };
     servers.admin.namespaced::<ConfigMap>("default").create(&as_k3s, &map).await.unwrap();
 
     assert_eq!(sync_data(&servers, 0, "a: A, b: B").await, "AB");
@@ -260,4 +260,89 @@ fn the_owner_of_a_claim_holds_data_also_through_a_stateful_set() {
     for (uid, holds_data) in [("database", true), ("broker", true), ("cache", false), ("other", false)] {
         assert_eq!(ClaimOwners::new(&claims, &stateful_sets).contains(uid), holds_data, "{uid}");
     }
+}
+
+async fn api_of(servers: &TwoServers, value: &Value) -> client::Api<DynamicObject> {
+    let object = Applied::of(Path::new("app.yaml"), 1, value);
+    crate::apply::api(&servers.admin, &mut Kinds::new(), &object).await.unwrap()
+}
+
+/// Applies a manifest, and returns the object that the cluster then has.
+async fn applied(servers: &TwoServers, value: &Value) -> Value {
+    let object = Applied::of(Path::new("app.yaml"), 1, value);
+    apply(&servers.admin, &mut Kinds::new(), &object, value).await.unwrap();
+    json!(api_of(servers, value).await.get(&object.name).await.unwrap())
+}
+
+fn workload(kind: &str) -> Value {
+    json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": "web"}, "spec": {
+        "selector": {"matchLabels": {"app": "web"}},
+        "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "c", "image": "a:1"}]}}}})
+}
+
+#[tokio::test]
+async fn a_key_that_leaves_string_data_leaves_the_secret_and_other_managers_keep_their_keys() {
+    let servers = TwoServers::start().await;
+    let secret = |keys: Value| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}, "stringData": keys});
+    let first = secret(json!({"staff": "a", "guest.txt": "b", "taken": "c", "rotated": "c"}));
+    applied(&servers, &first).await;
+
+    let api = api_of(&servers, &first).await;
+    let of_other = Patch::Apply(secret(json!({"taken": "d", "other": "d"})));
+    api.patch("s", &PatchParams::apply("other").force(), &of_other).await.unwrap();
+    api.patch("s", &PatchParams::default(), &Patch::Merge(json!({"data": {"rotated": "ZA=="}})))
+        .await
+        .unwrap();
+
+    let live = applied(&servers, &secret(json!({"staff": "c"}))).await;
+    assert_eq!(live["data"], json!({"staff": "Yw==", "taken": "ZA==", "other": "ZA==", "rotated": "ZA=="}));
+
+    let live =
+        applied(&servers, &json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}})).await;
+    assert_eq!(live["data"], json!({"taken": "ZA==", "other": "ZA==", "rotated": "ZA=="}));
+}
+
+#[tokio::test]
+async fn an_account_follows_the_manifest_under_both_of_its_names() {
+    let servers = TwoServers::start().await;
+    for field in ["serviceAccountName", "serviceAccount"] {
+        for account in [Some("admin"), Some("reader"), None] {
+            let mut manifest = workload("Deployment");
+            if let Some(account) = account {
+                manifest["spec"]["template"]["spec"][field] = json!(account);
+            }
+
+            let live = applied(&servers, &manifest).await;
+            let spec = &live["spec"]["template"]["spec"];
+            assert_eq!([spec["serviceAccountName"].as_str(), spec["serviceAccount"].as_str()], [account; 2]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_workload_changes_from_the_default_strategy_to_another_and_back() {
+    let servers = TwoServers::start().await;
+    for (kind, field, other) in [
+        ("Deployment", "strategy", "Recreate"),
+        ("StatefulSet", "updateStrategy", "OnDelete"),
+        ("DaemonSet", "updateStrategy", "OnDelete"),
+    ] {
+        let mut changed = workload(kind);
+        changed["spec"][field] = json!({"type": other});
+
+        let default = applied(&servers, &workload(kind)).await["spec"][field].clone();
+        assert_eq!(applied(&servers, &changed).await["spec"][field], json!({"type": other}), "{kind}");
+        assert_eq!(applied(&servers, &workload(kind)).await["spec"][field], default, "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn a_manifest_changes_the_strategy_of_a_deployment_that_somebody_else_has_created() {
+    let servers = TwoServers::start().await;
+    let mut manifest = workload("Deployment");
+    let object = apimachinery::object::typed(&manifest).unwrap();
+    api_of(&servers, &manifest).await.create(&PostParams::default(), &object).await.unwrap();
+
+    manifest["spec"]["strategy"] = json!({"type": "Recreate"});
+    assert_eq!(applied(&servers, &manifest).await["spec"]["strategy"], json!({"type": "Recreate"}));
 }
