@@ -157,7 +157,7 @@ fn has_started(status: &ContainerStatus) -> bool {
     let states: Vec<_> = status.state.iter().chain(&status.last_state).collect();
     let mut ends = states.iter().filter_map(|state| state.terminated.as_ref()).peekable();
 
-    states.iter().any(|state| state.running.is_some())
+    application::check::is_running(status)
         || ends.peek().is_none() && status.restart_count > 0
         || ends.any(|end| end.reason.as_deref() != Some("StartError"))
 }
@@ -200,6 +200,10 @@ mod tests {
             (json!({"state": waiting, "lastState": ended("Error"), "restartCount": 2}), true),
             (json!({"state": waiting, "restartCount": 2}), true),
             (json!({"state": {"running": {}}}), true),
+            (
+                json!({"state": {"waiting": {"message": "the container has started, and its postStart hook has not ended"}}}),
+                true,
+            ),
         ] {
             assert_eq!(has_started(&serde_json::from_value(status.clone()).unwrap()), expected, "{status}");
         }

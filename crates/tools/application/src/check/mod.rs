@@ -38,7 +38,7 @@ pub use self::causes::{Explainer, explain_with};
 use self::comparison::Baseline;
 pub use self::comparison::Promise;
 use self::demands::Demands;
-pub use self::release::{Footprint, Thoroughness, is_new_login};
+pub use self::release::{Footprint, Thoroughness, is_new_login, is_running};
 use self::report::Report;
 pub use self::resources::ReadyResource;
 use self::stuck_pods::StuckPods;

@@ -158,6 +158,11 @@ impl Container<'_> {
                 broken("runs-as-root", source, text).with([message]).fix("Set securityContext.runAsUser.")
             }
             "PostStartHookError" => self.hook_fails(chain, source, message)?,
+            "ContainerCreating" if message == pod_report::POST_START_RUNS => {
+                let started = facts.event(self.pod, &["Started"])?.and_then(event_time);
+                let since = started.or(self.pod.time("status.startTime")).unwrap_or(facts.now);
+                self.hook_hangs(source, facts.now.duration_since(since))
+            }
             "ContainerCreating" | "PodInitializing" | "" => {
                 // A container also has this state for a moment between two runs.
                 self.killed_by_probe(chain, |_| last.time("startedAt"))?;
@@ -384,6 +389,15 @@ impl Container<'_> {
         causes::of_failure(chain, self.pod, self.spec, step, end.text("message"))?.end()
     }
 
+    fn hook_hangs(&self, source: Object, running: SignedDuration) -> Step {
+        let text = format!(
+            "The postStart hook of container {} has not returned for {}, and the pod waits for it.",
+            self.name(),
+            span(running)
+        );
+        doubt("hook-hangs", source, text).after(running)
+    }
+
     fn unready(&self, chain: &mut Chain<'_>, source: Object, running: SignedDuration) -> Flow {
         let title = self.title();
         if self.is_init {
@@ -395,12 +409,7 @@ impl Container<'_> {
             && !self.spec.has("startupProbe")
             && !self.status.flag("started")
         {
-            let text = format!(
-                "The postStart hook of container {} has not returned for {}, and the pod waits for it.",
-                self.name(),
-                span(running)
-            );
-            return doubt("hook-hangs", source, text).after(running).end();
+            return self.hook_hangs(source, running).end();
         }
 
         let is_starting = self.spec.has("startupProbe") && !self.status.flag("started");

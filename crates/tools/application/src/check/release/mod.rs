@@ -58,6 +58,9 @@ fn pods_of<'a>(now: &'a Observation, workload: &'a Workload) -> impl Iterator<It
     })
 }
 
-fn is_running(status: &ContainerStatus) -> bool {
-    status.state.as_ref().is_some_and(|state| state.running.is_some())
+/// Whether a container's program runs. It also does while the container waits for its postStart hook.
+pub fn is_running(status: &ContainerStatus) -> bool {
+    let Some(state) = &status.state else { return false };
+    let message = state.waiting.as_ref().and_then(|waiting| waiting.message.as_deref());
+    state.running.is_some() || message == Some(pod_report::POST_START_RUNS)
 }
