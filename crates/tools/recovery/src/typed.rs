@@ -223,7 +223,7 @@ impl Pod {
 
     /// The statuses of the containers that run now.
     pub fn running_containers(&self) -> impl Iterator<Item = &ContainerStatus> {
-        self.statuses().filter(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()))
+        self.statuses().filter(|status| application::check::is_running(status))
     }
 
     pub fn phase(&self) -> &str {
