@@ -11,7 +11,7 @@ use apimachinery::structural::Validator;
 use apimachinery::{duration, patch, quantity};
 use expression::rules::{self, Rules};
 use expression::schema::declare;
-use expression::{Environment, Program, Value as CelValue, Variables};
+use expression::{Environment, Program, Stored, Value as CelValue, Variables};
 use serde_json::{Value, json};
 
 type Outcome = Result<String, String>;
@@ -673,7 +673,7 @@ fn cel(bytes: &[u8]) -> Outcome {
 
 fn validations(bytes: &[u8]) -> Outcome {
     let Ok(schema) = codec::decode_any(bytes, MediaType::Json) else { return Ok("no JSON".to_owned()) };
-    let errors = rules::check(&schema, &Path::new("s"), &[]);
+    let errors = rules::check(&schema, &Path::new("s"), &[], &Stored::in_object(&Value::Null));
     let mut out: String = errors.iter().take(3).map(|e| e.to_string()).collect();
     let validator = Validator::new(&schema);
     let old =
