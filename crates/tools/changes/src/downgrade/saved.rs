@@ -35,7 +35,10 @@ impl SavedData {
                 Work::Update { backup, .. } => {
                     let update = entry.update().filter(|_| entry.has_changed())?;
                     let is_own = update.is_of(&application.namespace, &application.name);
-                    backup.clone().filter(|_| is_own)?
+                    // A copy has no places if the application's directories did not exist yet.
+                    let is_empty =
+                        |name: &String| CopyName::parse(name).is_some_and(|copy| copy.places() == 0);
+                    backup.clone().filter(|name| is_own && !is_empty(name))?
                 }
                 Work::Undo { .. } if entry.scopes.contains(&application.scope()) => {
                     let fill = entry.steps().find(|step| matches!(step.action, Action::Fill(_)))?;

@@ -48,7 +48,8 @@ fn an_image_is_refused_only_on_data_that_a_newer_one_has_used() {
         ("a return of a moved tag", "a@sha256:1 a@sha256:2", "a@sha256:1", Some("a@sha256:2")),
         ("a bare tag after its update", "a:x@sha256:1 a:x@sha256:2", "a:x", None),
         ("a lower tag that never ran", "a:1.10", "a:1.9", Some("a:1.10")),
-        ("a lower tag of another form", "a:2-alpine", "a:1", None),
+        ("a lower tag of another form", "a:2-alpine", "a:1", Some("a:2-alpine")),
+        ("a tag of another scheme", "a:2024.1", "a:1", None),
         ("a lower tag of another repository", "a:16", "b:11", None),
         ("an image that the user has started on that data before", "a:1 a:2 a:1", "a:1", None),
         ("a new image", "a:x a:y", "a:z", None),
@@ -166,6 +167,21 @@ fn the_way_back_leads_to_before_the_down_that_preceded_an_update() {
     );
     let before_down = crate::timeline::local(at(12) - jiff::SignedDuration::from_millis(1));
     assert!(command.as_ref().is_some_and(|command| command.ends_with(&before_down)), "{command:?}");
+}
+
+#[test]
+fn a_copy_of_nothing_is_no_saved_data() {
+    for (name, expected) in [("20270109-155106-1f3a.copy1", 1), ("20270109-155106-1f3a.copy0", 0)] {
+        let record = json!({"namespace": "shop", "application": "shop"});
+        let work = journal::Work::Update { record, backup: Some(name.into()) };
+        let mut update = journal::Entry::new(work, Vec::new(), Default::default());
+        update.id = "change-1".into();
+        update.begin_changes();
+
+        let mut journal = journal::Journal::default();
+        journal.put(&update);
+        assert_eq!(SavedData::of(&journal, &crate::project_in("shop")).len(), expected, "{name}");
+    }
 }
 
 #[test]
