@@ -49,7 +49,7 @@ fn an_image_is_refused_only_on_data_that_a_newer_one_has_used() {
         ("a bare tag after its update", "a:x@sha256:1 a:x@sha256:2", "a:x", None),
         ("a lower tag that never ran", "a:1.10", "a:1.9", Some("a:1.10")),
         ("a lower tag of another form", "a:2-alpine", "a:1", Some("a:2-alpine")),
-        ("a tag of another scheme", "a:2024.1", "a:1", None),
+        ("a distant tag of another form", "a:2024.1-alpine", "a:1", None),
         ("a lower tag of another repository", "a:16", "b:11", None),
         ("an image that the user has started on that data before", "a:1 a:2 a:1", "a:1", None),
         ("a new image", "a:x a:y", "a:z", None),
