@@ -69,7 +69,7 @@ fn main() -> ExitCode {
         return flannel::cni::main(&plugin);
     }
     if kubelet::copy_worker::is_this_process() {
-        init_logging_and_tls(LevelFilter::WARN.into());
+        init_logging(LevelFilter::WARN.into());
         return kubelet::copy_worker::main().map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
     }
 
@@ -78,8 +78,7 @@ fn main() -> ExitCode {
     panics::end_on_thread_panic();
     if let Some(edge) = node::edge::Edge::of_this_process() {
         // SAFETY: no other thread runs yet, and no file was opened.
-        return unsafe { edge.main(init_logging_and_tls) }
-            .map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+        return unsafe { edge.main(init_logging) }.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
     }
 
     let mut invocation = match cli::parse() {
@@ -97,7 +96,7 @@ fn main() -> ExitCode {
     };
 
     origin.keep();
-    init_logging_and_tls(invocation.cli.log.log_level.clone());
+    init_logging(invocation.cli.log.log_level.clone());
     if invocation.cli.command.starts_node()
         && let Err(error) = logging::write_in_background()
     {
@@ -150,10 +149,9 @@ fn detach_from_caller() {
     }
 }
 
-/// Starts logging with `filter`, and installs ring as the cryptography provider for TLS.
-fn init_logging_and_tls(filter: logging::Filter) {
+/// Starts logging with `filter`.
+fn init_logging(filter: logging::Filter) {
     tracing_subscriber::registry().with(logging::layer(filter)).with(progress::warnings()).init();
-    tls_provider::install();
 }
 
 /// Prints `error` and returns the exit code for a failure. For a usage error, clap prints it and exits at once.

@@ -95,8 +95,6 @@ async fn run_node(data: &Path, run: &Path, client: Client, shutdown: Cancellatio
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_control_plane_made_from_the_constructors_runs_its_controllers() -> Result<()> {
-    #[expect(deprecated, reason = "rustls warns that ring lacks post-quantum algorithms")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let directory = tempfile::tempdir()?;
     let shutdown = CancellationToken::new();
     let _stop = shutdown.clone().drop_guard();

@@ -14,9 +14,10 @@ use pki::certificate::{blocks, key_id};
 use pki::files::{Changes, Locked};
 use pki::holders::Holders;
 use pki::keyring::{Change, Wait};
-use pki::{Pki, SA_KEY, SA_PUBLIC, SERVER_PASSWORD};
+use pki::{KeyKind, Pki, SA_KEY, SA_PUBLIC, SERVER_PASSWORD};
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 
 use crate::operator::Operator;
 
@@ -124,7 +125,10 @@ async fn rotate_one(change: &mut Change<'_>, key: Key) -> Result<&'static str> {
             Ok("replaced the store's CA and revoked the earlier one")
         }
         Key::ServiceAccount => {
-            let next = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+            // The kind of key decides the tokens' algorithm, on which outside services depend.
+            let kind = KeyKind::of(&service_account_key(&change.files()?)?)?;
+            let next = spawn_blocking(move || kind.generate()).await??;
+
             step(change, |files| {
                 let (mut public, own) =
                     (blocks(&files.read(SA_PUBLIC)?.unwrap_or_default()), public_half(files)?);
@@ -150,7 +154,9 @@ async fn rotate_one(change: &mut Change<'_>, key: Key) -> Result<&'static str> {
 }
 
 async fn succeed(change: &mut Change<'_>, authority: Authority) -> Result<()> {
-    let next = authority.successor()?;
+    let kind = authority.key_kind(&change.files()?)?;
+    let next = spawn_blocking(move || authority.successor(kind)).await??;
+
     step(change, |files| authority.trust(files, &next)).await?;
     step(change, |files| authority.promote(files, &next)).await
 }
@@ -163,7 +169,11 @@ async fn replace(change: &mut Change<'_>, authority: Authority) -> Result<()> {
 
 /// The public key of the key that signs service account tokens.
 fn public_half(files: &Locked) -> Result<String> {
-    Ok(private_key::parse(files.require(SA_KEY)?).context("read sa.key")?.public_key_pem())
+    Ok(service_account_key(files)?.public_key_pem())
+}
+
+fn service_account_key(files: &Locked) -> Result<KeyPair> {
+    private_key::parse(files.require(SA_KEY)?).context("read sa.key")
 }
 
 /// Fails unless every node has reported that its certificates are from the present CA.

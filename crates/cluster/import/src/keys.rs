@@ -165,7 +165,7 @@ impl Keys {
         let keys = private_key::parse_all(&text).with_context(|| format!("read {}", path.display()))?;
         let signing = keys[0].serialize_pem();
         kube_apiserver::tokens::SigningKey::from_pem(signing.as_bytes())
-            .with_context(|| format!("{} must be an RSA or P-256 key", path.display()))?;
+            .with_context(|| format!("{} must be an RSA or ECDSA key", path.display()))?;
 
         let mut public: Vec<String> = keys.iter().map(|key| key.public_key_pem()).collect();
         let in_same_file = blocks(&text).into_iter().filter(|block| block.ends_with("PUBLIC KEY-----\n"));

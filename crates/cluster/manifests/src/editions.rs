@@ -28,7 +28,7 @@ impl Edition {
     /// The edition with the digest of an object's `documents` and the number 0, so that every edit outranks it.
     pub fn oldest<'a>(documents: impl Iterator<Item = &'a Value>) -> Edition {
         let text: String = documents.map(Value::to_string).collect();
-        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, text.as_bytes());
         Edition { number: 0, digest: BASE64_STANDARD.encode(&digest.as_ref()[..12]) }
     }
 

@@ -140,10 +140,10 @@ fn der(bundle: &str) -> Result<Vec<Vec<u8>>> {
 #[cfg(test)]
 mod tests {
 
+    use aws_lc_rs::hmac;
     use base64::Engine as _;
     use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
     use fixtures::{Answer, Service, server_tls};
-    use ring::hmac;
     use serde_json::json;
 
     use super::*;
@@ -172,7 +172,6 @@ mod tests {
 
     #[tokio::test]
     async fn a_bundle_is_trusted_only_from_a_server_of_the_pinned_ca() {
-        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let [own, other] = ["own", "other"].map(|name| Pki::open(&directory.path().join(name)).unwrap());
         let bundle = [own.ca_certificate(), other.ca_certificate()].concat();
@@ -188,7 +187,6 @@ mod tests {
 
     #[tokio::test]
     async fn the_server_token_goes_only_to_the_pinned_ca_and_its_successors() {
-        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let open = |name: &str| Pki::open(&directory.path().join(name)).unwrap();
         let own = open("own");
@@ -197,7 +195,7 @@ mod tests {
         let (pin, _) = Pin::split(&token).unwrap();
         {
             let files = Locked::open(&directory.path().join("own")).unwrap();
-            let next = Authority::Cluster.successor().unwrap();
+            let next = Authority::Cluster.successor(pki::KeyKind::P384).unwrap();
             files.commit(&Authority::Cluster.promote(&files, &next).unwrap()).unwrap();
         }
 

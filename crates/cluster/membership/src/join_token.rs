@@ -10,9 +10,9 @@
 use std::num::NonZeroU32;
 
 use anyhow::{Context, Result, bail};
+use aws_lc_rs::{digest, hmac, pbkdf2};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::{digest, hmac, pbkdf2};
 use x509_parser::pem::Pem;
 
 const PREFIX: &str = "K10";

@@ -7,6 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 use time::OffsetDateTime;
+use x509::KeyKind;
 
 use super::certificate::{self, Pair, blocks, is_signed_by, public_key};
 use super::files::{CLIENT_CA, Changes, Locked};
@@ -23,8 +24,10 @@ pub(super) const SHORTCUTS: &str = "ca-shortcuts.crt";
 pub(super) const PREVIOUS_KEYS: &str = "ca-previous.key";
 /// rustls follows chains of at most six intermediate certificates.
 const LINKS_FOLLOWED: usize = 6;
-/// How many predecessors vouch for a CA. Each adds two certificates to a server's chain, of which rustls reads 64 KB.
+/// How many predecessors vouch for a CA at most.
 const VOUCHERS_MAX: usize = 32;
+/// The most PEM text that they add to a server's chain, at two certificates each. rustls reads 64 KB of a chain.
+const VOUCHED_BYTES_MAX: usize = 56_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Authority {
@@ -64,7 +67,7 @@ impl Authority {
 
     /// The files of a new authority.
     pub(super) fn create(self) -> Result<Changes> {
-        Ok(self.changes(&generate(&format!("isopod-{}", self.stem()))?))
+        Ok(self.changes(&self_signed(&format!("isopod-{}", self.stem()), &KeyPair::generate()?)?))
     }
 
     /// Reads the bundle and the key. A certificate that is not valid by this machine's clock, or expires soon, gets a
@@ -100,9 +103,21 @@ impl Authority {
         Ok(pair)
     }
 
-    /// A new CA to follow this one. Verifiers find issuers by their names, so it has a name of its own.
-    pub fn successor(self) -> Result<Pair> {
-        generate(&format!("isopod-{}-{}", self.stem(), random_text(8)))
+    /// The kind of the key that signs.
+    pub fn key_kind(self, directory: &Locked) -> Result<KeyKind> {
+        Ok(KeyKind::of(&private_key::parse(self.load(directory)?.key)?)?)
+    }
+
+    /// A new CA to follow this one, whose key is of the kind `present`. It takes seconds for RSA.
+    ///
+    /// The new key is of the same kind, because clients may know no other, except that P-256 gives way to the default
+    /// curve. Verifiers find issuers by their names, so the new CA has a name of its own.
+    pub fn successor(self, present: KeyKind) -> Result<Pair> {
+        let key = match present {
+            KeyKind::P256 => KeyPair::generate()?,
+            other => other.generate()?,
+        };
+        self_signed(&format!("isopod-{}-{}", self.stem(), random_text(8)), &key)
     }
 
     /// The first step of a rotation: `next` is trusted.
@@ -154,10 +169,12 @@ fn vouch(directory: &Locked, old: &Pair, next: &Pair) -> Result<Changes> {
     let mut links = blocks(&directory.read(VOUCHED)?.unwrap_or_default());
     links.retain(|link| trusted.iter().any(|ca| is_signed_by(link, ca)));
     links.insert(0, cross_sign(next, old)?);
-    links.truncate(VOUCHERS_MAX);
+    let vouchers = VOUCHERS_MAX.min(VOUCHED_BYTES_MAX / (2 * links[0].len()));
+    links.truncate(vouchers);
+
     let keys =
         private_key::parse(&old.key)?.serialize_pem() + &directory.read(PREVIOUS_KEYS)?.unwrap_or_default();
-    let keys = blocks(&keys).into_iter().take(VOUCHERS_MAX).collect::<String>();
+    let keys = blocks(&keys).into_iter().take(vouchers).collect::<String>();
     let mut shortcuts = String::new();
     for key in blocks(&keys).into_iter().skip(LINKS_FOLLOWED) {
         let mut pairs = trusted.iter().map(|ca| Pair { certificate: ca.clone(), key: key.clone() });
@@ -185,10 +202,9 @@ pub(super) fn issuer(ca: &Pair) -> Result<Issuer<'static, KeyPair>> {
     Ok(Issuer::from_ca_cert_pem(&ca.certificate, private_key::parse(&ca.key)?)?)
 }
 
-fn generate(common_name: &str) -> Result<Pair> {
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+fn self_signed(common_name: &str, key: &KeyPair) -> Result<Pair> {
     let certificate =
-        params(common_name).self_signed(&key).with_context(|| format!("create the CA {common_name}"))?;
+        params(common_name).self_signed(key).with_context(|| format!("create the CA {common_name}"))?;
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 

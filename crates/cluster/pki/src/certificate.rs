@@ -104,14 +104,14 @@ pub(super) fn leaf_params(subject: &Subject<'_>) -> Result<CertificateParams> {
 /// A self-signed serving certificate.
 pub fn self_signed(common_name: &str, dns_names: &[String], addresses: &[IpAddr]) -> Result<Pair> {
     let subject = Subject { common_name, dns_names, addresses, server: true, ..Subject::default() };
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let key = KeyPair::generate()?;
     let certificate = leaf_params(&subject)?.self_signed(&key)?;
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
 /// A certificate request and its new key, for a signer of the cluster.
 pub fn request(subject: &Subject<'_>) -> Result<(String, String)> {
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
+    let key = KeyPair::generate()?.serialize_pem();
     Ok((request_with(subject, &key)?, key))
 }
 
@@ -182,10 +182,7 @@ pub(super) fn organizations(certificate: &str) -> Option<Vec<String>> {
 
 /// Whether the first certificate of `authority` signed the first of `certificate`.
 pub fn is_signed_by(certificate: &str, authority: &str) -> bool {
-    inspect(certificate, |parsed| {
-        inspect(authority, |ca| parsed.verify_signature(Some(ca.public_key())).ok())
-    })
-    .is_some()
+    inspect(certificate, |parsed| inspect(authority, |ca| Some(x509::is_signed_by(parsed, ca)))) == Some(true)
 }
 
 /// Whether a certificate is valid now and not due for renewal.

@@ -1,4 +1,5 @@
-//! The cluster's keys and certificates, generated once in the data directory: ECDSA P-256 throughout, files 0600.
+//! The cluster's keys and certificates, generated once in the data directory, in files of mode 0600.
+//! New keys are on the default curve of rcgen.
 //!
 //! The keys of authorities are created only for a new cluster. A server's own certificates are reissued whenever needed.
 //!
@@ -38,6 +39,7 @@ use generation::Generation;
 pub use generation::adopt;
 use holders::Holders;
 pub use text::{fingerprint, random_text};
+pub use x509::KeyKind;
 
 /// The name in the certificate with which API servers call extension servers.
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
@@ -299,8 +301,7 @@ fn first_keys(directory: &Locked) -> Result<Changes> {
     }
 
     if directory.read(SA_KEY)?.is_none() {
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
-            .context("generate the service account key")?;
+        let key = KeyPair::generate().context("generate the service account key")?;
         changes.insert(SA_KEY.to_owned(), Some(key.serialize_pem()));
         changes.insert(SA_PUBLIC.to_owned(), Some(key.public_key_pem()));
     }
@@ -309,7 +310,7 @@ fn first_keys(directory: &Locked) -> Result<Changes> {
 
 fn sign(ca: &Pair, mut params: rcgen::CertificateParams) -> Result<Pair> {
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let key = KeyPair::generate()?;
     let certificate = params.signed_by(&key, &authority::issuer(ca)?)?;
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
 }

@@ -308,7 +308,7 @@ mod tests {
     }
 
     fn rotate_ca(keys: &Path) {
-        let next = Authority::Cluster.successor().unwrap();
+        let next = Authority::Cluster.successor(crate::KeyKind::P384).unwrap();
         publish(keys, |directory| Authority::Cluster.promote(directory, &next).unwrap());
     }
 

@@ -37,7 +37,7 @@ fn verifies(authorities: &str, chain: &Pair) -> bool {
     };
     let mut roots = rustls::RootCertStore::empty();
     read(authorities).into_iter().for_each(|certificate| roots.add(certificate).unwrap());
-    let provider = std::sync::Arc::new(tls_provider::new());
+    let provider = std::sync::Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(roots.into(), provider);
     let chain = read(&chain.certificate);
     let name = ServerName::try_from("localhost").unwrap();
@@ -143,7 +143,7 @@ fn every_earlier_ca_verifies_the_server_after_any_number_of_rotations() {
     for _ in 0..9 {
         earlier.push(certificate::blocks(&bundle(&directory)).remove(0));
         let locked = Locked::open(&directory).unwrap();
-        let next = Authority::Cluster.successor().unwrap();
+        let next = Authority::Cluster.successor(KeyKind::P384).unwrap();
         locked.commit(&Authority::Cluster.trust(&locked, &next).unwrap()).unwrap();
         locked.commit(&Authority::Cluster.promote(&locked, &next).unwrap()).unwrap();
         drop(locked);
@@ -166,18 +166,58 @@ fn every_earlier_ca_verifies_the_server_after_any_number_of_rotations() {
 fn a_servers_chain_fits_a_handshake_however_many_cas_are_trusted() {
     let (_data_dir, directory) = directory();
     let own = bundle(&directory);
-    let earlier: Vec<Pair> = (0..100).map(|_| Authority::Cluster.successor().unwrap()).collect();
+    let earlier: Vec<Pair> = (0..100).map(|_| Authority::Cluster.successor(KeyKind::P384).unwrap()).collect();
     let bundle = own.clone() + &earlier.iter().map(|ca| ca.certificate.as_str()).collect::<String>();
     let keys: String = earlier.iter().map(|ca| ca.key.as_str()).collect();
     let state = [("ca.crt", bundle), (authority::PREVIOUS_KEYS, keys), (authority::VOUCHED, own.repeat(100))];
     let locked = Locked::open(&directory).unwrap();
     locked.commit(&state.map(|(name, text)| (name.to_owned(), Some(text))).into()).unwrap();
-    let next = Authority::Cluster.successor().unwrap();
+    let next = Authority::Cluster.successor(KeyKind::P384).unwrap();
     locked.commit(&Authority::Cluster.promote(&locked, &next).unwrap()).unwrap();
     drop(locked);
     let chain = serving(&directory);
     assert!(chain.certificate.len() < 64_000, "{} bytes", chain.certificate.len());
     assert!(verifies(&own, &chain));
+}
+
+#[test]
+fn new_keys_are_on_the_default_curve() {
+    let (_data_dir, directory) = directory();
+    let pki = Pki::open(&directory).unwrap();
+    let default = KeyPair::generate().unwrap().algorithm();
+
+    for key in [&pki.ca.key, &pki.front_proxy_ca.key, &pki.service_account_key, &serving(&directory).key] {
+        assert_eq!(private_key::parse(key).unwrap().algorithm(), default);
+    }
+}
+
+#[test]
+fn a_ca_of_any_kind_signs_and_its_successor_is_of_its_family() {
+    let rsa = KeyKind::Rsa { bits: 3072 };
+    let default = KeyKind::of(&KeyPair::generate().unwrap()).unwrap();
+
+    for (own, wanted) in [
+        (rsa, rsa),
+        (KeyKind::P256, default),
+        (KeyKind::P521, KeyKind::P521),
+        (KeyKind::Ed25519, KeyKind::Ed25519),
+    ] {
+        let (_data_dir, directory) = directory();
+        let key = own.generate().unwrap();
+        let ca = authority::params("own").self_signed(&key).unwrap().pem();
+        let files =
+            [("ca.crt".to_owned(), Some(ca.clone())), ("ca.key".to_owned(), Some(key.serialize_pem()))];
+        Locked::open(&directory).unwrap().commit(&files.into()).unwrap();
+        assert!(certificate::is_signed_by(&serving(&directory).certificate, &ca), "{own:?}");
+
+        let locked = Locked::open(&directory).unwrap();
+        let next = Authority::Cluster.successor(Authority::Cluster.key_kind(&locked).unwrap()).unwrap();
+        locked.commit(&Authority::Cluster.promote(&locked, &next).unwrap()).unwrap();
+
+        assert_eq!(Authority::Cluster.key_kind(&locked).unwrap(), wanted);
+        drop(locked);
+        assert!(verifies(&ca, &serving(&directory)), "{own:?}");
+    }
 }
 
 #[test]

@@ -9,5 +9,5 @@ pub fn random_text(length: usize) -> String {
 
 /// The hexadecimal SHA-256.
 pub fn fingerprint(bytes: &[u8]) -> String {
-    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
+    hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes))
 }

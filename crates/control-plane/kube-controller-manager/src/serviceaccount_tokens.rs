@@ -7,14 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use client::{Delta, Informer, Selection};
-use jwt::{Algorithm, EncodingKey, Header};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::PostParams;
-use sha2::Digest as _;
 
 use crate::Context;
 use crate::support::deletion;
@@ -30,26 +26,11 @@ const NAMESPACE: &str = "namespace";
 const ISSUER: &str = "kubernetes/serviceaccount";
 
 /// The token signing key.
-struct Signer {
-    header: Header,
-    key: EncodingKey,
-}
+struct Signer(jwt::SigningKey);
 
 impl Signer {
-    /// Takes a P-256 key in SEC 1 or PKCS#8, or an RSA key in PKCS#1 or PKCS#8.
     fn from_pem(pem: &str) -> anyhow::Result<Signer> {
-        let pair = private_key::parse(pem)?;
-        let pem = pair.serialize_pem();
-        let (algorithm, key) = match EncodingKey::from_ec_pem(pem.as_bytes()) {
-            Ok(key) => (Algorithm::ES256, key),
-            Err(_) => (Algorithm::RS256, EncodingKey::from_rsa_pem(pem.as_bytes())?),
-        };
-        let mut header = Header::new(algorithm);
-        header.typ = None;
-        // The key ID as the API server computes it.
-        let info = rcgen::PublicKeyData::subject_public_key_info(&pair);
-        header.kid = Some(URL_SAFE_NO_PAD.encode(sha2::Sha256::digest(info)));
-        Ok(Signer { header, key })
+        Ok(Signer(jwt::SigningKey::from_pem(pem.as_bytes())?))
     }
 
     fn token(&self, namespace: &str, secret: &str, account: &str, uid: &str) -> anyhow::Result<String> {
@@ -61,7 +42,7 @@ impl Signer {
             "kubernetes.io/serviceaccount/service-account.uid": uid,
             "sub": format!("system:serviceaccount:{namespace}:{account}"),
         });
-        Ok(jwt::encode(&self.header, &claims, &self.key)?)
+        Ok(self.0.sign(&claims)?)
     }
 }
 
@@ -222,6 +203,9 @@ async fn forget(
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
     use std::collections::BTreeMap;
 
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -258,20 +242,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_in_sec1_signs_as_it_does_in_pkcs8() {
-        /// Of a P-256 key, up to the SEC 1 key that it wraps.
-        const PKCS8_HEAD: usize = 29;
-        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let sec1 = base64::engine::general_purpose::STANDARD.encode(&key.serialize_der()[PKCS8_HEAD..]);
-        let pem = format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
-        let signer = Signer::from_pem(&pem).unwrap();
-        assert_eq!(signer.header, Signer::from_pem(&key.serialize_pem()).unwrap().header);
-        assert_eq!(signer.token("n", "s", "robot", "u").unwrap().split('.').count(), 3);
-    }
-
-    #[test]
     fn populates_token_secrets_and_deletes_orphaned_ones() {
-        let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
+        let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap().serialize_pem();
         let signer = Signer::from_pem(&pem).unwrap();
         let of = |secret: &Secret, account: Option<&ServiceAccount>, ca: &str| {
             plan(secret, account, Some(ca), &signer).unwrap()
@@ -286,7 +258,7 @@ mod tests {
             token.split('.').map(|part| URL_SAFE_NO_PAD.decode(part).unwrap()).collect();
         let header: serde_json::Value = serde_json::from_slice(&parts[0]).unwrap();
         assert!(
-            header["alg"] == "ES256" && header["kid"].as_str().is_some_and(|id| id.len() == 43),
+            header["alg"] == "ES384" && header["kid"].as_str().is_some_and(|id| id.len() == 43),
             "{header}"
         );
         let claims: serde_json::Value = serde_json::from_slice(&parts[1]).unwrap();

@@ -53,7 +53,6 @@ impl TwoServers {
     pub async fn start_with(
         configure: impl FnOnce(&Path, &Pki, Arc<dyn Store>) -> kube_apiserver::Config,
     ) -> TwoServers {
-        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let [a, b, etcd] = ["a", "b", "etcd"].map(|name| directory.path().join(name));
         let disk = Arc::new(etcd::Directory::open(&etcd).unwrap());

@@ -106,7 +106,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let certificates =
             Certificates { directory: directory.path().into(), node: "n".into(), addresses: Vec::new() };
-        let authority = pki::authority::Authority::Cluster.successor().unwrap().certificate;
+        let authority = pki::authority::Authority::Cluster.successor(pki::KeyKind::P384).unwrap().certificate;
         let token = membership::join_token::pinned(&authority, "abcdef", "0123456789abcdef");
         let token = Token::parse(&token, &[]).unwrap();
 

@@ -294,7 +294,8 @@ mod tests {
     #[test]
     fn only_certificates_of_the_clusters_earlier_cas_are_renewed_early() {
         // A CA's own certificate stands for one that it has signed.
-        let [new, old, foreign] = [(); 3].map(|()| Authority::Cluster.successor().unwrap().certificate);
+        let [new, old, foreign] =
+            [(); 3].map(|()| Authority::Cluster.successor(pki::KeyKind::P384).unwrap().certificate);
         let bundle = format!("{new}{old}");
         assert_eq!(
             [&new, &old, &foreign].map(|signed| is_from_earlier_ca(signed, &bundle)),
@@ -307,7 +308,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let certificates =
             Certificates { directory: directory.path().to_owned(), node: "n".into(), addresses: Vec::new() };
-        let [old, new] = [(); 2].map(|()| Authority::Cluster.successor().unwrap().certificate);
+        let [old, new] =
+            [(); 2].map(|()| Authority::Cluster.successor(pki::KeyKind::P384).unwrap().certificate);
         let token = Token::parse(&pinned(&old, "abcdef", "0123456789abcdef"), &[]).unwrap();
         for bundle in [old.clone(), format!("{new}{old}"), new.clone()] {
             assert!(write_authorities(directory.path(), &bundle).unwrap());

@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_token_that_the_agent_had_before_never_brings_a_revoked_ca_back() {
-        let [old, new] = [(); 2].map(|()| Authority::Cluster.successor().unwrap().certificate);
+        let [old, new] =
+            [(); 2].map(|()| Authority::Cluster.successor(pki::KeyKind::P384).unwrap().certificate);
         let token = |ca: &str, id: &str| Token::parse(&pinned(ca, id, "0123456789abcdef"), &[]).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let certificates = node(&directory, &[&old, &new]);
@@ -124,7 +125,8 @@ mod tests {
     #[test]
     fn only_certificates_of_cas_that_the_cluster_has_dropped_are_replaced() {
         // A CA's own certificate stands for one that it has signed.
-        let [old, new, foreign] = [(); 3].map(|()| Authority::Cluster.successor().unwrap().certificate);
+        let [old, new, foreign] =
+            [(); 3].map(|()| Authority::Cluster.successor(pki::KeyKind::P384).unwrap().certificate);
         let (directory, both) = (tempfile::tempdir().unwrap(), format!("{new}{old}"));
         let certificates = node(&directory, &[&both]);
         for (identity, text) in

@@ -34,8 +34,6 @@ use sandbox::runner::{self, Test};
 use two_machines::Loss;
 
 fn main() -> ExitCode {
-    tls_provider::install();
-
     let mut tests = vec![
         test("released_data_directories_and_their_snapshots_open", released::run),
         test("an_agent_that_starts_without_a_server_uses_its_new_token_later", late_token::run),

@@ -58,7 +58,6 @@ fn poll_during(m: &Machines, work: impl FnOnce() + Send) -> Vec<Vec<&'static str
 }
 
 pub fn reach_all_servers_while_the_api_answers(cluster: &Cluster) {
-    tls_provider::install();
     let m = Machines::new(cluster, "flags");
     m.run("a", "isopod up --cluster-init");
     m.join("b", "");

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, Write};
 use std::os::unix::fs::MetadataExt;
 
-use ring::digest;
+use aws_lc_rs::digest;
 
 pub use crate::listing::Checksum;
 use crate::tree::{self, CHUNK_BYTES};

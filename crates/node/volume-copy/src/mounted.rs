@@ -4,8 +4,8 @@ use std::io;
 use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use nix::NixPath as _;
-use ring::digest::{SHA256, digest};
 
 use crate::{HostPathState, host_paths};
 

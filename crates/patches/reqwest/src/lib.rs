@@ -1,10 +1,11 @@
 //! Takes the place of the HTTP client `reqwest` in the library `dns-update`, through `[patch]` in the workspace's
 //! manifest.
 //!
-//! `dns-update` links either OpenSSL or aws-lc for the real client, and lets no caller supply another client. This
-//! crate has the few types that `dns-update` uses, and no network code: requests go to the [`Transport`] of the current
-//! task. So they pass through `outbound` like all other requests, and tests can answer them. The tests of
-//! `dns-challenge` cover this crate.
+//! `dns-update` takes neither an HTTP client nor a provider's URL from its caller. With the real client, its requests
+//! would bypass `outbound`, with its limits and its verifier of certificates, and no test could answer them.
+//!
+//! This crate has the few types that `dns-update` uses, and no network code: requests go to the [`Transport`] of the
+//! current task. The tests of `dns-challenge` cover this crate.
 
 #![forbid(unsafe_code)]
 

@@ -1,43 +1,30 @@
-//! Signs and verifies JSON Web Tokens: the library `jsonwebtoken`, with ring's cryptography.
+//! The keys that sign and verify JSON Web Tokens: of service accounts, and of OpenID Connect's issuers.
 //!
-//! The library's own choices do not fit. One links aws-lc, and the other signs with `rsa`, whose timing leaks keys.
-//! Without any, the library panics, so other crates reach it only through the functions here, which install ring's.
+//! The algorithms are upstream's: RSA, and ECDSA on P-256, P-384 and P-521. The library `jsonwebtoken` lacks the last.
+//! Callers parse a token, and check its claims.
 
 #![forbid(unsafe_code)]
 
-mod provider;
+mod curve;
+mod signing;
 #[cfg(test)]
 mod tests;
+mod verifying;
 
-pub use jsonwebtoken::errors::Error;
-use jsonwebtoken::errors::ErrorKind;
-pub use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+pub use signing::SigningKey;
+pub use verifying::VerifyingKey;
 
-/// Returns a token with these claims, signed by the header's algorithm.
-pub fn encode(header: &Header, claims: &impl Serialize, key: &EncodingKey) -> Result<String, Error> {
-    provider::install();
-    jsonwebtoken::encode(header, claims, key).map_err(|error| match error.kind() {
-        ErrorKind::Signing(_) => {
-            ErrorKind::Signing(format!("the key is damaged, or cannot sign by {:?}", header.alg)).into()
-        }
-        _ => error,
-    })
-}
-
-/// Returns the claims of a token that the key has signed and that passes the validation.
-pub fn decode<T: DeserializeOwned>(
-    token: &str,
-    key: &DecodingKey,
-    validation: &Validation,
-) -> Result<T, Error> {
-    provider::install();
-    Ok(jsonwebtoken::decode(token, key, validation)?.claims)
-}
-
-/// Whether `signature`, in base64url, is the key's signature of `message`.
-pub fn has_signed(key: &DecodingKey, algorithm: Algorithm, message: &str, signature: &str) -> bool {
-    provider::install();
-    jsonwebtoken::crypto::verify(signature, message.as_bytes(), key, algorithm).unwrap_or(false)
+/// Why a key cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    PrivateKey(#[from] private_key::Error),
+    #[error("it holds no key in PEM")]
+    Missing,
+    #[error("it holds a damaged public key or certificate")]
+    Damaged,
+    #[error("tokens need an RSA key, or an ECDSA key on P-256, P-384 or P-521")]
+    Unsupported,
+    #[error("signing failed")]
+    Signing,
 }

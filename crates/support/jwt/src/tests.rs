@@ -2,22 +2,28 @@ use std::process::Command;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jsonwebtoken::AlgorithmFamily;
 use serde_json::{Value, json};
+use x509::der::{positive, sequence};
 
 use super::*;
 
-const SECRET: &[u8] = b"secret";
+/// Each kind of key that upstream signs with: the arguments of `openssl` that make it, and its tokens' algorithm.
+const KINDS: [(&str, &str); 5] = [
+    ("genrsa -traditional 2048", "RS256"),
+    ("genrsa 2560", "RS256"),
+    ("ecparam -genkey -name prime256v1", "ES256"),
+    ("ecparam -genkey -name secp384r1", "ES384"),
+    ("genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-521", "ES512"),
+];
 
-/// A directory with a key pair from OpenSSL, in the files `private` and `public`.
-struct Keys(tempfile::TempDir);
+/// A directory with a key from OpenSSL, in the file `private`.
+struct Key(tempfile::TempDir);
 
-impl Keys {
-    fn generate(kind: &str) -> Keys {
-        let keys = Keys(tempfile::tempdir().unwrap());
-        keys.run(&format!("openssl genpkey -algorithm {kind} -out private"));
-        keys.run("openssl pkey -in private -pubout -out public");
-        keys
+impl Key {
+    fn generate(arguments: &str) -> Key {
+        let key = Key(tempfile::tempdir().unwrap());
+        key.run(&format!("openssl {arguments} >private"));
+        key
     }
 
     fn run(&self, script: &str) -> Vec<u8> {
@@ -26,85 +32,106 @@ impl Keys {
         output.stdout
     }
 
-    fn load(&self, algorithm: Algorithm) -> (EncodingKey, DecodingKey) {
-        let (private, public) = (self.run("cat private"), self.run("cat public"));
-        let (signing, verifying) = match algorithm.family() {
-            AlgorithmFamily::Hmac => (EncodingKey::from_secret(SECRET), DecodingKey::from_secret(SECRET)),
-            AlgorithmFamily::Rsa => (EncodingKey::from_rsa_pem(&private), DecodingKey::from_rsa_pem(&public)),
-            AlgorithmFamily::Ec => (EncodingKey::from_ec_pem(&private), DecodingKey::from_ec_pem(&public)),
-            AlgorithmFamily::Ed => (EncodingKey::from_ed_pem(&private), DecodingKey::from_ed_pem(&public)),
-        };
-        (signing.unwrap(), verifying.unwrap())
+    fn signing(&self) -> Result<SigningKey, Error> {
+        SigningKey::from_pem(&self.run("cat private"))
+    }
+
+    fn verifying(&self) -> VerifyingKey {
+        VerifyingKey::all_in(&self.run("openssl pkey -in private -pubout")).unwrap().remove(0)
     }
 }
 
-/// Converts an ECDSA signature from OpenSSL's DER to the two numbers of `width` bytes that tokens have.
-fn with_fixed_width(der: &[u8], width: usize) -> Vec<u8> {
-    let (r, rest) = der[4..].split_at(der[3].into());
-    let pad = |number: &[u8]| [&vec![0; width], number].concat().split_off(number.len());
-    [pad(r), pad(&rest[2..])].concat()
-}
-
 #[test]
-fn every_algorithm_verifies_its_own_tokens_and_the_signatures_of_openssl() {
+fn every_kind_of_key_signs_tokens_that_openssl_and_its_published_key_verify() {
     if !prerequisites::program("openssl") {
         return;
     }
-    let rsa = Keys::generate("rsa");
-    let p256 = Keys::generate("ec -pkeyopt ec_paramgen_curve:P-256");
-    let p384 = Keys::generate("ec -pkeyopt ec_paramgen_curve:P-384");
-    let ed25519 = Keys::generate("ed25519");
+    for (arguments, algorithm) in KINDS {
+        let key = Key::generate(arguments);
 
-    let (hmac, sign) = ("-binary -hmac secret", "-sign private");
-    let pss = "-sign private -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest";
-    let digest = |bits: u32, options: &str| format!("dgst -sha{bits} {options} message");
-    for (algorithm, keys, command) in [
-        (Algorithm::HS256, &rsa, digest(256, hmac)),
-        (Algorithm::HS384, &rsa, digest(384, hmac)),
-        (Algorithm::HS512, &rsa, digest(512, hmac)),
-        (Algorithm::RS256, &rsa, digest(256, sign)),
-        (Algorithm::RS384, &rsa, digest(384, sign)),
-        (Algorithm::RS512, &rsa, digest(512, sign)),
-        (Algorithm::PS256, &rsa, digest(256, pss)),
-        (Algorithm::PS384, &rsa, digest(384, pss)),
-        (Algorithm::PS512, &rsa, digest(512, pss)),
-        (Algorithm::ES256, &p256, digest(256, sign)),
-        (Algorithm::ES384, &p384, digest(384, sign)),
-        (Algorithm::EdDSA, &ed25519, "pkeyutl -sign -rawin -inkey private -in message".to_owned()),
-    ] {
-        let (signing, verifying) = keys.load(algorithm);
-        let claims = json!({"sub": "reader", "exp": u32::MAX});
-        let token = encode(&Header::new(algorithm), &claims, &signing).unwrap();
-        assert_eq!(decode::<Value>(&token, &verifying, &Validation::new(algorithm)).unwrap(), claims);
+        let token = key.signing().unwrap().sign(&json!({"sub": "robot"})).unwrap();
 
-        let signature = keys.run(&format!("printf hello >message && openssl {command}"));
-        let signature = URL_SAFE_NO_PAD.encode(match algorithm {
-            Algorithm::ES256 => with_fixed_width(&signature, 32),
-            Algorithm::ES384 => with_fixed_width(&signature, 48),
-            _ => signature,
-        });
-        assert!(has_signed(&verifying, algorithm, "hello", &signature), "{algorithm:?}");
-        assert!(!has_signed(&verifying, algorithm, "other", &signature), "{algorithm:?}");
-        assert!(!has_signed(&verifying, algorithm, "hello", ""), "{algorithm:?}");
+        let parts: Vec<_> = token.split('.').map(|part| URL_SAFE_NO_PAD.decode(part).unwrap()).collect();
+        let [header, claims, signature] = &parts[..] else { panic!("{token}") };
+        let id = key.run("openssl pkey -in private -pubout -outform der | openssl dgst -sha256 -binary");
+        let header: Value = serde_json::from_slice(header).unwrap();
+        assert_eq!(header, json!({"alg": algorithm, "kid": URL_SAFE_NO_PAD.encode(id)}));
+        assert_eq!(claims, br#"{"sub":"robot"}"#);
+
+        let (message, _) = token.rsplit_once('.').unwrap();
+        let published = VerifyingKey::from_jwk(key.verifying().jwk()).unwrap();
+        assert_eq!(published.id, header["kid"]);
+        assert!(published.verifies(algorithm, message.as_bytes(), signature), "{arguments}");
+        assert!(!published.verifies(algorithm, b"other", signature), "{arguments}");
+        for other in ["none", "HS256", "PS256", "RS256", "ES256", "ES384", "ES512"] {
+            assert_eq!(
+                published.verifies(other, message.as_bytes(), signature),
+                other == algorithm,
+                "{other}"
+            );
+        }
+
+        // OpenSSL takes the two numbers of an ECDSA signature in DER.
+        let (r, s) = signature.split_at(signature.len() / 2);
+        let der =
+            if algorithm == "RS256" { signature.clone() } else { sequence(&[&positive(r), &positive(s)]) };
+        std::fs::write(key.0.path().join("signature"), der).unwrap();
+        let bits = &algorithm[2..];
+        key.run(&format!(
+            "printf {message} | openssl dgst -sha{bits} -prverify private -signature signature"
+        ));
     }
 }
 
 #[test]
-fn a_public_key_is_not_accepted_as_the_secret_of_an_hmac() {
-    let public = [4; 65];
-    let secret = EncodingKey::from_secret(&public).unwrap();
-    let token = encode(&Header::new(Algorithm::HS256), &json!({}), &secret).unwrap();
-    let (message, signature) = token.rsplit_once('.').unwrap();
+fn an_rsa_key_verifies_every_padding_and_hash_of_openssl() {
+    if !prerequisites::program("openssl") {
+        return;
+    }
+    let key = Key::generate("genrsa 2048");
 
-    assert!(has_signed(&DecodingKey::from_secret(&public).unwrap(), Algorithm::HS256, message, signature));
-    assert!(!has_signed(&DecodingKey::from_ec_der(&public), Algorithm::HS256, message, signature));
+    for (family, options) in
+        [("RS", ""), ("PS", "-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest")]
+    {
+        for bits in [256, 384, 512] {
+            let signature =
+                key.run(&format!("printf hello | openssl dgst -sha{bits} -sign private {options}"));
+
+            assert!(
+                key.verifying().verifies(&format!("{family}{bits}"), b"hello", &signature),
+                "{family}{bits}"
+            );
+        }
+    }
 }
 
 #[test]
-fn a_key_that_cannot_sign_is_named_as_the_cause() {
-    let damaged = EncodingKey::from_ec_der(b"damaged");
+fn every_form_of_a_public_key_gives_the_same_key() {
+    if !prerequisites::program("openssl") {
+        return;
+    }
+    let key = Key::generate("genrsa 2048");
+    let forms =
+        "cat private; openssl rsa -in private -RSAPublicKey_out; openssl req -x509 -key private -subj /CN=a";
 
-    let error = encode(&Header::new(Algorithm::ES256), &json!({}), &damaged).unwrap_err();
+    let read: Vec<_> = VerifyingKey::all_in(&key.run(forms)).unwrap().iter().map(VerifyingKey::jwk).collect();
 
-    assert!(error.to_string().contains("the key is damaged, or cannot sign by ES256"), "{error}");
+    assert_eq!(read, vec![key.verifying().jwk(); 3]);
+}
+
+#[test]
+fn a_refusal_names_its_cause() {
+    if !prerequisites::program("openssl") {
+        return;
+    }
+    let edwards = Key::generate("genpkey -algorithm ed25519");
+    let koblitz = Key::generate("ecparam -genkey -name secp256k1").run("openssl pkey -in private -pubout");
+
+    assert_eq!(edwards.signing().err(), Some(Error::Unsupported));
+    assert_eq!(VerifyingKey::all_in(&koblitz).err(), Some(Error::Unsupported));
+    assert_eq!(VerifyingKey::all_in(b"text").err(), Some(Error::Missing));
+    assert_eq!(
+        VerifyingKey::all_in(x509::pem::encode("PUBLIC KEY", b"x").as_bytes()).err(),
+        Some(Error::Damaged)
+    );
 }

@@ -96,7 +96,6 @@ pub const COMPONENTS: Table = &[
             "stream_translation",
             "terminal",
             "text_file",
-            "tls_provider",
             "transport",
             "undo",
             "update",

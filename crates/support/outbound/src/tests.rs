@@ -76,7 +76,7 @@ async fn a_connection_is_reused_only_under_its_own_bundle_and_identity() {
 
     let made = rcgen::generate_simple_self_signed(["client".to_owned()]).unwrap();
     let key = made.signing_key.serialize_der().try_into().unwrap();
-    let provider = tls_provider::new();
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
     let identity = Arc::new(CertifiedKey::from_der(vec![made.cert.der().clone()], key, &provider).unwrap());
     for _ in 0..2 {
         get(&clients.get(&trust, Some(identity.clone())).unwrap(), &server.url()).await.unwrap();

@@ -1,22 +1,21 @@
 //! Loads the certificate and key that a server or client presents.
 //!
 //! The loader of rustls refuses pairs that Go accepts: certificates of X.509 version 1, which a plain `openssl x509 -req`
-//! makes, keys on P-521, and keys under the label of another form.
+//! makes, and keys under the label of another form.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::crypto::ring::sign::any_supported_type;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use crate::p521_key::P521Key;
-
-/// The sizes of the RSA keys with which the library ring signs.
-const RSA_BITS: [usize; 3] = [2048, 3072, 4096];
+/// The sizes of the RSA keys with which aws-lc-rs signs.
+const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 
 /// Why a certificate and its key cannot be used. It never quotes their text.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +24,7 @@ pub enum Error {
     Unreadable { name: String, error: std::io::Error },
     #[error("{name}: {flaw}")]
     Unusable { name: String, flaw: &'static str },
-    #[error("{name}: its RSA key has {bits} bits, but only 2048, 3072 and 4096 bits are supported")]
+    #[error("{name}: its RSA key has {bits} bits, but only 2048 to 8192 bits are supported")]
     RsaSize { name: String, bits: usize },
     #[error("{key} is not the key of {certificate}")]
     Mismatch { certificate: String, key: String },
@@ -71,12 +70,11 @@ pub fn load(certificate: &Pem, key: &Pem) -> Result<Arc<CertifiedKey>, Error> {
     let public = parsed.public_key();
 
     let der = PrivateKeyDer::from_pem_slice(key.text()).map_err(|error| key.unusable(describe(&error)))?;
-    let Some(signing) = signing_key(der.secret_der(), &public.subject_public_key.data) else {
+    let Some(signing) = signing_key(der.secret_der()) else {
         return Err(match rsa_bits(public).filter(|bits| !RSA_BITS.contains(bits)) {
             Some(bits) => Error::RsaSize { name: certificate.name.clone(), bits },
             None => key.unusable(
-                "the key is damaged, belongs to another certificate, or is not one of RSA (2048, 3072 or 4096 \
-                 bits), P-256, P-384, P-521 and Ed25519",
+                "the key is damaged, or not one of RSA (2048 to 8192 bits), P-256, P-384, P-521 and Ed25519",
             ),
         });
     };
@@ -94,11 +92,7 @@ fn rsa_bits(public: &SubjectPublicKeyInfo<'_>) -> Option<usize> {
     Some((key.modulus.len() - first) * 8 - key.modulus[first].leading_zeros() as usize)
 }
 
-fn signing_key(der: &[u8], public: &[u8]) -> Option<Arc<dyn SigningKey>> {
-    if let Some(key) = P521Key::matching(der, public) {
-        return Some(Arc::new(key));
-    }
-
+fn signing_key(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
     let forms =
         [PrivateKeyDer::Pkcs8(der.into()), PrivateKeyDer::Pkcs1(der.into()), PrivateKeyDer::Sec1(der.into())];
     forms.iter().find_map(|form| any_supported_type(form).ok())
@@ -141,6 +135,7 @@ mod tests {
         }
         for command in [
             "openssl genrsa -traditional 2048",
+            "openssl genrsa 2560",
             "openssl ecparam -genkey -name prime256v1",
             "openssl ecparam -genkey -name secp521r1",
             "openssl genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-384",
@@ -167,7 +162,7 @@ mod tests {
 
         let error = load_texts(&shell(CERTIFY, &key), &key).unwrap_err();
 
-        assert_eq!(error, "crt: its RSA key has 1024 bits, but only 2048, 3072 and 4096 bits are supported");
+        assert_eq!(error, "crt: its RSA key has 1024 bits, but only 2048 to 8192 bits are supported");
     }
 
     #[test]

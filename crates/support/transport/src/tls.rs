@@ -35,7 +35,7 @@ pub enum Unusable {
 
 /// The crypto provider, limited to the named TLS 1.2 suites (all if empty). TLS 1.3 suites are unaffected.
 pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
-    let mut provider = tls_provider::new();
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     if names.is_empty() {
         return Ok(provider);
     }
@@ -106,6 +106,13 @@ impl std::str::FromStr for Version {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_post_quantum_key_exchange_comes_first_whatever_the_cipher_suites() {
+        for names in [vec![], vec!["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256".to_owned()]] {
+            assert_eq!(provider(&names).unwrap().kx_groups[0].name(), rustls::NamedGroup::X25519MLKEM768);
+        }
+    }
 
     #[test]
     fn cipher_suites_are_selected_by_go_names() {

@@ -220,7 +220,7 @@ fn obeys_constraints(chain: &[&X509Certificate<'_>], purpose: Purpose, now: i64)
     let mut roots = RootCertStore::empty();
     roots.add(root.clone()).ok()?;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().ok()?));
-    let provider = Arc::new(tls_provider::new());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     match purpose {
         Purpose::Client => {
             let verifier =
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn a_ca_may_have_a_p521_key() {
-        let [root, namesake] = [1, 2].map(|seed| Holder::root("root", Key::p521(seed), &[ca(None)], 100));
+        let [root, namesake] = [(); 2].map(|()| Holder::root("root", Key::p521(), &[ca(None)], 100));
         let leaf = root.issue("leaf", Key::p256(), &[], 10);
         assert_eq!(verify(&root, &[&leaf]), Ok(NOW + 10));
         assert_eq!(verify(&namesake, &[&leaf]), Err(Error::UnknownAuthority));

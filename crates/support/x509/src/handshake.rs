@@ -56,7 +56,7 @@ pub fn schemes() -> Vec<SignatureScheme> {
     SCHEMES.iter().map(|(scheme, ..)| *scheme).collect()
 }
 
-/// Verifies the signature of a handshake. Unlike the TLS library, it knows P-521 and certificates of version 1.
+/// Verifies the signature of a handshake. Unlike the TLS library, it knows certificates of version 1.
 pub fn verify(
     message: &[u8],
     certificate: &[u8],

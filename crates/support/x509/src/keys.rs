@@ -1,35 +1,21 @@
-//! The keys of pod certificates: generating them, and proving that one holds them.
+//! The kinds of keys: recognizing them, generating them, and proving that one holds them.
 
-use p521::ecdsa::signature::Signer as _;
-use p521::elliptic_curve::Generate as _;
-use p521::elliptic_curve::common::getrandom::SysRng;
-use ring::rand::{SecureRandom as _, SystemRandom};
-use ring::signature::{self as algorithms, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaKeyPair};
-use rsa::pkcs8::{DecodePublicKey as _, EncodePrivateKey as _};
-use rsa::sha2::{Digest as _, Sha256};
-use rsa::traits::PublicKeyParts as _;
+use aws_lc_rs::signature::{
+    Ed25519KeyPair, RSA_PSS_2048_8192_SHA256, RsaParameters, RsaPssSaltLength, UnparsedPublicKey,
+};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PublicKeyData as _, RsaKeySize};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::Error;
-use crate::der::{self, Element, oid, positive, sequence, tlv};
-use crate::request::ATTRIBUTES;
+use crate::der::{self, Element};
 use crate::signature::{self, Algorithm, Hash, KeyType, Strength};
 
 const WHAT: &str = "public key";
-const NULL: &[u8] = &[0x05, 0];
-const RSA: &[u64] = &[1, 2, 840, 113549, 1, 1, 1];
-const RSA_WITH_SHA256: &[u64] = &[1, 2, 840, 113549, 1, 1, 11];
-const ELLIPTIC: &[u64] = &[1, 2, 840, 10045, 2, 1];
-const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
-const P384: &[u64] = &[1, 3, 132, 0, 34];
-const P521: &[u64] = &[1, 3, 132, 0, 35];
-const ECDSA_WITH_SHA256: &[u64] = &[1, 2, 840, 10045, 4, 3, 2];
-const ECDSA_WITH_SHA384: &[u64] = &[1, 2, 840, 10045, 4, 3, 3];
-const ECDSA_WITH_SHA512: &[u64] = &[1, 2, 840, 10045, 4, 3, 4];
-const ED25519: &[u64] = &[1, 3, 101, 112];
-/// The tag of the public key within an elliptic private key (RFC 5915).
-const EC_PUBLIC_KEY: u8 = 0xa1;
+
+/// RSA-PSS as Go signs it, with a salt that is as long as fits. Most other libraries make it as long as the digest.
+static PSS_WITH_LONGEST_SALT: RsaParameters =
+    RSA_PSS_2048_8192_SHA256.copy_with_pss_salt_length(RsaPssSaltLength::Max);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
@@ -53,6 +39,35 @@ impl KeyKind {
 
     pub fn named(name: &str) -> Option<KeyKind> {
         KeyKind::NAMED.into_iter().find(|(known, _)| *known == name).map(|(_, kind)| kind)
+    }
+
+    /// The kind of a private key. Other kinds of keys are [`Error::UnknownAlgorithm`].
+    pub fn of(key: &KeyPair) -> Result<KeyKind, Error> {
+        Ok(PublicKey::parse(&key.subject_public_key_info())?.kind)
+    }
+
+    /// Generates a key of this kind, which takes seconds for RSA.
+    ///
+    /// An RSA key gets 2048, 3072 or 4096 bits. Other sizes are rounded up, but not beyond 4096.
+    pub fn generate(self) -> Result<KeyPair, rcgen::Error> {
+        match self {
+            KeyKind::Rsa { bits } => {
+                let size = match bits {
+                    ..=2048 => RsaKeySize::_2048,
+                    2049..=3072 => RsaKeySize::_3072,
+                    _ => RsaKeySize::_4096,
+                };
+                KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, size)
+            }
+            KeyKind::P256 => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
+            KeyKind::P384 => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384),
+            KeyKind::P521 => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P521_SHA512),
+            KeyKind::Ed25519 => {
+                // rcgen would write version 2 of PKCS #8, which many releases of OpenSSL cannot read.
+                let pkcs8 = Ed25519KeyPair::generate().and_then(|key| key.to_pkcs8v1());
+                KeyPair::try_from(pkcs8.map_err(|_| rcgen::Error::RingUnspecified)?.as_ref())
+            }
+        }
     }
 }
 
@@ -82,6 +97,11 @@ impl<'a> PublicKey<'a> {
         Ok(PublicKey { kind, info })
     }
 
+    /// The key without its algorithm: an elliptic point, or RSA's numbers in PKCS #1.
+    pub fn bytes(&self) -> &[u8] {
+        &self.info.subject_public_key.data
+    }
+
     /// Checks a `proofOfPossession`: a signature by Ed25519, or by ECDSA or RSA-PSS with SHA-256.
     pub fn has_signed(&self, message: &[u8], proof: &[u8]) -> bool {
         let algorithm = match self.kind {
@@ -92,23 +112,16 @@ impl<'a> PublicKey<'a> {
         signature::verify(&self.info, algorithm, Strength::Current, message, proof).is_ok()
     }
 
-    /// Go's salt is as long as fits, and that of most other libraries as long as the digest.
     fn has_signed_with_pss(&self, message: &[u8], proof: &[u8]) -> bool {
-        let Ok(key) = rsa::PublicKey::from_public_key_der(self.info.raw) else { return false };
-        let digest = Sha256::digest(message);
-        [key.size().saturating_sub(digest.len() + 2), digest.len()]
+        [&PSS_WITH_LONGEST_SALT, &RSA_PSS_2048_8192_SHA256]
             .into_iter()
-            .any(|salt| key.verify(rsa::Pss::<Sha256>::new_with_salt(salt), &digest, proof).is_ok())
+            .any(|scheme| UnparsedPublicKey::new(scheme, self.bytes()).verify(message, proof).is_ok())
     }
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("failed to generate a key: {0}")]
-pub struct KeyGenerationError(String);
-
-fn failed(error: impl std::fmt::Display) -> KeyGenerationError {
-    KeyGenerationError(error.to_string())
-}
+pub struct KeyGenerationError(rcgen::Error);
 
 /// A private key, and the proof of holding it.
 pub struct NewKey {
@@ -121,89 +134,19 @@ pub struct NewKey {
 impl NewKey {
     /// Takes seconds for RSA.
     pub fn generate(kind: KeyKind) -> Result<NewKey, KeyGenerationError> {
-        match kind {
-            KeyKind::Rsa { bits } => new_rsa(bits),
-            KeyKind::P256 => new_ecdsa(&algorithms::ECDSA_P256_SHA256_ASN1_SIGNING, P256, ECDSA_WITH_SHA256),
-            KeyKind::P384 => new_ecdsa(&algorithms::ECDSA_P384_SHA384_ASN1_SIGNING, P384, ECDSA_WITH_SHA384),
-            KeyKind::P521 => new_p521(),
-            KeyKind::Ed25519 => new_ed25519(),
-        }
+        let key = kind.generate().map_err(KeyGenerationError)?;
+
+        let mut nameless = CertificateParams::default();
+        nameless.distinguished_name = DistinguishedName::new();
+        let request = nameless.serialize_request(&key).map_err(KeyGenerationError)?;
+
+        Ok(NewKey { pem: key.serialize_pem(), request: request.der().to_vec() })
     }
-
-    fn new(pkcs8: &[u8], info: &[u8], signature_algorithm: &[u8], signature: &[u8]) -> NewKey {
-        NewKey {
-            pem: crate::pem::encode("PRIVATE KEY", pkcs8),
-            request: sequence(&[info, signature_algorithm, &bit_string(signature)]),
-        }
-    }
-}
-
-fn bit_string(bytes: &[u8]) -> Vec<u8> {
-    tlv(der::BIT_STRING, &[&[0u8][..], bytes].concat())
-}
-
-/// The signed part of a request.
-fn request_info(key_algorithm: &[u8], public_key: &[u8]) -> Vec<u8> {
-    let key = sequence(&[key_algorithm, &bit_string(public_key)]);
-    sequence(&[&positive(&[0]), &sequence(&[]), &key, &tlv(ATTRIBUTES, &[])])
-}
-
-fn to_pkcs8(key_algorithm: &[u8], private_key: &[u8]) -> Vec<u8> {
-    sequence(&[&positive(&[0]), key_algorithm, &tlv(der::OCTET_STRING, private_key)])
-}
-
-fn new_rsa(bits: usize) -> Result<NewKey, KeyGenerationError> {
-    let pkcs8 = rsa::PrivateKey::new(&mut SysRng, bits).map_err(failed)?.to_pkcs8_der().map_err(failed)?;
-    let key = RsaKeyPair::from_pkcs8(pkcs8.as_bytes()).map_err(failed)?;
-
-    let info = request_info(&sequence(&[&oid(RSA), NULL]), key.public().as_ref());
-    let mut signature = vec![0; key.public().modulus_len()];
-    key.sign(&algorithms::RSA_PKCS1_SHA256, &SystemRandom::new(), &info, &mut signature).map_err(failed)?;
-    Ok(NewKey::new(pkcs8.as_bytes(), &info, &sequence(&[&oid(RSA_WITH_SHA256), NULL]), &signature))
-}
-
-fn new_ecdsa(
-    algorithm: &'static algorithms::EcdsaSigningAlgorithm,
-    curve: &[u64],
-    signature_id: &[u64],
-) -> Result<NewKey, KeyGenerationError> {
-    let random = SystemRandom::new();
-    let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).map_err(failed)?;
-    let key = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).map_err(failed)?;
-
-    let info = request_info(&sequence(&[&oid(ELLIPTIC), &oid(curve)]), key.public_key().as_ref());
-    let signature = key.sign(&random, &info).map_err(failed)?;
-    Ok(NewKey::new(pkcs8.as_ref(), &info, &sequence(&[&oid(signature_id)]), signature.as_ref()))
-}
-
-fn new_p521() -> Result<NewKey, KeyGenerationError> {
-    let key = p521::ecdsa::SigningKey::try_generate().map_err(failed)?;
-    let point = p521::ecdsa::VerifyingKey::from(&key).to_sec1_point(false);
-    let algorithm = sequence(&[&oid(ELLIPTIC), &oid(P521)]);
-    let secret = tlv(der::OCTET_STRING, &key.to_bytes());
-    let public = tlv(EC_PUBLIC_KEY, &bit_string(point.as_bytes()));
-    let pkcs8 = to_pkcs8(&algorithm, &sequence(&[&positive(&[1]), &secret, &public]));
-
-    let info = request_info(&algorithm, point.as_bytes());
-    let signature: p521::ecdsa::Signature = key.try_sign(&info).map_err(failed)?;
-    Ok(NewKey::new(&pkcs8, &info, &sequence(&[&oid(ECDSA_WITH_SHA512)]), signature.to_der().as_bytes()))
-}
-
-fn new_ed25519() -> Result<NewKey, KeyGenerationError> {
-    let mut seed = [0; 32];
-    SystemRandom::new().fill(&mut seed).map_err(failed)?;
-    let key = Ed25519KeyPair::from_seed_unchecked(&seed).map_err(failed)?;
-    let algorithm = sequence(&[&oid(ED25519)]);
-    // ring would write version 2 of PKCS #8, which many releases of OpenSSL cannot read.
-    let pkcs8 = to_pkcs8(&algorithm, &tlv(der::OCTET_STRING, &seed));
-
-    let info = request_info(&algorithm, key.public_key().as_ref());
-    Ok(NewKey::new(&pkcs8, &info, &algorithm, key.sign(&info).as_ref()))
 }
 
 #[cfg(test)]
 mod tests {
-    use rsa::pkcs8::{DecodePrivateKey as _, EncodePublicKey as _};
+    use std::process::Command;
 
     use super::*;
     use crate::Request;
@@ -211,31 +154,56 @@ mod tests {
     /// Larger keys only take longer.
     const SMALL_RSA: KeyKind = KeyKind::Rsa { bits: 2048 };
 
+    /// Runs a script in a directory where the file `key` holds `pem`, and returns the script's output.
+    fn shell(script: &str, pem: &str) -> Vec<u8> {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("key"), pem).unwrap();
+
+        let output = Command::new("sh").args(["-c", script]).current_dir(&directory).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        output.stdout
+    }
+
     #[test]
-    fn a_new_key_comes_with_a_request_that_it_signed() {
+    fn a_new_key_is_read_by_openssl_and_comes_with_a_request_that_it_signed() {
+        if !prerequisites::program("openssl") {
+            return;
+        }
         for kind in [SMALL_RSA, KeyKind::P256, KeyKind::P384, KeyKind::P521, KeyKind::Ed25519] {
             let key = NewKey::generate(kind).unwrap();
+
             let request = Request::from_der(&key.request).unwrap();
             request.check_signature().unwrap();
             assert_eq!(PublicKey::parse(&request.public_key).unwrap().kind, kind);
-            if kind != KeyKind::P521 {
-                let read = rcgen::KeyPair::from_pem(&key.pem).unwrap();
-                assert!(request.public_key.ends_with(read.public_key_raw()), "{kind:?}");
-            }
+            assert_eq!(shell("openssl pkey -in key -pubout -outform der", &key.pem), request.public_key);
         }
     }
 
     #[test]
+    fn an_unusual_size_of_rsa_is_rounded_up() {
+        let key = KeyKind::Rsa { bits: 2560 }.generate().unwrap();
+
+        assert_eq!(KeyKind::of(&key), Ok(KeyKind::Rsa { bits: 3072 }));
+    }
+
+    #[test]
     fn proofs_by_rsa_may_have_a_short_or_the_longest_salt() {
-        let pem = NewKey::generate(SMALL_RSA).unwrap().pem;
-        let key = rsa::PrivateKey::from_pkcs8_der(&crate::pem::blocks(&pem)[0].der).unwrap();
-        let encoded = key.to_public_key().to_public_key_der().unwrap();
-        let public = PublicKey::parse(encoded.as_bytes()).unwrap();
-        for salt in [32, 222] {
-            let scheme = rsa::Pss::<Sha256>::new_with_salt(salt);
-            let proof = key.sign_with_rng(&mut SysRng, scheme, &Sha256::digest(b"pod")).unwrap();
-            assert!(public.has_signed(b"pod", &proof));
-            assert!(!public.has_signed(b"another pod", &proof));
+        if !prerequisites::program("openssl") {
+            return;
+        }
+        let key = SMALL_RSA.generate().unwrap();
+        let info = key.subject_public_key_info();
+        let public = PublicKey::parse(&info).unwrap();
+
+        for salt in ["digest", "max"] {
+            let options = format!("-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:{salt}");
+            let proof = shell(
+                &format!("printf pod | openssl dgst -sha256 -sign key {options}"),
+                &key.serialize_pem(),
+            );
+
+            assert!(public.has_signed(b"pod", &proof), "{salt}");
+            assert!(!public.has_signed(b"another pod", &proof), "{salt}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! All code that approves, signs, admits or authenticates reads identities through this crate, so that no two parts can
 //! disagree. The crate is pure: it does no I/O and reads no clock.
 //!
-//! `keys` generates the keys of pod certificates.
+//! `keys` recognizes the kind of a key, and generates keys of a given kind.
 
 #![forbid(unsafe_code)]
 
@@ -27,6 +27,7 @@ pub use chain::{Authorities, Purpose};
 pub use keys::{KeyGenerationError, KeyKind, NewKey, PublicKey};
 pub use request::{AlternativeNames, Request};
 pub use server_verifier::ServerVerifier;
+pub use signature::is_signed_by;
 pub use subject::Subject;
 pub use tls::ClientVerifier;
 

@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn only_the_holder_of_a_key_requests_a_certificate_for_it() {
-        for (key, other) in [(Key::p256(), Key::p256()), (Key::p521(1), Key::p521(2))] {
+        for (key, other) in [(Key::p256(), Key::p256()), (Key::p521(), Key::p521())] {
             assert_eq!(request(&["a"], &[], &key, &key).unwrap().check_signature(), Ok(()));
             let forged = request(&["a"], &[], &key, &other).unwrap().check_signature();
             assert_eq!(forged.unwrap_err().to_string(), "x509: ECDSA verification failure");

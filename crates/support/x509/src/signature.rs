@@ -1,9 +1,8 @@
 //! Signatures of certificates, requests and TLS handshakes.
 
-use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
-use ring::digest;
-use ring::signature::{self as algorithms, UnparsedPublicKey, VerificationAlgorithm};
+use aws_lc_rs::signature::{self as algorithms, UnparsedPublicKey, VerificationAlgorithm};
 use x509_parser::asn1_rs::Oid;
+use x509_parser::certificate::X509Certificate;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
@@ -117,33 +116,56 @@ pub(crate) fn verify(
         (KeyType::Rsa, RsaPss(Sha512)) => &algorithms::RSA_PSS_2048_8192_SHA512,
         (KeyType::P256, Ecdsa(Sha256)) => &algorithms::ECDSA_P256_SHA256_ASN1,
         (KeyType::P256, Ecdsa(Sha384)) => &algorithms::ECDSA_P256_SHA384_ASN1,
+        (KeyType::P256, Ecdsa(Sha512)) => &algorithms::ECDSA_P256_SHA512_ASN1,
         (KeyType::P384, Ecdsa(Sha256)) => &algorithms::ECDSA_P384_SHA256_ASN1,
         (KeyType::P384, Ecdsa(Sha384)) => &algorithms::ECDSA_P384_SHA384_ASN1,
+        (KeyType::P384, Ecdsa(Sha512)) => &algorithms::ECDSA_P384_SHA512_ASN1,
+        (KeyType::P521, Ecdsa(Sha256)) => &algorithms::ECDSA_P521_SHA256_ASN1,
+        (KeyType::P521, Ecdsa(Sha384)) => &algorithms::ECDSA_P521_SHA384_ASN1,
+        (KeyType::P521, Ecdsa(Sha512)) => &algorithms::ECDSA_P521_SHA512_ASN1,
         (KeyType::Ed25519, Ed25519) => &algorithms::ED25519,
-        (KeyType::P521, Ecdsa(hash)) => {
-            let hash = match hash {
-                Sha1 => return Err(Error::UnknownAlgorithm),
-                Sha256 => &digest::SHA256,
-                Sha384 => &digest::SHA384,
-                Sha512 => &digest::SHA512,
-            };
-            return p521(bytes, digest::digest(hash, message).as_ref(), signature)
-                .map_err(|_| algorithm.failure());
-        }
         _ => return Err(Error::UnknownAlgorithm),
     };
     UnparsedPublicKey::new(with, bytes).verify(message, signature).map_err(|_| algorithm.failure())
 }
 
-/// The curve that `ring` lacks.
-fn p521(key: &[u8], digest: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
-    let signature = p521::ecdsa::Signature::from_der(signature)?;
-    p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(digest, &signature)
+/// Whether the key of `issuer` signed `certificate`, be it with SHA-1.
+///
+/// This sorts certificates that are known already. [`crate::Authorities`] decides whether to trust a peer's.
+pub fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
+    let (signed, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value.data);
+    Algorithm::named(&certificate.signature_algorithm)
+        .and_then(|algorithm| verify(issuer.public_key(), algorithm, Strength::Legacy, signed, signature))
+        .is_ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
+
+    #[test]
+    fn a_certificate_may_be_signed_on_every_curve_with_every_hash() {
+        if !prerequisites::program("openssl") {
+            return;
+        }
+        for curve in ["P-256", "P-384", "P-521"] {
+            for hash in ["sha256", "sha384", "sha512"] {
+                let script = format!(
+                    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -{hash} -nodes -keyout - -subj /CN=a"
+                );
+                let [own, namesake] = [(); 2].map(|()| {
+                    let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+                    crate::pem::blocks(&String::from_utf8(output.stdout).unwrap()).pop().unwrap().der
+                });
+                let [own, namesake] = [&own, &namesake].map(|der| crate::chain::parsed(der).unwrap());
+
+                assert!(is_signed_by(&own, &own), "{curve} with {hash}");
+                assert!(!is_signed_by(&own, &namesake), "{curve} with {hash}");
+            }
+        }
+    }
 
     #[test]
     fn huge_identifiers_are_not_printed() {

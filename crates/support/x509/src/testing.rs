@@ -3,45 +3,37 @@
 use std::sync::Arc;
 
 use base64::Engine as _;
-use p521::ecdsa::signature::Signer as _;
 use rcgen::PublicKeyData as _;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
+use crate::KeyKind;
 use crate::der::{self, extension, oid, positive, sequence, tlv};
 
 pub const NOW: i64 = 1_700_000_000;
 
 #[derive(Clone)]
-pub enum Key {
-    P256(Arc<rcgen::KeyPair>),
-    P521(Arc<p521::ecdsa::SigningKey>),
+pub struct Key {
+    pair: Arc<rcgen::KeyPair>,
+    scheme: SignatureScheme,
 }
 
 impl Key {
     pub fn p256() -> Key {
-        Key::P256(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().into())
+        Key { pair: KeyKind::P256.generate().unwrap().into(), scheme: SignatureScheme::ECDSA_NISTP256_SHA256 }
     }
 
-    pub fn p521(seed: u8) -> Key {
-        let mut secret = [seed; 66];
-        secret[0] = 0;
-        Key::P521(p521::ecdsa::SigningKey::from_slice(&secret).unwrap().into())
+    pub fn p521() -> Key {
+        Key { pair: KeyKind::P521.generate().unwrap().into(), scheme: SignatureScheme::ECDSA_NISTP521_SHA512 }
     }
 
     pub fn public(&self) -> Vec<u8> {
-        match self {
-            Key::P256(key) => key.subject_public_key_info(),
-            Key::P521(key) => {
-                let point = p521::ecdsa::VerifyingKey::from(&**key).to_sec1_point(false);
-                let algorithm = sequence(&[&oid(&[1, 2, 840, 10045, 2, 1]), &oid(&[1, 3, 132, 0, 35])]);
-                sequence(&[&algorithm, &bits(point.as_bytes())])
-            }
-        }
+        self.pair.subject_public_key_info()
     }
 
     fn algorithm(&self) -> Vec<u8> {
-        sequence(&[&oid(&[1, 2, 840, 10045, 4, 3, if matches!(self, Key::P256(_)) { 2 } else { 4 }])])
+        let hash = if self.scheme == SignatureScheme::ECDSA_NISTP256_SHA256 { 2 } else { 4 };
+        sequence(&[&oid(&[1, 2, 840, 10045, 4, 3, hash])])
     }
 
     /// The content with its algorithm and signature.
@@ -58,20 +50,11 @@ impl std::fmt::Debug for Key {
 
 impl Signer for Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
-        Ok(match self {
-            Key::P256(key) => rcgen::SigningKey::sign(&**key, message).unwrap(),
-            Key::P521(key) => {
-                let signature: p521::ecdsa::Signature = key.as_ref().sign(message);
-                signature.to_der().as_bytes().to_vec()
-            }
-        })
+        Ok(rcgen::SigningKey::sign(&*self.pair, message).unwrap())
     }
 
     fn scheme(&self) -> SignatureScheme {
-        match self {
-            Key::P256(_) => SignatureScheme::ECDSA_NISTP256_SHA256,
-            Key::P521(_) => SignatureScheme::ECDSA_NISTP521_SHA512,
-        }
+        self.scheme
     }
 }
 

@@ -73,7 +73,7 @@ mod tests {
         certificate: &[u8],
         key: Key,
     ) -> Result<(), rustls::Error> {
-        let provider = Arc::new(tls_provider::new());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let own = rcgen::generate_simple_self_signed(["server".to_owned()]).unwrap();
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[version])?
@@ -117,7 +117,7 @@ mod tests {
             || ClientVerifier::trusting(Authorities::new(vec![root.certificate.clone().into()]).unwrap());
         let deferring = || ClientVerifier::deferring(Vec::new());
         for version in rustls::ALL_VERSIONS {
-            for (key, other) in [(Key::p256(), Key::p256()), (Key::p521(1), Key::p521(2))] {
+            for (key, other) in [(Key::p256(), Key::p256()), (Key::p521(), Key::p521())] {
                 let leaf = root.issue("jane", key, &[], LASTS);
                 assert_eq!(handshake(trusting(), version, &leaf.certificate, leaf.key), Ok(()));
                 let stolen = handshake(deferring(), version, &leaf.certificate, other);

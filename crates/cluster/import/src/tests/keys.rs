@@ -45,7 +45,9 @@ fn the_client_ca_vouches_only_for_clients_on_every_server_until_it_is_revoked() 
     );
 
     let lock = || Locked::open(&path("joined")).unwrap();
-    let rotation = Authority::Cluster.promote(&lock(), &Authority::Cluster.successor().unwrap()).unwrap();
+    let rotation = Authority::Cluster
+        .promote(&lock(), &Authority::Cluster.successor(pki::KeyKind::P384).unwrap())
+        .unwrap();
     lock().commit(&rotation).unwrap();
     assert!(open().client_cas().contains(&text("tls/client-ca.crt")));
 
@@ -53,6 +55,25 @@ fn the_client_ca_vouches_only_for_clients_on_every_server_until_it_is_revoked() 
     lock().commit(&revocation).unwrap();
     assert_eq!(blocks(&open().client_cas()).len(), 1);
     assert!(keys.install(&path("joined")).is_err());
+}
+
+#[test]
+fn keys_of_every_kind_that_upstream_signs_with_are_adopted() {
+    if !prerequisites::program("openssl") {
+        return;
+    }
+    for generate in ["ecparam -name secp384r1 -genkey", "ecparam -name secp521r1 -genkey", "genrsa 2560"] {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        shell(directory.path(), &K3S.replace("ecparam -name prime256v1 -genkey -noout", generate));
+
+        Keys::k3s(directory.path()).unwrap().install(&path("pki")).unwrap();
+
+        let pki = Pki::open(&path("pki")).unwrap();
+        let ca = std::fs::read_to_string(path("tls/server-ca.crt")).unwrap();
+        assert!(is_signed_by(&pki.admin().unwrap().certificate, &ca), "{generate}");
+        assert_eq!(blocks(pki.service_account_public_keys().unwrap()).len(), 2, "{generate}");
+    }
 }
 
 #[test]
@@ -66,7 +87,7 @@ fn keys_that_would_not_work_or_would_admit_more_are_refused() {
         ("openssl req -x509 -key server-ca.key -subj /DC=org/DC=example/CN=ca -out server-ca.crt", "repeats"),
         (": >client-ca.crt", "holds no certificate"),
         ("ca company; cat company.crt >>server-ca.crt", "trusts only for servers"),
-        ("openssl genpkey -algorithm ed25519 >service.key", "RSA or P-256"),
+        ("openssl genpkey -algorithm ed25519 >service.key", "RSA or ECDSA"),
         ("printf prepare-5f >../cred/encryption-state.json", "stage prepare"),
     ] {
         let directory = tempfile::tempdir().unwrap();

@@ -1,9 +1,9 @@
 //! The journal's steps. Pure.
 
 use anyhow::Result;
+use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use jiff::Timestamp;
-use ring::hmac;
 use serde_json::{Map, Value, json};
 
 use super::{REBINDING, parse};

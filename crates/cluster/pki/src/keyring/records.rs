@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use erased::Sort;
 use futures::StreamExt as _;
-use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use storage::{Expect, KeyRange, LeaseId, RangeRequest, Revision, Store, WriteOutcome, WriteRequest};

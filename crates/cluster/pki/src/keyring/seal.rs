@@ -4,17 +4,20 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use p521::elliptic_curve::sec1::ToSec1Point as _;
 use p521::{PublicKey, SecretKey};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
 use crate::files;
 
-/// A private key. ring has no key agreement with keys that are kept.
+/// A private key.
+///
+/// The key of a message is derived from the whole shared point, including the sign of y. aws-lc-rs reveals only x, so
+/// the crate `p521` computes the point.
 pub struct Key {
     secret: SecretKey,
     /// The compressed point in Base64.
@@ -104,4 +107,21 @@ fn encrypt(key: &LessSafeKey, message: &[u8]) -> Option<String> {
 fn decrypt(key: &LessSafeKey, text: &str) -> Option<Vec<u8>> {
     let mut bytes = STANDARD.decode(text).ok()?;
     Some(key.open_in_place(nonce(), Aad::empty(), &mut bytes).ok()?.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The message was sealed with OpenSSL's primitives. The two recipients' shared points differ in the sign of y.
+    #[test]
+    fn a_stored_message_opens_for_its_recipients_only() {
+        let sealed: Sealed = serde_json::from_str(include_str!("testing_sealed.json")).unwrap();
+
+        for (scalar, wanted) in [(2, Some(&b"the keys"[..])), (3, Some(b"the keys")), (9, None)] {
+            let key = Key::from_bytes(&[&[0; 65][..], &[scalar]].concat()).unwrap();
+
+            assert_eq!(sealed.open(&key).as_deref(), wanted, "{scalar}");
+        }
+    }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use apimachinery::clock::Clock;
 use apimachinery::user::UserInfo;
+use aws_lc_rs::hmac;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use ring::hmac;
 
 use super::token_error::TokenError;
 use crate::metrics::{Families, Family};

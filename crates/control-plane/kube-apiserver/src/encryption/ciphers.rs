@@ -1,19 +1,15 @@
 //! The ciphers for encryption at rest, in upstream's layout: `k8s:enc:<provider>:v1:<key>:` and the ciphertext.
 
-use std::sync::Arc;
-
-use aes::cipher::block_padding::Pkcs7;
-use aes::cipher::consts::U12;
-use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
-use aes::{Aes128, Aes192, Aes256};
-use aes_gcm::AesGcm;
-use aes_gcm::aead::{Aead, KeyInit, Payload};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
+use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::cipher::{
+    self, DecryptionContext, EncryptionContext, PaddedBlockDecryptingKey, PaddedBlockEncryptingKey,
+    UnboundCipherKey,
+};
+use aws_lc_rs::error::Unspecified;
 use crypto_secretbox::XSalsa20Poly1305;
-use crypto_secretbox::aead::{Aead as _, KeyInit as _};
+use crypto_secretbox::aead::{AeadInPlace as _, KeyInit as _};
 
-const IV_LEN: usize = 16;
-const NONCE_LEN: usize = 12;
 const BOX_NONCE_LEN: usize = 24;
 
 /// One key of one provider.
@@ -22,68 +18,83 @@ pub struct Key {
     cipher: Cipher,
 }
 
-type Seal = dyn Fn(&[u8], &[u8], &[u8]) -> Option<Vec<u8>> + Send + Sync;
-
-/// Encrypts and decrypts, given nonce, text and context.
-struct Cipher {
-    nonce_len: usize,
-    seal: Box<Seal>,
-    open: Box<Seal>,
+enum Cipher {
+    Cbc { encrypting: Box<PaddedBlockEncryptingKey>, decrypting: Box<PaddedBlockDecryptingKey> },
+    Gcm(LessSafeKey),
+    Secretbox(XSalsa20Poly1305),
 }
 
-macro_rules! cbc {
-    ($aes:ty, $key:expr) => {{
-        let key: Arc<[u8]> = $key.into();
-        let other = key.clone();
-        Cipher {
-            nonce_len: IV_LEN,
-            seal: Box::new(move |iv, text, _| {
-                let cipher = cbc::Encryptor::<$aes>::new_from_slices(&key, iv).ok()?;
-                Some(cipher.encrypt_padded_vec::<Pkcs7>(text))
-            }),
-            open: Box::new(move |iv, text, _| {
-                let cipher = cbc::Decryptor::<$aes>::new_from_slices(&other, iv).ok()?;
-                cipher.decrypt_padded_vec::<Pkcs7>(text).ok()
-            }),
-        }
-    }};
-}
+impl Cipher {
+    fn cbc(algorithm: &'static cipher::Algorithm, secret: &[u8]) -> Result<Cipher, Unspecified> {
+        Ok(Cipher::Cbc {
+            encrypting: PaddedBlockEncryptingKey::cbc_pkcs7(UnboundCipherKey::new(algorithm, secret)?)?
+                .into(),
+            decrypting: PaddedBlockDecryptingKey::cbc_pkcs7(UnboundCipherKey::new(algorithm, secret)?)?
+                .into(),
+        })
+    }
 
-macro_rules! gcm {
-    ($aes:ty, $key:expr) => {{
-        let cipher = Arc::new(AesGcm::<$aes, U12>::new_from_slice($key)?);
-        let other = cipher.clone();
-        Cipher {
-            nonce_len: NONCE_LEN,
-            seal: Box::new(move |nonce, msg, aad| {
-                cipher.encrypt(nonce.try_into().ok()?, Payload { msg, aad }).ok()
-            }),
-            open: Box::new(move |nonce, msg, aad| {
-                other.decrypt(nonce.try_into().ok()?, Payload { msg, aad }).ok()
-            }),
+    fn gcm(algorithm: &'static aead::Algorithm, secret: &[u8]) -> Result<Cipher, Unspecified> {
+        Ok(Cipher::Gcm(LessSafeKey::new(UnboundKey::new(algorithm, secret)?)))
+    }
+
+    fn nonce_len(&self) -> usize {
+        match self {
+            Cipher::Cbc { .. } => cipher::AES_CBC_IV_LEN,
+            Cipher::Gcm(_) => aead::NONCE_LEN,
+            Cipher::Secretbox(_) => BOX_NONCE_LEN,
         }
-    }};
+    }
+
+    fn encrypt(&self, nonce: &[u8], text: &[u8], context: &[u8]) -> Result<Vec<u8>, Unspecified> {
+        let mut bytes = text.to_vec();
+        match self {
+            Cipher::Cbc { encrypting, .. } => {
+                encrypting.less_safe_encrypt(&mut bytes, EncryptionContext::Iv128(nonce.try_into()?))?;
+            }
+            Cipher::Gcm(key) => {
+                let nonce = Nonce::try_assume_unique_for_key(nonce)?;
+                key.seal_in_place_append_tag(nonce, Aad::from(context), &mut bytes)?;
+            }
+            Cipher::Secretbox(key) => {
+                key.encrypt_in_place(nonce.into(), &[], &mut bytes).map_err(|_| Unspecified)?;
+            }
+        }
+        Ok(bytes)
+    }
+
+    fn decrypt(&self, nonce: &[u8], sealed: &[u8], context: &[u8]) -> Result<Vec<u8>, Unspecified> {
+        let mut bytes = sealed.to_vec();
+        let length = match self {
+            Cipher::Cbc { decrypting, .. } => {
+                decrypting.decrypt(&mut bytes, DecryptionContext::Iv128(nonce.try_into()?))?.len()
+            }
+            Cipher::Gcm(key) => {
+                let nonce = Nonce::try_assume_unique_for_key(nonce)?;
+                key.open_in_place(nonce, Aad::from(context), &mut bytes)?.len()
+            }
+            Cipher::Secretbox(key) => {
+                key.decrypt_in_place(nonce.into(), &[], &mut bytes).map_err(|_| Unspecified)?;
+                bytes.len()
+            }
+        };
+
+        bytes.truncate(length);
+        Ok(bytes)
+    }
 }
 
 impl Key {
     /// A key of the provider (`aescbc`, `aesgcm` or `secretbox`).
     pub fn new(provider: &str, name: &str, secret: &[u8]) -> Result<Key> {
         let cipher = match (provider, secret.len()) {
-            ("aescbc", 16) => cbc!(Aes128, secret),
-            ("aescbc", 24) => cbc!(Aes192, secret),
-            ("aescbc", 32) => cbc!(Aes256, secret),
-            ("aesgcm", 16) => gcm!(Aes128, secret),
-            ("aesgcm", 24) => gcm!(Aes192, secret),
-            ("aesgcm", 32) => gcm!(Aes256, secret),
-            ("secretbox", 32) => {
-                let cipher = Arc::new(XSalsa20Poly1305::new(secret.into()));
-                let other = cipher.clone();
-                Cipher {
-                    nonce_len: BOX_NONCE_LEN,
-                    seal: Box::new(move |nonce, text, _| cipher.encrypt(nonce.into(), text).ok()),
-                    open: Box::new(move |nonce, text, _| other.decrypt(nonce.into(), text).ok()),
-                }
-            }
+            ("aescbc", 16) => Cipher::cbc(&cipher::AES_128, secret)?,
+            ("aescbc", 24) => Cipher::cbc(&cipher::AES_192, secret)?,
+            ("aescbc", 32) => Cipher::cbc(&cipher::AES_256, secret)?,
+            ("aesgcm", 16) => Cipher::gcm(&aead::AES_128_GCM, secret)?,
+            ("aesgcm", 24) => Cipher::gcm(&aead::AES_192_GCM, secret)?,
+            ("aesgcm", 32) => Cipher::gcm(&aead::AES_256_GCM, secret)?,
+            ("secretbox", 32) => Cipher::Secretbox(XSalsa20Poly1305::new(secret.into())),
             ("secretbox", n) => bail!("secret is not of the expected length, got {n}, expected one of [32]"),
             (_, n) => bail!("secret is not of the expected length, got {n}, expected one of [16 24 32]"),
         };
@@ -92,18 +103,16 @@ impl Key {
 
     /// `context` is the storage key, which some ciphers use as authenticated data.
     pub fn seal(&self, text: &[u8], context: &[u8]) -> Result<Vec<u8>> {
-        let mut nonce = vec![0; self.cipher.nonce_len];
-        let filled = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut nonce);
-        ensure!(filled.is_ok(), "no randomness");
-        match (self.cipher.seal)(&nonce, text, context) {
-            Some(sealed) => Ok([nonce, sealed].concat()),
-            None => bail!("the value cannot be encrypted"),
-        }
+        let mut nonce = vec![0; self.cipher.nonce_len()];
+        aws_lc_rs::rand::fill(&mut nonce).context("no randomness")?;
+
+        let sealed = self.cipher.encrypt(&nonce, text, context).context("the value cannot be encrypted")?;
+        Ok([nonce, sealed].concat())
     }
 
     pub fn open(&self, sealed: &[u8], context: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, sealed) = sealed.split_at_checked(self.cipher.nonce_len)?;
-        (self.cipher.open)(nonce, sealed, context)
+        let (nonce, sealed) = sealed.split_at_checked(self.cipher.nonce_len())?;
+        self.cipher.decrypt(nonce, sealed, context).ok()
     }
 }
 
@@ -127,7 +136,9 @@ mod tests {
                     // Only AES-GCM authenticates the storage key.
                     assert_eq!(key.open(&sealed, b"/registry/secrets/a/c").is_none(), provider == "aesgcm");
                 }
-                assert_eq!(key.open(b"short", b""), None);
+                for too_short in 0..32 {
+                    assert_eq!(key.open(&vec![1; too_short], b""), None, "{provider}: {too_short} bytes");
+                }
             }
         }
         assert!(Key::new("aescbc", "k", &[0; 15]).is_err());

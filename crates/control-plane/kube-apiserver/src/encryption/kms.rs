@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail, ensure};
 use apimachinery::clock::{Clock, rfc3339_seconds};
 use arc_swap::ArcSwapOption;
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::{aead, digest, hkdf};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use prost::Message as _;
-use ring::rand::{SecureRandom, SystemRandom};
-use ring::{aead, hkdf};
 use tokio::time::Instant;
 
 use super::Unopened;
@@ -70,11 +70,15 @@ impl Source {
             return Ok(Source::Key(Box::new(gcm(plain)?)));
         }
         ensure!(plain.len() >= SEED_BYTES, "invalid seed length {} used for key generation", plain.len());
-        Ok(Source::Seed(hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, plain)))
+
+        // The library panics at a seed that is longer than a block. HMAC would hash such a key anyway.
+        let hash = digest::digest(&digest::SHA256, plain);
+        let seed = if plain.len() > digest::SHA256.block_len() { hash.as_ref() } else { plain };
+        Ok(Source::Seed(hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, seed)))
     }
 
     fn derive(seed: &hkdf::Prk, info: &[u8]) -> Result<aead::LessSafeKey> {
-        let failed = |_: ring::error::Unspecified| anyhow!("failed to derive a key from the seed");
+        let failed = |_: aws_lc_rs::error::Unspecified| anyhow!("failed to derive a key from the seed");
         let mut key = [0; 32];
         let infos = [info];
         seed.expand(&infos, KeyLength).and_then(|okm| okm.fill(&mut key)).map_err(failed)?;
@@ -495,6 +499,13 @@ mod tests {
         let seed: Vec<u8> = (0..32).collect();
         let opened = Source::new(&seed, true).unwrap().open(&sealed, b"/registry/secrets/default/a").unwrap();
         assert_eq!(opened, b"k8s\0 secret value");
+
+        let long_seed: Vec<u8> = (0..100).collect();
+        let sealed = bytes(
+            "6465666768696a6b6c6d6e6f707172737475767778797a7b7c7d7e7f80818283000102030405060708090a0b\
+             eb31b2892b61f9759b1edb4f4b969e3b7d1be95777",
+        );
+        assert_eq!(Source::new(&long_seed, true).unwrap().open(&sealed, b"key").unwrap(), b"value");
     }
 
     proptest! {

@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use rcgen::{KeyPair, SigningKey as _};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use x509::Request;
 use x509::der::{self, extension, oid, positive, sequence, tlv};
+use x509::{KeyKind, Request};
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -133,19 +133,14 @@ fn pem(der: &[u8]) -> Vec<u8> {
 
 /// The AlgorithmIdentifier of the signatures a key makes.
 fn algorithm(key: &KeyPair) -> anyhow::Result<Vec<u8>> {
-    let algorithm = key.algorithm();
     let with_null = |id: &[u64]| sequence(&[&oid(id), &[0x05, 0x00]]);
     let plain = |id: &[u64]| sequence(&[&oid(id)]);
-    Ok(if algorithm == &rcgen::PKCS_ECDSA_P256_SHA256 {
-        plain(&[1, 2, 840, 10045, 4, 3, 2])
-    } else if algorithm == &rcgen::PKCS_ECDSA_P384_SHA384 {
-        plain(&[1, 2, 840, 10045, 4, 3, 3])
-    } else if algorithm == &rcgen::PKCS_ED25519 {
-        plain(&[1, 3, 101, 112])
-    } else if algorithm == &rcgen::PKCS_RSA_SHA256 {
-        with_null(&[1, 2, 840, 113549, 1, 1, 11])
-    } else {
-        bail!("keys of this algorithm do not sign certificates")
+    Ok(match KeyKind::of(key)? {
+        KeyKind::P256 => plain(&[1, 2, 840, 10045, 4, 3, 2]),
+        KeyKind::P384 => plain(&[1, 2, 840, 10045, 4, 3, 3]),
+        KeyKind::P521 => plain(&[1, 2, 840, 10045, 4, 3, 4]),
+        KeyKind::Ed25519 => plain(&[1, 3, 101, 112]),
+        KeyKind::Rsa { .. } => with_null(&[1, 2, 840, 113549, 1, 1, 11]),
     })
 }
 
@@ -230,16 +225,31 @@ mod tests {
         assert!(extended.server_auth && !extended.client_auth);
         assert!(!certificate.is_ca());
         assert_eq!(certificate.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 1);
-        // The certificate verifies against the CA.
-        let public = ring::signature::UnparsedPublicKey::new(
-            &ring::signature::ECDSA_P256_SHA256_ASN1,
-            ca_subject(&ca.pem).public_key().subject_public_key.data.to_vec(),
-        );
-        public.verify(certificate.tbs_certificate.as_ref(), &certificate.signature_value.data).unwrap();
+        assert!(x509::is_signed_by(&certificate, &ca_subject(&ca.pem)));
         // A short-lived certificate gets the requested duration.
         let pem = authority.sign(&request, &usages, Some(Duration::from_secs(60)), day, now).unwrap();
         let (_, block) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
         assert_eq!(block.parse_x509().unwrap().validity().not_after.timestamp(), now.as_second() + 600);
+    }
+
+    #[test]
+    fn a_ca_may_have_any_kind_of_key() {
+        let request = request("jane", &[], Vec::new());
+        let day = Duration::from_secs(24 * 3600);
+
+        for kind in
+            [KeyKind::Rsa { bits: 2048 }, KeyKind::P256, KeyKind::P384, KeyKind::P521, KeyKind::Ed25519]
+        {
+            let key = kind.generate().unwrap();
+            let ca = CertificateParams::default().self_signed(&key).unwrap().pem();
+            let authority = Authority::new(ca.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
+
+            let pem =
+                authority.sign(&request, &usages(&["client auth"]), None, day, Timestamp::now()).unwrap();
+
+            let (_, block) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
+            assert!(x509::is_signed_by(&block.parse_x509().unwrap(), &ca_subject(&ca)), "{kind:?}");
+        }
     }
 
     fn ca_subject(pem: &str) -> X509Certificate<'static> {

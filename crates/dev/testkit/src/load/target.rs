@@ -123,8 +123,7 @@ impl Access {
     fn target(self) -> Result<Target> {
         let uri: http::Uri = self.server.parse().with_context(|| format!("server {:?}", self.server))?;
         let host = uri.host().with_context(|| format!("server {:?} has no host", self.server))?.to_owned();
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(tls_provider::new()))
-            .with_safe_default_protocol_versions()?;
+        let builder = rustls::ClientConfig::builder();
         let verifier = match &self.ca {
             Some(ca) if !self.insecure => {
                 ServerVerifier::trusting(Authorities::from_pem(ca).context("certificate authority")?)

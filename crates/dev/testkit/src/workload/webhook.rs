@@ -31,7 +31,7 @@ impl Webhook {
     pub async fn register(api: &Api) -> Result<Webhook> {
         let identity = private_key::self_signed(vec!["127.0.0.1".to_owned()])?;
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let provider = Arc::new(tls_provider::new());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()

@@ -356,7 +356,6 @@ async fn a_kubeconfig_may_come_through_a_pipe() {
     use std::io::Write;
     use std::os::fd::AsRawFd;
 
-    tls_provider::install();
     let home = Home::new();
     let (reader, mut writer) = io::pipe().unwrap();
     writer.write_all(&fs::read(home.0.path().join("default")).unwrap()).unwrap();

@@ -106,11 +106,7 @@ mod tests {
     async fn presents(server: SocketAddr, name: &'static str, pair: &pki::Pair) -> bool {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap()).unwrap();
-        let config = rustls::ClientConfig::builder_with_provider(tls_provider::new().into())
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
         let mut client = rustls::ClientConnection::new(Arc::new(config), name.try_into().unwrap()).unwrap();
 
         let handshake = move || client.complete_io(&mut TcpStream::connect(server).unwrap()).is_ok();
@@ -119,7 +115,6 @@ mod tests {
 
     #[tokio::test]
     async fn a_renewed_certificate_is_presented_once_its_key_is_written_too() {
-        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let issue = |name: &str| pki::self_signed(name, &[name.to_owned()], &[]).unwrap();
         let write = |name: &str, ending: &str, text: &str| {

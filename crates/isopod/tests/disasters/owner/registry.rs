@@ -76,7 +76,7 @@ impl Registry {
 
     /// Returns the blob's descriptor.
     fn push_blob(&self, name: &str, kind: &str, bytes: &[u8]) -> Value {
-        let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
+        let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
         let digest = format!("sha256:{}", hex::encode(hash));
 
         let answer = ask(&format!("-m 120 -i -X POST http://{ADDRESS}/v2/{name}/blobs/uploads/"));

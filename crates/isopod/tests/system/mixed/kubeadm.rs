@@ -6,8 +6,8 @@ use std::fs;
 use std::process::Command;
 
 use apimachinery::codec::yaml;
+use aws_lc_rs::digest::{SHA256, digest};
 use rcgen::{KeyPair, PublicKeyData};
-use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 use super::host::{Component, Host, UPSTREAM, write};

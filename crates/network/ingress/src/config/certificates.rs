@@ -293,7 +293,11 @@ impl Resolver {
     pub fn new() -> anyhow::Result<Resolver> {
         let own = private_key::self_signed(vec!["ingress.local".to_owned()])?;
         let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).map_err(anyhow::Error::msg)?;
-        let fallback = CertifiedKey::from_der(vec![own.cert.der().clone()], key, &tls_provider::new())?;
+        let fallback = CertifiedKey::from_der(
+            vec![own.cert.der().clone()],
+            key,
+            &rustls::crypto::aws_lc_rs::default_provider(),
+        )?;
         Ok(Resolver { certificates: ArcSwap::default(), fallback: Arc::new(fallback) })
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use sha_crypt::{PasswordHashRef, PasswordVerifier, ShaCrypt};
 
 /// A check at this cost takes about a second; a higher one would let one Ingress hold up the logins of all.

@@ -107,7 +107,7 @@ pub async fn serve_and(
         }
     };
     let resolver = Arc::new(Resolver::new()?);
-    let provider = Arc::new(tls_provider::new());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut tls = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

@@ -49,12 +49,7 @@ async fn api_server(certificate: &Holder, protocols: &[&str]) -> SocketAddr {
 
 fn acceptor(certificate: &Holder, protocols: &[&str]) -> TlsAcceptor {
     let (chain, key) = certificate.parts();
-    let mut config = ServerConfig::builder_with_provider(Arc::new(tls_provider::new()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(chain, key)
-        .unwrap();
+    let mut config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
     TlsAcceptor::from(Arc::new(config))
 }

@@ -230,18 +230,19 @@ async fn a_host_whose_secret_is_unusable_is_not_served_in_clear_text() {
 
 #[test]
 fn certificates_of_version_1_and_keys_on_p521_are_used() {
-    use p521::ecdsa::signature::Verifier;
+    use aws_lc_rs::signature::{ECDSA_P521_SHA512_ASN1, UnparsedPublicKey};
     use x509_parser::prelude::{FromDer, X509Certificate};
     let (version_1, key) = (include_bytes!("p521-version-1.crt"), include_bytes!("p521.key"));
     let mut certificates = crate::config::certificates::Certificates::default();
     certificates.add(&[], &Certificate::of_pem(version_1, key).unwrap(), "ns");
     let found = certificates.find("a.test").unwrap();
     let signer = found.key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP521_SHA512]).unwrap();
-    let signature = p521::ecdsa::Signature::from_der(&signer.sign(b"hello").unwrap()).unwrap();
+    let signature = signer.sign(b"hello").unwrap();
     let (_, parsed) = X509Certificate::from_der(&found.cert[0]).unwrap();
     assert_eq!(parsed.version().0, 0);
-    let public = p521::ecdsa::VerifyingKey::from_sec1_bytes(&parsed.public_key().subject_public_key.data);
-    public.unwrap().verify(b"hello", &signature).unwrap();
+    let public =
+        UnparsedPublicKey::new(&ECDSA_P521_SHA512_ASN1, &parsed.public_key().subject_public_key.data);
+    public.verify(b"hello", &signature).unwrap();
     let other = rcgen::generate_simple_self_signed(vec![]).unwrap();
     assert!(Certificate::of_pem(version_1, other.signing_key.serialize_pem().as_bytes()).is_err());
     assert!(Certificate::of_pem(other.cert.pem().as_bytes(), key).is_err());

@@ -62,7 +62,7 @@ impl Holder {
 
 /// An echo server behind TLS, which knows clients of `clients` only, if any. Its responses begin with `tls:` and the name that it was asked for.
 pub async fn tls_backend(own: &Holder, clients: Option<&Holder>) -> SocketAddr {
-    let provider = Arc::new(tls_provider::new());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =
         ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().unwrap();
     let builder = match clients {
@@ -186,10 +186,7 @@ pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     name: &str,
     own: Option<&Holder>,
 ) -> std::io::Result<TlsStream<S>> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(tls_provider::new()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots(ca));
+    let builder = ClientConfig::builder().with_root_certificates(roots(ca));
     let config = match own.map(Holder::parts) {
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).unwrap(),
         None => builder.with_no_client_auth(),

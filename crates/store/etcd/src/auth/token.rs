@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
-use jwt::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use parking_lot::Mutex;
 use rand::RngExt;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ pub enum SignError {
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
     #[error(transparent)]
-    Jwt(#[from] jwt::Error),
+    Jwt(#[from] jsonwebtoken::errors::Error),
 }
 
 pub enum Tokens {
@@ -218,7 +218,7 @@ impl Jwt {
         let sign = self.sign.as_ref().ok_or(SignError::VerifyOnly)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let claims = json!({"username": user, "revision": revision, "exp": (now + self.ttl).as_secs()});
-        jwt::encode(&Header::new(self.algorithm), &claims, sign).map_err(SignError::Jwt)
+        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(SignError::Jwt)
     }
 
     fn holder(&self, token: &str) -> Option<Holder> {
@@ -226,7 +226,7 @@ impl Jwt {
         validation.leeway = 0;
         validation.required_spec_claims.clear();
         validation.validate_aud = false;
-        let claims = jwt::decode::<Value>(token, &self.verify, &validation).ok()?;
+        let claims = jsonwebtoken::decode::<Value>(token, &self.verify, &validation).ok()?.claims;
         Some(Holder {
             user: claims["username"].as_str()?.to_owned(),
             revision: claims["revision"]
@@ -265,6 +265,34 @@ mod tests {
         tokens.forget_user("bob");
         assert_eq!(tokens.holder(&token, 9), None);
         assert_eq!(tokens.holder("made.up", 9), None);
+    }
+
+    #[test]
+    fn every_family_of_methods_signs_with_a_key_from_openssl() {
+        if !prerequisites::program("openssl") {
+            return;
+        }
+        for (method, generate) in [
+            ("HS256", "rand -hex 32"),
+            ("RS256", "genrsa -traditional 2048"),
+            ("PS512", "genrsa 2048"),
+            ("ES384", "ecparam -name secp384r1 -genkey"),
+            ("EdDSA", "genpkey -algorithm ed25519"),
+        ] {
+            let key = tempfile::NamedTempFile::new().unwrap();
+            let output = std::process::Command::new("openssl").args(generate.split(' ')).output().unwrap();
+            std::fs::write(&key, output.stdout).unwrap();
+
+            let spec = format!("jwt,sign-method={method},priv-key={}", key.path().display());
+            let tokens = Tokens::new(&spec, Duration::ZERO).expect(method);
+
+            let token = tokens.assign("alice", 4, 0).unwrap();
+            assert_eq!(
+                tokens.holder(&token, 9),
+                Some(Holder { user: "alice".into(), revision: 4 }),
+                "{method}"
+            );
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The IDs of members and clusters, derived as in etcd.
 
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use storage::Error;
 
 use crate::Engine;

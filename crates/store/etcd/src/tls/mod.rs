@@ -88,8 +88,9 @@ fn provider(names: &[String]) -> Result<CryptoProvider> {
 
 /// The configuration for answering other members.
 pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
-    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(tls_provider::new()))
-        .with_safe_default_protocol_versions()?;
+    let builder =
+        rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+            .with_safe_default_protocol_versions()?;
     let builder = match &tls.client_ca {
         Some(path) => builder.with_client_cert_verifier(PeerTrust::open(path)?),
         None => builder.with_no_client_auth(),
@@ -104,7 +105,7 @@ pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
 /// The configuration for calling other members, whose certificates `ca` must have signed; without `ca`, any certificate
 /// is accepted.
 pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<rustls::ClientConfig> {
-    let provider = Arc::new(tls_provider::new());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let builder = match ca {

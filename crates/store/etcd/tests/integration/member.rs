@@ -44,7 +44,6 @@ fn config(data_dir: &Path, more: &[&str]) -> Config {
 }
 
 async fn start(data_dir: &Path, more: &[&str]) -> Running {
-    tls_provider::install();
     let prepared = server::prepare(config(data_dir, more)).await.unwrap();
     let (address, shutdown) = (prepared.addresses()[0], CancellationToken::new());
     let task = tokio::spawn(prepared.run(shutdown.clone()));
@@ -335,9 +334,7 @@ async fn certificates_are_required_and_reloaded() {
         roots.add(rustls::pki_types::CertificateDer::from_pem_file(file("ca")).unwrap()).unwrap();
         let chain = vec![rustls::pki_types::CertificateDer::from_pem_file(file("root.crt")).unwrap()];
         let key = rustls::pki_types::PrivateKeyDer::from_pem_file(file("root.key")).unwrap();
-        let config = rustls::ClientConfig::builder_with_provider(tls_provider::new().into())
-            .with_safe_default_protocol_versions()
-            .unwrap()
+        let config = rustls::ClientConfig::builder()
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)
             .unwrap();

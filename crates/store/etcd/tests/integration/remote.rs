@@ -252,7 +252,6 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
     if !prerequisites::program("etcd") {
         return;
     }
-    tls_provider::install();
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let ca = Certificate::ca("ca");

@@ -97,7 +97,6 @@ struct Lab {
 
 impl Lab {
     async fn start(server_count: usize) -> Lab {
-        tls_provider::install();
         let directory = tempfile::tempdir().unwrap();
         let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());
         let engine =

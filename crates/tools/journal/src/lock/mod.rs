@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
 use anyhow::{Context, Result, ensure};
+use aws_lc_rs::hmac;
 use k8s_openapi::api::coordination::v1::Lease;
-use ring::hmac;
 
 use self::holders::{CHANGES, Holder, SILENCE_MAX};
 pub use self::holders::{is_locked, is_running, scopes_of_others};

@@ -6,10 +6,10 @@
 //! once the rebinding is complete. Nobody can create an object with that UID again.
 
 use anyhow::{Context, Result, ensure};
+use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use journal::{Journal, Signed};
 use k8s_openapi::api::core::v1::ConfigMap;
-use ring::hmac;
 use serde_json::json;
 
 use crate::connection::Connection;

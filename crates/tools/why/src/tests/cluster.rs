@@ -131,7 +131,6 @@ pub async fn send(client: &kube::Client, method: Method, path: &str, body: &Valu
 impl Cluster {
     /// With the node `a`, and a user `alice` without any role.
     pub async fn start() -> Cluster {
-        tls_provider::install();
         let data = tempfile::tempdir().unwrap();
         let disk = Arc::new(Directory::open(data.path()).unwrap());
         let engine = Engine::open(disk, etcd::Options { sync: false, ..etcd::Options::default() }).unwrap();

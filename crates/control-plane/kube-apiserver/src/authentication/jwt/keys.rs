@@ -2,8 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jwt::{Algorithm, DecodingKey};
-use p521::ecdsa::signature::Verifier as _;
+use jwt::VerifyingKey;
 use serde::Deserialize;
 
 use crate::authentication::token_error::TokenError;
@@ -20,90 +19,10 @@ struct Set {
     keys: Vec<serde_json::Value>,
 }
 
-#[derive(Deserialize)]
-#[serde(default)]
-struct Parts {
-    kty: String,
-    kid: String,
-    crv: String,
-    n: String,
-    e: String,
-    x: String,
-    y: String,
-}
-
-impl Default for Parts {
-    fn default() -> Parts {
-        let none = String::new;
-        Parts { kty: none(), kid: none(), crv: none(), n: none(), e: none(), x: none(), y: none() }
-    }
-}
-
-enum Public {
-    Rsa(DecodingKey),
-    P256(DecodingKey),
-    P384(DecodingKey),
-    P521(Box<p521::ecdsa::VerifyingKey>),
-}
-
-/// A public key.
-pub struct Key {
-    pub id: String,
-    public: Public,
-}
-
-impl Key {
-    /// `None` for key types that no supported algorithm uses.
-    fn parse(value: serde_json::Value) -> Option<Key> {
-        let parts: Parts = serde_json::from_value(value).ok()?;
-        let elliptic = || DecodingKey::from_ec_components(&parts.x, &parts.y).ok();
-        let public = match (parts.kty.as_str(), parts.crv.as_str()) {
-            ("RSA", _) => Public::Rsa(DecodingKey::from_rsa_components(&parts.n, &parts.e).ok()?),
-            ("EC", "P-256") => Public::P256(elliptic()?),
-            ("EC", "P-384") => Public::P384(elliptic()?),
-            ("EC", "P-521") => Public::P521(Box::new(p521_key(&parts)?)),
-            _ => return None,
-        };
-        Some(Key { id: parts.kid, public })
-    }
-
-    /// Whether this key verifies the signature of `message` under the algorithm.
-    pub fn verifies(&self, algorithm: &str, message: &str, signature: &str) -> bool {
-        let (key, algorithm) = match (&self.public, algorithm) {
-            (Public::Rsa(key), "RS256") => (key, Algorithm::RS256),
-            (Public::Rsa(key), "RS384") => (key, Algorithm::RS384),
-            (Public::Rsa(key), "RS512") => (key, Algorithm::RS512),
-            (Public::Rsa(key), "PS256") => (key, Algorithm::PS256),
-            (Public::Rsa(key), "PS384") => (key, Algorithm::PS384),
-            (Public::Rsa(key), "PS512") => (key, Algorithm::PS512),
-            (Public::P256(key), "ES256") => (key, Algorithm::ES256),
-            (Public::P384(key), "ES384") => (key, Algorithm::ES384),
-            (Public::P521(key), "ES512") => {
-                let signature = URL_SAFE_NO_PAD.decode(signature).ok();
-                let signature = signature.and_then(|s| p521::ecdsa::Signature::from_slice(&s).ok());
-                return signature.is_some_and(|s| key.verify(message.as_bytes(), &s).is_ok());
-            }
-            _ => return false,
-        };
-        jwt::has_signed(key, algorithm, message, signature)
-    }
-}
-
-fn p521_key(parts: &Parts) -> Option<p521::ecdsa::VerifyingKey> {
-    const FIELD_BYTES: usize = 66;
-    let coordinate = |text: &str| {
-        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let missing = FIELD_BYTES.checked_sub(bytes.len())?;
-        Some([vec![0; missing], bytes].concat())
-    };
-    let point = [vec![4], coordinate(&parts.x)?, coordinate(&parts.y)?].concat();
-    p521::ecdsa::VerifyingKey::from_sec1_bytes(&point).ok()
-}
-
 /// Parses a JWK set, skipping unsupported keys.
-pub fn parse_set(json: &[u8]) -> Result<Vec<Key>, serde_json::Error> {
+pub fn parse_set(json: &[u8]) -> Result<Vec<VerifyingKey>, serde_json::Error> {
     let set: Set = serde_json::from_slice(json)?;
-    Ok(set.keys.into_iter().take(KEYS_MAX).filter_map(Key::parse).collect())
+    Ok(set.keys.into_iter().take(KEYS_MAX).filter_map(VerifyingKey::from_jwk).collect())
 }
 
 #[derive(Deserialize)]
@@ -120,7 +39,7 @@ pub struct Token<'a> {
     pub key_id: String,
     /// The signing input.
     message: &'a str,
-    signature: &'a str,
+    signature: Vec<u8>,
     pub payload: Vec<u8>,
 }
 
@@ -137,7 +56,7 @@ impl<'a> Token<'a> {
         };
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|e| malformed(&e));
         let parsed: Header = serde_json::from_slice(&decode(header)?).map_err(|e| malformed(&e))?;
-        decode(signature)?;
+        let signature = decode(signature)?;
         Ok(Token {
             algorithm: parsed.alg,
             key_id: parsed.kid,
@@ -148,9 +67,11 @@ impl<'a> Token<'a> {
     }
 
     /// Whether one of the keys signed the token; if it has a key ID, only that key counts.
-    pub fn is_signed_by(&self, keys: &[Key]) -> bool {
-        let named = |key: &&Key| self.key_id.is_empty() || key.id == self.key_id;
-        keys.iter().filter(named).any(|key| key.verifies(&self.algorithm, self.message, self.signature))
+    pub fn is_signed_by(&self, keys: &[VerifyingKey]) -> bool {
+        let named = |key: &&VerifyingKey| self.key_id.is_empty() || key.id == self.key_id;
+        keys.iter()
+            .filter(named)
+            .any(|key| key.verifies(&self.algorithm, self.message.as_bytes(), &self.signature))
     }
 }
 
@@ -181,7 +102,10 @@ mod tests {
                 "{algorithm}"
             );
             for wrong in ALGORITHMS.iter().filter(|a| **a != algorithm) {
-                assert!(!keys[0].verifies(wrong, token.message, token.signature), "{wrong} for {algorithm}");
+                assert!(
+                    !keys[0].verifies(wrong, token.message.as_bytes(), &token.signature),
+                    "{wrong} for {algorithm}"
+                );
             }
             let changed = text.replacen('.', ".e", 1);
             assert!(!Token::parse(&changed).is_ok_and(|t| t.is_signed_by(&keys)));

@@ -10,7 +10,7 @@ use http::{HeaderMap, Uri, header};
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use super::keys::{self, Key, Token};
+use super::keys::{self, Token};
 use super::metrics::Metrics;
 use crate::authentication::configuration;
 use crate::authentication::token_error::TokenError;
@@ -112,7 +112,7 @@ impl Reach {
 /// The cached keys and their expiry.
 #[derive(Default)]
 struct Kept {
-    keys: Vec<Key>,
+    keys: Vec<jwt::VerifyingKey>,
     fresh_until: Option<Timestamp>,
     generation: u64,
 }
@@ -168,7 +168,10 @@ impl RemoteKeys {
         }
     }
 
-    async fn fetch(&self, clock: &Clock) -> Result<(Vec<Key>, Option<Timestamp>, String), ProviderError> {
+    async fn fetch(
+        &self,
+        clock: &Clock,
+    ) -> Result<(Vec<jwt::VerifyingKey>, Option<Timestamp>, String), ProviderError> {
         let answer = self.service.get(&self.target, None).await;
         let answer = answer.map_err(ProviderError::KeysRequest)?;
         let keys = keys::parse_set(&answer.body).map_err(|error| ProviderError::MalformedKeys {

@@ -1,18 +1,17 @@
 //! Signers of tokens, for tests.
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{self, KeyPair as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::rand::SystemRandom;
-use ring::signature::{self, KeyPair as _};
 use serde_json::{Value, json};
 
 /// A pregenerated RSA test key, because generation is slow.
 const RSA: &str = include_str!("testing_rsa.pem");
 
 enum Secret {
-    Rsa(ring::signature::RsaKeyPair),
-    Ecdsa(ring::signature::EcdsaKeyPair),
-    P521(Box<p521::ecdsa::SigningKey>),
+    Rsa(signature::RsaKeyPair),
+    Ecdsa(signature::EcdsaKeyPair),
 }
 
 pub struct Signer {
@@ -26,9 +25,7 @@ fn encode(bytes: &[u8]) -> String {
 }
 
 fn elliptic(algorithm: &'static signature::EcdsaSigningAlgorithm) -> Secret {
-    let random = SystemRandom::new();
-    let document = signature::EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
-    Secret::Ecdsa(signature::EcdsaKeyPair::from_pkcs8(algorithm, document.as_ref(), &random).unwrap())
+    Secret::Ecdsa(signature::EcdsaKeyPair::generate(algorithm).unwrap())
 }
 
 impl Signer {
@@ -36,11 +33,7 @@ impl Signer {
         let secret = match algorithm {
             "ES256" => elliptic(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
             "ES384" => elliptic(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
-            "ES512" => {
-                let mut bytes = [0u8; 66];
-                rand::Rng::fill_bytes(&mut rand::rng(), &mut bytes[2..]);
-                Secret::P521(Box::new(p521::ecdsa::SigningKey::from_slice(&bytes).unwrap()))
-            }
+            "ES512" => elliptic(&signature::ECDSA_P521_SHA512_FIXED_SIGNING),
             _ => {
                 let pem = x509_parser::pem::Pem::iter_from_buffer(RSA.as_bytes()).next().unwrap().unwrap();
                 Secret::Rsa(signature::RsaKeyPair::from_pkcs8(&pem.contents).unwrap())
@@ -57,11 +50,6 @@ impl Signer {
         let random = SystemRandom::new();
         let signature = match &self.secret {
             Secret::Ecdsa(key) => key.sign(&random, message.as_bytes()).unwrap().as_ref().to_vec(),
-            Secret::P521(key) => {
-                use p521::ecdsa::signature::Signer as _;
-                let signature: p521::ecdsa::Signature = key.sign(message.as_bytes());
-                signature.to_bytes().to_vec()
-            }
             Secret::Rsa(key) => {
                 let padding: &dyn signature::RsaEncoding = match self.algorithm {
                     "RS256" => &signature::RSA_PKCS1_SHA256,
@@ -71,7 +59,7 @@ impl Signer {
                     "PS384" => &signature::RSA_PSS_SHA384,
                     _ => &signature::RSA_PSS_SHA512,
                 };
-                let mut out = vec![0; key.public().modulus_len()];
+                let mut out = vec![0; key.public_modulus_len()];
                 key.sign(padding, &random, message.as_bytes(), &mut out).unwrap();
                 out
             }
@@ -84,7 +72,7 @@ impl Signer {
         let mut set = |name: &str, bytes: &[u8]| jwk[name] = json!(encode(bytes));
         let (kind, curve) = match &self.secret {
             Secret::Rsa(key) => {
-                let components = ring::rsa::PublicKeyComponents::<Vec<u8>>::from(key.public());
+                let components = aws_lc_rs::rsa::PublicKeyComponents::<Vec<u8>>::from(key.public_key());
                 set("n", &components.n);
                 set("e", &components.e);
                 ("RSA", None)
@@ -94,13 +82,7 @@ impl Signer {
                 let (x, y) = point.split_at(point.len() / 2);
                 set("x", x);
                 set("y", y);
-                ("EC", Some(if x.len() == 32 { "P-256" } else { "P-384" }))
-            }
-            Secret::P521(key) => {
-                let point = p521::ecdsa::VerifyingKey::from(&**key).to_sec1_point(false);
-                set("x", point.x().unwrap());
-                set("y", point.y().unwrap());
-                ("EC", Some("P-521"))
+                ("EC", Some(self.algorithm.replace("ES512", "P-521").replace("ES", "P-")))
             }
         };
         jwk["kty"] = json!(kind);

@@ -181,7 +181,7 @@ async fn try_place(
         bail!("the order is {:?}", ready?);
     }
 
-    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let key = rcgen::KeyPair::generate()?;
     let mut params = rcgen::CertificateParams::new(hosts)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     let request = params.serialize_request(&key)?;

@@ -107,7 +107,7 @@ impl Root {
 impl Authority {
     /// A CA with a new key, which devices trust for the reserved domains and the `listed` ones.
     pub fn new(listed: &BTreeSet<String>, now: i64) -> Result<Authority> {
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let key = KeyPair::generate()?;
         let wide = Root::new(&key, with_reserved(listed), now)?;
         let narrow = if listed.is_empty() { wide.clone() } else { Root::new(&key, listed.clone(), now)? };
         Ok(Authority { key, narrow, wide: Some(wide) })
@@ -182,7 +182,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
 
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let key = KeyPair::generate()?;
         let issuer = Issuer::from_ca_cert_pem(&self.narrow.pem, &self.key)?;
         Ok((params.signed_by(&key, &issuer)?.pem(), key.serialize_pem()))
     }

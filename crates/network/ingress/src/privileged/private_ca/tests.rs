@@ -58,7 +58,7 @@ fn is_accepted(root: &str, signer: &Authority, host: &str) -> bool {
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(der(root)).unwrap();
-    let provider = Arc::new(tls_provider::new());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
 
     let (chain, _) = signer.sign(&[host.to_owned()], NOW).unwrap();

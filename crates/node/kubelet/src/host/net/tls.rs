@@ -3,13 +3,11 @@
 
 use std::sync::{Arc, LazyLock};
 
+use aws_lc_rs::agreement::{self, ECDH_P521, PrivateKey, PublicKey, UnparsedPublicKey};
 use http::Request;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use p521::elliptic_curve::Generate as _;
-use p521::elliptic_curve::point::AffineCoordinates as _;
-use p521::elliptic_curve::sec1::ToSec1Point as _;
 use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, InvalidMessage, NamedGroup, PeerMisbehaved, RootCertStore};
@@ -20,7 +18,7 @@ use tokio_rustls::client::TlsStream;
 use super::{BODY_BYTES_MAX, Error, HEAD_BYTES_MAX, Response, http1};
 
 static CONFIG: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::new(|| {
-    let mut provider = tls_provider::new();
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups.push(&P521);
 
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
@@ -71,15 +69,16 @@ async fn exchange_http2(stream: TlsStream<TcpStream>, mut request: Request<()>) 
     Ok(Response { status: head.status.as_u16(), location, body })
 }
 
-/// Key exchange on the curve P-521, which ring lacks. In TLS 1.2, a server also uses a certificate with such a key only
+/// Key exchange on the curve P-521, which rustls lacks. In TLS 1.2, a server also uses a certificate with such a key only
 /// if the client offers the curve.
 #[derive(Debug)]
 struct P521;
 
 impl SupportedKxGroup for P521 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
-        let secret = p521::SecretKey::try_generate().map_err(|_| rustls::Error::FailedToGetRandomBytes)?;
-        let public = secret.public_key().to_sec1_point(false);
+        let secret = PrivateKey::generate(&ECDH_P521).map_err(|_| rustls::Error::FailedToGetRandomBytes)?;
+        let public =
+            secret.compute_public_key().map_err(|error| rustls::Error::General(error.to_string()))?;
         Ok(Box::new(P521Exchange { secret, public }))
     }
 
@@ -89,20 +88,20 @@ impl SupportedKxGroup for P521 {
 }
 
 struct P521Exchange {
-    secret: p521::SecretKey,
-    public: p521::Sec1Point,
+    secret: PrivateKey,
+    public: PublicKey,
 }
 
 impl ActiveKeyExchange for P521Exchange {
     fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, rustls::Error> {
         // This refuses points that are not on the curve, and the point at infinity.
-        let peer = p521::PublicKey::from_sec1_bytes(peer).map_err(|_| PeerMisbehaved::InvalidKeyShare)?;
-        let shared = (peer.to_projective() * *self.secret.to_nonzero_scalar()).to_affine();
-        Ok(SharedSecret::from(&shared.x()[..]))
+        let peer = UnparsedPublicKey::new(&ECDH_P521, peer);
+        let refusal = rustls::Error::from(PeerMisbehaved::InvalidKeyShare);
+        agreement::agree(&self.secret, peer, refusal, |shared| Ok(SharedSecret::from(shared)))
     }
 
     fn pub_key(&self) -> &[u8] {
-        self.public.as_bytes()
+        self.public.as_ref()
     }
 
     fn group(&self) -> NamedGroup {

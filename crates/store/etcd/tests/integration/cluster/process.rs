@@ -71,7 +71,6 @@ fn initial(names: &[&str], peers: &[String]) -> String {
 
 async fn begin(directory: &Path, name: &str, urls: (&str, &str), more: &[&str]) -> anyhow::Result<Running> {
     use clap::Parser;
-    tls_provider::install();
     let (client, peer) = urls;
     let data_dir = directory.join(name);
     let mut arguments =

@@ -42,7 +42,6 @@ pub async fn start(data_dir: &Path, more: &[&str]) -> Running {
 }
 
 pub async fn serve(flags: &Flags) -> Running {
-    tls_provider::install();
     let (config, peering) = flags.member().unwrap();
     let prepared = server::prepare_member(config, peering).await.unwrap();
     let (address, shutdown) = (prepared.addresses()[0], CancellationToken::new());
