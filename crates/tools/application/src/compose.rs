@@ -21,8 +21,6 @@ pub const LAST_COMMAND: &str = "compose.isopod.io/last-command";
 /// `isopod undo` leaves the annotation as it is. So the next `up` sees that the tag has not moved, and keeps the older
 /// image that the undo has set.
 pub const TAGGED_IMAGE: &str = "compose.isopod.io/tagged-image";
-/// The annotation of a workload that names the workloads on which it depends, separated by commas.
-pub const DEPENDS_ON: &str = "compose.isopod.io/depends-on";
 /// The annotation of a stopped workload that has the number of replicas to start again.
 pub const STOPPED: &str = "compose.isopod.io/stopped";
 /// The annotation of a workload that names the image with which its [`REVISION`] was computed, after `isopod update`

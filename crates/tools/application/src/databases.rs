@@ -3,21 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::{ApiError, JsonApi};
-use k8s_openapi::api::core::v1::{Service, Volume};
+use k8s_openapi::api::core::v1::Service;
 use pod_options::{NETWORKS, Networks};
 use serde_json::json;
 
-use crate::compose::DEPENDS_ON;
-use crate::data::is_machine_interface;
 use crate::dependencies::{Settings, hosts_of, leads_to, settings_among};
 use crate::listing::Listing;
 use crate::model::Application;
 use crate::object_ref::{ObjectRef, annotation};
-use crate::references::configuration_of;
-use crate::workload::Workload;
 
 /// The usual ports of databases. A server on such a port is a database even if it is published.
-const DATABASE_PORTS: [i32; 14] =
+pub(crate) const DATABASE_PORTS: [i32; 14] =
     [1433, 1521, 3306, 5432, 5433, 5984, 6379, 6432, 7687, 8086, 9042, 9200, 26257, 27017];
 
 /// The facts outside of workloads that show which applications use each other.
@@ -79,26 +75,6 @@ impl Wiring {
             && own.any(|(network, _)| theirs.get(network).is_some_and(|names| names.contains(host)))
     }
 
-    /// Whether the application's `workload` is known to use no database, within its application or outside.
-    fn uses_no_database(&self, listing: &Listing, application: &Application, workload: &Workload) -> bool {
-        let configuration = configuration_of(workload);
-        if !configuration.iter().all(|part| self.settings.contains_key(part)) {
-            return false;
-        }
-
-        let ObjectRef { namespace, name, .. } = &workload.object;
-        let alone = Application {
-            namespace: namespace.clone(),
-            workloads: vec![workload.clone()],
-            parts: configuration.into_iter().chain([ObjectRef::new("Service", namespace, name)]).collect(),
-            ..Application::default()
-        };
-        let awaited = annotation(&workload.metadata, DEPENDS_ON).unwrap_or_default().split(',');
-
-        !listing.applications.iter().any(|server| self.uses_database(&alone, server))
-            && awaited.filter(|name| !name.is_empty()).all(|name| is_no_database(application, name))
-    }
-
     /// The applications in `listing` that one of the `clients` uses as a database, other than the `clients`.
     fn servers<'a>(&self, listing: &'a Listing, clients: &[&Application]) -> Vec<&'a Application> {
         let others = listing
@@ -126,51 +102,6 @@ pub async fn used_by<'a>(
     }
 
     Ok(known.split_off(clients.len()).into_iter().filter(|server| server.writes_data()).collect())
-}
-
-/// Returns the names of the application's workloads that reach no data, such as a proxy. They write to no volume, and
-/// use no database. Where that is in doubt, a workload has data.
-pub async fn workloads_without_data(
-    api: &JsonApi,
-    listing: &Listing,
-    application: &Application,
-) -> Result<BTreeSet<String>, ApiError> {
-    let mut wiring = Wiring::default();
-    wiring.read(api, &[application]).await?;
-
-    let without_data = application.workloads.iter().filter(|workload| {
-        !writes_files(workload) && wiring.uses_no_database(listing, application, workload)
-    });
-    Ok(without_data.map(|workload| workload.object.name.clone()).collect())
-}
-
-/// Whether a container of the workload can write files that outlast its pod.
-fn writes_files(workload: &Workload) -> bool {
-    let Some(spec) = &workload.template.spec else { return true };
-    let holds_no_data = |volume: &Volume| {
-        volume.empty_dir.is_some()
-            || volume.config_map.is_some()
-            || volume.secret.is_some()
-            || volume.projected.is_some()
-            || volume.downward_api.is_some()
-            || volume.host_path.as_ref().is_some_and(|host| is_machine_interface(&host.path))
-    };
-
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
-    mounts.filter(|mount| mount.read_only != Some(true)).any(|mount| {
-        !spec.volumes.iter().flatten().any(|volume| volume.name == mount.name && holds_no_data(volume))
-    })
-}
-
-/// Whether the workload with this name has known ports, none of which is a database's.
-fn is_no_database(application: &Application, name: &str) -> bool {
-    let addresses = application.addresses.iter().chain(&application.inner_addresses);
-    let mut ports = addresses
-        .filter(|address| address.workload.as_ref().is_some_and(|workload| workload.name == name))
-        .filter_map(|address| address.target_port)
-        .peekable();
-    ports.peek().is_some() && ports.all(|port| !DATABASE_PORTS.contains(&port))
 }
 
 /// Whether the `service` of `server` counts as a database's: it has a database's port, or only pods can reach its
@@ -233,38 +164,6 @@ mod tests {
             let listing = listing(host, port);
             let servers = Wiring::default().servers(&listing, &[listing.find("web").unwrap()]);
             assert_eq!(servers.len(), expected, "{case}");
-        }
-    }
-
-    #[test]
-    fn a_workload_has_no_data_only_if_nothing_leads_it_to_any() {
-        let mount =
-            |is_read_only: bool| json!([{"name": "files", "mountPath": "/files", "readOnly": is_read_only}]);
-        for (case, container, awaited, port, expected) in [
-            ("a proxy before a site", json!({"volumeMounts": mount(true)}), "server", 8000, true),
-            ("a volume", json!({"volumeMounts": mount(false)}), "", 8000, false),
-            ("waits for a database", json!({}), "server", 5432, false),
-            ("waits for an unknown server", json!({}), "other", 8000, false),
-            ("names a database", json!({"args": ["--host=server"]}), "", 5432, false),
-            ("beside a database", json!({"args": ["--name=proxy"]}), "", 5432, true),
-            ("an unread Secret", json!({"envFrom": [{"secretRef": {"name": "env"}}]}), "", 5432, false),
-        ] {
-            let mut objects = [
-                application("home", "proxy", "", json!({"port": 80})),
-                application("home", "server", "", json!({"port": port})),
-            ];
-            objects[0][0]["metadata"]["annotations"] = json!({DEPENDS_ON: awaited});
-            objects[0][0]["spec"]["template"]["spec"] = json!({"containers": [container], "volumes": [{"name": "files", "hostPath": {"path": "/srv"}}]});
-            for object in objects.as_flattened_mut() {
-                object["metadata"]["labels"] = json!({"compose.isopod.io/project": "home"});
-            }
-
-            let listing = derive(&Objects::from_values(objects.as_flattened()));
-            let project = listing.find("home").unwrap();
-            let proxy = project.workloads.iter().find(|own| own.object.name == "proxy").unwrap();
-            let has_none =
-                !writes_files(proxy) && Wiring::default().uses_no_database(&listing, project, proxy);
-            assert_eq!(has_none, expected, "{case}");
         }
     }
 

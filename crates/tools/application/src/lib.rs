@@ -55,6 +55,7 @@ mod tests;
 pub mod vantage;
 pub mod verdict;
 pub mod versions;
+pub mod without_data;
 mod workload;
 
 use client::JsonApi;

@@ -3,12 +3,13 @@
 use sha2::{Digest, Sha256};
 
 pub use application::compose::{
-    DEPENDS_ON, LAST_COMMAND, ONE_OFF, REVISION, REVISION_IMAGE, SETTINGS, SITE, STOPPED, TAGGED_IMAGE,
-    VOLUME_NAME,
+    LAST_COMMAND, ONE_OFF, REVISION, REVISION_IMAGE, SETTINGS, SITE, STOPPED, TAGGED_IMAGE, VOLUME_NAME,
 };
 pub use pod_options::{GROUP_LABEL as PROJECT_LABEL, MEMBER_LABEL as SERVICE_LABEL};
 
 pub const NETWORK_LABEL_PREFIX: &str = "network.compose.isopod.io/";
+/// On a workload: the workloads that it depends on, separated by commas.
+pub const DEPENDS_ON: &str = "compose.isopod.io/depends-on";
 /// On a workload: its service's `depends_on` as JSON, for commands that run without the file.
 pub const CONDITIONS: &str = "compose.isopod.io/conditions";
 /// On the namespace, before the name of a Service: the address that it had at its last `down`.

@@ -328,17 +328,16 @@ async fn read_holdings(api: &JsonApi, application: &Application) -> Result<Holdi
     // The caller may know no more of a Compose project than its name.
     let live = listing.applications.iter().find(|live| live.scope() == application.scope());
     let mut owners: Vec<&Application> = live.into_iter().chain([application]).collect();
-    owners.extend(databases::used_by(api, &listing, &owners).await?);
+    let databases = databases::used_by(api, &listing, &owners).await?;
+    owners.extend(&databases);
 
     let mut data: Vec<Data> =
         owners.iter().flat_map(|owner| &owner.data).filter(|data| data.is_written()).cloned().collect();
     data.order_by(|one, other| one.storage.cmp(&other.storage));
     data.dedup_by(|one, other| one.storage == other.storage);
 
-    let workloads_without_data = match live {
-        Some(live) => databases::workloads_without_data(api, &listing, live).await?,
-        None => BTreeSet::new(),
-    };
+    let workloads_without_data =
+        live.map(|live| application::without_data::workloads(live, &databases)).unwrap_or_default();
     Ok(Holdings { data, workloads_without_data })
 }
 
