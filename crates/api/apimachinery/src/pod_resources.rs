@@ -81,41 +81,54 @@ pub fn of_containers(spec: &Value, field: &str) -> Amounts {
     containers_in_use(spec, &Value::Null, field)
 }
 
-/// During a resize, the largest of the `desired` amounts and those that the status says are held. An infeasible resize
-/// does not count.
-pub fn during_resize<T: Default>(desired: T, held: [&T; 2], infeasible: bool, raise: fn(&mut T, &T)) -> T {
-    let mut own = if infeasible { T::default() } else { desired };
-    held.into_iter().for_each(|amounts| raise(&mut own, amounts));
-    own
+/// The states of a container's resources during a resize. A pod counts with the largest of its totals in these states,
+/// and not of its single containers: what one container gives up, another may take.
+#[derive(Clone, Copy, Debug)]
+pub enum Stage {
+    Desired,
+    /// What the kubelet has admitted.
+    Allocated,
+    /// What the container runtime has applied.
+    Actual,
+}
+
+impl Stage {
+    /// A container's amounts in this stage. One that its status does not report is the same as the stage before it.
+    /// The caller gives no `desired` amounts for an infeasible resize.
+    pub fn choose<T>(self, desired: Option<T>, allocated: Option<T>, actual: Option<T>) -> Option<T> {
+        match self {
+            Stage::Desired => desired,
+            Stage::Allocated => allocated.or(desired),
+            Stage::Actual => actual.or(allocated).or(desired),
+        }
+    }
 }
 
 fn containers_in_use(spec: &Value, status: &Value, field: &str) -> Amounts {
     let is_infeasible =
         items(status, "conditions").any(|c| c["type"] == "PodResizePending" && c["reason"] == "Infeasible");
-    let desired = |container: &Value| amounts(&container["resources"][field]);
     let statuses = items(status, "containerStatuses").chain(items(status, "initContainerStatuses"));
-    let reported: BTreeMap<_, _> =
-        statuses.filter(|s| s["resources"].is_object()).map(|s| (s["name"].as_str(), s)).collect();
-    let total = |of_resizable: &dyn Fn(&Value) -> Amounts| {
-        let init_containers = items(spec, "initContainers").map(|c| {
-            if c["restartPolicy"] == "Always" { (of_resizable(c), true) } else { (desired(c), false) }
-        });
-        peak(items(spec, "containers").map(of_resizable), init_containers, add, raise)
-    };
-    if reported.is_empty() {
-        return total(&desired);
-    }
+    let reported: BTreeMap<_, _> = statuses.map(|status| (status["name"].as_str(), status)).collect();
 
-    // Totals are compared, and not single containers: what one container gives up, another may take.
-    let held = |is_allocation: bool| {
-        total(&|container: &Value| match reported.get(&container["name"].as_str()) {
-            Some(status) if is_allocation => amounts(&status["allocatedResources"]),
-            Some(status) => amounts(&status["resources"][field]),
-            None => desired(container),
-        })
+    let total_in = |stage: Stage| {
+        let of_container = |container: &Value| {
+            let status = reported.get(&container["name"].as_str()).copied().unwrap_or(&Value::Null);
+            let desired = (!is_infeasible).then(|| &container["resources"][field]);
+            let allocated = status.get("allocatedResources").filter(|_| field == "requests");
+            let list = stage.choose(desired, allocated, status["resources"].get(field));
+            list.map(amounts).unwrap_or_default()
+        };
+        let init_containers =
+            items(spec, "initContainers").map(|c| (of_container(c), c["restartPolicy"] == "Always"));
+        peak(items(spec, "containers").map(of_container), init_containers, add, raise)
     };
-    let allocated = if field == "requests" { held(true) } else { Amounts::new() };
-    during_resize(total(&desired), [&held(false), &allocated], is_infeasible, raise)
+
+    let mut total = total_in(Stage::Desired);
+    if !reported.is_empty() {
+        raise(&mut total, &total_in(Stage::Allocated));
+        raise(&mut total, &total_in(Stage::Actual));
+    }
+    total
 }
 
 /// [`of_containers`], with pod-level requests or limits in place of the sums.

@@ -3,11 +3,12 @@
 //! how fast pods may be evicted from unready nodes. It does no I/O.
 //!
 //! `tests/rules.rs` has the table tests. The sum of resources over containers and sidecars (`peak`) and the resources
-//! that a container is charged during a resize (`during_resize`) are in `apimachinery::pod_resources`, because quotas
+//! that a container is charged during a resize (`Stage`) are in `apimachinery::pod_resources`, because quotas
 //! and defaults use them too.
 
 #![forbid(unsafe_code)]
 
+mod asks;
 pub mod claims;
 pub mod device_taints;
 pub mod placement;
@@ -16,6 +17,7 @@ pub mod qos;
 pub mod resources;
 pub mod zones;
 
+pub use asks::{Ask, Asks, Reported, ResourceList};
 pub use ports::HostPort;
 pub use qos::QosClass;
-pub use resources::{Ask, Asks, Resources};
+pub use resources::Resources;

@@ -11,7 +11,7 @@ use apimachinery::object::Encoded;
 use apimachinery::pod_resources::CLASS_RESOURCE_PREFIX;
 use apimachinery::selector::LabelSelector;
 use k8s_openapi::api::core::v1::{Affinity, PodResourceClaim, PodResourceClaimStatus, Toleration};
-use pod_rules::{Ask, Asks};
+use pod_rules::{Ask, Asks, Reported, ResourceList};
 pub use pod_rules::{HostPort, Resources};
 use serde::Deserialize;
 
@@ -216,7 +216,7 @@ impl Pod {
         let (requests, pod_level_nonzero) =
             (asks.total(), asks.pod_level_total_with_stand_ins().map(Box::new));
         // Upstream's NodeResourcesFit scores an incoming pod by its containers alone.
-        asks.whole.clear();
+        asks.whole = ResourceList::default();
         let nonzero = asks.total_with_stand_ins();
         let labels: BTreeMap<String, String> = raw.metadata.labels;
         let terms = spec.affinity.as_deref().and_then(|a| PodTerms::parse(a, object.namespace(), &labels));
@@ -327,35 +327,32 @@ fn container_asks(spec: &RawSpec) -> Arc<[ContainerAsks]> {
 }
 
 fn asks(spec: &RawSpec, status: &RawStatus) -> Asks {
-    let infeasible =
-        status.conditions.iter().any(|c| c.type_ == "PodResizePending" && c.reason == "Infeasible");
     let statuses = || status.container_statuses.iter().chain(&status.init_container_statuses);
-    let ask = |c: &RawContainer| {
-        let pairs = c.resources.requests.iter().map(|(name, amount)| (name.as_str(), amount.as_str()));
-        let mut ask = Ask::new(pairs, c.is_sidecar());
-        // Only app containers and sidecars can be resized.
-        let status = statuses().find(|s| s.name == c.name).filter(|_| !c.init || ask.sidecar);
-        if let Some((status, actual)) = status.and_then(|s| Some((s, s.resources.as_ref()?))) {
-            let (actual, allocated) =
-                (Resources::from_map(&actual.requests), Resources::from_map(&status.allocated_resources));
-            ask.resized(&actual, &allocated, infeasible);
+    let ask = |container: &RawContainer| {
+        let status = statuses().find(|status| status.name == container.name);
+        let reported = status.map(|status| reported(&status.allocated_resources, status.resources.as_ref()));
+        Ask {
+            desired: ResourceList::from_map(&container.resources.requests),
+            reported: reported.unwrap_or_default(),
+            sidecar: container.is_sidecar(),
         }
-        ask
     };
-    let mut asks = Asks {
+
+    let of_pod = status.resources.as_ref().map(|actual| reported(&status.allocated_resources, Some(actual)));
+    let mut conditions = status.conditions.iter();
+    Asks {
         containers: spec.containers.iter().map(ask).collect(),
         init_containers: spec.init_containers.iter().map(ask).collect(),
-        whole: spec.resources.as_ref().map(|r| r.requests.clone()).unwrap_or_default(),
+        whole: spec.resources.as_ref().map(|own| ResourceList::from_map(&own.requests)).unwrap_or_default(),
+        reported: of_pod.unwrap_or_default(),
+        is_infeasible: conditions.any(|c| c.type_ == "PodResizePending" && c.reason == "Infeasible"),
         overhead: Resources::from_map(&spec.overhead),
-    };
-    if let Some(actual) = status.resources.as_ref().filter(|_| !asks.whole.is_empty()) {
-        asks.resized(
-            &Resources::from_map(&actual.requests),
-            &Resources::from_map(&status.allocated_resources),
-            infeasible,
-        );
     }
-    asks
+}
+
+fn reported(allocated: &BTreeMap<String, String>, actual: Option<&RawResources>) -> Reported {
+    let list = |map: &BTreeMap<String, String>| (!map.is_empty()).then(|| ResourceList::from_map(map));
+    Reported { allocated: list(allocated), actual: actual.and_then(|actual| list(&actual.requests)) }
 }
 
 #[derive(Deserialize)]

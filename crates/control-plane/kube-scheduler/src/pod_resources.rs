@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use metrics::FamilyWriter;
-use pod_rules::resources::{Asks, Resources};
+use pod_rules::{Asks, Resources};
 
 const REQUEST: &str = "kube_pod_resource_request";
 const LIMIT: &str = "kube_pod_resource_limit";

@@ -1,4 +1,4 @@
-//! Decisions for random clusters, compared with those recorded from upstream's scheduler, v1.36.2.
+//! Decisions for random clusters, compared with those recorded from upstream's scheduler, v1.37.3.
 //!
 //! `decisions.txt` has a line for each seed, from 0. Where nodes are feasible it has a word for each node: its total score (`+` for
 //! the only feasible one, which upstream does not score), the plugin that rejected it, or `-` if no filter ran on it. Otherwise it has
@@ -61,13 +61,7 @@ fn load(objects: &[Value]) -> serde_json::Result<(Snapshot, Vec<Budget>)> {
 
 /// A line as `decisions.txt` has them.
 fn decision(case: &Value) -> String {
-    let mut configuration =
-        Configuration::parse(case["configuration"].to_string().as_bytes(), "test").unwrap();
-    // The recording was made without it.
-    let gates = [("StorageCapacityScoring".to_owned(), false)].into();
-    configuration.feature_gates = component::feature_gates::FeatureGates::of_field(&gates);
-    configuration.apply_feature_gates();
-
+    let configuration = Configuration::parse(case["configuration"].to_string().as_bytes(), "test").unwrap();
     let profile = &configuration.profiles[0];
     let (snapshot, budgets) = load(case["objects"].as_array().unwrap()).unwrap();
     let pod = Arc::new(Pod::decode(&encoded(&case["pod"])).unwrap());
@@ -116,14 +110,8 @@ fn feasible_nodes_scores_and_victims_equal_upstreams() {
     assert_eq!(recorded.lines().count() as u64, CASES);
     let mut different = 0;
     for (seed, want) in (0..).zip(recorded.lines()) {
-        let case = clusters::case(seed);
-        let got = decision(&case);
-
-        // The recording is of v1.36, in which an image volume scored higher than a container's image.
-        let mut volumes = case["pod"]["spec"]["volumes"].as_array().into_iter().flatten();
-        let scores_differ = volumes.any(|volume| volume["image"].is_object()) && !want.contains('|');
-        let comparable = |line: &str| line.replace(|c: char| scores_differ && c.is_ascii_digit(), "");
-        if comparable(&got) != comparable(want) {
+        let got = decision(&clusters::case(seed));
+        if got != want {
             println!("seed {seed}\n  upstream: {want}\n  isopod:   {got}");
             different += 1;
         }
