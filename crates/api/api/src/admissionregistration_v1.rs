@@ -713,7 +713,7 @@ fn validate_binding(binding: &Value) -> Errors {
         let actions: Vec<&str> = spec.list("validationActions").iter().filter_map(Value::as_str).collect();
         let path = path.child("validationActions");
         if actions.is_empty() {
-            errors.required(&path, "at least one validation action is required");
+            errors.required(&path, "");
         }
         for (i, action) in actions.iter().enumerate() {
             errors.one_of(&path.index(i), action, &["Audit", "Deny", "Warn"]);

@@ -59,7 +59,7 @@ fn validate(autoscaler: &Value) -> Errors {
     let spec = autoscaler.at("spec");
     let (min, max) = (spec.maybe_int("minReplicas"), spec.int("maxReplicas"));
     if max == 0 {
-        errors.required(&path.child("maxReplicas"), "must be set and greater than 0");
+        errors.required(&path.child("maxReplicas"), "");
     } else if max < 0 {
         errors.invalid(&path.child("maxReplicas"), max, "must be greater than or equal to 1");
     }

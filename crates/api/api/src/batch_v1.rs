@@ -16,7 +16,6 @@ const BASE: Rules = Rules { group: GROUP, ..WITH_STATUS };
 pub static RULES: &[Rules] = &[
     Rules {
         resource: "jobs",
-        revalidates: true,
         template: "spec.template",
         warnings: crate::warnings::of_job,
         first_status: r#"{}"#,

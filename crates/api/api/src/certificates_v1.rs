@@ -281,7 +281,10 @@ fn conditions(errors: &mut Errors, request: &Value) {
         }
     }
     if of_kind(request, "Approved").next().is_some() && of_kind(request, "Denied").next().is_some() {
-        errors.invalid(&list, "Denied", "Approved and Denied conditions are mutually exclusive");
+        let [approved, denied] =
+            ["Approved", "Denied"].map(|kind| format!("conditions[{{\"type\": {kind:?}}}]"));
+        let why = format!("must specify at most one of: `{approved}`, `{denied}`");
+        errors.invalid(&list, format!("{{{approved}, {denied}}}"), why);
     }
 }
 

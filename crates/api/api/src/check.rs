@@ -34,6 +34,8 @@ pub trait Report {
     fn positive_value(&mut self, path: &Path<'_>, value: i64);
     /// Reports a change to an immutable field.
     fn immutable(&mut self, path: &Path<'_>, new: &Value, old: &Value);
+    /// As [`Report::immutable`], but without showing the new value, like upstream's generated validation.
+    fn immutable_unshown(&mut self, path: &Path<'_>, new: &Value, old: &Value);
     /// As [`Report::immutable`] for texts that are never absent, only empty.
     fn immutable_text(&mut self, path: &Path<'_>, new: &Value, old: &Value);
 }
@@ -120,6 +122,12 @@ impl Report for Errors {
     fn immutable(&mut self, path: &Path<'_>, new: &Value, old: &Value) {
         if !crate::equality::same(new, old) {
             self.invalid(path, new.clone(), IMMUTABLE);
+        }
+    }
+
+    fn immutable_unshown(&mut self, path: &Path<'_>, new: &Value, old: &Value) {
+        if !crate::equality::same(new, old) {
+            self.invalid(path, Value::Null, IMMUTABLE);
         }
     }
 

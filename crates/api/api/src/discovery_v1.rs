@@ -119,7 +119,7 @@ fn endpoint(errors: &mut Errors, endpoint: &Value, family: &str, path: &Path<'_>
     let addresses = endpoint.list("addresses");
     let list = path.child("addresses");
     if addresses.is_empty() {
-        errors.required(&list, "must contain at least 1 address");
+        errors.required(&list, "");
     } else if addresses.len() > MAX_ADDRESSES {
         errors.too_many(&list, addresses.len(), MAX_ADDRESSES);
     }
@@ -176,6 +176,6 @@ fn validate_update(new: &Value, old: &Value) -> Errors {
     if !crate::equality::same_at(new, old, "endpoints") {
         errors.extend(endpoints(new));
     }
-    errors.immutable(&Path::new("addressType"), new.at("addressType"), old.at("addressType"));
+    errors.immutable_unshown(&Path::new("addressType"), new.at("addressType"), old.at("addressType"));
     errors
 }

@@ -279,6 +279,13 @@ fn validate_level(level: &Value) -> Errors {
     errors
 }
 
+fn required_one_of(errors: &mut Errors, path: &Path<'_>, value: &str, supported: &[&str]) {
+    match value {
+        "" => errors.required(path, ""),
+        value => errors.one_of(path, value, supported),
+    }
+}
+
 fn validate_level_spec(level: &Value) -> Errors {
     const MAX_QUEUES: i64 = 10_000_000;
     let mut errors = Errors::new();
@@ -288,19 +295,15 @@ fn validate_level_spec(level: &Value) -> Errors {
     if (kind == "Exempt") != (level.text("metadata.name") == "exempt") {
         errors.invalid(&path.child("type"), kind, "must be 'Exempt' if and only if `name` is 'exempt'");
     }
-    errors.one_of(&path.child("type"), kind, &["Exempt", "Limited"]);
+    required_one_of(&mut errors, &path.child("type"), kind, &["Exempt", "Limited"]);
+    for (member, of_kind) in [("limited", "Limited"), ("exempt", "Exempt")] {
+        if spec.has(member) && kind != of_kind && !kind.is_empty() {
+            errors.forbidden(&path.child(member), "");
+        }
+    }
     let limited = spec.at("limited");
-    match kind {
-        "Exempt" if !limited.is_null() => {
-            errors.forbidden(&path.child("limited"), "must be nil if the type is not Limited");
-        }
-        "Limited" if spec.has("exempt") => {
-            errors.forbidden(&path.child("exempt"), "must be nil if the type is Limited");
-        }
-        "Limited" if limited.is_null() => {
-            errors.required(&path.child("limited"), "must not be empty when type is Limited");
-        }
-        _ => {}
+    if kind == "Limited" && limited.is_null() {
+        errors.required(&path.child("limited"), "");
     }
     for member in ["limited", "exempt"] {
         let (config, path) = (spec.at(member), path.child(member));
@@ -327,15 +330,16 @@ fn validate_level_spec(level: &Value) -> Errors {
     }
     let path = path.child("limitResponse");
     let queuing = limited.at("limitResponse.queuing");
-    match limited.text("limitResponse.type") {
-        "Reject" if !queuing.is_null() => errors
-            .forbidden(&path.child("queuing"), "must be nil if limited.limitResponse.type is not Limited"),
-        "Queue" if queuing.is_null() => errors
-            .required(&path.child("queuing"), "must not be empty if limited.limitResponse.type is Limited"),
-        "Reject" | "Queue" => {}
-        other => errors.not_supported(&path.child("type"), other, &["Queue", "Reject"]),
+    let response = limited.text("limitResponse.type");
+    required_one_of(&mut errors, &path.child("type"), response, &["Queue", "Reject"]);
+    match response {
+        "" => {}
+        "Queue" if queuing.is_null() => errors.required(&path.child("queuing"), ""),
+        "Queue" => {}
+        _ if !queuing.is_null() => errors.forbidden(&path.child("queuing"), ""),
+        _ => {}
     }
-    if queuing.is_null() || limited.text("limitResponse.type") != "Queue" {
+    if queuing.is_null() || response != "Queue" {
         return errors;
     }
     let path = path.child("queuing");

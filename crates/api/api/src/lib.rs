@@ -54,7 +54,6 @@ pub mod path;
 #[cfg(test)]
 mod path_tests;
 pub mod policy_v1;
-pub mod previous_wording;
 pub mod rbac_v1;
 pub mod resource_v1;
 pub mod scale;

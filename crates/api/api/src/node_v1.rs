@@ -53,6 +53,6 @@ fn validate(class: &Value) -> Errors {
 
 fn validate_update(new: &Value, old: &Value) -> Errors {
     let mut errors = validate(new);
-    errors.immutable(&Path::new("handler"), new.at("handler"), old.at("handler"));
+    errors.immutable_unshown(&Path::new("handler"), new.at("handler"), old.at("handler"));
     errors
 }

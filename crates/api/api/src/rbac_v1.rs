@@ -57,7 +57,7 @@ fn rules(errors: &mut Errors, role: &Value, namespaced: bool) {
         let list = Path::new("rules");
         let path = list.index(i);
         if rule.list("verbs").is_empty() {
-            errors.required(&path.child("verbs"), "verbs must contain at least one value");
+            errors.required(&path.child("verbs"), "");
         }
         let urls = rule.list("nonResourceURLs");
         if !urls.is_empty() {

@@ -27,7 +27,7 @@ pub static RULES: &[Rules] = &[
         validate_update: fixed_spec,
         prepare_for_status_update: claim_status::prepare,
         validate_status_update: claim_status::validate,
-        defaults: |claim| requests(claim, "spec.devices.requests"),
+        defaults: claim_defaults,
         status_keeps_metadata: true,
         reset_by_status: SPEC_AND_METADATA,
         ..BASE_WITH_STATUS
@@ -104,6 +104,19 @@ pub static RULES: &[Rules] = &[
     },
 ];
 
+fn claim_defaults(claim: &mut Value) {
+    requests(claim, "spec.devices.requests");
+    for result in claim.list_mut("status.allocation.devices.results") {
+        toleration_defaults(result);
+    }
+}
+
+fn toleration_defaults(holder: &mut Value) {
+    for toleration in holder.list_mut("tolerations") {
+        toleration.put_default_text("operator", "Equal");
+    }
+}
+
 /// A request defaults to exactly one device.
 fn requests(holder: &mut Value, path: &str) {
     let count = |request: &mut Value| {
@@ -111,9 +124,7 @@ fn requests(holder: &mut Value, path: &str) {
         if request.text("allocationMode") == "ExactCount" && request.int("count") == 0 {
             request.put("count", 1);
         }
-        for toleration in request.list_mut("tolerations") {
-            toleration.put_default_text("operator", "Equal");
-        }
+        toleration_defaults(request);
     };
     for request in holder.list_mut(path) {
         if let Some(exactly) = request.find_mut("exactly") {
@@ -139,7 +150,7 @@ fn devices(errors: &mut Errors, devices: &Value, path: &Path<'_>) {
         let path = list.index(i);
         let name = request.text("name");
         if names.iter().any(|n| n == name) {
-            errors.duplicate(&path, name);
+            errors.duplicate(&path, request.clone());
         }
         names.push(name.to_owned());
         errors.invalid_each(&path.child("name"), name, check::dns1123_label(name));
@@ -228,8 +239,13 @@ fn one_request(errors: &mut Errors, request: &Value, path: &Path<'_>) {
         }
         mode => errors.one_of(&path.child("allocationMode"), mode, &["All", "ExactCount"]),
     }
+    tolerations(errors, request, path);
+}
+
+/// Validates the tolerations of a request, or of its result.
+fn tolerations(errors: &mut Errors, holder: &Value, path: &Path<'_>) {
     let list = path.child("tolerations");
-    for (i, toleration) in request.list("tolerations").iter().enumerate() {
+    for (i, toleration) in holder.list("tolerations").iter().enumerate() {
         let path = list.index(i);
         let (key, value) = (toleration.text("key"), toleration.text("value"));
         if !key.is_empty() {
@@ -651,7 +667,10 @@ fn attribute(errors: &mut Errors, attribute: &Value, path: &Path<'_>) {
         }
     }
     match ["bool", "int", "string", "version"].iter().filter(|name| attribute.has(name)).count() {
-        0 => errors.invalid(path, "", "exactly one value must be specified"),
+        0 => {
+            let why = "must specify one of: `int`, `bool`, `string`, `version`, `ints`, `bools`, `strings`, `versions`";
+            errors.invalid(path, "", why);
+        }
         1 => {}
         _ => errors.invalid(path, attribute.clone(), "exactly one value must be specified"),
     }

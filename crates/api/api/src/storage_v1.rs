@@ -214,7 +214,7 @@ fn validate_class_update(new: &Value, old: &Value) -> Errors {
     for name in ["provisioner", "reclaimPolicy"] {
         errors.immutable(&Path::new(name), new.at(name), old.at(name));
     }
-    errors.immutable(
+    errors.immutable_unshown(
         &Path::new("volumeBindingMode"),
         new.at("volumeBindingMode"),
         old.at("volumeBindingMode"),

@@ -403,7 +403,6 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let live_servers = LiveServers::new(config.store.clone(), config.security.advertise_address);
     let bootstrap = bootstrap
         .with_servers(live_servers.subscribe())
-        .with_emulation(emulated != apimachinery::version::Minor::CURRENT)
         .with_pod_groups(served.has_any_version("podgroups"))
         .with_device_taint_rules(served.has_any_version("devicetaintrules"));
 

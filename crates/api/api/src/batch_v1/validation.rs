@@ -20,6 +20,13 @@ const MAX_EXIT_CODES: usize = 255;
 pub fn job(job: &Value) -> Errors {
     let mut errors = Errors::new();
     generated_selector(&mut errors, job);
+    errors.extend(new_or_changed_job(job));
+    errors
+}
+
+/// The rules that hold for a Job's creation and for its updates.
+fn new_or_changed_job(job: &Value) -> Errors {
+    let mut errors = Errors::new();
     let spec = job.at("spec");
     job_spec(&mut errors, spec, &SPEC);
     let selector = spec.at("selector");
@@ -395,7 +402,7 @@ pub fn job_update(new: &Value, old: &Value) -> Errors {
     if new.at("spec") == old.at("spec") {
         return Errors::new();
     }
-    let mut errors = job(new);
+    let mut errors = new_or_changed_job(new);
     let (spec, was) = (new.at("spec"), old.at("spec"));
     let completions = SPEC.child("completions");
     if spec.text("completionMode") == "Indexed" {

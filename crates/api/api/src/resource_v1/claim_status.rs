@@ -185,6 +185,7 @@ fn allocation(errors: &mut Errors, claim: &Value, path: &Path<'_>) {
             request(errors, claim, result.text("request"), &path.child("request"));
             device(errors, result, &path);
             conditions_to_bind(errors, result, &path);
+            super::tolerations(errors, result, &path);
             share(errors, result, &path);
         }
     }

@@ -430,7 +430,11 @@ impl<'a> Reader<'a> {
                         seen |= bit;
                         self.path.push(Segment::Field(key));
                         let value = self.value(&field.schema)?;
-                        let keep = value.filter(|value| !(self.canonical && is_omitted(field, value)));
+                        let keep = match self.canonical {
+                            true => value.filter(|value| !is_omitted(field, value)),
+                            // An applied null clears its field, and makes the manager its owner.
+                            false => Some(value.unwrap_or_default()),
+                        };
                         let key = match self.path.pop() {
                             Some(Segment::Field(key)) => key,
                             _ => Cow::Borrowed(""),

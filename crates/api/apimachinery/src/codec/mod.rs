@@ -132,12 +132,7 @@ pub fn decode(
             let (json, mut strict_errors) = yaml::to_json(bytes)?;
             let mut decoded = json::decode(&json, schema, strictness != Strictness::Ignore, true)?;
             if strictness == Strictness::Warn {
-                // One warning per line.
-                let lines = |c: &String| -> Vec<String> {
-                    let c = c.strip_prefix("yaml: unmarshal errors:\n  ").unwrap_or(c);
-                    c.split("\n  ").map(str::to_owned).collect()
-                };
-                strict_errors = strict_errors.iter().flat_map(lines).collect();
+                strict_errors = warnings_by_line(&strict_errors);
             }
             if strictness != Strictness::Ignore {
                 strict_errors.append(&mut decoded.strict_errors);
@@ -160,23 +155,30 @@ pub fn decode(
     Ok(decoded)
 }
 
+/// Splits the errors of strict YAML decoding into one warning for each of their lines.
+fn warnings_by_line(errors: &[String]) -> Vec<String> {
+    let errors =
+        errors.iter().map(|error| error.strip_prefix("yaml: unmarshal errors:\n  ").unwrap_or(error));
+    errors.flat_map(|error| error.split("\n  ")).map(str::to_owned).collect()
+}
+
 /// Reads an apply configuration of any kind, with warnings about dropped fields.
 pub fn read_applied(bytes: &[u8], strictness: Strictness) -> Result<Decoded, DecodeError> {
     let refused = |why: String| DecodeError { message: why, class: ErrorClass::BadRequest };
-    let (json, mut strict_errors) =
-        yaml::to_json(bytes).map_err(|e| refused(format!("error decoding YAML: {e}")))?;
+    let (json, strict_errors) = yaml::to_json(bytes).map_err(|error| {
+        refused(error.message.replacen("error converting YAML to JSON", "error encoding patch", 1))
+    })?;
     if strictness == Strictness::Strict && !strict_errors.is_empty() {
         let why = format!(
-            "error strict decoding YAML: error converting YAML to JSON: {}",
+            "error strict decoding patch: error converting YAML to JSON: {}",
             strict_errors.join(", ")
         );
         return Err(refused(why));
     }
-    if strictness == Strictness::Ignore {
-        strict_errors.clear();
-    }
+    let strict_errors =
+        if strictness == Strictness::Warn { warnings_by_line(&strict_errors) } else { Vec::new() };
     let decoding = |why: String| {
-        refused(format!("error decoding YAML: error unmarshaling JSON: while decoding JSON: {why}"))
+        refused(format!("error decoding patch: error unmarshaling JSON: while decoding JSON: {why}"))
     };
     match json::decode_any(&json).map_err(|e| decoding(e.message))? {
         value @ Value::Object(_) => Ok(Decoded { value, strict_errors }),
@@ -430,13 +432,13 @@ mod tests {
             (
                 "spec:\n  nodeName: a\n  nodeName: b\n",
                 400,
-                "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  line 3: key \
+                "error strict decoding patch: error converting YAML to JSON: yaml: unmarshal errors:\n  line 3: key \
                  \"nodeName\" already set in map",
             ),
             (
                 "[]",
                 400,
-                "error decoding YAML: error unmarshaling JSON: while decoding JSON: json: cannot unmarshal array into \
+                "error decoding patch: error unmarshaling JSON: while decoding JSON: json: cannot unmarshal array into \
                  Go value of type map[string]interface {}",
             ),
         ] {

@@ -331,6 +331,11 @@ pub fn update_across(
     put_managed_fields(new, managers);
 }
 
+/// Whether the same managers own the same fields in both objects, whenever they last wrote.
+pub fn have_same_owners(one: &Value, other: &Value) -> bool {
+    entries(one).zip(entries(other)).is_some_and(|(one, other)| same_but_times(&one, &other))
+}
+
 fn same_but_times(a: &[Entry], b: &[Entry]) -> bool {
     a.len() == b.len()
         && a.iter().all(|x| {

@@ -53,6 +53,21 @@ fn an_update_owns_only_the_set_elements_it_adds() {
 }
 
 #[test]
+fn an_applied_null_clears_a_value_and_is_owned() {
+    let first = applied(json!({"minReadySeconds": 5, "strategy": {"type": "Recreate"}}));
+    let live = stored(apply(None, &first, deployment(), &writer("one", T1), false).unwrap());
+    let nulls = applied(json!({"minReadySeconds": null, "strategy": null}));
+
+    let refused = apply(Some(&live), &nulls, deployment(), &writer("two", T2), false).unwrap_err();
+    let forced = apply(Some(&live), &nulls, deployment(), &writer("two", T2), true).unwrap();
+
+    assert!(refused.message.ends_with("conflict with \"one\": .spec.minReadySeconds"), "{}", refused.message);
+    assert_eq!(forced["spec"].get("minReadySeconds"), None);
+    assert_eq!(forced["spec"]["strategy"], json!({"type": "Recreate"}));
+    assert_eq!(owned(&forced, "two"), json!({"f:spec": {"f:minReadySeconds": {}, "f:strategy": {}}}));
+}
+
+#[test]
 fn updates_move_ownership() {
     let mut first = normalize(
         &object(json!({"replicas": 1, "template": {"spec": {"containers": [{"name": "a", "image": "1"}]}}})),

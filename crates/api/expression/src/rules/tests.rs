@@ -332,7 +332,7 @@ fn estimates_costs() {
     assert_eq!(cost(&named, "self.contains('A')"), 2);
 }
 
-/// `costs.tsv` holds what upstream's v1.36 estimates for rules on computed values: root, cost, rule.
+/// `costs.tsv` holds what upstream's v1.37.3 estimates for rules on computed values: root, cost, rule.
 #[test]
 fn estimates_of_rules_on_computed_values_equal_upstreams() {
     let text = |length: u64| json!({"type": "string", "maxLength": length});

@@ -111,6 +111,7 @@ enum Kind {
 
 /// One of the configured authorizers.
 struct Step {
+    name: String,
     kind: Kind,
     allowed: Arc<AtomicU64>,
     denied: Arc<AtomicU64>,
@@ -157,7 +158,9 @@ impl Chain {
     /// Builds a chain from modes that need no configuration.
     pub fn of_modes(modes: &[Mode], node: node::NodeAuthorizer, rbac: Arc<rbac::Rbac>) -> Chain {
         let families = Families::default();
-        let built_in = modes.iter().filter_map(|m| Some(Step::new(built_in(*m)?, *m, m.name(), &families)));
+        let built_in = modes
+            .iter()
+            .filter_map(|m| Some(Step::new(built_in(*m)?, *m, &m.name().to_lowercase(), &families)));
         let steps = Steps::new(built_in.collect());
         Chain { steps: ArcSwap::from_pointee(steps), node, rbac, abac: None, modes: modes.to_vec() }
     }
@@ -261,7 +264,7 @@ impl Chain {
         (rules, unknown)
     }
 
-    /// The decision of the first authorizer with an opinion, and the reasons of the earlier ones.
+    /// The decision of the first authorizer with an opinion. If none has one, the reasons of all, by their names.
     pub async fn decide(&self, user: &UserInfo, request: &RequestInfo) -> Opinion {
         if user.in_group(SYSTEM_MASTERS) {
             return Opinion::new(Verdict::Allow, "");
@@ -274,19 +277,15 @@ impl Chain {
                 other => self.evaluate(other, user, request),
             };
             step.count(opinion.verdict);
+            match opinion.verdict {
+                Verdict::Allow => return Opinion::new(Verdict::Allow, opinion.reason),
+                Verdict::Deny => return opinion,
+                Verdict::NoOpinion => {}
+            }
+
             errors.extend(opinion.error.filter(|e| !e.is_empty()));
-            if opinion.verdict == Verdict::Allow {
-                return Opinion::new(Verdict::Allow, opinion.reason);
-            }
             if !opinion.reason.is_empty() {
-                reasons.push(opinion.reason);
-            }
-            if opinion.verdict == Verdict::Deny {
-                return Opinion {
-                    verdict: Verdict::Deny,
-                    reason: reasons.join("\n"),
-                    error: aggregate(errors),
-                };
+                reasons.push(format!("{}: {}", step.name, opinion.reason));
             }
         }
         Opinion { verdict: Verdict::NoOpinion, reason: reasons.join("\n"), error: aggregate(errors) }
@@ -384,7 +383,7 @@ impl Step {
             &["type", "name", "decision"],
         );
         let cell = |decision: &str| decisions.cell(&[mode.name(), name, decision]);
-        Step { kind, allowed: cell("allowed"), denied: cell("denied") }
+        Step { name: name.to_owned(), kind, allowed: cell("allowed"), denied: cell("denied") }
     }
 
     fn count(&self, verdict: Verdict) {

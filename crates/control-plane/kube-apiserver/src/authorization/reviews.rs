@@ -125,13 +125,9 @@ fn problems(resource: &str, object: &Value, namespace: &str) -> Vec<FieldError> 
     let (has_resource, has_path) =
         (spec["resourceAttributes"].is_object(), spec["nonResourceAttributes"].is_object());
     let mut errors = Vec::new();
-    if has_resource && has_path {
-        let why = "cannot be specified in combination with resourceAttributes";
-        errors.push(FieldError::invalid(&of_path, shown_path(&spec["nonResourceAttributes"]), why));
-    }
-    if !has_resource && !has_path {
+    if has_resource == has_path {
         let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
-        errors.push(FieldError::invalid(&of_resource, Value::Null, why));
+        errors.push(FieldError::invalid(&path, Value::Null, why));
     }
     let anonymous =
         spec["user"].as_str().unwrap_or_default().is_empty() && strings(&spec["groups"]).is_empty();

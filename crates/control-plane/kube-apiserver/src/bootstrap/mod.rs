@@ -126,12 +126,6 @@ impl Bootstrap {
         self
     }
 
-    /// Leaves out the rules that are new, if the server emulates the previous version.
-    pub fn with_emulation(mut self, is_emulating: bool) -> Bootstrap {
-        self.kinds.is_emulating = is_emulating;
-        self
-    }
-
     /// Becomes true when all objects covered by [`READY_CHECKS`] exist.
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.done.subscribe()

@@ -2,8 +2,7 @@
 //!
 //! A line starts an object (`clusterrole NAME label:K=V aggregate:K=V`, `role NS/NAME`, `clusterrolebinding NAME
 //! clusterrole:ROLE SUBJECT…`, `rolebinding NS/NAME …`); indented lines below a role are its rules:
-//! `verbs | groups | resources [| names]` or `verbs | /path …`. A rule that ends with `(new)` is left out
-//! while the server emulates the previous version.
+//! `verbs | groups | resources [| names]` or `verbs | /path …`.
 //!
 //! The roles of controllers (`system:controller:*`) allow nothing that upstream's do not, so that Isopod's controller
 //! manager works with upstream's API server. A feature of Isopod's own gets a role of its own.
@@ -15,7 +14,6 @@ use crate::authorization::rule::PolicyRule;
 
 const TABLE: &str = include_str!("rbac.txt");
 const GROUP: &str = "rbac.authorization.k8s.io";
-const NEW: &str = " (new)";
 pub const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// One default object and the resource it belongs to.
@@ -30,7 +28,7 @@ fn words(list: &str) -> Vec<String> {
 }
 
 fn rule(line: &str) -> PolicyRule {
-    let mut parts = line.trim_end_matches(NEW).split('|').map(str::trim);
+    let mut parts = line.split('|').map(str::trim);
     let verbs = words(parts.next().unwrap_or_default());
     let (second, third, fourth) = (parts.next().unwrap_or_default(), parts.next(), parts.next());
     match third {
@@ -122,8 +120,6 @@ pub struct OptionalKinds {
     pub device_taint_rules: bool,
     pub trust_bundles: bool,
     pub pod_certificates: bool,
-    /// Whether the server emulates the previous version, and so lacks the new rules.
-    pub is_emulating: bool,
 }
 
 /// All default roles and bindings; aggregated roles carry the rules they will have.
@@ -138,7 +134,6 @@ pub fn defaults_with(kinds: OptionalKinds) -> Vec<Default> {
             && (kinds.device_taint_rules || !line.contains("devicetaintrules"))
             && (kinds.trust_bundles || !(line.contains("trustbundle") || line.contains("trust-bundle")))
             && (kinds.pod_certificates || !line.contains("podcertificaterequest"))
-            && !(kinds.is_emulating && line.ends_with(NEW))
     };
     let mut out: Vec<Default> = Vec::new();
     let mut lines = TABLE.lines().filter(|l| !l.is_empty()).peekable();
@@ -285,7 +280,6 @@ mod tests {
             device_taint_rules: true,
             trust_bundles: true,
             pod_certificates: true,
-            is_emulating: false,
         });
         let count = |resource: &str| defaults.iter().filter(|d| d.resource == resource).count();
         assert_eq!(count("clusterroles"), TABLE.lines().filter(|l| l.starts_with("clusterrole ")).count());
@@ -325,16 +319,6 @@ mod tests {
         let controller = "\"system:controller:device-taint-eviction-controller\"";
         assert_eq!(rules(true), ["\"system:kube-scheduler\"", controller]);
         assert!(rules(false).is_empty());
-    }
-
-    #[test]
-    fn the_node_controller_may_watch_leases_except_under_emulation() {
-        for (is_emulating, want) in [(false, vec!["get", "list", "watch"]), (true, vec!["get"])] {
-            let kinds = OptionalKinds { is_emulating, ..OptionalKinds::default() };
-            let rules = role_rules("system:controller:node-controller", kinds);
-            let of_leases = rules.iter().filter(|rule| rule.resources == ["leases"]);
-            assert_eq!(of_leases.flat_map(|rule| &rule.verbs).collect::<Vec<_>>(), want);
-        }
     }
 
     #[test]

@@ -214,16 +214,9 @@ pub fn decode(
 }
 
 /// Reads an applied configuration, which gets no defaults.
-pub fn decode_apply(
-    body: &[u8],
-    strictness: Strictness,
-    shape: Shape<'_>,
-    is_emulating: bool,
-) -> Result<Read, Status> {
+pub fn decode_apply(body: &[u8], strictness: Strictness, shape: Shape<'_>) -> Result<Read, Status> {
     let refused = |e: codec::DecodeError| e.to_status(shape.kind, shape.version);
-    let read =
-        codec::read_applied(body, strictness).map_err(|e| if is_emulating { e } else { about_patch(e) });
-    let codec::Decoded { value, strict_errors } = read.map_err(refused)?;
+    let codec::Decoded { value, strict_errors } = codec::read_applied(body, strictness).map_err(refused)?;
     let text_field = |name: &str| value[name].as_str().unwrap_or_default();
     let (version, kind) = (text_field("apiVersion"), text_field("kind"));
     if version != api_version(shape.group, shape.version) || kind != shape.kind {
@@ -236,15 +229,6 @@ pub fn decode_apply(
         }
         None => Ok((value, strict_errors)),
     }
-}
-
-/// Words an error in an applied configuration as v1.37 does, which speaks of a patch where v1.36 speaks of YAML.
-fn about_patch(mut error: codec::DecodeError) -> codec::DecodeError {
-    error.message = match error.message.strip_prefix("error decoding YAML: error converting YAML to JSON: ") {
-        Some(why) => format!("error encoding patch: {why}"),
-        None => error.message.replacen("decoding YAML", "decoding patch", 1),
-    };
-    error
 }
 
 /// Reads DeleteOptions, which every group has under its own name.

@@ -34,9 +34,9 @@ impl PatchKind {
     }
 }
 
-/// Refuses a patch that is no JSON, before its object is read. Under emulation, applying the patch finds that error.
-pub fn check_syntax(patch: &[u8], is_emulating: bool) -> Result<(), Status> {
-    if is_emulating || serde_json::from_slice::<serde::de::IgnoredAny>(patch).is_ok() {
+/// Refuses a patch that is no JSON, before its object is read.
+pub fn check_syntax(patch: &[u8]) -> Result<(), Status> {
+    if serde_json::from_slice::<serde::de::IgnoredAny>(patch).is_ok() {
         return Ok(());
     }
     Err(Status::bad_request("invalid JSON patch"))

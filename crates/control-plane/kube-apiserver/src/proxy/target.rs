@@ -224,13 +224,16 @@ pub fn service(registry: &Registry, info: &RequestInfo) -> Result<Target, Status
     let namespace = &info.namespace;
     let table = registry.table.load_full();
     let services = table.find("", "v1", "services").ok_or_else(Status::no_such_resource)?;
+    let no_endpoints = || Status::service_unavailable(format!("no endpoints available for service {name:?}"));
+    // Upstream reads the Service only to find the name of a port that is given by its number.
+    let has_number = port.is_some_and(|port| port.parse::<i64>().is_ok());
+    let missing = || if has_number { Status::not_found("services", "", name) } else { no_endpoints() };
     let service = registry
         .cache_of(services)?
         .get(&services.key(namespace, name))
-        .ok_or_else(|| Status::not_found("services", "", name))?
+        .ok_or_else(missing)?
         .to_value()
         .map_err(Status::internal)?;
-    let no_endpoints = || Status::service_unavailable(format!("no endpoints available for service {name:?}"));
     let ports = service["spec"]["ports"].as_array().cloned().unwrap_or_default();
     // The port by number or name; without one, the only one or the unnamed one.
     let wanted = match port {

@@ -168,3 +168,20 @@ pub fn applied(owner: &Owner<'_>, old: Option<&Value>, config: &Value, force: bo
         Err(Status::unsupported_media_type(&["application/json-patch+json", "application/merge-patch+json"]))
     })
 }
+
+/// Gives an applied object the managed fields of the `old` one, if only their times differ. Defaults and allocations can
+/// bring back what an apply has cleared, and a repeated apply must not count as a change.
+pub fn keep_times_if_unchanged(new: &mut Value, old: &Value) {
+    const FIELDS: &str = "/metadata/managedFields";
+    let Some(stored) = old.pointer(FIELDS).filter(|stored| new.pointer(FIELDS) != Some(stored)) else {
+        return;
+    };
+    if !managed_fields::have_same_owners(new, old) {
+        return;
+    }
+
+    let renewed = std::mem::replace(&mut new["metadata"]["managedFields"], stored.clone());
+    if !meta::same(new, old) {
+        new["metadata"]["managedFields"] = renewed;
+    }
+}

@@ -196,11 +196,9 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
         let kind = verbs::patch_kind(call, entry)?;
         call.check_patch_options(kind)?;
         let body = call.take_body().await?;
-        let is_emulating = registry.table.load().is_emulating();
         if kind == PatchKind::Apply {
             let force = call.query.flag("force");
-            let (applied, strict_errors) =
-                decoding::decode_apply(&body, call.strictness()?, kind_of_scale, is_emulating)?;
+            let (applied, strict_errors) = decoding::decode_apply(&body, call.strictness()?, kind_of_scale)?;
             call.report_strict_errors(call.strictness()?, strict_errors)?;
             verbs::check_namespace(&call.info, &applied)?;
             if !meta::text(&applied, "name").is_empty() {
@@ -228,7 +226,7 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
             })?;
             return Ok(respond::value(StatusCode::OK, &shown(&written.object)?, show.accept));
         }
-        patching::check_syntax(&body, is_emulating)?;
+        patching::check_syntax(&body)?;
         Box::new(move |old| patching::apply_patch(old, &body, kind, kind_of_scale))
     };
     let info = call.info.clone();

@@ -306,11 +306,9 @@ pub async fn patch(
     let body = call.take_body().await?;
     let force = call.query.flag("force");
     call.check_patch_options(kind)?;
-    let is_emulating = registry.table.load().is_emulating();
 
     if kind == PatchKind::Apply {
-        let (mut config, strict_errors) =
-            decoding::decode_apply(&body, strictness, entry.shape(), is_emulating)?;
+        let (mut config, strict_errors) = decoding::decode_apply(&body, strictness, entry.shape())?;
         call.audit_object(&config);
         call.report_strict_errors(strictness, strict_errors)?;
         if meta::text(&config, "name").is_empty() {
@@ -329,7 +327,7 @@ pub async fn patch(
         return show.response(StatusCode::OK, &object);
     }
 
-    patching::check_syntax(&body, is_emulating)?;
+    patching::check_syntax(&body)?;
     let compute = |old: &Value| {
         let apply = |target: &Value| {
             let patched = patching::apply_patch(target, &body, kind, entry.shape())?;

@@ -191,13 +191,10 @@ impl Write<'_> {
         stored.to_value_and_managed_fields().map_err(Status::internal)
     }
 
-    /// Fails with an `Invalid` status if `object` has any validation `errors`.
-    fn invalid(&self, name: &str, object: &Value, mut errors: Vec<FieldError>) -> Result<(), Status> {
+    /// Fails with an `Invalid` status if there are any validation `errors`.
+    fn invalid(&self, name: &str, errors: Vec<FieldError>) -> Result<(), Status> {
         if errors.is_empty() {
             return Ok(());
-        }
-        if self.registry.table.load().is_emulating() {
-            errors = api::previous_wording::reword(errors, &self.entry.kind, object);
         }
 
         // An Event is reported as belonging to the core group, through whichever API group it was sent.
@@ -430,7 +427,7 @@ impl Write<'_> {
         let name = meta::text(&object, "name").to_owned();
         let mut errors = entry.strategy.validate(&object);
         self.check_expressions(&object, None, &mut errors);
-        self.invalid(&name, &object, errors)?;
+        self.invalid(&name, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings("", &object, None));
 
         // A Service gets its addresses and ports here. They are released unless the write reaches the store.
@@ -855,11 +852,14 @@ impl Write<'_> {
             self.check_expressions(&new, Some(old), &mut errors);
         }
         self.notes.warnings.extend(warnings);
-        self.invalid(name, &new, errors)?;
+        self.invalid(name, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings(self.subresource, &new, Some(old)));
 
         *allocation = self.allocate(&mut new, Some(old)).await?;
         self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), Phase::Validating).await?;
+        if matches!(change, Change::Apply { .. }) {
+            ownership::keep_times_if_unchanged(&mut new, old);
+        }
         Ok(new)
     }
 

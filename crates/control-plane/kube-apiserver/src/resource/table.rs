@@ -38,11 +38,6 @@ impl hashbrown::Equivalent<Name> for NameRef<'_> {
 }
 
 impl Table {
-    /// Whether the server emulates the previous version of Kubernetes.
-    pub fn is_emulating(&self) -> bool {
-        self.emulated != Minor::CURRENT
-    }
-
     pub fn find(&self, group: &str, version: &str, resource: &str) -> Option<&Arc<Entry>> {
         // Most requests are for the storage version, which takes one lookup.
         let usual = self.find_any(group, resource).filter(|entry| entry.version == version);

@@ -1,12 +1,10 @@
-//! Invalid and valid requests, with the responses recorded from upstream v1.36.2.
+//! Invalid and valid requests, with the responses recorded from upstream v1.37.3.
 //!
 //! Each line of `answers/*.jsonl` has a request and its response. Groups depend on earlier ones, so all groups and
 //! lines are sent in order to one server. Placeholders such as `${sa.uid}` take their value from an earlier response
 //! marked `save`. A response consists of its code, its reason, the field and reason of each cause, and the message
 //! unless that prints upstream's internal data structures; `object` is the whole object, without values that vary
 //! between runs.
-//!
-//! The server emulates v1.36. The cases in `answers/changed.txt` must differ all the same.
 
 mod access;
 
@@ -19,7 +17,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tokio::time::timeout;
 
-use crate::common::{client_of, previous_cluster};
+use crate::common::{client_without_retries, cluster};
 
 const GROUPS: [(&str, &str); 17] = [
     ("setup", include_str!("answers/setup.jsonl")),
@@ -75,7 +73,7 @@ struct Answer {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     reason: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    message: Option<String>,
+    message: Option<Message>,
     /// Field and reason of each cause.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     causes: BTreeSet<(String, String)>,
@@ -84,6 +82,32 @@ struct Answer {
     /// The texts of Warning headers, where the case has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     warnings: Option<Vec<String>>,
+}
+
+/// The message of a refusal. Two are equal if they list the same errors, in any order, because upstream's order
+/// follows from its hash maps and from which of its validators finds an error.
+#[derive(Deserialize, Serialize, Debug)]
+struct Message(String);
+
+impl Message {
+    fn new(text: &str) -> Message {
+        // A scheme is named after a line of upstream's source, with a path that depends on how it was built.
+        let (without_scheme, _) = text.split_once(" in scheme ").unwrap_or((text, ""));
+        Message(settled(without_scheme))
+    }
+
+    fn parts(&self) -> Vec<&str> {
+        let mut parts: Vec<&str> = self.0.split([',', '[', ']']).map(str::trim).collect();
+        parts.retain(|part| !part.is_empty());
+        parts.sort_unstable();
+        parts
+    }
+}
+
+impl PartialEq for Message {
+    fn eq(&self, other: &Message) -> bool {
+        self.parts() == other.parts()
+    }
 }
 
 /// Replaces values that vary between runs with fixed text.
@@ -182,7 +206,7 @@ fn answer(code: u16, body: &Value, whole: bool) -> Answer {
     Answer {
         code,
         reason: if failed { text("reason") } else { String::new() },
-        message: failed.then(|| settled(&text("message"))),
+        message: failed.then(|| Message::new(&text("message"))),
         causes: if failed { causes.collect() } else { BTreeSet::new() },
         object: (whole && !failed).then_some(object),
         warnings: None,
@@ -206,9 +230,9 @@ async fn exchanges(url: &str) -> Vec<Exchange> {
         for line in text.lines().filter(|l| !l.is_empty()) {
             let case: Case = serde_json::from_str(line).unwrap_or_else(|e| panic!("{group}: {e}: {line}"));
             let token = with_saved(case.token.as_deref().unwrap_or("t"), &saved);
-            let client = clients
-                .entry(token.clone())
-                .or_insert_with(|| client_of(url, Some(token.as_str()).filter(|t| !t.is_empty())));
+            let client = clients.entry(token.clone()).or_insert_with(|| {
+                client_without_retries(url, Some(token.as_str()).filter(|t| !t.is_empty()))
+            });
             let mut attempts = if case.wait { 40 } else { 1 };
             let (code, warnings, body) = loop {
                 let exchange = async {
@@ -242,8 +266,6 @@ async fn exchanges(url: &str) -> Vec<Exchange> {
             if case.answer.message.is_none() {
                 got.message = None;
             }
-            // The source path in a scheme's name depends on how the server was built.
-            got.message = got.message.map(|m| m.replace("\"k8s.io/kubernetes/pkg/", "\"pkg/"));
             got.warnings = case.answer.warnings.is_some().then_some(warnings);
             exchanges.push(Exchange { group, line, case, got });
         }
@@ -253,15 +275,11 @@ async fn exchanges(url: &str) -> Vec<Exchange> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_as_upstream_does() {
-    let changed = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/integration/answers/changed.txt");
-    let changed = std::fs::read_to_string(changed).unwrap();
-    let changed: Vec<_> = changed.lines().filter_map(|line| line.split_once(": ")).collect();
-
-    let cluster = previous_cluster().await;
+    let cluster = cluster().await;
     let all = exchanges(&format!("https://{}", cluster.handle.address())).await;
     let wrong: Vec<String> = all
         .iter()
-        .filter(|e| (e.got != e.case.answer) != changed.contains(&(e.group, e.case.name.trim_end())))
+        .filter(|e| e.got != e.case.answer)
         .map(|e| format!("{}: {}\n  want {:?}\n  got  {:?}", e.group, e.case.name, e.case.answer, e.got))
         .collect();
     assert!(wrong.is_empty(), "{} of {} answers are wrong:\n{}", wrong.len(), all.len(), wrong.join("\n"));

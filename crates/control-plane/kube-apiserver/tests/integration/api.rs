@@ -2,6 +2,7 @@
 
 mod admission;
 mod admission_manifests;
+mod applied_nulls;
 mod greedy_clients;
 mod health;
 mod interference;

@@ -453,7 +453,7 @@ fn security(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
     if context.has("seLinuxChangePolicy") {
         let policy = context.text("seLinuxChangePolicy");
-        errors.one_of(&path.child("seLinuxChangePolicy"), policy, &["Recursive"]);
+        errors.one_of(&path.child("seLinuxChangePolicy"), policy, &["MountOption", "Recursive"]);
     }
     container::profiles(errors, context, path);
 }

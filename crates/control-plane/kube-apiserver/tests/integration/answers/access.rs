@@ -1,5 +1,5 @@
 //! Who may do what: every verb of every resource and subresource, asked as every kind of identity, with the answers
-//! recorded from upstream v1.36.2.
+//! recorded from upstream v1.37.3.
 //!
 //! Each line of `access.tsv` has a request and the identities that were not refused. The requests are real ones, as dry
 //! runs, so that a refusal by a handler or an admission plugin counts like one by an authorizer. Objects named `node1`
@@ -8,12 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::resources::{self, ResourceInfo, Subresource};
-use apimachinery::version::Minor;
 use futures::StreamExt;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
-use crate::common::{client_of, previous_cluster};
+use crate::common::{client_without_retries, cluster};
 
 const RECORDED: &str = include_str!("access.tsv");
 const RBAC: &str = "rbac.authorization.k8s.io";
@@ -45,14 +44,7 @@ const OTHER_PATHS: &[&str] = &[
 /// The service accounts of kube-system that the default roles are bound to.
 fn component_accounts() -> BTreeSet<&'static str> {
     let words = include_str!("../../../src/bootstrap/rbac.txt").split_whitespace();
-    // These have no role in the recorded version.
-    let unbound = [
-        "kube-apiserver-serving-clustertrustbundle-publisher",
-        "podcertificaterequestcleaner",
-        "storage-version-migrator-controller",
-    ];
-    let accounts = words.filter_map(|word| word.strip_prefix("sa:kube-system/"));
-    accounts.filter(|account| !unbound.contains(account)).collect()
+    words.filter_map(|word| word.strip_prefix("sa:kube-system/")).collect()
 }
 
 /// The objects through which a node is related to others, in the order in which they can be created.
@@ -171,8 +163,7 @@ fn subresource_body(info: &ResourceInfo, subresource: &Subresource, name: &str, 
 /// `stored` has the objects that exist, by path.
 fn questions(stored: &BTreeMap<String, Value>) -> Vec<Question> {
     let mut questions = Vec::new();
-    let recorded = resources::all().iter().filter(|info| info.since <= Minor::PREVIOUS);
-    for info in recorded.filter(|info| matches!(info.version, "v1" | "v2")) {
+    for info in resources::all().iter().filter(|info| matches!(info.version, "v1" | "v2")) {
         let mut places = vec![(home(info), "node1")];
         if stored.contains_key(&format!("{}/node2", collection(info, Some(home(info))))) {
             places.push((home(info), "node2"));
@@ -295,7 +286,7 @@ async fn wait_for_access(client: &kube::Client, path: &str) {
 
 /// The lines of `access.tsv` as the empty server at `url` answers them.
 async fn answers(url: &str) -> Vec<String> {
-    let admin = client_of(url, Some("t"));
+    let admin = client_without_retries(url, Some("t"));
     let mut stored = BTreeMap::new();
     for (info, object) in ["node2", "node1"].into_iter().flat_map(objects_of) {
         let path = collection(info, Some(home(info)));
@@ -307,8 +298,10 @@ async fn answers(url: &str) -> Vec<String> {
         stored.insert(format!("{path}/{}", object["metadata"]["name"].as_str().unwrap()), created);
     }
     let tokens = identities(&admin).await;
-    let clients: BTreeMap<&str, kube::Client> =
-        tokens.iter().map(|(name, token)| (name.as_str(), client_of(url, token.as_deref()))).collect();
+    let clients: BTreeMap<&str, kube::Client> = tokens
+        .iter()
+        .map(|(name, token)| (name.as_str(), client_without_retries(url, token.as_deref())))
+        .collect();
     wait_for_access(&clients["node"], "/api/v1/persistentvolumes/node1").await;
     wait_for_access(&clients["bootstrap-token"], "/api").await;
     wait_for_access(&clients["namespace-admin"], "/api/v1/namespaces/default/pods").await;
@@ -343,7 +336,7 @@ fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeMap<(&'a str, &'a str
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_identity_is_refused_what_upstream_refuses_it() {
-    let cluster = previous_cluster().await;
+    let cluster = cluster().await;
     let lines = answers(&format!("https://{}", cluster.handle.address())).await;
     let (upstream, isopod) = (parse(RECORDED.lines()), parse(lines.iter().map(String::as_str)));
     assert!(upstream.keys().eq(isopod.keys()), "the requests changed: run scripts/upstream/record-answers");
@@ -353,9 +346,6 @@ async fn every_identity_is_refused_what_upstream_refuses_it() {
         let upstream_lets = |verb: &str, path: &str, name: &str| {
             upstream.get(&(verb, path)).is_some_and(|names| names.contains(name))
         };
-        // New in v1.37.
-        let is_more_on_purpose =
-            |name: &str| verb == "get" && name.ends_with("node-controller") && path.contains("/leases/");
         let is_fewer_on_purpose = |name: &str| match (verb, path.rsplit_once('/').unwrap()) {
             // Upstream finds a new object invalid before it asks whether the user may create it.
             ("update" | "apply", (all, object))
@@ -368,7 +358,7 @@ async fn every_identity_is_refused_what_upstream_refuses_it() {
             ("deletecollection", (_, "priorityclasses")) => true,
             _ => false,
         };
-        let more: Vec<_> = allowed.difference(recorded).filter(|name| !is_more_on_purpose(name)).collect();
+        let more: Vec<_> = allowed.difference(recorded).collect();
         let fewer: Vec<_> = recorded.difference(allowed).filter(|name| !is_fewer_on_purpose(name)).collect();
         if !more.is_empty() || !fewer.is_empty() {
             wrong.push(format!("{verb} {path}: only Isopod allows {more:?}, only upstream {fewer:?}"));

@@ -74,14 +74,21 @@ pub async fn cluster_on(engine: Engine, change: impl FnOnce(&mut kube_apiserver:
 
 /// A client with a token of the token file, or with none.
 pub fn client(handle: &Handle, token: Option<&str>) -> kube::Client {
-    client_of(&format!("https://{}", handle.address()), token)
+    kube::Client::try_from(client_config(&format!("https://{}", handle.address()), token)).unwrap()
 }
 
-pub fn client_of(url: &str, token: Option<&str>) -> kube::Client {
+/// A client that returns a server's first answer, even if that is 429 or 503.
+pub fn client_without_retries(url: &str, token: Option<&str>) -> kube::Client {
+    let mut kube = client_config(url, token);
+    kube.default_retry = false;
+    kube::Client::try_from(kube).unwrap()
+}
+
+fn client_config(url: &str, token: Option<&str>) -> kube::Config {
     let mut kube = kube::Config::new(url.parse().unwrap());
     kube.accept_invalid_certs = true;
     kube.auth_info.token = token.map(|t| t.to_owned().into());
-    kube::Client::try_from(kube).unwrap()
+    kube
 }
 
 pub fn code(error: kube::Error) -> (u16, String) {
