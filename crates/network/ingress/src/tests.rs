@@ -201,7 +201,11 @@ async fn start() -> Running {
     let tables = Arc::<Tables>::default();
     let workers = Arc::new(Workers::new(tables.clone()));
     let resolver = Arc::new(Resolver::new().unwrap());
-    let mut tls = ServerConfig::builder().with_no_client_auth().with_cert_resolver(resolver.clone());
+    let mut tls = ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(resolver.clone());
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let stop = CancellationToken::new();
     let (http, https) =
@@ -337,7 +341,12 @@ async fn tls_picks_certificates_by_name_and_speaks_http2() {
 
     let mut roots = RootCertStore::empty();
     roots.add(own.cert.der().clone()).unwrap();
-    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let mut config =
+        ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
     let connect = async |name: &'static str| {

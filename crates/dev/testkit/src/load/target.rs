@@ -123,7 +123,9 @@ impl Access {
     fn target(self) -> Result<Target> {
         let uri: http::Uri = self.server.parse().with_context(|| format!("server {:?}", self.server))?;
         let host = uri.host().with_context(|| format!("server {:?} has no host", self.server))?.to_owned();
-        let builder = rustls::ClientConfig::builder();
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder =
+            rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let verifier = match &self.ca {
             Some(ca) if !self.insecure => {
                 ServerVerifier::trusting(Authorities::from_pem(ca).context("certificate authority")?)

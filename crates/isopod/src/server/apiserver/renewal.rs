@@ -106,7 +106,12 @@ mod tests {
     async fn presents(server: SocketAddr, name: &'static str, pair: &pki::Pair) -> bool {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap()).unwrap();
-        let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let config =
+            rustls::ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(roots)
+                .with_no_client_auth();
         let mut client = rustls::ClientConnection::new(Arc::new(config), name.try_into().unwrap()).unwrap();
 
         let handshake = move || client.complete_io(&mut TcpStream::connect(server).unwrap()).is_ok();

@@ -49,7 +49,13 @@ async fn api_server(certificate: &Holder, protocols: &[&str]) -> SocketAddr {
 
 fn acceptor(certificate: &Holder, protocols: &[&str]) -> TlsAcceptor {
     let (chain, key) = certificate.parts();
-    let mut config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let mut config =
+        ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .unwrap();
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
     TlsAcceptor::from(Arc::new(config))
 }

@@ -186,7 +186,10 @@ pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     name: &str,
     own: Option<&Holder>,
 ) -> std::io::Result<TlsStream<S>> {
-    let builder = ClientConfig::builder().with_root_certificates(roots(ca));
+    let builder = ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots(ca));
     let config = match own.map(Holder::parts) {
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).unwrap(),
         None => builder.with_no_client_auth(),

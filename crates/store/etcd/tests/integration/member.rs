@@ -334,10 +334,13 @@ async fn certificates_are_required_and_reloaded() {
         roots.add(rustls::pki_types::CertificateDer::from_pem_file(file("ca")).unwrap()).unwrap();
         let chain = vec![rustls::pki_types::CertificateDer::from_pem_file(file("root.crt")).unwrap()];
         let key = rustls::pki_types::PrivateKeyDer::from_pem_file(file("root.key")).unwrap();
-        let config = rustls::ClientConfig::builder()
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)
-            .unwrap();
+        let config =
+            rustls::ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(roots)
+                .with_client_auth_cert(chain, key)
+                .unwrap();
         let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));
         let stream = tokio::net::TcpStream::connect(at).await.unwrap();
         let stream = connector.connect("127.0.0.1".try_into().unwrap(), stream).await.unwrap();
