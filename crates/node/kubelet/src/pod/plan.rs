@@ -337,10 +337,10 @@ impl Context<'_> {
             return;
         }
 
-        // A changed image resets the back-off.
-        if last.exited() && !last.is_outdated(container) {
+        if last.exited() {
             let ended = timestamp(last.finished_at);
-            let last_backoff = self.know.crash_loops.get(name);
+            // A changed image starts with a back-off of its own.
+            let last_backoff = self.know.crash_loops.get(name).filter(|_| !last.is_outdated(container));
             let is_quick = options::restarts_quickly(self.pod, name);
             let is_reset =
                 |backoff: &Backoff| is_backoff_expired(backoff, ended) || is_quick && has_run_steadily(last);

@@ -210,6 +210,23 @@ fn crash_loops_back_off() {
 }
 
 #[test]
+fn a_new_image_starts_at_once_and_with_the_first_delay() {
+    let ended = Timestamp::from_second(NOW - 1).unwrap();
+    let of_old_image = Instance { hash: "earlier".into(), ..Instance::clone(&instance("a", Exited, 1)) };
+    let longest = Backoff { delay: CRASH_LOOP_MAX, at: ended - SignedDuration::from_mins(5) };
+
+    let plan = run(&Case {
+        pod: pod("Always", json!([]), json!([{"name": "a", "image": "fixed"}])),
+        observed: observed(&[Arc::new(of_old_image)]),
+        crash_loops: HashMap::from([("a".to_owned(), longest)]),
+        unhealthy: HashMap::new(),
+    });
+
+    assert_eq!(plan.actions, [start(Kind::Main, "a", 1)]);
+    assert_eq!(plan.crash_loops, [("a".to_owned(), Backoff { delay: CRASH_LOOP_FIRST, at: ended })]);
+}
+
+#[test]
 fn quick_restarts_double_their_delay_and_a_run_of_ten_seconds_resets_them() {
     let ended = Timestamp::from_second(NOW - 1).unwrap();
     let member = json!({"labels": {pod_options::MEMBER_LABEL: "a"}});
