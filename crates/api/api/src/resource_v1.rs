@@ -814,7 +814,12 @@ mod tests {
         let one = json!({"name": "r", "exactly": {"deviceClassName": "c"}});
         for (devices, want) in [
             (json!({"requests": [one]}), None),
-            (json!({"requests": [one, one]}), Some("spec.devices.requests[1]: Duplicate value: \"r\"")),
+            (
+                json!({"requests": [one, one]}),
+                Some(
+                    r#"spec.devices.requests[1]: Duplicate value: {"exactly":{"allocationMode":"ExactCount","count":1,"deviceClassName":"c"},"name":"r"}"#,
+                ),
+            ),
             (
                 json!({"requests": [{"name": "r"}]}),
                 Some(

@@ -203,6 +203,7 @@ fn a_ca_of_any_kind_signs_and_its_successor_is_of_its_family() {
         (KeyKind::Ed25519, KeyKind::Ed25519),
     ] {
         let (_data_dir, directory) = directory();
+        std::fs::create_dir(&directory).unwrap();
         let key = own.generate().unwrap();
         let ca = authority::params("own").self_signed(&key).unwrap().pem();
         let files =
