@@ -20,8 +20,20 @@ const BASE: Rules = Rules {
     namespaced: false,
     has_expressions: true,
     validate_features: refuse_reserved_name,
+    warnings: |new, _| warn_of_reserved_name(new),
     ..DEFAULT
 };
+
+/// Warns of a reserved name that validation has let pass, because the feature is off or the object is older.
+fn warn_of_reserved_name(object: &Value) -> Vec<String> {
+    if !object.text("metadata.name").ends_with(STATIC_SUFFIX) {
+        return Vec::new();
+    }
+    vec![format!(
+        "metadata.name: names ending with {STATIC_SUFFIX:?} are reserved for static manifest-based configurations \
+         and cannot be managed via the API"
+    )]
+}
 
 fn refuse_reserved_name(new: &Value, old: Option<&Value>, features: Features) -> Errors {
     let mut errors = Errors::new();
@@ -52,7 +64,7 @@ const VALIDATING_WEBHOOKS: Rules = Rules {
 
 pub static RULES: &[Rules] = &[
     Rules {
-        warnings: |new, _| rules_for_reviews(new),
+        warnings: |new, _| [warn_of_reserved_name(new), rules_for_reviews(new)].concat(),
         gated: Some(Gated {
             is_on: |features| features.webhooks_skip_reviews,
             otherwise: &MUTATING_WEBHOOKS,
@@ -60,7 +72,7 @@ pub static RULES: &[Rules] = &[
         ..MUTATING_WEBHOOKS
     },
     Rules {
-        warnings: |new, _| rules_for_reviews(new),
+        warnings: |new, _| [warn_of_reserved_name(new), rules_for_reviews(new)].concat(),
         gated: Some(Gated {
             is_on: |features| features.webhooks_skip_reviews,
             otherwise: &VALIDATING_WEBHOOKS,

@@ -27,6 +27,7 @@ pub static RULES: &[Rules] = &[
         garbage_collection: GarbageCollection::OrphanDependents,
         orphan_warning: "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to \
                          remove them or set propagationPolicy=Orphan to suppress this warning",
+        inherits_prepared_labels: true,
         prepare_for_create: prepare_job,
         fields: |job| vec![("status.successful", job.int("status.succeeded").to_string())],
         field_labels: FieldLabels {
@@ -52,15 +53,16 @@ pub static RULES: &[Rules] = &[
 const JOB_NAME: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 const CONTROLLER_UID: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 
-/// Generates a job's selector, unless it has a manual one.
 fn prepare_job(job: &mut Value) {
-    if job.flag("spec.manualSelector") {
-        return;
+    if !job.flag("spec.manualSelector") {
+        generate_selector(job);
     }
+    label_as_template(job);
+}
+
+/// Adds the labels that identify a job to its pod template, and selects by one of them.
+fn generate_selector(job: &mut Value) {
     let (name, uid) = (job.text("metadata.name").to_owned(), job.text("metadata.uid").to_owned());
-    // Labels that were the template's stay the template's.
-    let shared =
-        job.has("metadata.labels") && job.at("metadata.labels") == job.at("spec.template.metadata.labels");
     if let Some(labels) = job.object_mut("spec.template.metadata.labels") {
         for (keys, value) in [(JOB_NAME, &name), (CONTROLLER_UID, &uid)] {
             for key in keys {
@@ -71,10 +73,6 @@ fn prepare_job(job: &mut Value) {
     if let Some(selected) = job.object_mut("spec.selector.matchLabels") {
         selected.entry(CONTROLLER_UID[0]).or_insert_with(|| uid.as_str().into());
     }
-    if shared {
-        job.remove("metadata.labels");
-    }
-    label_as_template(job);
 }
 
 fn job_defaults(job: &mut Value) {

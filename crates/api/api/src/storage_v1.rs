@@ -37,7 +37,7 @@ const PREVENTS_SCHEDULING: &str = "spec.preventPodSchedulingIfMissing";
 const OPTIONAL_DRIVERS: Rules = Rules {
     prepare_for_create: |driver| drop(driver.remove(PREVENTS_SCHEDULING)),
     prepare_for_update: |new, old| {
-        if !old.flag(PREVENTS_SCHEDULING) {
+        if !old.has(PREVENTS_SCHEDULING) {
             new.copy_from(old, PREVENTS_SCHEDULING);
         }
         (DRIVERS.prepare_for_update)(new, old);

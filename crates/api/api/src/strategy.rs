@@ -82,6 +82,10 @@ pub struct Rules {
     /// Validates a name or, with `true`, a `generateName` prefix.
     pub name: fn(&str, bool) -> Vec<String>,
     pub defaults: fn(&mut Value),
+    /// Whether an object that is created without labels gets those that `prepare_for_create` leaves in its template.
+    pub inherits_prepared_labels: bool,
+    /// Warnings about what `prepare_for_create` will convert, which [`Rules::warnings`] can no longer see.
+    pub warnings_before_create: fn(&Value) -> Vec<String>,
     /// Runs in addition to dropping the status and setting the generation.
     pub prepare_for_create: fn(&mut Value),
     pub record_requester: fn(&mut Value, &UserInfo),
@@ -161,6 +165,8 @@ pub const DEFAULT: Rules = Rules {
     garbage_collection: GarbageCollection::DeleteDependents,
     name: crate::meta::subdomain_name,
     defaults: |_| {},
+    inherits_prepared_labels: false,
+    warnings_before_create: |_| vec![],
     prepare_for_create: |_| {},
     record_requester: |_, _| {},
     prepare_for_update: |_, _| {},
@@ -300,6 +306,16 @@ impl Rules {
     /// [`Rules::prepare_for_create`].
     pub fn record_requester(&self, object: &mut Value, user: &UserInfo) {
         (self.record_requester)(object, user);
+    }
+
+    /// Takes back the labels that the defaults have copied from the template of an object that was sent without any, so
+    /// that [`Rules::prepare_for_create`] copies them again with its additions. Labels that admission has changed stay.
+    pub fn forget_inherited_labels(&self, object: &mut Value) {
+        if self.inherits_prepared_labels
+            && object.at("metadata.labels") == object.at(self.template).at("metadata.labels")
+        {
+            object.remove("metadata.labels");
+        }
     }
 
     /// Prepares an object for creation: clears the status and sets the first generation. Name, uid and creation time

@@ -13,6 +13,10 @@ use self::pod::{node_label, node_labels_of_term, of_workload};
 use crate::path::Path;
 use crate::value::{Read, quantity};
 
+/// What the warning about an AppArmor annotation says.
+pub(crate) const APP_ARMOR_DEPRECATED: &str =
+    "deprecated since v1.30; use the \"appArmorProfile\" field instead";
+
 /// Warns about an IP address in a non-standard form.
 fn ip(out: &mut Vec<String>, path: &Path<'_>, text: &str) {
     let Some(address) = parse_ip(text) else { return };

@@ -36,6 +36,7 @@ const PODS: Rules = Rules {
     validate_subresource: Some(pod::update::subresource),
     warnings: warnings::pod::of_pod,
     generation: &["spec"],
+    warnings_before_create: pod::annotations::app_armor_warnings,
     prepare_for_create: pod::prepare_for_create,
     prepare_for_update: |new, _| new.find_mut("spec").into_iter().for_each(pod::drop_disabled),
     prepare_for_status_update: pod::prepare_for_status_update,

@@ -175,8 +175,7 @@ fn of_template(template: &Value, root: &Path<'_>) -> Vec<String> {
             && !is_pod
             && ![container, spec].iter().any(|part| part.has("securityContext.appArmorProfile"))
         {
-            let why = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
-            out.push(format!("{}: {why}", annotations_path.key(&key)));
+            out.push(format!("{}: {}", annotations_path.key(&key), super::APP_ARMOR_DEPRECATED));
         }
         let resources = path.child("resources");
         for kind in ["limits", "requests"] {

@@ -331,6 +331,7 @@ impl Write<'_> {
         let entry = self.entry;
         meta::wipe_system_fields(meta::metadata(&mut object));
         self.drop_duplicate_owners(&mut object, "");
+        let has_own_labels = has_labels(&object);
         entry.strategy.defaults(&mut object);
 
         // Record who owns which field. Webhooks for admission or conversion need that record inside the object.
@@ -345,20 +346,12 @@ impl Write<'_> {
             None
         });
 
-        self.finish_create(namespace, object, managed, has_external_admission).await
+        self.finish_create(namespace, Draft { object, managed, has_own_labels, has_external_admission }).await
     }
 
     /// Runs mutating admission on a new object, gives it a UID and a name, and stores it.
-    ///
-    /// `managed` has the managed fields as JSON, unless they are in the object. `has_external_admission` is true if a
-    /// webhook or policy may change the object, which then needs its defaults again.
-    async fn finish_create(
-        &mut self,
-        namespace: &str,
-        mut object: Value,
-        managed: Option<String>,
-        has_external_admission: bool,
-    ) -> Result<Written, Status> {
+    async fn finish_create(&mut self, namespace: &str, draft: Draft) -> Result<Written, Status> {
+        let Draft { mut object, managed, has_own_labels, has_external_admission } = draft;
         let (entry, registry) = (self.entry, self.registry);
         if entry.namespaced {
             meta::set(&mut object, "namespace", namespace);
@@ -370,6 +363,9 @@ impl Write<'_> {
         if has_external_admission {
             self.drop_duplicate_owners(&mut object, AFTER_ADMISSION);
             entry.strategy.defaults(&mut object);
+        }
+        if !has_own_labels {
+            entry.rules.forget_inherited_labels(&mut object);
         }
 
         let metadata = meta::metadata(&mut object);
@@ -419,6 +415,7 @@ impl Write<'_> {
         let entry = self.entry;
         entry.rules.record_requester(&mut object, self.user);
         self.notes.warnings.extend(entry.strategy.drop_unserved(&mut object, None));
+        self.notes.warnings.extend((entry.rules.warnings_before_create)(&object));
         entry.strategy.prepare_for_create(&mut object);
         if entry.rules.named_by_uid && meta::text(&object, "name").is_empty() {
             meta::set(&mut object, "name", apimachinery::names::uid());
@@ -756,9 +753,11 @@ impl Write<'_> {
                 let mut object = self.applied(name, None, config, *force)?;
                 self.authorize_create(namespace, name).await?;
                 meta::wipe_system_fields(meta::metadata(&mut object));
+                let has_own_labels = has_labels(&object);
                 entry.strategy.defaults(&mut object);
                 meta::clear(&mut object, "resourceVersion");
-                self.finish_create(namespace, object, None, true).await
+                let draft = Draft { object, managed: None, has_own_labels, has_external_admission: true };
+                self.finish_create(namespace, draft).await
             }
             _ => Err(missing()),
         }
@@ -942,6 +941,21 @@ pub fn should_remove(entry: &Entry, new: &Value, old: &Value) -> bool {
         Some(held) => !held(new),
         None => old["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) == 0,
     }
+}
+
+/// A new object with its defaults, before mutating admission.
+struct Draft {
+    object: Value,
+    /// The managed fields as JSON, unless they are in the object.
+    managed: Option<String>,
+    /// Whether the object had labels before it got its defaults.
+    has_own_labels: bool,
+    /// Whether a webhook or policy may change the object, which then needs its defaults again.
+    has_external_admission: bool,
+}
+
+fn has_labels(object: &Value) -> bool {
+    object["metadata"]["labels"].as_object().is_some_and(|labels| !labels.is_empty())
 }
 
 /// Refuses an object that is too large or too deeply nested, with its defaults and managed fields, for a client to send
@@ -1149,6 +1163,24 @@ mod tests {
         let seen = rival.1.lock().clone();
         assert_eq!(seen[1..], [made.name()]);
         assert_ne!(seen[0], seen[1]);
+    }
+
+    #[tokio::test]
+    async fn only_a_job_that_is_sent_without_labels_gets_the_generated_ones() {
+        let (registry, _data) = lagging_registry();
+        let (table, user) = (registry.table.load_full(), UserInfo::default());
+        let spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
+        let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": spec});
+        for (name, labels, want) in [("none", json!({}), 5), ("same", json!({"app": "a"}), 1)] {
+            let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name, "labels": labels},
+                "spec": {"template": template}});
+            let mut write = Write::own(&registry, table.find_any("batch", "jobs").unwrap(), &user);
+
+            let stored = write.create("n", job).await.unwrap().object;
+
+            let stored: Value = serde_json::from_slice(&stored.parts().concat()).unwrap();
+            assert_eq!(stored["metadata"]["labels"].as_object().unwrap().len(), want, "{stored}");
+        }
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@ use super::{container, scheduling, volume};
 use crate::check::{Errors, Report};
 use crate::path::Path;
 use crate::value::{Read, Write};
+use crate::warnings::APP_ARMOR_DEPRECATED;
 pub use crate::well_known::{APPARMOR_CONTAINER, SECCOMP_CONTAINER, SECCOMP_POD};
 
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -124,24 +125,48 @@ pub(super) fn match_fields(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
     }
 }
 
+const APP_ARMOR_FIELD: &str = "securityContext.appArmorProfile";
+
+/// A container's AppArmor annotation that says something else than the fields of the container and its pod.
+struct LoneAnnotation {
+    key: String,
+    /// The field that the annotation stands for. `None` if it is not valid.
+    field: Option<Value>,
+}
+
+fn lone_app_armor_annotation(pod: &Value, container: &Value) -> Option<LoneAnnotation> {
+    let annotations = pod.at("metadata.annotations").as_object()?;
+    if container.has(APP_ARMOR_FIELD) || pod.text("spec.os.name") == "windows" {
+        return None;
+    }
+
+    let key = [APPARMOR_CONTAINER, container.text("name")].concat();
+    let field = profile(annotations.get(&key)?.as_str()?).filter(|field| {
+        let mut errors = Errors::new();
+        container::profiles(&mut errors, &json!({"appArmorProfile": field}), &Path::ROOT);
+        errors.is_empty()
+    });
+
+    (field.as_ref() != Some(pod.at("spec").at(APP_ARMOR_FIELD))).then_some(LoneAnnotation { key, field })
+}
+
+/// Warns of the AppArmor annotations of a new pod that stand in for fields.
+pub fn app_armor_warnings(pod: &Value) -> Vec<String> {
+    let containers = container::LISTS.iter().flat_map(|list| pod.at("spec").list(list));
+    containers
+        .filter_map(|container| lone_app_armor_annotation(pod, container))
+        .map(|LoneAnnotation { key, .. }| format!("metadata.annotations[{key}]: {APP_ARMOR_DEPRECATED}"))
+        .collect()
+}
+
 /// Gives the containers of a new pod the fields that their AppArmor annotations stand for, so that policies on the
 /// field see them.
 pub(super) fn copy_app_armor_to_fields(pod: &mut Value) {
-    const FIELD: &str = "securityContext.appArmorProfile";
-    let is_annotated =
-        pod.entries("metadata.annotations").any(|(key, _)| key.starts_with(APPARMOR_CONTAINER));
-    if !is_annotated || pod.text("spec.os.name") == "windows" {
-        return;
-    }
-    let (annotations, of_pod) = (pod.at("metadata.annotations").clone(), pod.at("spec").at(FIELD).clone());
     for list in container::LISTS {
-        for container in pod.list_mut(&format!("spec.{list}")) {
-            let annotation = annotations.get_or_null(&[APPARMOR_CONTAINER, container.text("name")].concat());
-            let Some(field) = annotation.as_str().and_then(profile) else { continue };
-            let mut errors = Errors::new();
-            container::profiles(&mut errors, &json!({"appArmorProfile": field}), &Path::ROOT);
-            if errors.is_empty() && field != of_pod {
-                container.put_default(FIELD, field);
+        for index in 0..pod["spec"].list(list).len() {
+            let annotation = lone_app_armor_annotation(pod, &pod["spec"][list][index]);
+            if let Some(field) = annotation.and_then(|annotation| annotation.field) {
+                pod["spec"][list][index].put(APP_ARMOR_FIELD, field);
             }
         }
     }
@@ -181,6 +206,23 @@ mod tests {
             match_fields(&mut errors, &pod, &Path::ROOT);
             let got = errors.first().map_or("", |error| &error.detail);
             assert!(got.starts_with(want) && got.is_empty() == want.is_empty(), "{pod}: {errors:?}");
+        }
+    }
+
+    #[test]
+    fn an_app_armor_annotation_is_warned_of_unless_a_field_says_the_same() {
+        let unconfined = json!({"appArmorProfile": {"type": "Unconfined"}});
+        for (value, of_pod, of_container, is_warned_of) in [
+            ("unconfined", json!({}), json!({}), true),
+            ("localhost/", json!({}), json!({}), true),
+            ("runtime/default", unconfined.clone(), json!({}), true),
+            ("unconfined", unconfined.clone(), json!({}), false),
+            ("unconfined", json!({}), unconfined.clone(), false),
+        ] {
+            let mut pod = pod(APPARMOR, value, of_container);
+            pod["spec"]["securityContext"] = of_pod;
+            let warning = format!("metadata.annotations[{APPARMOR}]: {APP_ARMOR_DEPRECATED}");
+            assert_eq!(app_armor_warnings(&pod), Vec::from_iter(is_warned_of.then_some(warning)), "{pod}");
         }
     }
 

@@ -24,16 +24,10 @@ pub(crate) fn complete(pod: &mut Value) {
         return;
     }
 
-    let sums = of_containers(pod.at("spec"), "limits");
-    for (name, sum) in &sums {
-        if is_huge_pages(name) && pod.at("spec.resources.requests")[name].is_null() {
-            add(pod, "spec.resources.limits", name, sum.to_string().into());
-        }
-    }
-
+    complete_huge_pages(pod);
     complete_requests(pod);
 
-    for (name, sum) in sums {
+    for (name, sum) in of_containers(pod.at("spec"), "limits") {
         let lists = ["spec.containers", "spec.initContainers", "spec.ephemeralContainers"];
         let is_limited = |container: &Value| !container.at("resources.limits")[&name].is_null();
         if lists.iter().all(|list| pod.list(list).iter().all(is_limited))
@@ -48,6 +42,22 @@ pub(crate) fn complete(pod: &mut Value) {
 
 /// Without `PodLevelResourcesFixDefaulting`, only a pod with limits gets requests, and already before admission.
 pub(crate) fn complete_early(pod: &mut Value) {
+    if is_set(pod) {
+        complete_huge_pages(pod);
+    }
+    complete_requests_if_limited(pod);
+}
+
+/// A limit of huge pages defaults to the sum of the containers' limits, unless the pod requests such pages.
+fn complete_huge_pages(pod: &mut Value) {
+    for (name, sum) in of_containers(pod.at("spec"), "limits") {
+        if is_huge_pages(&name) && pod.at("spec.resources.requests")[&name].is_null() {
+            add(pod, "spec.resources.limits", &name, sum.to_string().into());
+        }
+    }
+}
+
+fn complete_requests_if_limited(pod: &mut Value) {
     if pod.entries("spec.resources.limits").next().is_some() {
         complete_requests(pod);
     }
@@ -58,7 +68,7 @@ pub(crate) fn complete_resized(new: &mut Value, old: &Value) {
     let mut completed = old.clone();
     complete(&mut completed);
 
-    if completed == *old { complete(new) } else { complete_early(new) }
+    if completed == *old { complete(new) } else { complete_requests_if_limited(new) }
 }
 
 /// A request defaults to that of the containers, or else to the limit.
@@ -94,6 +104,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_early_defaults_include_the_containers_huge_pages() {
+        let container = json!({"resources": {"limits": {"hugepages-2Mi": "4Mi"}}});
+        let mut pod = json!({"spec": {"resources": {"requests": {"cpu": "1"}}, "containers": [container]}});
+
+        complete_early(&mut pod);
+
+        let want =
+            json!({"requests": {"cpu": "1", "hugepages-2Mi": "4Mi"}, "limits": {"hugepages-2Mi": "4Mi"}});
+        assert_eq!(pod["spec"]["resources"], want);
+    }
 
     #[test]
     fn a_pod_gets_the_limits_that_all_of_its_containers_have() {

@@ -176,6 +176,34 @@ fn collect(old: &Value, new: &Value, at: String, lines: &mut Vec<String>) {
     }
 }
 
+/// Validates the users that the runtime reports for a pod's containers. `path` is that of the pod's status.
+fn container_users(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
+    for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
+        for (index, status) in pod.at("status").list(list).iter().enumerate() {
+            let Some(user) = status.at("user").get("linux") else { continue };
+            let list = path.child(list);
+            let status = list.index(index);
+            let users = status.child("user");
+            let path = users.child("linux");
+            if pod.text("spec.os.name") == "windows" {
+                errors.forbidden(&path, "cannot be set for a windows pod");
+                continue;
+            }
+
+            // An image may run as any user that Linux has, which is more than a pod may ask for.
+            if u32::try_from(user.int("uid")).is_err() {
+                let why = format!("must be between 0 and {}, inclusive", u32::MAX);
+                errors.invalid(&path.child("uid"), user.int("uid"), why);
+            }
+            super::container::user_id(errors, user.at("gid"), &path.child("gid"));
+            let groups = path.child("supplementalGroups");
+            for (index, group) in user.list("supplementalGroups").iter().enumerate() {
+                super::container::user_id(errors, group, &groups.index(index));
+            }
+        }
+    }
+}
+
 /// Must not read what [`super::PARTIAL_UPDATES`] lists.
 pub fn status_update(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
@@ -216,6 +244,7 @@ pub fn status_update(new: &Value, old: &Value) -> Errors {
     errors.immutable(&path.child("qosClass"), new.at("status.qosClass"), old.at("status.qosClass"));
     resurrection(&mut errors, new, old, &path);
     claims_given(&mut errors, new, &path);
+    container_users(&mut errors, new, &path);
     for (list, what) in [("podIPs", "status.podIPs"), ("hostIPs", "status.hostIPs")] {
         let ips: Vec<&str> = new.list(what).iter().map(|ip| ip.text("ip")).collect();
         for (i, text) in ips.iter().enumerate() {
@@ -591,6 +620,24 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_containers_reported_user_must_be_one_that_its_system_can_have() {
+        for (os, user, want) in [
+            ("linux", json!({"uid": u32::MAX, "gid": 0, "supplementalGroups": [1]}), 0),
+            ("linux", json!({"uid": -1, "gid": u32::MAX, "supplementalGroups": [1, -1]}), 3),
+            ("windows", json!({"uid": 0, "gid": 0}), 1),
+        ] {
+            let status = json!({"initContainerStatuses": [{"name": "c", "user": {"linux": user}}]});
+            let mut errors = Errors::new();
+            container_users(
+                &mut errors,
+                &json!({"spec": {"os": {"name": os}}, "status": status}),
+                &Path::ROOT,
+            );
+            assert_eq!(errors.len(), want, "{os} {status}");
+        }
+    }
 
     #[test]
     fn the_node_affinity_of_a_gated_pod_can_only_be_narrowed() {
