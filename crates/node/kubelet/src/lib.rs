@@ -403,7 +403,7 @@ fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
     cgroups.pids_max = config.pod_pids_limit;
     cgroups.cpu_quota = config.cpu_cfs_quota;
     cgroups.single_process_oom_kill = config.single_process_oom_kill;
-    cgroups.static_cpus = config.alignment.static_cpus;
+    cgroups.static_cpus = config.alignment.static_cpus && !config.alignment.quota_with_exclusive_cpus;
     cgroups.pids_total = node::machine::pids_for_pods(config);
 
     let (cpu, memory) = machine.for_pods(config);

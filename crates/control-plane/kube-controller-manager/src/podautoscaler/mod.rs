@@ -163,8 +163,6 @@ struct Report {
     now: Time,
     /// The scaling action, as a metric label.
     action: &'static str,
-    /// The generation that is being synced, if the status reports it.
-    generation: Option<i64>,
 }
 
 impl Report {
@@ -183,7 +181,6 @@ impl Report {
             condition.last_transition_time = Some(self.now.clone());
         }
         condition.status = status.into();
-        condition.observed_generation = self.generation;
         condition.reason = Some(reason.into());
         condition.message = Some(message.into());
     }
@@ -222,7 +219,6 @@ impl Controller {
             status: autoscaler.status.clone().unwrap_or_default(),
             now: Time(jiff::Timestamp::from_second(now.as_second()).unwrap_or(now)),
             action: "none",
-            generation,
         };
         report.status.observed_generation = generation;
 
@@ -560,12 +556,8 @@ mod tests {
     #[test]
     fn a_condition_keeps_its_time_until_its_status_changes() {
         let at = |second| Time(jiff::Timestamp::from_second(second).unwrap());
-        let mut report = Report {
-            status: HorizontalPodAutoscalerStatus::default(),
-            now: at(1),
-            action: "none",
-            generation: None,
-        };
+        let mut report =
+            Report { status: HorizontalPodAutoscalerStatus::default(), now: at(1), action: "none" };
         report.condition(ABLE, true, "A", "a");
         report.now = at(2);
         report.condition(ABLE, true, "B", "b");
@@ -598,7 +590,7 @@ mod tests {
                 request = api.request().await;
             }
             assert_eq!(request.body["status"]["observedGeneration"], generation);
-            assert_eq!(request.body["status"]["conditions"][0]["observedGeneration"], generation);
+            assert_eq!(request.body["status"]["conditions"][0].get("observedGeneration"), None);
 
             request.answer(200, &autoscaler(generation + 1)).await;
             // Many periods pass before the cache follows.

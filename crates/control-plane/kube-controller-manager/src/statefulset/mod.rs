@@ -161,7 +161,11 @@ impl Controller {
         };
         let now = self.ctx.clock.now();
         let (current, update) = (revision(current), revision(&history.update));
-        let plan = plan::plan(&set, &current, &update, &all, history.collisions, now);
+        let pace = match self.ctx.config.feature_gates.is_on("MaxUnavailableStatefulSet") {
+            true => plan::Pace::MaxUnavailable,
+            false => plan::Pace::OneAtATime,
+        };
+        let plan = plan::plan(&set, &current, &update, &all, history.collisions, now, pace);
         tracing::debug!(
             desired = spec.replicas,
             pods = all.len(),

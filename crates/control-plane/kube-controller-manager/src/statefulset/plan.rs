@@ -149,6 +149,7 @@ pub(super) fn plan(
     pods_all: &[Pod],
     collisions: Option<i32>,
     now: Timestamp,
+    pace: Pace,
 ) -> Plan {
     let owner = Owner::of(set);
     let spec = &set.spec;
@@ -191,7 +192,7 @@ pub(super) fn plan(
         shrinks = !view.fill(&replicas, pod_at, room, &mut steps);
         let blocked = !shrinks || view.shrink(&replicas, &condemned, &mut steps);
         if !blocked && !on_delete {
-            view.update(&replicas, partition, update.name, &mut steps);
+            view.update(&replicas, partition, update.name, pace, &mut steps);
         }
     }
     let status = status(set, current, update, pods_all, &steps, collisions, now);
@@ -305,14 +306,21 @@ impl View<'_> {
     }
 
     /// Replaces pods of other revisions, highest ordinal first, never more than may be unavailable.
-    fn update(&self, replicas: &Replicas<'_>, partition: i32, update: &str, steps: &mut Vec<Step>) {
+    fn update(
+        &self,
+        replicas: &Replicas<'_>,
+        partition: i32,
+        update: &str,
+        pace: Pace,
+        steps: &mut Vec<Step>,
+    ) {
         let rolling = self.spec.update_strategy.as_ref().and_then(|s| s.rolling_update.as_ref());
         let limit = rolling.and_then(|r| r.max_unavailable.as_ref());
         let mut room = limit.map_or(1, |l| scaled(Some(l), replicas.wanted, false)).max(1);
         let is_outdated = |pod: &Pod| revision(pod) != update && pods::is_active(pod);
 
         // Without `rollingUpdate`, a pod that is deleted out of turn would come back in its old revision.
-        if rolling.is_some() {
+        if pace == Pace::MaxUnavailable && rolling.is_some() {
             // Unavailable pods count wherever they are. Replacing one of them makes nothing worse.
             let healthy = replicas.present.values().filter(|pod| self.is_healthy(pod)).count() as i32;
             room -= replicas.wanted - healthy;
@@ -340,6 +348,13 @@ impl View<'_> {
             }
         }
     }
+}
+
+/// How many pods a rolling update replaces at once.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Pace {
+    MaxUnavailable,
+    OneAtATime,
 }
 
 /// Takes a pod out of a planned status, because it could not be created.
@@ -445,10 +460,14 @@ mod tests {
     }
 
     fn run(set: &StatefulSet, pods: &str) -> (String, StatefulSetStatus) {
+        run_at(Pace::MaxUnavailable, set, pods)
+    }
+
+    fn run_at(pace: Pace, set: &StatefulSet, pods: &str) -> (String, StatefulSetStatus) {
         let template = set.spec.template.clone();
         let old = Revision { name: "1", template: template.clone() };
         let new = Revision { name: "2", template };
-        let plan = plan(set, &old, &new, &pods_of(pods), None, Timestamp::now());
+        let plan = plan(set, &old, &new, &pods_of(pods), None, Timestamp::now(), pace);
         let text = |s: &Step| match s {
             Step::Create(p) => Some(format!("+{}:{}", pods::name(p), revision(p))),
             Step::Delete(p) => Some(format!("-{}", pods::name(p))),
@@ -476,6 +495,15 @@ mod tests {
         ] {
             assert_eq!(run(&set(replicas, json!({})), pods).0, want, "{replicas} {pods}");
         }
+    }
+
+    #[test]
+    fn a_stored_max_unavailable_counts_only_with_its_gate() {
+        let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}});
+        let set = set(3, json!({"podManagementPolicy": "Parallel", "updateStrategy": strategy}));
+
+        assert_eq!(run_at(Pace::MaxUnavailable, &set, "0:1:r 1:1:r 2:1:r").0, "-w-2 -w-1");
+        assert_eq!(run_at(Pace::OneAtATime, &set, "0:1:r 1:1:r 2:1:r").0, "-w-2");
     }
 
     #[test]

@@ -120,7 +120,8 @@ fn a_revision_decides_neither_namespace_nor_name_nor_owner_of_a_pod() {
             .unwrap();
     let forged = Revision { name: "r", template: crate::support::revisions::template(&forged).unwrap() };
     let set = apimachinery::object::typed(&set).unwrap();
-    let planned = format!("{:?}", plan(&set, &forged, &forged, &[], None, jiff::Timestamp::UNIX_EPOCH).steps);
+    let (now, pace) = (jiff::Timestamp::UNIX_EPOCH, super::plan::Pace::MaxUnavailable);
+    let planned = format!("{:?}", plan(&set, &forged, &forged, &[], None, now, pace).steps);
     assert!(planned.contains("db-0") && !planned.contains("kube-system") && !planned.contains("\"other\""));
 }
 

@@ -54,7 +54,8 @@ pub(super) fn apply(
     }
     if gates.is_on("ReduceDefaultCrashLoopBackOffDecay") {
         config.crash_loop_first = REDUCED_CRASH_LOOP.0;
-        if !may_set_max || file["crashLoopBackOff"]["maxContainerRestartPeriod"].is_null() {
+        // Where the longest delay is a setting, its default wins too.
+        if !may_set_max {
             config.crash_loop_max = REDUCED_CRASH_LOOP.1;
         }
     }
@@ -94,7 +95,7 @@ mod tests {
         }
         let by_priority = "shutdownGracePeriodByPodPriority: [{priority: 0, shutdownGracePeriodSeconds: 5}]";
         let max = "crashLoopBackOff: {maxContainerRestartPeriod: 2m}";
-        let cases: [(&str, &str, fn(&Config) -> bool, bool); 11] = [
+        let cases: [(&str, &str, fn(&Config) -> bool, bool); 12] = [
             (
                 "",
                 "",
@@ -104,7 +105,13 @@ mod tests {
             ("GracefulNodeShutdown: false", "", |c| waits(c) == 0, false),
             ("GracefulNodeShutdownBasedOnPodPriority: false", by_priority, |c| waits(c) > 5, true),
             ("KubeletCrashLoopBackOffMax: false", max, |c| delays(c) == (10, 300), true),
-            ("ReduceDefaultCrashLoopBackOffDecay: true", "", |c| delays(c) == (1, 60), false),
+            ("ReduceDefaultCrashLoopBackOffDecay: true", "", |c| delays(c) == (1, 300), false),
+            (
+                "ReduceDefaultCrashLoopBackOffDecay: true, KubeletCrashLoopBackOffMax: false",
+                "",
+                |c| delays(c) == (1, 60),
+                false,
+            ),
             ("ReduceDefaultCrashLoopBackOffDecay: true", max, |c| delays(c) == (1, 120), false),
             (
                 "KubeletEnsureSecretPulledImages: false",

@@ -56,7 +56,7 @@ pub struct Cgroups {
     /// Whether CPU limits are enforced with CFS quotas.
     pub cpu_quota: bool,
     pub single_process_oom_kill: bool,
-    /// Whether the CPU manager's policy is static.
+    /// Whether the CPU manager's policy is static, and pods with exclusive CPUs go without a quota.
     pub(crate) static_cpus: bool,
     /// The node's huge page sizes, in bytes.
     pub hugepage_sizes: Vec<i64>,

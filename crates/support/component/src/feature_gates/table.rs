@@ -170,7 +170,7 @@ pub(super) static GATES: &[Gate] = &[
     gate("MatchLabelKeysInPodAffinity", Stable, true, Always).locked(),
     gate("MatchLabelKeysInPodTopologySpread", Beta, true, Always),
     gate("MatchLabelKeysInPodTopologySpreadSelectorMerge", Beta, true, Always),
-    gate("MaxUnavailableStatefulSet", Beta, true, Switch(&[ApiServer])).was(Beta, false),
+    gate("MaxUnavailableStatefulSet", Beta, true, Switch(&[ApiServer, ControllerManager])).was(Beta, false),
     gate("MemoryQoS", Beta, true, Switch(&[Kubelet])).was(Alpha, false),
     gate("MultiCIDRServiceAllocator", Stable, true, Always).locked(),
     gate("MutableCSINodeAllocatableCount", Stable, true, Always).locked(),
